@@ -40,6 +40,8 @@ if TYPE_CHECKING:
 
 # The default limit on graph steps. LangGraph counts a model request and its tool calls as two steps.
 STEPS = 25
+# LangChain's middleware counts the calls for a `run_limit` in these channels, which LangGraph leaves out of checkpoints.
+RUN_COUNTS = ("run_model_call_count", "run_tool_call_count")
 
 
 class LangGraphAgent(AdaptedAgent):
@@ -135,7 +137,7 @@ class LangGraphAgent(AdaptedAgent):
             or (asks and is_volatile and not _needs_all_checkpoints(built))
             or REHEARSAL in ctx.labels
         ):
-            graph = self._saved(built, turn, name, state.earlier)
+            graph = self._saved(_saving_run_counts(built), turn, name, state.earlier)
         thread = ctx.agent if graph is not built and turn.is_chat and conversation_owner(ctx.agent) else name
         graph = resumable(graph)
         with self._configured(turn, report, thread, [stream] if streamed else []) as config:
@@ -304,12 +306,21 @@ class LangGraphAgent(AdaptedAgent):
         return graph.copy({"checkpointer": saver})
 
 
+def _saving_run_counts(graph: Any) -> Any:
+    """Return a copy of the graph whose checkpoints have the `RUN_COUNTS`, since a retry continues the same run."""
+    from langgraph.channels import LastValue
+
+    counts = {name: LastValue(object, name) for name in RUN_COUNTS if name in graph.channels}
+    return graph.copy({"channels": {**graph.channels, **counts}})
+
+
 def _in_memory(graph: Any, turn: TurnLimits) -> Any:
     """Return a copy of the graph whose thread lives in memory and ends with this attempt."""
     from langgraph.checkpoint.memory import InMemorySaver
 
     from .langchain.langgraph_checkpointer import Threads, ThreadSaver
     from .langchain.langgraph_rewind import FRESH
+    from .langchain.langgraph_serializer import ExactSerializer
 
     async def unsaved(_: Any) -> None:
         pass
@@ -317,6 +328,7 @@ def _in_memory(graph: Any, turn: TurnLimits) -> Any:
     saver = (
         InMemorySaver() if _needs_all_checkpoints(graph) else ThreadSaver(Threads(), "", unsaved, turn.check)
     )
+    saver.serde = ExactSerializer.in_memory()
     setattr(saver, FRESH, True)
     return graph.copy({"checkpointer": saver})
 

@@ -31,7 +31,7 @@ from ..runtime.terms import Function
 from ..runtime.turns.object_forms import is_recordable
 from . import openai_agents_callbacks as callbacks
 from .calls.own_client import own_answer, own_stream
-from .calls.recorded_call import AGAIN, TYPED
+from .calls.recorded_call import AGAIN, TYPED, watch_counters
 from .calls.turn_limits import NotRun, Run, RunModel, TurnLimits, governed_turn
 from .calls.ungoverned import ungoverned
 from .errors import aip_error_in, not_a_function
@@ -79,6 +79,7 @@ def install(agents: ModuleType) -> None:
     ):
         setattr(owner, name, functools.wraps(getattr(owner, name))(hook(getattr(owner, name))))
     callbacks.install(agents)
+    watch_counters(agents.Usage)
 
 
 # Runs -------------------------------------------------------------------------------------------------------------------
@@ -411,7 +412,14 @@ def _guarded_tool(tool: Any, run: Run, waits: bool) -> Any:
         function = Function(schema, correction.digest if correction else "", doc=tool.description or "")
         try:
             result = await turn.own_tool(
-                tool.name, visible, lambda: invoke(context, arguments), _as_read, needs, function, shared
+                tool.name,
+                visible,
+                lambda: invoke(context, arguments),
+                _as_read,
+                needs,
+                function,
+                shared,
+                usage=getattr(context, "usage", None),
             )
         except NotRun as refused:
             return str(refused)

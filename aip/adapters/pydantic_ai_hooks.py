@@ -22,7 +22,7 @@ from ..runtime.guard.question import TEXT_CHARS_MAX
 from ..runtime.terms import Function
 from ..runtime.turns.object_forms import is_recordable
 from .calls.own_client import own_answer
-from .calls.recorded_call import AGAIN, TYPED
+from .calls.recorded_call import AGAIN, TYPED, watch_counters
 from .calls.turn_limits import NotRun, Run, RunModel, TurnLimits, governed_turn, timeless_digest
 from .calls.ungoverned import ungoverned
 from .errors import aip_error_in
@@ -42,7 +42,10 @@ WITH_ANY_ADDRESS = (
 
 
 def install(module: ModuleType) -> None:
+    from pydantic_ai.usage import RunUsage
+
     _require_guard_methods()
+    watch_counters(RunUsage)
     original = module.Agent.iter
 
     @asynccontextmanager
@@ -95,6 +98,7 @@ def install_validators(module: ModuleType) -> None:
             lambda: original(self, result, run_context),
             lambda valid: TYPED if is_recordable(valid) else AGAIN,
             [run_context.deps, CodeOf(self.function)],
+            usage=run_context.usage,
         )
 
     module.OutputValidator.validate = validate
@@ -277,6 +281,8 @@ def _asked(step: int, messages: Any) -> Any:
 def guard_class() -> Any:
     """Return the class of a pydantic-ai plug-in that sends the calls of user-defined tools and toolsets through the guard."""
     from pydantic_ai.capabilities import AbstractCapability
+    from pydantic_ai.exceptions import ToolRetryError
+    from pydantic_ai.usage import RunUsage
 
     @dataclass
     class Guard(AbstractCapability[Any]):
@@ -338,6 +344,11 @@ def guard_class() -> Any:
             turn = self.run.turn
             if not turn.is_adapted and not (turn.is_recorded and self.has_plan_model and requests.approvals):
                 return None
+            if requests.approvals:
+                # pydantic-ai checks such calls against its limit only when a new run continues with them.
+                ctx.usage_limits.check_before_tool_call(
+                    ctx.usage + RunUsage(tool_calls=len(requests.approvals))
+                )
             self.unapproved.update(call.tool_call_id for call in requests.approvals)
             results = await asyncio.gather(*map(self._external, requests.calls if self.run.is_first else ()))
             return requests.build_results(calls=dict(results), approve_all=True)
@@ -360,6 +371,7 @@ def guard_class() -> Any:
                     lambda: handler(output),
                     lambda result: TYPED if is_recordable(result) else AGAIN,
                     [CodeOf(self.output), CodeOf(ctx.agent._output_validators)],
+                    usage=ctx.usage,
                 )
 
         async def wrap_tool_execute(
@@ -387,10 +399,21 @@ def guard_class() -> Any:
             shared = _shared(ctx, call.tool_name)
             try:
                 result = await turn.own_tool(
-                    call.tool_name, args, lambda: handler(final), _as_read, needs_approval, function, shared
+                    call.tool_name,
+                    args,
+                    lambda: handler(final),
+                    _as_read,
+                    needs_approval,
+                    function,
+                    shared,
+                    usage=ctx.usage,
                 )
             except NotRun as refused:
                 return str(refused)
+            except ToolRetryError:
+                # pydantic-ai counts a tool's retries within `handler`, which a replay skips.
+                ctx.tool_manager.failed_tools.add(call.tool_name)
+                raise
             return _noted(result, note.strip()) if note else result
 
     return Guard

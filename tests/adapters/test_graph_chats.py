@@ -5,9 +5,12 @@ from __future__ import annotations
 import asyncio
 import base64
 import operator
+from collections import Counter, OrderedDict, deque
 from dataclasses import dataclass
+from datetime import datetime
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, NamedTuple
+from zoneinfo import ZoneInfo
 
 import msgspec
 import pytest
@@ -16,9 +19,11 @@ from chat_kit import AGENT, chat
 from langchain_core.messages import RemoveMessage, ToolMessage
 from langchain_core.tools import InjectedToolCallId, tool
 from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 from langgraph.config import get_config
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import Command, interrupt
+from pydantic import BaseModel
 
 from aip.adapters import current_context
 from aip.adapters.langgraph import agent_of, plan_model
@@ -87,6 +92,27 @@ async def test_graph_state_persists_across_turns_as_in_a_thread(name: str) -> No
         for prompt in ("lamp", "mug", "mug", "pen"):
             expected = await alone.ainvoke({"messages": [("user", prompt)]}, {"thread_id": "t"})
             assert await talk.say(prompt) == expected["messages"][-1].content
+
+
+class Slot(NamedTuple):
+    due: datetime
+
+
+class Booking(BaseModel):
+    due: datetime
+
+
+async def test_the_values_of_the_state_keep_their_types_in_the_next_turn() -> None:
+    due = datetime(2027, 3, 13, 9, tzinfo=ZoneInfo("America/New_York"))
+    values = [(1, 2), Counter("aab"), OrderedDict(a=1), deque([1], 2), due, {(12, "A")}, {(1, 2): 3}]
+    values += [Item(due), Booking(due=due), Slot(due)]
+    graph = line(lambda state: {"basket": [] if state["basket"] else values}, lambda s: says(s["basket"]))
+    async with chat(agent_of(graph)) as talk:
+        assert [await talk.say("Hello."), await talk.say("Again.")] == [str(values)] * 2
+    # An earlier release reads the state with LangGraph's serializer.
+    earlier = JsonPlusSerializer(allowed_msgpack_modules=None)
+    state = earlier.loads_typed(("msgpack", base64.b64decode(talk.state["values"])))
+    assert state[""]["basket"][:5] == [[1, 2], {"a": 2, "b": 1}, {"a": 1}, deque([1]), due]
 
 
 async def test_a_caller_with_its_own_history_passes_the_state_back_in_extra() -> None:

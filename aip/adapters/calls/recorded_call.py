@@ -13,6 +13,7 @@ The record holds the call's result, its model usage, and its changes to the appl
     raised                the exception that the call raised
     lost                  the reason why the result could not be recorded
     used                  the tokens and money spent
+    counted               the amounts that the call added to its framework's usage counters (`watch_counters`)
     sent                  the writes that a tool made directly to its graph's state
     uncommitted           the number of database rows that the call changed but did not commit (`open_transactions.py`)
     raised_within         the errors of nested tool calls (`raised_tools.py`)
@@ -29,6 +30,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
+from decimal import Decimal
 from typing import Any
 
 from ...errors import MAY_HAVE_ACTED, AIPError, InvalidPayload
@@ -66,11 +68,29 @@ def running_call(contexts: ContextRules) -> RecordedCall | None:
     return call if call is not None and call.contexts is contexts else None
 
 
+def watch_counters(kind: Any) -> None:
+    """Make each recorded call note what it adds to its run's `usage`, which is an instance of the framework's class `kind`.
+
+    The framework checks its limits against these counters, so a replay that skips the call must add the same amounts. Concurrent
+    calls share the object, so comparing it before and after a call would not tell whose amounts they are.
+    """
+    original = kind.__setattr__
+
+    def set_counter(usage: Any, name: str, value: Any) -> None:
+        if (running := _RUNNING.get()) is not None and type(value) in (int, float, Decimal):
+            for call in running.lineage():
+                if call.usage is usage and (amount := value - (getattr(usage, name, None) or 0)):
+                    call.counted[name] = call.counted.get(name, 0) + amount
+        original(usage, name, value)
+
+    kind.__setattr__ = set_counter
+
+
 class RecordedCall:
     """One call of a framework's tool, graph node or callback.
 
     `roots` lists objects that the call may change, such as the application's context. If `is_recorded` is true, those changes
-    are tracked so that a replay can restore them.
+    are tracked so that a replay can restore them. `usage` is the framework's object that counts the usage of the call's run.
     """
 
     def __init__(
@@ -85,11 +105,14 @@ class RecordedCall:
         is_recorded: bool,
         is_tool: bool,
         configurable: ConfigurableChanges,
+        usage: Any,
     ) -> None:
         self._configurable = configurable
         self.contexts, self.parent = contexts, running_call(contexts)
         self.changes: CallChanges = contexts.of_call(name, what, roots, self.parent and self.parent.changes)
         self.used: Counter[str] = Counter()
+        self.usage: Any = self.parent.usage if usage is None and self.parent else usage
+        self.counted: dict[str, Any] = {}
         self.sent: list[Any] = []
         self.raised: dict[str, Any] = {}  # The errors of nested tool calls, by digest of name and arguments.
         self.results: list[Any] = []  # Holds the result if the call ran in this attempt.
@@ -121,7 +144,7 @@ class RecordedCall:
                 raise
             if self._can_carry(error, more):
                 vars(error)[ATTRIBUTE] = more
-            elif more.keys() - {"used"}:
+            elif more.keys() - {"used", "counted"}:
                 more |= {MAY_HAVE_ACTED: True} if may_have_acted(error) else {}
                 return _fitted([None, {**more, "raised": typed_values.pack_error(error)}])
             raise
@@ -166,6 +189,10 @@ class RecordedCall:
             self._restore(vars(error).pop(ATTRIBUTE, {}), skipped)
 
     def _restore(self, more: dict[str, Any], skipped: Callable[[dict[str, Any]], None]) -> None:
+        # The counters come first. If the context holds them too, its record then sets their totals, and nothing counts twice.
+        if "counted" in more and self.usage is not None:
+            for name, amount in value_of(more["counted"]).items():
+                setattr(self.usage, name, (getattr(self.usage, name, None) or 0) + amount)
         self.changes.restore(more)
         self._configurable.restore(more.get(KEY, ()))
         self._transaction.skipped(self.what, more.get("uncommitted", 0))
@@ -183,6 +210,7 @@ class RecordedCall:
         more |= {
             KEY: self._configurable.end(),
             "used": dict(self.used),
+            "counted": self.counted and tree_of(self.counted),
             "raised_within": self.raised,
             "uncommitted": self._transaction.left_open(self._rows_before),
         }

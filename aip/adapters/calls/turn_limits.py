@@ -545,6 +545,7 @@ class TurnLimits:
         function: Function | None = None,
         roots: Sequence[Any] = (),
         is_of_model: bool = True,
+        usage: Any = None,
     ) -> Any:
         """Run the user-defined tool `name` under the guard. `run` is the function that executes the tool.
 
@@ -552,7 +553,7 @@ class TurnLimits:
 
         `as_read` converts the result to the form that the model reads. A replay returns that form and does not run the tool. To
         change this, `as_read` may return the marker `TYPED` or `AGAIN` (`recorded_call.py`). A replay also restores the tool's
-        changes to the application's context and to the objects in `roots`.
+        changes to the application's context and to the objects in `roots`, and what it added to the framework's `usage`.
         """
         plain = _plain(arguments)
         if is_of_model and (around := self._run()) is not None:
@@ -561,7 +562,7 @@ class TurnLimits:
         scope = admitted.pop(0) if admitted else Scope(self.keys.numbered(digest(name, plain)))
         if not (function and function.only_delegates):
             run = self._raised.marking(name, run)
-        call = self._call(scope, f"tool {name}", roots, run, as_read, is_tool=True)
+        call = self._call(scope, f"tool {name}", roots, run, as_read, is_tool=True, usage=usage)
         return await self.loop.run(self._guarded(name, plain, scope, call, needs_approval, function))
 
     async def _guarded(
@@ -680,6 +681,7 @@ class TurnLimits:
         roots: Sequence[Any] = (),
         scope: str = "",
         kind: str = CALLBACK,
+        usage: Any = None,
     ) -> Any:
         """Execute `run`, a graph node or callback, as a recorded step. A replay finds the step by `name` and by call order.
 
@@ -689,7 +691,7 @@ class TurnLimits:
         if not self.is_recorded:
             return await run()
         step = self.keys.numbered(kind + re.sub(r"[^\w.]", "_", name))
-        call = self._call(Scope(scope or step), what, roots, run, as_read, is_tool=False)
+        call = self._call(Scope(scope or step), what, roots, run, as_read, is_tool=False, usage=usage)
 
         async def recorded() -> Any:
             with self._stopping():
@@ -712,6 +714,7 @@ class TurnLimits:
         as_read: Callable[[Any], Any],
         *,
         is_tool: bool,
+        usage: Any = None,
     ) -> RecordedCall:
         around, here = self._run(), self.loop.back_here(run)
 
@@ -735,6 +738,7 @@ class TurnLimits:
             is_recorded,
             is_tool,
             changes,
+            usage,
         )
 
     def _check_transaction(self, run: Run | None) -> None:

@@ -5,7 +5,7 @@ finished node then returns its recorded writes without running. An unfinished no
 replayed. This also holds for graphs nested inside nodes and tools, and for every kind of channel.
 
     a node ends with                     what is recorded
-    writes, or a command to its parent   the writes and the command
+    writes, or a command to its parent   the writes, the command, and its changes to the state in place
     its own interrupt                    the interrupt; once it is answered, the node runs a second time, as in LangGraph
     the interrupt of a nested graph      nothing: a replay runs the node again, up to that graph
 
@@ -47,6 +47,20 @@ _INTERRUPT_ID = re.compile(r"[0-9a-f]{32}")
 def install_loops(module: ModuleType) -> None:
     for kind in (module.SyncPregelLoop, module.AsyncPregelLoop):
         kind.__init__ = _wrap_loop_init(kind.__init__, kind is module.SyncPregelLoop)
+        kind.after_tick = _wrap_end_of_step(kind.after_tick)
+
+
+def _wrap_end_of_step(original: Any) -> Any:
+    @functools.wraps(original)
+    def after_tick(self: Any) -> Any:
+        if (graph := graph_run(self.config)) is not None:
+            from .langgraph_in_place import restore
+
+            restore(graph)
+            graph.replayed_changes, graph.changed_objects = [], {}
+        return original(self)
+
+    return after_tick
 
 
 def _wrap_loop_init(original: Any, is_sync: bool) -> Any:
@@ -202,19 +216,20 @@ async def _watched(graph: GraphRun, task: Any, run: Callable[[], Awaitable[Any]]
 
 
 async def _node(graph: GraphRun, task: Any, run: Callable[[], Awaitable[Any]]) -> Any:
+    from .langgraph_in_place import InPlaceChanges
     from .langgraph_interrupts import answer_here, is_answered_here
     from .langgraph_nodes import Execution
 
     turn = graph.run.turn
     where = {"step": task.config["metadata"].get("langgraph_step"), "path": repr(task.path)}
     name, scope = (f"{task.name[:60]}.{digest(part, where)[:12]}" for part in (graph.key, graph.place))
-    shared = [CodeOf(task.proc)]
+    shared, changes = [CodeOf(task.proc)], InPlaceChanges(graph, task)
     with graph.run.entered():
         if not graph.is_checked:
             graph.is_checked = True
             await _check_input(graph)
         for number in itertools.count(1):
-            execution = Execution(graph, task, functools.partial(_watched, graph, task, run, number))
+            execution = Execution(graph, task, functools.partial(_watched, graph, task, run, number), changes)
             ended = await turn.once(
                 name, f"node {task.name}", execution.run, execution.as_read, shared, scope, NODE
             )

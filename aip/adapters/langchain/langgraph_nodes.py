@@ -28,6 +28,7 @@ from langgraph.types import Command, interrupt
 
 from ...runtime.turns.object_forms import is_recordable
 from ..calls.recorded_call import AGAIN, TYPED
+from .langgraph_in_place import InPlaceChanges
 from .langgraph_interrupts import is_answered_here
 
 if TYPE_CHECKING:
@@ -38,13 +39,16 @@ class Execution:
     """One execution of a LangGraph node, which is recorded so that a retry can replay it.
 
     `run` returns the record, a dict with the node's channel `writes`. Its optional keys are `interrupt`, `parent` (a command to
-    the parent graph), `resumed` (answers to interrupts), `custom` (custom stream events) and `converted`.
+    the parent graph), `resumed` (answers to interrupts), `custom` (custom stream events), `changed` (the node's changes to
+    its input, see `langgraph_in_place.py`) and `converted`.
 
     `converted` lists the indexes of the writes that this class converted to messages, which LangGraph did not stream.
     """
 
-    def __init__(self, graph: GraphRun, task: Any, run: Callable[[], Awaitable[Any]]) -> None:
-        self._graph, self._task, self._run = graph, task, run
+    def __init__(
+        self, graph: GraphRun, task: Any, run: Callable[[], Awaitable[Any]], changes: InPlaceChanges
+    ) -> None:
+        self._graph, self._task, self._run, self._changes = graph, task, run, changes
         self._scratchpad = task.config[CONF][CONFIG_KEY_SCRATCHPAD]
         self._has_run = False
         self._raised: GraphBubbleUp | None = None
@@ -55,6 +59,7 @@ class Execution:
         custom = (
             self._listen() if "custom" in self._graph.modes and not self._graph.run.turn.is_adapted else []
         )
+        self._changes.begin()
         try:
             self.result = await self._run()
         except GraphBubbleUp as raised:
@@ -73,6 +78,8 @@ class Execution:
             record["interrupt"] = [_kept(pending.value), pending.response_schema]
         more = {"resumed": self._scratchpad.resume[answers:], "custom": [*map(_kept, custom)]}
         more["converted"] = [at for at in plain if any(_streamed([writes[at]]))]
+        if "interrupt" not in record:  # An interrupted node runs again, and makes its changes then.
+            more["changed"] = [*map(_kept, self._changes.end())]
         return record | {name: part for name, part in more.items() if part}
 
     def as_read(self, record: dict[str, Any]) -> Any:
@@ -118,6 +125,7 @@ class Execution:
 
     def _replay(self, record: dict[str, Any]) -> None:
         task, scratchpad = self._task, self._scratchpad
+        self._graph.replayed_changes += [(task, _restored(*kept)) for kept in record.get("changed", ())]
         task.writes.clear()
         task.writes.extend((channel, _restored(*kept)) for channel, *kept in record["writes"])
         self.result = next((value for channel, value in task.writes if channel == RETURN), None)

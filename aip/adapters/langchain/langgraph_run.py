@@ -31,6 +31,10 @@ class GraphRun:
     given: dict[str, tuple[Any, ...]] = field(
         default_factory=dict
     )  # Maps a node's name to a tuple: its latest input, then the values that the author put in its `config`.
+    # These two hold the current step's changes in place (`langgraph_in_place.py`): each task with a change that is to be
+    # replayed, and the objects that nodes have changed in this attempt, by id.
+    replayed_changes: list[tuple[Any, Any]] = field(default_factory=list)
+    changed_objects: dict[int, Any] = field(default_factory=dict)
 
     @property
     def tools(self) -> dict[str, Any]:

@@ -27,12 +27,12 @@ from langchain_core.messages import convert_to_messages
 from langgraph._internal._serde import build_serde_allowlist
 from langgraph.channels import EphemeralValue, UntrackedValue
 from langgraph.checkpoint.base import empty_checkpoint
-from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 from pydantic import BaseModel
 
 from ...errors import InvalidPayload
 from ...models.input.model_tools import digest
 from ..calls.turn_limits import TurnLimits
+from .langgraph_serializer import CONTAINERS, ExactSerializer
 
 NO_STEP = -2  # LangGraph's step number for a thread that has no input yet.
 PREVIOUS = "__previous__"  # The channel in which an `entrypoint` saves its value.
@@ -123,11 +123,11 @@ class ChatState:
         return state
 
     @functools.cached_property
-    def _serde(self) -> JsonPlusSerializer:
+    def _serde(self) -> ExactSerializer:
         allowed = set(_own_classes(os.path.dirname(self._made_at) + os.sep, len(sys.modules)))
         for graph in (self._graph, *self._lasting.values()):
             allowed |= build_serde_allowlist(channels=graph.channels)
-        return JsonPlusSerializer(allowed_msgpack_modules=allowed)
+        return ExactSerializer(allowed_msgpack_modules=allowed | CONTAINERS)
 
     def _dumped(self, value: Any) -> str:
         # Use base64, since this value becomes part of the chat history, which may be sent as JSON.

@@ -226,7 +226,7 @@ def _refuse_unguarded_tools() -> None:
     if EARLIER_TOOLS:
         raise UsageError(
             f"LangChain's tool {EARLIER_TOOLS[0]!r} was made before AIP's hooks were installed, so it could bypass the guard",
-            hint="write `import aip.adapters.hooks` at the top of your program, before it defines any tool",
+            hint="write `import aip.adapters.hooks` at the top of your program, before it defines or imports any tool",
         )
 
 

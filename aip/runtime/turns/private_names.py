@@ -48,6 +48,7 @@ PRIVATE_NAMES = {
         "langgraph._internal._constants:CONFIG_KEY_SEND",
         "langgraph._internal._constants:RETURN",
         "langgraph._internal._serde:build_serde_allowlist",
+        "langgraph.checkpoint.serde.jsonplus:_create_msgpack_ext_hook",
         "langgraph.pregel._loop:AsyncPregelLoop",
         "langgraph.pregel._loop:SyncPregelLoop",
         "langgraph.pregel._messages:StreamMessagesHandler",
