@@ -5,6 +5,7 @@ Values are never passed as arguments, since those would stay in the shell's hist
 
 from __future__ import annotations
 
+import os
 import sys
 from contextlib import closing
 from typing import TYPE_CHECKING
@@ -70,6 +71,10 @@ def set_secret(session: Session, name: str, keyring: bool) -> None:
         where = "the database" if session.home.has_database else where
     result = {"name": name, "reference": f"{secrets.PREFIX}{name}", "kept_in": where}
     show_value(session, result, lambda: session.say(text.line(f"{name} is stored in {where}")))
+    if not place and os.environ.get(name):
+        session.say(
+            f"warning: the variable {name} is set here, and overrides the secret in each process that has it"
+        )
     if not session.machine:
         session.say(text.line(f"next  refer to it in a plan as {secrets.PREFIX}{name}"))
 

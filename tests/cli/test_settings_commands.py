@@ -65,6 +65,14 @@ def test_a_mistake_has_its_position(text: str, where: str, message: str, hint: s
     assert hint in caught.value.hint
 
 
+def test_storing_a_secret_warns_of_a_variable_that_overrides_it(
+    typed: Type, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert "warning" not in typed("secret set HOOK", input="stored").stderr
+    monkeypatch.setenv("HOOK", "exported")
+    assert "warning: the variable HOOK is set" in typed("secret set HOOK", input="stored").stderr
+
+
 def test_a_secret_in_the_wrong_place_is_not_repeated(home: Home) -> None:
     with pytest.raises(SettingsInvalid) as caught:
         check(write(home, "notify: {receivers: {a: {webhook: {url: 'https://x', secret: hunter2}}}}"))
