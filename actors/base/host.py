@@ -47,6 +47,9 @@ class ProcessHost(ABC):
     is_embedded: (
         bool  # Whether the processes run inside an application's interpreter, where no signal can kill them.
     )
+    # Whether an application is starting the platform, and has not deployed its release yet. A lockdown does not refuse that
+    # deployment, since only a running platform can lift the order. The order still refuses all work of the service.
+    is_deploying = False
     replicas: Replicas | None = (
         None  # How all processes wait for a commit, if they share the committer's interpreter.
     )

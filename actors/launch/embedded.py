@@ -106,6 +106,7 @@ def holding(
                     starting.enter_context(_committing(holder, host, record))
                 _open_orchestrator(host, _site_of(home, record))
                 deploy(record)
+                host.is_deploying = False
                 if holder is not None:
                     holder.run(holder.serve(record))
                 # The host of `aip.testing` is a subclass, and its data directory is not meant to last.

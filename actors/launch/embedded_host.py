@@ -165,6 +165,7 @@ class EmbeddedHost(ProcessHost):
         self._code = code
         self._hosted: dict[str, _Hosted] = {}
         self._is_closed = False
+        self.is_deploying = True
         self._deployed = asyncio.Event()  # Set once the plan is deployed. Only the cells' loop may use it.
         self.earlier_bundles: set[str] = set()  # Earlier code versions that runs and schedules still use.
         self.has_failed = False  # Whether the platform has to be closed and reopened.

@@ -143,9 +143,9 @@ class Runs:
         return not folder(self._home, run).exists()  # Retention has removed it.
 
     async def _accept(self, run: RunSpec, is_bound: bool) -> str:
-        refuse_in_lockdown(
-            self.process.kill_check, f"run/{run.run}", *(PLAN + name for name in plans_of(run, run.plan))
-        )
+        if not (run.serves and self.process.host.is_deploying):
+            plans = (PLAN + name for name in plans_of(run, run.plan))
+            refuse_in_lockdown(self.process.kill_check, f"run/{run.run}", *plans)
         if run.idempotency_key and (
             existing := await self.retention.keeper.run_with_key(run.idempotency_key)
         ):

@@ -114,14 +114,24 @@ class Pools:
         for pool in self.served_by(spec.run) if spec.serves else ():
             self._read_service(pool, spec.run)  # A person may have continued the run with new code.
         older = older_types(spec)
-        await asyncio.gather(*(self._add(use, older, spec.run) for use in spec.pools))
+        await asyncio.gather(
+            *(self._add(use, older, spec.run, is_for_tasks=not spec.serves) for use in spec.pools)
+        )
         self._follow_callers()
 
-    async def _add(self, use: PoolUse, predecessors: Mapping[str, Sequence[str]], run: str = "") -> None:
+    async def _add(
+        self,
+        use: PoolUse,
+        predecessors: Mapping[str, Sequence[str]],
+        run: str = "",
+        *,
+        is_for_tasks: bool = False,
+    ) -> None:
         """Declare a pool, register its types, and keep one of its cells warm."""
         self.mark_used()
         declared = use.spec
-        refuse_in_lockdown(self.process.kill_check, f"pool:{declared.pool}")
+        if is_for_tasks or not self.process.host.is_deploying:
+            refuse_in_lockdown(self.process.kill_check, f"pool:{declared.pool}")
         await self.code.declaring(declared)
         if declared.pool not in self.by_name:
             self.write(Kind.POOL, _encode(declared))

@@ -124,7 +124,8 @@ class ServiceUpdates:
         run, service, current = fresh.run, service_pool(fresh), known
         assert service is not None
         await self.admit()
-        refuse_in_lockdown(self.process.kill_check, f"run/{run}", f"{PLAN}{fresh.plan}")
+        if not self.process.host.is_deploying:
+            refuse_in_lockdown(self.process.kill_check, f"run/{run}", f"{PLAN}{fresh.plan}")
         await self.pools.refuse_taken_names(service.spec, run)
         await self.runs.refuse_unplaceable(fresh)
         await self.runs.schedules.check(fresh)

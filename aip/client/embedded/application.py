@@ -9,7 +9,7 @@ import sys
 import threading
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -22,7 +22,7 @@ from aip.actors.records.run_spec import RunSpec
 
 from ...agent import Agent
 from ...compute.imported_code import ImportedCode
-from ...errors import AIPError, Unavailable, UsageError
+from ...errors import AIPError, Killed, Unavailable, UsageError
 from ...orchestration.machine.run_lifecycle import ENDED, RunState
 from ...orchestration.parse import parse
 from ...orchestration.stored_runs import last_view
@@ -154,8 +154,9 @@ class Application:
         try:
             while (now := read_record(self.home)) and now.platform_id == record.platform_id:
                 if (view := last_view(self.home, run)) and view["state"] in ENDED:
-                    self.deploy(record)
-                    return
+                    with suppress(Killed):  # Under a lockdown, the service starts after the lift.
+                        self.deploy(record)
+                        return
                 time.sleep(LOOK_EVERY_S)
         except AIPError as error:
             _log.warning(
