@@ -14,6 +14,11 @@ With a database, the process that keeps the folder lists the entries of the othe
 (`actors/database/machine.py`), and tickets come from the database. A container that restarts has lost its folder, and may
 have been its release's last worker. So the database also keeps the marks of earlier releases, and a worker of one of them is
 the ambiguous case while a newer release has workers on other machines.
+
+A machine that is frozen or cut off drops out of that list, so such a restart can pass for a rollback. A worker that outlives
+the rollback proves it false, and its release takes the next rank (`Roster.reclaim`). Its entry and its mark get the false
+rollback's rank as their ticket. The workers of that rollback have therefore started no earlier: they cannot reclaim in turn,
+and they return once the newer release has no workers left.
 """
 
 from __future__ import annotations
@@ -44,9 +49,9 @@ _NAME = re.compile(rf"(\d+)-(\d+)-(\w+)-(\w+)-(\w+)-({WAITS}|{ASKS}|{FAILED}|{DE
 class Entry(NamedTuple):
     """A worker, or the deployed release. `plan`, `release` and `folder` are hashes."""
 
-    ticket: (
-        int  # This is higher than the tickets and ranks of all entries that existed when the worker started.
-    )
+    # This is higher than the tickets and ranks of all entries that existed when the worker started. It is lower than `rank`
+    # only after `Roster.reclaim`.
+    ticket: int
     rank: int
     plan: str
     release: str
@@ -82,7 +87,21 @@ def newer_than(worker: Entry, entries: Sequence[Entry]) -> list[Entry]:
 def is_returning(worker: Entry, entries: Sequence[Entry]) -> bool:
     """Return whether a worker has started after the deployed release that outranks it, and that release has no workers left."""
     newer = newer_than(worker, entries)
-    return bool(newer) and all(entry.state == DEPLOYED and entry.rank < worker.ticket for entry in newer)
+    return bool(newer) and all(entry.state == DEPLOYED and entry.ticket <= worker.ticket for entry in newer)
+
+
+def has_outlived_rollback(worker: Entry, newer: Sequence[Entry], earlier: Sequence[Entry]) -> bool:
+    """Return whether the entries in `newer` have their rank only because this worker was not listed when they arrived.
+
+    `earlier` has the marks of replaced releases. See `arrival_rank` for the exception of the worker's own folder.
+    """
+    ranks = {mark.release: mark.rank for mark in sorted(earlier)}
+    return bool(newer) and all(
+        ranks.get(entry.release, worker.rank) < worker.rank
+        and worker.ticket < min(entry.ticket, entry.rank)
+        and entry.folder != worker.folder
+        for entry in newer
+    )
 
 
 def arrival_rank(worker: Entry, entries: Sequence[Entry], is_replacement: bool) -> int:
@@ -169,7 +188,7 @@ class Roster:
             entries = [*filter(self._is_alive, listed)]
             for dead in {*listed} - {*entries}:
                 (self._folder / dead.name).unlink(missing_ok=True)
-            ticket = max(ticket, 1 + max((entry.ticket for entry in listed), default=0))
+            ticket = max(ticket, 1 + max((max(entry.ticket, entry.rank) for entry in listed), default=0))
             own = Entry(ticket, 0, plan, release, folder, WAITS)
             self.own = own._replace(rank=arrival_rank(own, entries + self._earlier(), is_replacement))
             self._lock = (self._folder / self.own.name).open("ab")
@@ -180,18 +199,29 @@ class Roster:
         if not (self._folder / self.own.name).exists():
             self.enter(self.own.plan, self.own.release, self.own.folder, is_replacement=True)
 
+    def reclaim(self, newer: Sequence[Entry]) -> bool:
+        """Outrank the entries in `newer` if this worker has outlived their rollback. Return whether it has."""
+        if is_false := has_outlived_rollback(self.own, newer, self._earlier()):
+            rank = max(entry.rank for entry in newer)
+            self._rename(self.own._replace(ticket=rank, rank=rank + 1))
+        return is_false
+
     def set_state(self, state: str) -> None:
-        if state != self.own.state:
+        self._rename(self.own._replace(state=state))
+
+    def _rename(self, own: Entry) -> None:
+        if own != self.own:
             with held(self._folder):
-                (self._folder / self.own.name).rename(self._folder / self.own._replace(state=state).name)
-                self.own = self.own._replace(state=state)
+                (self._folder / self.own.name).rename(self._folder / own.name)
+                self.own = own
 
     def mark_deployed(self) -> None:
         """Record that this worker's release runs, so that workers of older releases never hold again."""
         with held(self._folder):
             entries = self.entries()
             rank = rank_of(self.own, entries)
-            mark = self.own._replace(ticket=rank, rank=rank, state=DEPLOYED)
+            ticket = min([rank, *(entry.ticket for entry in entries if entry.rank == rank)])
+            mark = self.own._replace(ticket=ticket, rank=rank, state=DEPLOYED)
             (self._folder / mark.name).touch(0o600)
             for entry in entries:
                 if entry.state == DEPLOYED and entry.plan == mark.plan and entry != mark:

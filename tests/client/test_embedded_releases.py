@@ -21,6 +21,7 @@ from aip.client.worker_roster import (
 # ruff: noqa: F811 - the tests' parameter `start` is the imported fixture
 
 SETTING = "import aip.client.embedded.worker as worker; worker.{}"
+TASKS = "tasks: {ask: {agent: desk, capability: edition}}"
 
 
 def entry(release, rank, state=WAITS, *, ticket=None, folder=None, plan="help"):
@@ -67,7 +68,7 @@ def test_a_new_release_takes_over_and_an_old_standby_never_brings_old_code_back(
     assert (web.ask(), jobs.ask()) == ("one", "one")
     new = start(release(folder, "two"))
     assert [worker.ask() for worker in (new, web, jobs)] == ["two"] * 3
-    until(lambda: "with a newer release" in jobs.log)
+    until(lambda: "has replaced its own release" in jobs.log)
 
     new.kill()
     until(lambda: "the newest release has no worker" in jobs.log)
@@ -111,6 +112,26 @@ def test_a_release_that_fails_to_start_gives_the_platform_back(tmp_path, start):
     assert new.ask() == "one"
     assert "ZeroDivisionError" in new.ask("embedded.problem")
     assert old.log.count("hands the platform over") == 1
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize("target", ["platform", "plan:help"])
+@pytest.mark.parametrize("has_run", [True, False], ids=["update", "first start"])
+def test_a_release_is_deployed_under_lockdown_and_serves_after_the_lift(tmp_path, start, target, has_run):
+    """K13: only a running platform can lift an order that is in a database."""
+    folder = release(tmp_path / "app", "one")
+    old = start(folder if has_run else write(folder, {"plan.yaml": PLAN.replace("help", "job") + TASKS}))
+    assert not has_run or old.ask() == "one"
+    old.ask(f"platform.kill({target!r}, level='lockdown')")
+    old.stop()
+    new = start(release(folder, "two"))
+    assert new.is_ready, new.log
+    assert new.ask().startswith("Killed")
+    assert new.ask("platform.submit_spec(embedded._opened[0]._application.spec(), update=True)").startswith(
+        "Killed"
+    )
+    new.ask(f"platform.lift({target!r})")
+    assert new.ask() == "two"
 
 
 def test_a_lazy_client_follows_takeovers_and_forks_and_never_holds(tmp_path, start):

@@ -10,7 +10,7 @@ import psutil
 import pytest
 from database_machines import EMBED, until
 
-from aip.client.worker_roster import EARLIER_MAX, Roster, newer_than
+from aip.client.worker_roster import EARLIER_MAX, Roster, is_returning, newer_than
 from aip.storage.settings import Home
 
 OPTIONAL = "platform = (embedded := aip.embed('plan.yaml', required=False)).open()"
@@ -44,6 +44,85 @@ def test_a_release_that_has_run_before_waits_while_a_newer_one_has_workers(
     roster.enter("shop", release, "a", ticket=1_000)
     assert bool(newer_than(roster.own, roster.entries())) == stays_client
     roster.leave()
+
+
+def test_a_worker_that_outlives_a_rollback_reclaims_the_platform_until_it_ends(tmp_path):
+    def enter(machine, release, ticket, elsewhere):
+        (home := Home(tmp_path / machine)).platform.mkdir(parents=True)
+        (roster := Roster(home)).learn(elsewhere)
+        roster.enter("shop", release, machine, ticket=ticket)
+        return roster
+
+    def newer(roster, other):
+        roster.learn([*other.deployed(), *other.here()])
+        return newer_than(roster.own, roster.entries())
+
+    frozen = enter("b", "two", 2_000, ["1000-1000-shop-one-a-deployed"])
+    frozen.mark_deployed()
+    old = enter("c", "one", 3_000, frozen.deployed())
+    for _ in range(2):
+        old.mark_deployed()
+        assert frozen.reclaim(newer(frozen, old))
+        assert not newer(frozen, old)
+        assert newer(old, frozen)
+        assert not old.reclaim(newer(old, frozen))
+        frozen.mark_deployed()
+        assert not old.reclaim(newer(old, frozen))
+        assert not is_returning(old.own, old.entries())
+        old.learn(frozen.deployed())
+        assert is_returning(old.own, old.entries())
+        old.enter("shop", "one", "c")
+    old.mark_deployed()
+    # A worker that starts after a rollback has not outlived it, and a release that has never run is no rollback.
+    late = enter("d", "two", 4_000, [*old.deployed(), *old.here()])
+    assert newer(late, old)
+    assert not late.reclaim(newer(late, old))
+    third = enter("e", "three", 5_000, [*old.deployed(), *old.here()])
+    assert not frozen.reclaim(newer(frozen, third))
+    for roster in frozen, old, late, third:
+        roster.leave()
+
+
+@pytest.mark.nightly
+def test_an_old_worker_that_restarts_while_the_new_release_is_frozen_gives_the_platform_back(machines):
+    old, new = machines.start("a"), machines.start("b", "two")
+    assert editions(new) == ["two"]
+    old.kill()
+    new.signal(signal.SIGSTOP)
+    until(lambda: not machines.sql("SELECT FROM {schema}.machines WHERE expires > now()"))
+    restarted = machines.start("c")
+    assert editions(restarted) == ["one"]
+    new.signal(signal.SIGCONT)
+    until(lambda: "takes over again" in new.log)
+    assert editions(new, restarted) == ["two", "two"]
+    new.stop()
+    until(lambda: "rolls the platform back" in restarted.log)
+    assert editions(restarted) == ["one"]
+    assert "takes over again" not in restarted.log
+
+
+@pytest.mark.nightly
+def test_a_lockdown_is_lifted_after_a_new_release_has_started_on_another_machine(machines):
+    old = machines.start("a")
+    assert old.ask("call('add')") == "1"
+    assert machines.aip("c", "kill", "--all", "--level", "lockdown").returncode == 0
+    old.stop()
+    new = machines.start("b", "two")
+    assert new.ask("call('add')").startswith("Killed")
+    assert machines.aip("c", "kill", "--lift", "--all").returncode == 0
+    assert [*editions(new), new.ask("call('add')")] == ["two", "2"]
+
+
+@pytest.mark.nightly
+def test_a_settings_file_outlasts_its_machine_until_the_holder_deletes_it(machines):
+    (own := machines.folder / "a").mkdir(mode=0o700)
+    (own / "effects.yaml").write_text("{}\n")
+    machines.start("a").stop()
+    holder = machines.start("b")
+    (holder.home / "effects.yaml").unlink()
+    assert holder.ask("call('add')") == "1"
+    holder.stop()
+    assert not (machines.start("c").home / "effects.yaml").exists()
 
 
 @pytest.mark.nightly

@@ -272,7 +272,14 @@ class Worker:
         roster, vacant_at_s = self._roster, time.monotonic() + VACANT_AFTER_S
         while True:
             is_free = self._attachment is None or self._attachment.look()
-            is_outranked = bool(newer_than(roster.own, rivals := roster.rivals()))
+            newer = newer_than(roster.own, rivals := roster.rivals())
+            if newer and roster.reclaim(newer):
+                self._warn(
+                    "an older release has come back while this worker was out of reach; this worker takes over again"
+                )
+                self._served_by = ""
+                continue
+            is_outranked = bool(newer)
             try:
                 record = find(self.home)
             except OutOfReach:
@@ -288,7 +295,9 @@ class Worker:
                 return
             elif time.monotonic() > vacant_at_s and is_returning(roster.own, rivals):
                 self._warn("the newer release has no workers left, so this worker rolls the platform back")
-                roster.enter(roster.own.plan, roster.own.release, roster.own.folder)
+                # The database's ticket is also higher than those of workers that are out of reach.
+                ticket = 0 if self._attachment is None else self._attachment.ticket()
+                roster.enter(roster.own.plan, roster.own.release, roster.own.folder, ticket=ticket)
             elif time.monotonic() > vacant_at_s:
                 self._watch_vacancy()
             if not self._pause(is_served=record is not None and record.platform_id == self._served_by):
@@ -326,7 +335,10 @@ class Worker:
         elif code.plan != self._application.name:
             self._warn(f"{holder}, with the plan {code.plan}; this worker is only its client")
         elif is_outranked:
-            self._warn(f"{holder}, with a newer release from {code.folder}; this worker is only its client")
+            self._warn(
+                f"{holder}, with the release from {code.folder}; this worker is only its client, "
+                "since a later deployment or a rollback has replaced its own release"
+            )
         elif any(entry.state == FAILED and entry.release == roster.own.release for entry in roster.entries()):
             text = f"{holder}, with an older release, since this worker's release has failed to start"
             self._warn(text)
