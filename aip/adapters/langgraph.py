@@ -310,7 +310,7 @@ def _saving_run_counts(graph: Any) -> Any:
     """Return a copy of the graph whose checkpoints have the `RUN_COUNTS`, since a retry continues the same run."""
     from langgraph.channels import LastValue
 
-    counts = {name: LastValue(object, name) for name in RUN_COUNTS if name in graph.channels}
+    counts = {name: LastValue[Any](object, name) for name in RUN_COUNTS if name in graph.channels}
     return graph.copy({"channels": {**graph.channels, **counts}})
 
 
