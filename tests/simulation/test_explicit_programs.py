@@ -60,6 +60,6 @@ def test_a_broken_rule_is_found(family, planted, monkeypatch):
     assert any(run(seed, family).violations for seed in range(200))
 
 
-@pytest.mark.parametrize("seed", [100, 169, 171, 211, 1042, 9007592, 9015128])
+@pytest.mark.parametrize("seed", [100, 169, 171, 211, 1042, 9007592, 9015128, 249856992])
 def test_regression_seeds_have_no_violations(seed):
     assert run(seed).violations == []

@@ -354,7 +354,8 @@ class Records:
         edited = [step for step in self._acts.values() if step.version != self.version]
         if asked.kind == "step" and asked.origin.values and asked.origin.values.given:
             near = (step for step in self.unused(asked) if step.begun.branch == asked.origin.branch)
-            replayed = (record for record in near if record.is_replayed)
+            # A retry keeps the late result of a cancelled step without its place. No code has seen it, so it binds nothing.
+            replayed = (record for record in near if record.is_replayed and record.place)
             return next(
                 (record for record in replayed if self.is_explicit or record.version == self.version), None
             )
