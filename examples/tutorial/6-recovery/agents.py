@@ -1,8 +1,6 @@
 import os
 import signal
 
-from pydantic import BaseModel
-
 import aip
 
 
@@ -18,20 +16,14 @@ class Support(aip.LLMAgent):
         return f"refunded {usd} USD"
 
 
-class Calls(BaseModel):
-    count: int = 0
-
-    def add(self) -> int:
-        self.count += 1
-        return self.count
-
-
 class Mailer(aip.Agent):
-    State = Calls
+    async def on_start(self, ctx: aip.Context) -> None:
+        self.has_crashed = bool(ctx.restored)
 
     @aip.capability
     async def receipt(self, order_id: str, ctx: aip.Context) -> str:
         """Send a receipt."""
-        if await ctx.update(Calls.add) == 1:
+        if not self.has_crashed:
+            await ctx.checkpoint(True)
             os.kill(os.getpid(), signal.SIGKILL)
         return f"sent the receipt for {order_id}"
