@@ -146,7 +146,7 @@ class RunLedger:
     def fillers(self, hold: Reserve, account: str, unit: str) -> Iterator[str]:
         for name, other in reversed(self.holds.items()):
             if other.amounts.get(unit) and account in self._plan.lineage(other.account):
-                # What a call frees of its task's own budget goes back to the earmark, and not to the plan.
+                # A call's unused reservation returns to its task's earmark, and not to the plan.
                 task = _task_account(other.account)
                 if (
                     account != self._run
