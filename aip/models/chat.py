@@ -399,6 +399,11 @@ class _PartialCall:
     def is_whole(self) -> bool:
         return object_in("".join(self.arguments)) is not None
 
+    def is_continued_by(self, index: int | None, name: str, arguments: Any) -> bool:
+        """Return whether a fragment can only be the rest of this call, since its arguments begin no JSON object."""
+        is_rest = isinstance(arguments, str) and arguments.lstrip()[:1] not in ("", "{")
+        return is_rest and (index, name) == (self.index, self.name) and not self.is_whole
+
 
 UNFINISHED = ("length", "content_filter")
 _DATA = (b"data:", b"\xef\xbb\xbfdata:")  # A stream may begin with a byte order mark.
@@ -591,6 +596,11 @@ class StreamedAnswer(EventStream):
             identity = ""
         call = self._call_of(index, identity, name)
         if call is None:
+            if self._calls and self._calls[-1].is_continued_by(index, name, function.get("arguments")):
+                raise Garbage(
+                    f"the endpoint's stream gives the parts of one call of {name} different ids",
+                    hint="mend the endpoint, or call the model without streaming",
+                )
             if len(self._calls) >= TOOL_CALLS_MAX:
                 raise Garbage(f"the endpoint's stream has more than {TOOL_CALLS_MAX} tool calls")
             call = _PartialCall(index or 0)

@@ -92,6 +92,15 @@ async def test_a_call_whose_pieces_have_new_ids_keeps_its_arguments():
     assert arguments_in(await answer_to(stream + chunk("", "tool_calls"))) == [{"usd": 1}]
 
 
+async def test_a_call_whose_pieces_have_new_ids_and_its_name_is_refused():
+    """Its first piece would otherwise run as a call of its own, with the default arguments."""
+    stream = b"".join(
+        call_delta(0, text, id=id) for id, text in zip("abc", ["", '{"usd"', ": 1}"], strict=True)
+    )
+    with pytest.raises(AIPError, match="parts of one call"):
+        await answer_to(stream + chunk("", "tool_calls"))
+
+
 async def test_calls_that_share_an_id_get_ids_of_their_own():
     stream = b"".join(call_delta(index, "{}", id=id) for index, id in enumerate(["c_2", "c", "c"]))
     calls = (await answer_to(stream + chunk("", "tool_calls")))["tool_calls"]
