@@ -560,6 +560,59 @@ async def test_work_that_has_acted_does_not_pay_again_under_other_marks(before, 
     assert book == ["paid", "paid"]
 
 
+@pytest.mark.parametrize(
+    ("before", "after"), [("effect", "durable"), ("durable", "effect"), ("durable", "plain")]
+)
+async def test_a_callee_that_has_succeeded_does_not_pay_again_under_other_marks(before, after):
+    """W36: a caller without steps repeats its call after a wait."""
+
+    def till(version, **marks):
+        class Till(aip.Agent):
+            @aip.capability(**marks)
+            async def pay(self, ctx: aip.Context) -> str:
+                return note("paid") if marks.get("effect") else await ctx.effect("charge", note, "paid")
+
+        return configured(Till, version)
+
+    async def program(ctx):
+        await ctx.call(f"{tills[0]}/bank", "pay")
+        await wait(ctx)
+
+    tills = old, new = ["till@000000000001", "till@000000000002"]
+    async with accounts(Account, till(old, **MARKS[before]), till(new, **MARKS[after])) as p:
+        with pytest.raises(InputNeeded):
+            await attempt(p, program)
+        table = p.checkpoints.table
+        table.apply(table.decide_release(f"{tills.pop(0)}/bank", 1))
+        table.apply(table.decide_succeed(new, [old]))
+        with pytest.raises(StepsDiverged, match="was declared"):
+            await attempt(p, program)
+    assert book == ["paid"]
+
+
+@pytest.mark.parametrize("capability", ["plain", "durable"])
+async def test_a_result_that_a_person_has_entered_does_not_answer_other_arguments(capability):
+    """E2."""
+
+    def pay(usd):
+        note(usd)
+        raise EffectInDoubt("the bank's answer was lost")
+
+    def paying(usd):
+        return lambda ctx: ctx.effect("pay", pay, usd, key="claim")
+
+    async with accounts() as p:
+        with pytest.raises(EffectInDoubt) as doubt:
+            await attempt(p, paying(100), capability)
+        p.resolve_effect(doubt.value.details["doubt"], True, "receipt")
+        with pytest.raises(StepsDiverged, match="other arguments"):
+            await attempt(p, paying(250), capability, "other work")
+        # Work without steps may start again with other arguments, such as a new text from a model.
+        assert await attempt(p, paying(101 if capability == "plain" else 100), capability) == "receipt"
+        assert await attempt(p, paying(100), capability, "equal work") == "receipt"
+    assert book == [100]
+
+
 async def test_an_order_on_the_name_of_an_effect_is_no_denial():
     """K12: code that handles `Denied` must not take the order for the policy's last word."""
 

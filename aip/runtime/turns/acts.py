@@ -399,6 +399,11 @@ def ids_as_twin(turn: CellTurn, sent: bytes) -> list[str]:
     return [id_of_work(form, person, form.run, form.recipient, payload) for form in forms]
 
 
+def is_repeated_by_caller(turn: CellTurn) -> bool:
+    """Return whether the turn's call is logged by work without steps, which makes it again at each restart."""
+    return any(_callers(turn))
+
+
 def id_of(*about: Any) -> str:
     return hashlib.sha256(repr(about).encode(errors="backslashreplace")).hexdigest()[:24]
 

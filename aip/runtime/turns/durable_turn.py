@@ -40,6 +40,7 @@ from ..waits import CANCEL, OF_DURABLE_WORK, WAITS, cancelled, combined, stop_of
 from .actions import SENT, Actions
 from .acts import id_of, ids_as_twin
 from .clean_up import cancel_recorded_calls
+from .declared_kind import key_for_caller, leave_kind
 from .repeated_tools import result_on_record
 from .turn import DIVERGED, CellTurn, PartTurn
 
@@ -111,6 +112,7 @@ async def attempt(
             raise turn.stopped
         if isinstance(recorder, Recorder) and recorder.has_cancelled_calls:
             await cancel_recorded_calls(turn, recorder, None)
+        await leave_kind(turn, key_for_caller(turn))
     except BaseException as raised:
         if cell.tasks.ends(raised, turn.task):
             recorder.abandon()

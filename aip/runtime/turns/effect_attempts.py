@@ -76,5 +76,11 @@ async def count(turn: CellTurn, key: str, at_least: int) -> int:
         raise
 
 
+async def is_first(turn: CellTurn, key: str, identity: bytes) -> bool:
+    """Return whether `identity` is the first that has been given for the counter `key`, which keeps a digest of it."""
+    own = 1 + int.from_bytes(hashlib.sha256(identity).digest()[:7])
+    return (await count(turn, key, 0) or await count(turn, key, own)) == own
+
+
 def _key(*parts: object) -> str:
     return PREFIX + hashlib.sha256(msgspec.msgpack.encode(parts)).hexdigest()[:32]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import logging
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -18,7 +17,7 @@ from ..state.shared_keys import SHARED, is_further_replica
 from ..terms import PLAIN, Terms
 from ..transcripts.transcript import party
 from .acts import acting, id_of
-from .effect_attempts import count
+from .effect_attempts import count, is_first
 from .turn import CellTurn
 
 if TYPE_CHECKING:
@@ -41,13 +40,10 @@ async def under_given_key(turn: CellTurn, spec: Capability | None) -> Envelope:
     )
     if spec is not None and spec.context_parameter is None and not spec.terms.effect:
         return envelope
-    if sender.startswith("client/"):
-        if not turn.is_explicit:
-            return envelope
-        # The ledger has a number for the first sender of each key.
-        counter, own = f"aip.sender:{key}", 1 + int.from_bytes(hashlib.sha256(sender.encode()).digest()[:7])
-        if (await count(turn, counter, 0) or await count(turn, counter, own)) != own:
-            return envelope
+    if sender.startswith("client/") and not (
+        turn.is_explicit and await is_first(turn, f"aip.sender:{key}", sender.encode())
+    ):
+        return envelope
     turn.has_given_key = True
     return msgspec.structs.replace(envelope, idempotency_key=key)
 

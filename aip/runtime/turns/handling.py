@@ -7,7 +7,7 @@ import functools
 import inspect
 from collections import deque
 from collections.abc import Awaitable, Callable
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from typing import Any, cast
 
 import msgspec
@@ -15,7 +15,7 @@ import msgspec
 from ...agent import Agent, Capability, Context, unknown_capability
 from ...agent.files import answer_with_files, load_files
 from ...agent.method_calls import admitted
-from ...errors import AIPError, ApprovalNeeded, Cancelled, DeadlineExceeded
+from ...errors import ApprovalNeeded, Cancelled, DeadlineExceeded
 from .. import codec
 from ..codec import all_parts
 from ..delivery.calls import receipt_check
@@ -33,8 +33,7 @@ from ..transcripts.transcript import AGAIN, PlatformSteps
 from ..waits import CANCEL, cancelled
 from .actions import Actions
 from .acts import acts_of, ids_as_twin
-from .declared_kind import check_kind, key_of_kind
-from .effect_attempts import count
+from .declared_kind import check_kind, key_for_caller, key_of_kind, leave_kind
 from .effect_keys import under_given_key
 from .own_effect import of_capability
 from .review import Review
@@ -173,6 +172,7 @@ async def _begin(
         if ONLY_CONTINUE in turn.envelope.labels:
             await _check_twin_has_begun(turn, sent)
         answer = await _attempt(turn, instance, spec, terms, sent)
+        await leave_kind(turn, key_for_caller(turn))
         if (acts := turn.acts) is None:
             return answer
         # An effect whose outcome is recorded does not run again, and so comes to none of its acts.
@@ -185,9 +185,7 @@ async def _begin(
         turn.has_failed = turn.runs_unrecorded
         if turn.cell.tasks.ends(raised, turn.task):
             raise
-        if kind_key:
-            with suppress(AIPError):  # The attempt's own error matters more than a failure to write.
-                await count(turn, kind_key, 1)
+        await leave_kind(turn, kind_key)
         if turn.acts is None:
             raise
         return bytes(await turn.acts.failed(raised))

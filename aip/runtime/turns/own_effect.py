@@ -59,7 +59,7 @@ from ..state.doubt import SAYS_CHARS_MAX, SCHEMA_BYTES_MAX, WHY_CHARS_MAX, Doubt
 from ..transcripts.transcript import StepsDiverged
 from ..unknown_outcome import UNKNOWN, leaves_unknown, was_never_sent
 from ..waits import WAITS
-from .effect_attempts import count
+from .effect_attempts import count, is_first
 from .effect_keys import capability_of, keyed_effect, sharing
 from .rules import judge_effect
 from .turn import CURRENT, CellTurn, NoteRaised, person_detail
@@ -144,10 +144,15 @@ async def _perform(
     if grant.status == "done":
         if review:
             await review.note_done_before()
-        return _recorded(name, codec.decode(grant.result or b"\xc0"), arguments, task)
+        record = codec.decode(grant.result or b"\xc0")
+        if type(record) is dict and _GIVEN in record:
+            return _recorded(name, record, arguments, task)
+        if await _was_in_doubt(turn, key, arguments):
+            return record
+        raise _other_arguments(name)
 
     def in_doubt(why: str) -> Coroutine[Any, Any, EffectInDoubt]:
-        return report(cell.checkpoints, _doubt(turn, name, key, why, digest_of(message), review))
+        return _report(turn, _doubt(turn, name, key, why, digest_of(message), review), arguments)
 
     async def end(result: bytes | None, kind: str, **more: Any) -> None:
         try:
@@ -329,9 +334,33 @@ def speak_only_for(name: str, error: BaseException) -> None:
         error.details.setdefault(FAILED_EFFECT, name)
 
 
-def _recorded(name: str, result: Any, arguments: bytes, task: str) -> Any:
-    if type(result) is not dict or _GIVEN not in result:
-        return result
+async def _report(turn: CellTurn, doubt: Doubt, arguments: bytes) -> EffectInDoubt:
+    error = await report(turn.cell.checkpoints, doubt)
+    with suppress(AIPError):
+        await _was_in_doubt(turn, doubt.key, arguments)
+    return error
+
+
+async def _was_in_doubt(turn: CellTurn, key: str, arguments: bytes) -> bool:
+    """Return whether a result that a person enters for `key` applies to a `ctx.effect` with these arguments.
+
+    Such a result has no arguments to compare, so it belongs to the first that asks. Work without steps may ask again with others.
+    """
+    if not turn.is_explicit or len(arguments) != DIGEST_BYTES:
+        return True
+    work = (turn.idempotency_key or turn.envelope.id).encode()
+    is_restarted = await is_first(turn, f"work in doubt {key}", work) and turn.recorder is None
+    return await is_first(turn, f"arguments in doubt {key}", arguments) or is_restarted
+
+
+def _other_arguments(name: str) -> StepsDiverged:
+    return StepsDiverged(
+        f"effect {name!r} was done under this key with other arguments, so its recorded result does not apply here",
+        hint="give each distinct effect its own key=, and read arguments that change, such as the time, in `ctx.step`",
+    )
+
+
+def _recorded(name: str, result: dict[bytes, Any], arguments: bytes, task: str) -> Any:
     given = result[_GIVEN]
     if len(arguments) > DIGEST_BYTES and len(given) > DIGEST_BYTES:
         # A call that is repeated under its key gets its result whatever its arguments are, since they may hold the time.
@@ -342,10 +371,7 @@ def _recorded(name: str, result: Any, arguments: bytes, task: str) -> Any:
     else:
         is_other = len(arguments) == len(given) and arguments != given
     if is_other:
-        raise StepsDiverged(
-            f"effect {name!r} was done under this key with other arguments, so its recorded result does not apply here",
-            hint="give each distinct effect its own key=, and read arguments that change, such as the time, in `ctx.step`",
-        )
+        raise _other_arguments(name)
     return result[_RESULT]
 
 
