@@ -79,7 +79,7 @@ _SYSTEM = ("builtins", "asyncio", "ssl", "anyio")
 # OS errors that can occur after a connection was established, so the request may have arrived.
 _ERRNOS = (errno.ENETRESET, errno.ENETDOWN, errno.EHOSTUNREACH)
 
-_HTTP_UNKNOWN = {408, 499, *range(500, 600)} - {501, 505, 511}
+HTTP_UNKNOWN = {408, 499, *range(500, 600)} - {501, 505, 511}
 _GRPC_UNKNOWN = ("CANCELLED", "UNKNOWN", "DEADLINE_EXCEEDED", "INTERNAL", "UNAVAILABLE", "DATA_LOSS")
 _AWS_THROTTLED = re.compile(
     r".*Throttl.*|SlowDown|(Request|Bandwidth)LimitExceeded|(TooManyRequests|ProvisionedThroughputExceeded)Exception"
@@ -258,11 +258,11 @@ def _is_unknown_answer(error: BaseException, status: int) -> bool:
             return True  # The error may answer only a retry, while the first request succeeded.
     if _library(error) == "stripe":
         reason = _item(_item(_attribute(error, "json_body"), "error"), "code")
-        return status in _HTTP_UNKNOWN or status < 300 or reason == "idempotency_key_in_use"
+        return status in HTTP_UNKNOWN or status < 300 or reason == "idempotency_key_in_use"
     # These are Slack's errors.
     if _item(_attribute(response, "data"), "error") in ("internal_error", "fatal_error"):
         return True
-    return status in _HTTP_UNKNOWN or (status < 300 and _is(error, _BAD_ANSWER))
+    return status in HTTP_UNKNOWN or (status < 300 and _is(error, _BAD_ANSWER))
 
 
 def _http_status(error: BaseException) -> int | None:

@@ -731,6 +731,11 @@ TOOL_CONFIG = map_of(  # `use: mcp://…` implies the two further keys of an ent
             _TOOLS,
             'These tools change the outside world, so a retry does not repeat a call of them; `["*"]` stands for all tools.',
         ),
+        "repeat_after_errors": Key(
+            BOOLEAN,
+            "With `false`, a tool under `effects` that has reported an error may have acted, so a retry waits for a "
+            "person. With `true`, a retry calls it again. Without this key it does so too, with a warning.",
+        ),
         "approval": Key(
             named(v.TOOL_OR_ANY_FORM, "write tools as their server names them, or '*' for all", APPROVAL),
             'A person must approve each call of the tools that are named here. `"*"` stands for all other tools.',

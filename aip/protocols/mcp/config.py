@@ -53,6 +53,10 @@ class ServerConfig(BaseModel):
         max_length=TOOLS_MAX,
         description="Tools that change the outside: called through `ctx.effect`, so that a retry does nothing twice",
     )
+    repeat_after_errors: bool | None = Field(
+        None,
+        description="Whether a retry repeats an effect whose tool has reported an error; by default with a warning",
+    )
     approval: dict[ToolName, dict[str, Any]] = Field(
         default_factory=dict,
         max_length=TOOLS_MAX,

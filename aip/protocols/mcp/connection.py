@@ -32,11 +32,12 @@ from mcp_types.version import MODERN_PROTOCOL_VERSIONS
 from pydantic import TypeAdapter, ValidationError
 
 from ...errors import AgentLost, AIPError, DeadlineExceeded, InvalidPayload
+from ...runtime.unknown_outcome import UNKNOWN
 from ...storage.settings import VERSION
 from .config import PERSONAL, ServerConfig, resolve_secrets
 from .open_call import OpenCall, Respond
 from .server_resources import CALL_TOOL, LISTED_MAX, Reading, readings
-from .transport import OVERSIZED, SESSION_UNKNOWN, ChildTransport, HttpTransport
+from .transport import OUTCOME_UNKNOWN, OVERSIZED, SESSION_UNKNOWN, ChildTransport, HttpTransport
 from .untrusted import (
     ALL,
     ERROR_CHARS_MAX,
@@ -94,6 +95,12 @@ class ToolServerUnasked(ToolServerLost):
 
     Other processes receive this error as its base class, `ToolServerLost`.
     """
+
+
+def _after_call(error: AIPError) -> AIPError:
+    """Mark an error in place of a tool's answer, which leaves an effect in doubt (semantics E4)."""
+    error.details[UNKNOWN] = True
+    return error
 
 
 class Connection:
@@ -335,7 +342,8 @@ class Connection:
             result: types.Result = await self._request(tool, arguments, call)
             return result
         except ValidationError as error:
-            raise self._failed(tool, f"answered what is not MCP: {error.error_count()} problems") from None
+            failed = self._failed(tool, f"answered what is not MCP: {error.error_count()} problems")
+            raise _after_call(failed) from None
         except MCPError as error:
             self.doubt_list()
             raise await self._translated(tool, error) from None
@@ -456,7 +464,10 @@ class Connection:
                     f"{self._config.name}.{tool.name} does not take these arguments: {reason}"
                 )
             case c if c == OVERSIZED:
-                return InvalidPayload(f"{self._config.name}.{tool.name}: {reason}", hint="ask it for less")
+                text = f"{self._config.name}.{tool.name}: {reason}"
+                return _after_call(InvalidPayload(text, hint="ask it for less"))
+            case c if c in (OUTCOME_UNKNOWN, types.PARSE_ERROR):
+                return _after_call(self._failed(tool, reason))
             case types.INVALID_REQUEST if self._config.url is not None:
                 self._transport.lose(reason)  # A server that was restarted no longer knows our session.
                 return self._lost()

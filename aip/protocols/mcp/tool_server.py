@@ -25,7 +25,8 @@ If a call definitely did not reach the tool, it is retried once on a new connect
     is not needed for a while         is passivated, which stops the server until the next message
 
 Tools listed under `effects` are called through `ctx.effect`. The intent to call is stored durably first, and a retry gets the
-recorded answer. If the answer was lost, a retry raises `EffectInDoubt` instead of repeating the call.
+recorded answer. If the answer was lost, a retry raises `EffectInDoubt` instead of repeating the call. After an error
+of the tool itself, `repeat_after_errors` decides.
 
 An MCP session is shared by all callers, or belongs to one person or conversation (`sessions.py`). With `login: personal`, each
 person's session uses that person's own login (`personal_login.py`).
@@ -59,6 +60,7 @@ from ...runtime.guard.sessions import sessions_of
 from ...runtime.terms import Terms
 from ...runtime.turns.actions import cell_turn
 from ...runtime.turns.handling import context_of
+from ...runtime.turns.own_effect import IS_FINAL
 from ...runtime.turns.turn import CURRENT
 from ...runtime.unknown_outcome import UNKNOWN
 from .config import PERSONAL, ServerConfig
@@ -71,6 +73,10 @@ from .untrusted import Tool, ToolFailed, clean, plain_result
 
 REASON_S = 0.1  # A call times out this long before the turn's deadline, to leave time to report why.
 PROGRESS_CHARS_MAX = 200
+REPEAT_WARNING = (
+    "%s.%s has reported an error, and a retry calls it again; if the tool may act before it fails, "
+    "write `repeat_after_errors: false` for its server in the plan, and otherwise `true`"
+)
 # The maximum number of calls kept while they wait for a person. An evicted call is made again when its answer arrives.
 ASKING_MAX = 256
 # For this long after a declined login, agents work without the server's tools and do not ask again.
@@ -315,6 +321,12 @@ class ToolServer(Agent):
             except ToolServerUnasked as unasked:
                 # The call never reached the tool, so mark its outcome as known: nothing happened (guarantee E4).
                 unasked.details[UNKNOWN] = False
+                raise
+            except ToolFailed as failed:
+                if self.config.repeat_after_errors is False:
+                    failed.details[IS_FINAL] = True
+                elif self.config.repeat_after_errors is None and UNKNOWN not in failed.details:
+                    _log.warning(REPEAT_WARNING, self.config.name, tool.name)
                 raise
 
         # Two people may choose the same idempotency key, and must not get each other's results.

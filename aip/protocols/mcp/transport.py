@@ -44,6 +44,7 @@ import mcp_types as types
 from mcp.client.streamable_http import MCP_SESSION_ID, streamable_http_client
 from mcp.shared.message import SessionMessage
 
+from ...runtime.unknown_outcome import HTTP_UNKNOWN
 from .bounded import bound_response
 from .child import POLL_S, end_child, start_child
 from .lines import EDGE_BYTES, MESSAGE_BYTES_MAX, answered_id, find_messages
@@ -70,6 +71,7 @@ OVERSIZED = -32_099  # The answer was too large to read.
 SESSION_UNKNOWN = -32_098  # The server does not know our session, and did not process the request.
 # The server rejected our login. The JSON-RPC error's `data` holds the `AIPError` to raise.
 LOGIN_REFUSED = -32_097
+OUTCOME_UNKNOWN = -32_096  # The HTTP status of a tool call leaves open whether the tool has run.
 
 INHERITED = ("PATH", "HOME", "LANG")  # The variables that any program needs; others must be named in `env`.
 # Matches errors about an unknown session, such as "Bad Request: No valid session ID provided" (the TypeScript SDK's examples)
@@ -358,9 +360,12 @@ class HttpTransport(Transport):
             auth=login,
             headers={**headers, "Accept-Encoding": "identity"},
             timeout=httpx2.Timeout(CONNECT_S, read=max(READ_S, timeout_s + CONNECT_S)),
-            event_hooks={"response": [bound_response, self._look_at_session, self._look_at_login]},
+            event_hooks={
+                "response": [bound_response, self._look_at_session, self._look_at_login, self._look_at_status]
+            },
         )
-        self._session_unknown: set[str] = set()  # Ids of requests that were answered with "no such session".
+        # Maps a request's id to our own code for the error that answers it, and to the end of that error's message.
+        self._own_errors: dict[str, tuple[int, str]] = {}
         self._stack = AsyncExitStack()
 
     def translated(self, message: types.JSONRPCMessage) -> types.JSONRPCMessage:
@@ -375,9 +380,8 @@ class HttpTransport(Transport):
             # Redact our OAuth tokens, since a server may echo them from our request.
             if (hidden := login.without_tokens(text)) != text:
                 message = _read(hidden.encode())
-        if isinstance(message, types.JSONRPCError) and str(message.id) in self._session_unknown:
-            self._session_unknown.discard(str(message.id))
-            error = types.ErrorData(code=SESSION_UNKNOWN, message=message.error.message)
+        if isinstance(message, types.JSONRPCError) and (own := self._own_errors.pop(str(message.id), None)):
+            error = types.ErrorData(code=own[0], message=message.error.message + own[1])
             return types.JSONRPCError(jsonrpc="2.0", id=message.id, error=error)
         return self.listings.mended(message)
 
@@ -404,7 +408,14 @@ class HttpTransport(Transport):
         is_known = response.status_code not in (400, 401, 404)
         if is_known or (response.status_code != 404 and not _OF_THE_SESSION.search(await response.aread())):
             return
-        self._session_unknown.add(str(json.loads(request.content).get("id")))
+        self._own_errors[str(json.loads(request.content).get("id"))] = SESSION_UNKNOWN, ""
+
+    async def _look_at_status(self, response: httpx2.Response) -> None:
+        """Keep a status that leaves a tool call's outcome unknown, since the SDK's error does not tell it."""
+        request, status = response.request, response.status_code
+        is_open = status in HTTP_UNKNOWN and request.method == "POST"
+        if is_open and (sent := json.loads(request.content)).get("method") == "tools/call":
+            self._own_errors[str(sent.get("id"))] = OUTCOME_UNKNOWN, f" (HTTP {status})"
 
     async def __aenter__(self) -> tuple[HttpReader, HttpWriter]:
         async with AsyncExitStack() as stack:

@@ -69,6 +69,7 @@ if TYPE_CHECKING:
     from .effect_review import EffectReview
 
 FAILED_EFFECT = "failed_effect"  # The error detail that names the effect that definitely failed.
+IS_FINAL = "is_final"  # With this detail, an error has the consequences of `aip/v2` under `aip/v1` too.
 RAISED_WARNING = (
     "effect %r has raised %s, and may have acted before that, so a retry may act twice; "
     "raise aip.EffectFailed if nothing was done, or aip.EffectInDoubt to have a person check"
@@ -232,6 +233,7 @@ async def _perform(
             raise unknown.error from unknown.error.__cause__
         raise doubt from unknown.error
     except BaseException as error:
+        is_final |= isinstance(error, AIPError) and error.details.pop(IS_FINAL, False)
         if has_failed(error) or (not is_final and _is_taken_for_failed(error, handled)):
             speak_only_for(name, error)
             await end(None, "effect.failed", error=_reason(error))

@@ -24,6 +24,7 @@ from aip.orchestration.plan import Plan
 from aip.protocols.mcp import transport
 from aip.protocols.mcp.config import ServerConfig
 from aip.protocols.mcp.connection import ToolServerLost
+from aip.protocols.mcp.untrusted import ToolFailed
 from aip.secret import keep_in_file
 from aip.storage.settings import Home
 
@@ -192,3 +193,11 @@ def test_server_config_accepts_every_valid_plan_entry(said: dict[str, object]) -
     ServerConfig.model_validate(
         plan_of(entry.strip().removeprefix("{").removesuffix("}")).agents["tools.x"].config
     )
+
+
+async def test_repeat_after_errors_holds_the_retry_of_a_tool_that_has_failed() -> None:
+    entry = f"{hostile('leaks')}, effects: [greet], env: {{KEY: k}}, repeat_after_errors: false"
+    async with planned(entry) as x:
+        for kind in ToolFailed, EffectInDoubt:
+            with pytest.raises(kind):
+                await x.platform.call("tools.x/any", "greet", fields={"idempotency_key": "order"}, name="Ada")

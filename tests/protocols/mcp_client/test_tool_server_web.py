@@ -18,7 +18,7 @@ from mcp.server.mcpserver import Context, Image
 from served import served
 from skipped_deadlines import DEADLINE_S, expired
 
-from aip.errors import AIPError, DeadlineExceeded, InvalidPayload
+from aip.errors import AIPError, DeadlineExceeded, EffectInDoubt, InvalidPayload
 from aip.protocols.mcp.connection import ToolServerLost
 from aip.protocols.mcp.lines import MESSAGE_BYTES_MAX
 from aip.protocols.mcp.untrusted import ToolFailed
@@ -89,7 +89,9 @@ async def listening(app: Any, listener: socket.socket | None = None) -> AsyncIte
             await task
 
 
-def raw(answer: Callable[[dict[str, Any]], tuple[dict[str, str], bytes]]) -> Callable[..., Awaitable[None]]:
+def raw(
+    answer: Callable[[dict[str, Any]], tuple[dict[str, str], bytes]], status: int = 200
+) -> Callable[..., Awaitable[None]]:
     """A server of the handshake protocol whose answers to calls are made by hand."""
 
     async def app(scope: Any, receive: Any, send: Any) -> None:
@@ -105,7 +107,11 @@ def raw(answer: Callable[[dict[str, Any]], tuple[dict[str, str], bytes]]) -> Cal
         await send(
             {
                 "type": "http.response.start",
-                "status": 202 if "id" not in request else 200,
+                "status": status
+                if request.get("method") == "tools/call"
+                else 200
+                if "id" in request
+                else 202,
                 "headers": [(key.encode(), value.encode()) for key, value in headers.items()],
             }
         )
@@ -253,3 +259,39 @@ async def test_an_answer_that_is_no_json_fails_its_call() -> None:
     async with listening(app) as url, served(url=url, protocol="2025-11-25") as x:
         assert isinstance(await refused(x.call("greet")), ToolFailed)
         assert isinstance(await refused(x.call("greet")), ToolFailed)
+
+
+IS_ERROR = {"result": {"content": [{"type": "text", "text": "it broke"}], "isError": True}}
+CRASHED = {"error": {"code": -32603, "message": "it broke"}}
+
+
+@pytest.mark.parametrize(
+    ("status", "answer", "repeats", "errors", "calls"),
+    [
+        (504, None, True, [EffectInDoubt, EffectInDoubt], 1),
+        (200, None, True, [EffectInDoubt, EffectInDoubt], 1),
+        (200, {"result": {"content": "no list"}}, True, [EffectInDoubt, EffectInDoubt], 1),
+        (429, None, True, [ToolFailed, ToolFailed], 2),
+        (200, IS_ERROR, None, [ToolFailed, ToolFailed], 2),
+        (200, IS_ERROR, True, [ToolFailed, ToolFailed], 2),
+        (200, IS_ERROR, False, [ToolFailed, EffectInDoubt], 1),
+        (200, CRASHED, False, [ToolFailed, EffectInDoubt], 1),
+    ],
+)
+async def test_an_effect_that_may_have_acted_is_not_sent_again(
+    status, answer, repeats, errors, calls, caplog
+):
+    sent = []
+
+    def respond(request):
+        sent.append(request)
+        body = json.dumps({"jsonrpc": "2.0", "id": request["id"], **answer}) if answer else "<html>"
+        return {"content-type": "application/json"}, body.encode()
+
+    config = {"protocol": "2025-11-25", "effects": ["greet"], "repeat_after_errors": repeats}
+    async with listening(raw(respond, status)) as url, served(url=url, **config) as x:
+        for kind in errors:
+            with pytest.raises(kind):
+                await x.platform.call("tools.x/any", "greet", fields={"idempotency_key": "order"})
+    assert len(sent) == calls
+    assert ("repeat_after_errors" in caplog.text) == (repeats is None)
