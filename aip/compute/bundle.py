@@ -29,7 +29,7 @@ import re
 import shutil
 import tempfile
 import zipfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from functools import lru_cache
 from itertools import islice
 from pathlib import Path, PurePosixPath
@@ -254,7 +254,7 @@ def _warn_of_ignored(folder: Path, files: tuple[Path, ...]) -> None:
         )
 
 
-def some_names(files: list[Path]) -> str:
+def some_names(files: Sequence[Path | str]) -> str:
     more = f" and {len(files) - KEYS_NAMED_MAX} more" if len(files) > KEYS_NAMED_MAX else ""
     return ", ".join(repr(str(file)) for file in files[:KEYS_NAMED_MAX]) + more
 

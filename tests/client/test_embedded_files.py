@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from embedded_workers import DESK, EMBED, PLAN, release, start, write  # noqa: F401 - `start` is a fixture
 
+import aip
 from aip.client.deployment.move_to_ray import complete_code
 from aip.compute.application_files import Selection
 from aip.errors import UsageError
@@ -169,6 +170,27 @@ rules: policy/rules.yaml
         assert ("closed" if edition == "two" else "same") in worker.ask()
         assert "data directory" not in worker.log
     assert all((bundle / "handbook/a.md").exists() for bundle in bundles(tmp_path))
+
+
+def test_a_start_warns_of_a_waiting_run_that_keeps_older_rules(tmp_path, caplog):
+    plan = """
+apiVersion: aip/v2
+kind: Plan
+metadata: {name: job}
+rules: {rules: [{name: cap, capability: pay, when: args.usd > LIMIT, then: deny}]}
+agents: {till: {use: "capped_till:Till"}}
+tasks:
+  sign: {gate: {question: Pay, approvers: ["role:operator"]}}
+  pay: {needs: [sign], agent: till, capability: pay, with: {usd: 400}}
+"""
+    till = "import aip\nclass Till(aip.Agent):\n    @aip.capability\n    def pay(self, usd: int) -> None: ..."
+    file, run = tmp_path / "app" / "plan.yaml", ""
+    for limit in ("1000", "1000", "100"):
+        write(file.parent, {"plan.yaml": plan.replace("LIMIT", limit), "capped_till.py": till})
+        with aip.embed(file, home=tmp_path / "home") as platform:
+            run = run or platform.submit(file, {})
+        assert ("do not bind" in caplog.text) == (limit == "100")
+    assert run in caplog.text
 
 
 def test_a_command_submits_another_plan_of_the_folder_until_the_code_changes(tmp_path, start):

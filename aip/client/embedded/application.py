@@ -21,6 +21,7 @@ from aip.actors.records.platform import PlatformRecord, read_record
 from aip.actors.records.run_spec import RunSpec
 
 from ...agent import Agent
+from ...compute.bundle import some_names
 from ...compute.imported_code import ImportedCode
 from ...errors import AIPError, Killed, Unavailable, UsageError
 from ...orchestration.machine.run_lifecycle import ENDED, RunState
@@ -136,6 +137,7 @@ class Application:
         with Platform(self.home, record) as platform:
             platform.get(platform.orchestrator.audited())
             if not (spec := self.spec(record.in_force.density)).serves:
+                self._warn_of_older_rules(spec)
                 return
             platform.watches_updates = False
             earlier = [run.run for run in unfinished_runs(self.home) if _is_same_service(run, spec)]
@@ -149,6 +151,17 @@ class Application:
                 threading.Thread(
                     target=self._deploy_after, args=arguments, name="aip-deploy", daemon=True
                 ).start()
+
+    def _warn_of_older_rules(self, spec: RunSpec) -> None:
+        runs = [*unfinished_runs(self.home), *templates(self.home)]
+        own = (run for run in runs if (run.project, run.plan) == (spec.project, spec.plan))
+        if older := [run.run for run in own if run.rules != spec.rules]:
+            _log.warning(
+                "the new rules of %s do not bind its earlier runs, schedules and published plans, which keep their own: %s; "
+                "begin these anew, or put the limit into the policy",
+                self.name,
+                some_names(older),
+            )
 
     def _deploy_after(self, record: PlatformRecord, run: str) -> None:
         try:
