@@ -13,6 +13,7 @@ Source: Temporal's integration replaces the SDK's runner too, and wraps each age
 
 from __future__ import annotations
 
+import asyncio
 import copy
 import dataclasses
 import functools
@@ -31,6 +32,7 @@ from ..runtime.terms import Function
 from ..runtime.turns.object_forms import is_recordable
 from . import openai_agents_callbacks as callbacks
 from .calls.own_client import own_answer, own_stream
+from .calls.raised_tools import CUT_OFF, TimeLimitReached
 from .calls.recorded_call import AGAIN, TYPED, watch_counters
 from .calls.turn_limits import NotRun, Run, RunModel, TurnLimits, governed_turn
 from .calls.ungoverned import ungoverned
@@ -399,6 +401,19 @@ def _guarded_tool(tool: Any, run: Run, waits: bool) -> Any:
     if waits:
         # Turn off the SDK's approval, which would end its run. The wrapper below waits for the approval instead.
         guarded.needs_approval = False
+    limit_s = None
+    if turn.is_effect(tool.name):
+        # The SDK would cancel the guard too, and tell the model only that the tool has timed out.
+        limit_s, guarded.timeout_seconds = tool.timeout_seconds, None
+
+    async def in_time(context: Any, arguments: str) -> Any:
+        try:
+            async with asyncio.timeout(limit_s) as limit:
+                return await invoke(context, arguments)
+        except Exception as error:
+            if limit.expired():
+                raise TimeLimitReached(CUT_OFF) from error
+            raise
 
     @functools.wraps(invoke)
     async def use(context: Any, arguments: str) -> Any:
@@ -414,7 +429,7 @@ def _guarded_tool(tool: Any, run: Run, waits: bool) -> Any:
             result = await turn.own_tool(
                 tool.name,
                 visible,
-                lambda: invoke(context, arguments),
+                lambda: (in_time if limit_s else invoke)(context, arguments),
                 _as_read,
                 needs,
                 function,

@@ -9,12 +9,18 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import agents
 import openai
 import pydantic_ai
 import pytest
 from crash_kit import CELL, Crash, across
+from langchain.agents import create_agent
+from langchain.agents.middleware import wrap_tool_call
+from langchain_core.messages import ToolMessage
 from langchain_openai import ChatOpenAI
 from langgraph.graph import MessagesState, StateGraph
+from langgraph.prebuilt import ToolNode, tools_condition
+from langgraph.types import RetryPolicy
 from nesting_kit import KINDS, Basket, expected, graph_input, ledger, obedient
 from vendor_kit import running, vendors
 
@@ -24,7 +30,7 @@ from aip.errors import AgentFailed, EffectInDoubt
 from aip.runtime.durable import sequencer
 from aip.runtime.durable.recorder import StepsDiverged
 from aip.runtime.waits import each
-from aip.testing import ScriptedModel, TestPlatform, platform
+from aip.testing import ScriptedModel, TestPlatform, platform, tool_call
 
 KEY = {"idempotency_key": "work"}
 ONE = json.dumps([[["pay", {"order": "A"}]]])
@@ -355,3 +361,97 @@ async def test_a_replay_streams_no_message_that_a_node_has_written_as_a_map(tmp_
     async with shop(program, policy=tmp_path, approver=lambda _: True) as p:
         text = await p.call("app/a", "durable")
         assert (text[:4], "internal" in text, len(p.approvals)) == ("Done", False, 1)
+
+
+def tries_again(request: dict[str, Any]) -> Any:
+    results = [one["content"] for one in request["messages"] if one["role"] == "tool"]
+    return results[-1] if "booked" in results or len(results) == 2 else [tool_call("pay", order="A")]
+
+
+@wrap_tool_call
+async def hurried(request: Any, handler: Any) -> Any:
+    try:
+        return await asyncio.wait_for(handler(request), 1)
+    except TimeoutError:
+        return ToolMessage("timed out", tool_call_id=request.tool_call["id"])
+
+
+def late_bank(kind: str, late_calls: int = 1, **options: Any) -> Any:
+    async def pay(order: str) -> str:
+        """Pay for an order."""
+        ledger.append(("pay", order))
+        if len(ledger) <= late_calls:
+            await asyncio.Event().wait()
+        return "booked"
+
+    async def think(state: MessagesState) -> Any:
+        return {"messages": [await ChatOpenAI(model="gpt-4o").bind_tools([pay]).ainvoke(state["messages"])]}
+
+    async def program(_: aip.Context) -> Any:
+        if kind == "pydantic":
+            agent = pydantic_ai.Agent("openai:gpt-4o", tools=[pay], tool_timeout=0.1, retries=3)
+            return (await agent.run("Pay.")).output
+        if kind == "openai":
+            clerk = agents.Agent("clerk", model="gpt-4o", tools=[agents.function_tool(pay, timeout=0.1)])
+            return (await agents.Runner.run(clerk, "Pay.")).final_output
+        graph: Any = create_agent(ChatOpenAI(model="gpt-4o"), [pay], middleware=[hurried])
+        if kind == "node":
+            retry = RetryPolicy(initial_interval=0.01, jitter=False, retry_on=Exception)
+            nodes = StateGraph(MessagesState).add_node(think).add_edge("__start__", "think")
+            nodes.add_node("tools", ToolNode([pay]), timeout=1.5, retry_policy=retry)
+            graph = nodes.add_conditional_edges("think", tools_condition).add_edge("tools", "think").compile()
+        return (await graph.ainvoke(graph_input("Pay.")))["messages"][-1].text
+
+    writer = ScriptedModel("writer", *[tries_again] * 9, serves=["*"])
+    return platform(running(program), writer, approver=lambda _: True, **{"api_version": "aip/v2"} | options)
+
+
+@pytest.fixture
+def hasty(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A node's time-out is a busy branch, so the work must be suspended before it expires."""
+    monkeypatch.setattr(sequencer, "PATIENCE_S", 0.05)
+
+
+TIME_LIMITS = ["pydantic", "openai", "node", "middleware"]
+
+
+@pytest.mark.usefixtures("hasty")
+@pytest.mark.parametrize("happened", [True, False])
+@pytest.mark.parametrize("kind", TIME_LIMITS)
+async def test_a_tool_that_has_timed_out_waits_for_a_person(kind: str, happened: bool) -> None:
+    """E4 holds for a framework's own time limits. The second try also waits for an approval, after untrusted text."""
+    async with late_bank(kind) as p:
+        for _ in range(2):
+            with pytest.raises(EffectInDoubt) as held:
+                await p.call("app/a", "durable", fields=KEY)
+        assert len(ledger) == 1
+        p.resolve_effect(held.value.details["doubt"], happened, "booked" if happened else None)
+        assert await p.call("app/a", "durable", fields=KEY) == "booked"
+    assert len(ledger) == (1 if happened else 2)
+
+
+@pytest.mark.parametrize("kind", TIME_LIMITS[:2])
+async def test_a_tool_that_times_out_again_is_in_doubt_again(kind: str) -> None:
+    async with late_bank(kind, late_calls=2) as p:
+        for count in (1, 2):
+            with pytest.raises(EffectInDoubt) as held:
+                await p.call("app/a", "durable", fields=KEY)
+            assert len(ledger) == count
+            p.resolve_effect(held.value.details["doubt"], False, None)
+        assert await p.call("app/a", "durable", fields=KEY) == "booked"
+
+
+@pytest.mark.parametrize("kind", TIME_LIMITS)
+async def test_work_that_is_not_durable_repeats_no_tool_that_has_timed_out(kind: str) -> None:
+    async with late_bank(kind) as p:
+        await asyncio.gather(p.call("app/a", "plain"), return_exceptions=True)
+    assert len(ledger) == 1
+
+
+@pytest.mark.usefixtures("hasty")
+@pytest.mark.parametrize("options", [{"repeat_framework_tools": ["pay"]}, {"api_version": "aip/v1"}])
+@pytest.mark.parametrize("kind", TIME_LIMITS[:3])
+async def test_a_repeatable_tool_runs_again_after_its_time_out(kind: str, options: dict[str, Any]) -> None:
+    async with late_bank(kind, **options) as p:
+        assert await p.call("app/a", "durable", fields=KEY) == "booked"
+    assert len(ledger) == 2

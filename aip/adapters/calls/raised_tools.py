@@ -2,15 +2,19 @@
 
 The tool may have had a side effect before it raised. So an identical call gets the same exception, and does not run. This
 applies rules 2 and 4 of `aip/v2` (docs/guides/durable.md).
+
+A framework's own time limit for a tool leaves the call in doubt (semantics E4). Work that is not durable cannot wait for a
+person, so it treats a time-out or a cancellation like an exception.
 """
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-from ...errors import AIPError
+from ...errors import AIPError, EffectInDoubt
 from ...models.input.model_tools import NOT_REPEATED, error_text
 from ...runtime.agent_error import mark_acted, may_have_acted
 from ...runtime.durable.recorder import ENDS_THE_ATTEMPT
@@ -20,6 +24,11 @@ from ...runtime.turns.repeated_tools import unlisted
 
 # A pydantic-ai tool raises these exceptions to ask to be called again.
 _CALL_AGAIN = frozenset({"ModelRetry", "ToolRetryError", "ApprovalRequired", "CallDeferred"})
+CUT_OFF = "the call was cut off, and may have acted before that"
+
+
+class TimeLimitReached(TimeoutError):
+    """A tool has exceeded the time limit that its framework gives it."""
 
 
 class RaisedTools:
@@ -30,9 +39,12 @@ class RaisedTools:
     """
 
     def __init__(
-        self, repeatable: Sequence[str] | None, around: Callable[[], Iterable[dict[str, Any]]]
+        self,
+        repeatable: Sequence[str] | None,
+        around: Callable[[], Iterable[dict[str, Any]]],
+        is_durable: bool,
     ) -> None:
-        self._around = around
+        self._around, self._is_durable = around, is_durable
         self._repeatable = repeatable  # None means that every tool may be repeated.
         self._errors: dict[str, Exception] = {}
         # The error texts for failed calls to other agents, as the model reads them.
@@ -55,7 +67,12 @@ class RaisedTools:
         for record in self._around():
             record.update(recorded)
 
-    def marking(self, tool: str, run: Callable[[], Awaitable[Any]]) -> Callable[[], Awaitable[Any]]:
+    def is_effect(self, tool: str) -> bool:
+        return bool(unlisted([tool], self._repeatable))
+
+    def marking(
+        self, tool: str, call: str, run: Callable[[], Awaitable[Any]]
+    ) -> Callable[[], Awaitable[Any]]:
         """Return a wrapper of `run`, the function that executes `tool`.
 
         If the tool raises, the wrapper flags the exception. The flag says that the tool may already have had a side effect.
@@ -64,12 +81,22 @@ class RaisedTools:
         async def marked() -> Any:
             try:
                 return await run()
+            except asyncio.CancelledError:
+                if (
+                    not self._is_durable
+                ):  # Durable work finds the repeat among its steps, and holds it in doubt.
+                    mark_acted(self._errors.setdefault(call, TimeLimitReached(CUT_OFF)))
+                raise
             except Exception as error:
-                if not (has_failed(error) or isinstance(error, ENDS_THE_ATTEMPT) or _asks_again(error)):
+                if (is_late := _has_timed_out(error)) and self._is_durable:
+                    raise EffectInDoubt("it was cut off after its time") from error
+                if is_late or not (
+                    has_failed(error) or isinstance(error, ENDS_THE_ATTEMPT) or _asks_again(error)
+                ):
                     mark_acted(error)
                 raise
 
-        return marked if unlisted([tool], self._repeatable) else run
+        return marked if self.is_effect(tool) else run
 
     @contextmanager
     def remembering(self, call: str) -> Iterator[None]:
@@ -86,7 +113,15 @@ class RaisedTools:
             raise
 
 
-def _asks_again(error: Exception) -> bool:
+def _has_timed_out(error: Exception) -> bool:
+    """pydantic-ai turns a tool's time-out into `ModelRetry`, and then raises another error from that one."""
+    cause = error.__cause__
+    return isinstance(error, TimeLimitReached) or (
+        cause is not None and _asks_again(cause) and isinstance(cause.__context__, TimeoutError)
+    )
+
+
+def _asks_again(error: BaseException) -> bool:
     return any(
         kind.__name__ in _CALL_AGAIN and kind.__module__.startswith("pydantic_ai")
         for kind in type(error).__mro__

@@ -267,6 +267,7 @@ class TurnLimits:
         self._raised = RaisedTools(
             getattr(turn, "repeated_tools", None) if self.keys.is_explicit else None,
             lambda: (call.raised for call in (self.running.lineage() if self.running else ())),
+            turn.is_durable,
         )
         self._other_views: dict[str, Views] = {}
         # The tool calls that the guard has allowed but that have not run yet. The key is a digest of a call's name and
@@ -535,6 +536,10 @@ class TurnLimits:
         key = f"{self.ctx.idempotency_key}:{admitted[0].name if admitted else self.keys.upcoming(call)}"
         return next((c for c in corrections if c.key == key), None), note_for_model(self.ctx.labels, key)
 
+    def is_effect(self, tool: str) -> bool:
+        """Return whether a call of the user-defined `tool` must not start again after it has failed (semantics E12)."""
+        return self._raised.is_effect(tool)
+
     async def own_tool(
         self,
         name: str,
@@ -561,7 +566,7 @@ class TurnLimits:
         admitted = self._admitted.get(digest(name, plain))
         scope = admitted.pop(0) if admitted else Scope(self.keys.numbered(digest(name, plain)))
         if not (function and function.only_delegates):
-            run = self._raised.marking(name, run)
+            run = self._raised.marking(name, digest(name, plain), run)
         call = self._call(scope, f"tool {name}", roots, run, as_read, is_tool=True, usage=usage)
         return await self.loop.run(self._guarded(name, plain, scope, call, needs_approval, function))
 

@@ -24,6 +24,7 @@ from ...runtime.durable.playback import NotReplayed
 from ...runtime.terms import Function
 from ...runtime.transcripts.transcript import REHEARSAL
 from ...runtime.turns.ungoverned import UNSERVED
+from ..calls.raised_tools import CUT_OFF, TimeLimitReached
 from ..calls.recorded_call import AGAIN, OF_AN_AGENT, OF_WORKSPACE, TYPED
 from ..calls.turn_limits import NotRun, TurnLimits, governed_turn
 from ..calls.ungoverned import ungoverned
@@ -33,6 +34,7 @@ BLOCKS = "it is called synchronously on the event loop"
 # The tool name, call id and arguments of a call that the guard checked before its middleware ran
 # (`langgraph_tool_wrappers.py`).
 _PASSED: ContextVar[tuple[str, str | None, Any]] = ContextVar("aip_passed_call")
+_WRAPPED: ContextVar[ToolCall] = ContextVar("aip_wrapped_call")  # This holds the call that has passed.
 
 
 # Models -----------------------------------------------------------------------------------------------------------------
@@ -170,7 +172,12 @@ def install_tools(module: ModuleType) -> None:
             return await arun(self, tool_input, *given, **options)
         call = ToolCall(turn, self, tool_input, options.get("tool_call_id"))
         if call.has_passed:
-            return await arun(self, tool_input, *given, **options)
+            (wrapped := _WRAPPED.get()).check_not_cut_off()
+            try:
+                return await arun(self, tool_input, *given, **options)
+            except asyncio.CancelledError:
+                wrapped.is_cut_off = turn.is_effect(self.name)
+                raise
         if call.is_beside:
             await call.admit()
             ends: list[Any] = []
@@ -220,6 +227,7 @@ class ToolCall:
         self, turn: TurnLimits, tool: Any, given: Any, id: str | None, is_wrapped: bool = False
     ) -> None:
         self._turn, self._tool, self._id, self.input = turn, tool, id, given
+        self.is_cut_off = False  # Whether a middleware has cancelled the tool, which may have acted.
         self.is_beside = turn.is_older and turn.keeps_threads and REHEARSAL not in turn.ctx.labels
         visible = tool._filter_injected_args(given) if isinstance(given, dict) else None
         self._arguments = {"input": str(given if visible is None else visible)}
@@ -245,11 +253,20 @@ class ToolCall:
         visible = copy.deepcopy(
             self._tool._filter_injected_args(self.input)
         )  # Copy the arguments, since the code in the `with` block may mutate them.
-        token = _PASSED.set((self._tool.name, self._id, visible))
+        token, wrapped = _PASSED.set((self._tool.name, self._id, visible)), _WRAPPED.set(self)
         try:
             yield
+        except Exception:
+            self.check_not_cut_off()
+            raise
         finally:
             _PASSED.reset(token)
+            _WRAPPED.reset(wrapped)
+        self.check_not_cut_off()
+
+    def check_not_cut_off(self) -> None:
+        if self.is_cut_off:
+            raise TimeLimitReached(CUT_OFF)
 
     async def guarded(self, run: Callable[[], Awaitable[Any]]) -> Any:
         from langchain_core.messages import ToolMessage

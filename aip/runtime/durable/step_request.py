@@ -46,7 +46,7 @@ class Repeat:
     key: str  # The key of these calls in the effect ledger.
     # True if the calls were certainly made, because the code's next model request followed.
     has_happened: bool
-    was_asked_about: bool  # True if the error that ended the last attempt reported these calls as in doubt.
+    was_asked_about: bool  # True if these calls were reported as in doubt, and have not begun since.
 
 
 @dataclass(slots=True)

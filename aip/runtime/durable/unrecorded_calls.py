@@ -74,7 +74,8 @@ class UnrecordedCalls:
         else:
             return None
         key = f"{tools[0]}:{record.begun.key}"
-        return Repeat(tuple(tools), key, has_happened, key in self._asked_about)
+        was_held = record.ended is not None and record.doubt_key == key
+        return Repeat(tuple(tools), key, has_happened, was_held or key in self._asked_about)
 
     def note(self, lane: Lane, asked: StepRequest) -> None:
         """Track whether the code runs a tool outside of any recorded step, which makes a later wait for approval unsafe."""

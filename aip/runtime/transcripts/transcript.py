@@ -38,6 +38,7 @@ from ...errors import (
     MAY_HAVE_ACTED,
     AgentLost,
     AIPError,
+    ApprovalNeeded,
     Cancelled,
     Corrupt,
     EffectInDoubt,
@@ -465,6 +466,8 @@ class Step:
     has_notes: bool = False
     inner: list[Step] = field(default_factory=list)  # The steps made inside this step's function.
     has_lost_outcome: bool = False  # True if the step was restarted while it was still open (`is_open`).
+    # The key under which the step was last held in doubt, if its later tries have only waited for an approval.
+    doubt_key: str = ""
 
     @property
     def is_open(self) -> bool:
@@ -540,6 +543,10 @@ class Transcript:
                 step = self.steps[entry.number]
                 step.ended, step.is_replayed = entry, entry.replays
                 step.place = place if entry.replays else 0
+                if entry.error and entry.error.code == EffectInDoubt.code:
+                    step.doubt_key = str(entry.error.details.get("key", ""))
+                elif step.is_open or not entry.error or entry.error.code != ApprovalNeeded.code:
+                    step.doubt_key = ""
                 if entry.error is not None and not (self.attempts and self.attempts[-1].is_ordered):
                     is_handed_on = not isinstance(from_record(entry.error), ENDS_THE_ATTEMPT)
                     if entry.replays or (step.begun.kind in ("step", "effect") and is_handed_on):
@@ -589,6 +596,8 @@ class Transcript:
             step.begun = entry if is_given else msgspec.structs.replace(entry, request=step.begun.request)
         if step.ended is not None:
             step.earlier.append(step.ended)
+        else:
+            step.doubt_key = ""
         step.ended, step.is_replayed, step.place, step.cancelled_s = None, False, 0, None
         step.version = self.attempts[-1].agent.partition("/")[0] if self.attempts else ""
         step.has_notes = bool(self.attempts) and self.attempts[-1].has_notes

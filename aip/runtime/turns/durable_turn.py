@@ -14,13 +14,14 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from ...base.ids import ACROSS_RUNS, is_standing, served_parts, type_of
-from ...errors import AIPError, ApprovalNeeded, Cancelled, Killed, Sleeping, UsageError
+from ...errors import AIPError, ApprovalNeeded, Cancelled, EffectInDoubt, Killed, Sleeping, UsageError
 from .. import codec
 from ..agent_error import agent_error
 from ..durable.branches import Branches
 from ..durable.keyless import at_line, is_derived
 from ..durable.open_calls import HAS_CLEANED_UP
 from ..durable.recorder import Recorder, StepRequest, kind_of
+from ..durable.step_request import Repeat
 from ..durable.turn_keys import Action, Code, Scope
 from ..envelope import Kind
 from ..guard import approval, question
@@ -41,7 +42,7 @@ from .actions import SENT, Actions
 from .acts import id_of, ids_as_twin
 from .clean_up import cancel_recorded_calls
 from .declared_kind import key_for_caller, leave_kind
-from .repeated_tools import result_on_record
+from .repeated_tools import hold, result_on_record, unlisted
 from .turn import DIVERGED, CellTurn, PartTurn
 
 if TYPE_CHECKING:
@@ -266,8 +267,17 @@ class DurableTurn:
         asked = await self._message(turn.keys.scope(), turn.agent, capability, arguments, key, "call")
         asked.is_exact = action is None
         asked.terms = action and Terms(approval=needs, schema=function and function.schema)
+        acts = function is not None and not (function.only_delegates or function.only_admits)
+        is_effect = acts and turn.keys.is_explicit and bool(unlisted([capability], turn.repeated_tools))
+        # The code may have cancelled an equal call, as a time-out of a graph's node does. That call's outcome is unknown.
+        call, cancelled = (capability, asked.payload), turn.keys.cancelled_tools
+        follows_cancelled = is_effect and cancelled.pop(call, False)
 
         async def make(_: str, key: str, tool: Any) -> Any:
+            unknown = Repeat((capability,), f"{capability}:{key}", False, False)
+            if follows_cancelled and asked.repeat is None:
+                await hold(turn, asked, unknown)
+
             async def run() -> Any:
                 repeat = None if function and function.only_delegates else asked.repeat
                 if repeat and (result := await result_on_record(turn, asked, repeat)) is not None:
@@ -275,6 +285,8 @@ class DurableTurn:
                 try:
                     return await tool()
                 except Exception as error:
+                    if is_effect and isinstance(error, EffectInDoubt) and "key" not in error.details:
+                        await hold(turn, asked, unknown)
                     asked.raised = error
                     raise
 
@@ -282,7 +294,12 @@ class DurableTurn:
                 capability, _raw(asked), key, tool and run, needs, function
             )
 
-        return await self._step(asked, make, action)
+        try:
+            return await self._step(asked, make, action)
+        except asyncio.CancelledError:
+            if is_effect:
+                cancelled[call] = True
+            raise
 
     async def tell(self, target: str, capability: str, arguments: Mapping[str, Any]) -> None:
         turn = self.turn

@@ -27,7 +27,7 @@ from fnmatch import fnmatchcase
 from typing import Any
 
 from ...base.ids import capability_name, project_of
-from ...errors import AIPError, Fenced
+from ...errors import MAY_HAVE_ACTED, AIPError, EffectInDoubt, Fenced
 from .. import codec
 from ..durable.step_request import Repeat, StepRequest
 from ..guard.credential import person_of
@@ -73,6 +73,16 @@ async def result_on_record(turn: CellTurn, asked: StepRequest, repeat: Repeat) -
     # A person has confirmed that the call did not happen.
     await ledger.end_effect(turn.agent, incarnation, repeat.key, None)
     return None
+
+
+async def hold(turn: CellTurn, asked: StepRequest, repeat: Repeat) -> None:
+    """List a call of this attempt as in doubt, and raise `EffectInDoubt`. The next attempt finds its step cut off."""
+    try:
+        await result_on_record(turn, asked, repeat)
+        raise EffectInDoubt(f"{asked.capability} was cut off, and a person has since resolved that call")
+    except AIPError as error:
+        error.details[MAY_HAVE_ACTED] = True
+        raise
 
 
 async def check_first_attempt(turn: CellTurn, tool: str) -> None:
@@ -158,7 +168,7 @@ def _doubt(turn: CellTurn, asked: StepRequest, key: str, name: str, is_counted: 
         key,
         name,
         turn.cell.clock(),
-        f"an earlier attempt has begun this tool without getting its result, and {why}",
+        f"this tool has begun without giving its result, and {why}",
         turn.run,
         envelope.tenant or project_of(turn.agent),
         person_of(envelope.credential),
