@@ -128,6 +128,17 @@ def test_an_exception_comes_back_with_its_class_and_text(error: Exception) -> No
     assert (type(again), str(again)) == (type(error), str(error))
 
 
+@dataclasses.dataclass(slots=True)
+class Fraud(Exception):
+    is_certain: bool
+    response: typing.Any = None
+
+
+def test_an_exception_comes_back_with_its_slots() -> None:
+    again = unpack_error(pack_error(Fraud(is_certain=True, response=httpx.Response(402))))
+    assert (again.is_certain, again.response.status_code) == (True, 402)
+
+
 def test_an_exception_comes_back_with_its_causes() -> None:
     error, cause = ValueError("outer"), KeyError("A17")
     error.__cause__, cause.__cause__ = cause, error

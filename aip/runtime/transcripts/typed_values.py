@@ -343,7 +343,7 @@ class RecordedResponse:
 
 def pack_error(error: BaseException, causes_max: int = CAUSES_MAX) -> bytes:
     """Encode the class, the arguments and the recordable attributes of an exception, and those of its `__cause__`."""
-    attributes, args = dict(vars(error)), list(error.args)
+    attributes, args = attributes_of(error), list(error.args)
     if isinstance(error, OSError) and error.filename:
         attributes["filename"] = error.filename
     recorded = _recordable(attributes)
@@ -384,7 +384,7 @@ def unpack_error(data: bytes) -> Exception:
     except (AttributeError, LookupError, TypeError, ValueError) as failure:
         raise StepsDiverged(f"a recorded exception does not fit this code: {failure}") from None
     if "response" in record:
-        vars(error)["response"] = RecordedResponse(record["response"])
+        set_attribute(error, "response", RecordedResponse(record["response"]))
     if "cause" in record:
         # Most causes are never read, so one whose class no longer fits does not stop the work.
         with contextlib.suppress(AIPError):
