@@ -15,7 +15,8 @@ from zoneinfo import ZoneInfo
 import msgspec
 import pytest
 from adapter_kit import react
-from chat_kit import AGENT, chat
+from chat_kit import AGENT, Chat, chat
+from langchain.agents import create_agent
 from langchain_core.messages import RemoveMessage, ToolMessage
 from langchain_core.tools import InjectedToolCallId, tool
 from langgraph.checkpoint.memory import InMemorySaver
@@ -23,11 +24,14 @@ from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 from langgraph.config import get_config
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import Command, interrupt
+from model_kit import model
 from pydantic import BaseModel
+from scripted_server import Say, scripted
 
 from aip.adapters import current_context
 from aip.adapters.langgraph import agent_of, plan_model
 from aip.errors import AgentFailed, ApprovalDenied, InputNeeded
+from aip.testing import configured, platform
 
 MODEL = plan_model()
 
@@ -258,3 +262,27 @@ async def test_only_the_answer_is_streamed(nodes: Any, first: str) -> None:
     async with chat(agent_of(line(*nodes)), first, "On its way.") as talk:
         await talk.say("My invoice?")
     assert talk.deltas == ["On ", "its ", "way."]
+
+
+async def test_cut_arguments_run_no_tool_and_the_chat_goes_on() -> None:
+    paid = []
+
+    def pay(usd: int) -> str:
+        """Pay."""
+        paid.append(usd)
+        return "paid"
+
+    clerk = configured(agent_of(create_agent(MODEL, [pay])), "support")
+    calls = [Say(calls=(("pay", given),)) for given in ('{"usd":15', {"usd": 1500})]
+    with scripted(*calls, Say("It is done.")) as server:
+        async with platform(clerk, model(server)) as p:
+            talk = Chat(p, server)
+            await talk.say("Pay 1500.")
+            assert paid == []
+            assert await talk.say("Try again.") == "It is done."
+    messages = talk.requests[-1]["messages"]
+    ids = [call["id"] for message in messages for call in message.get("tool_calls") or ()]
+    assert (paid, ids) == (
+        [1500],
+        [message["tool_call_id"] for message in messages if message["role"] == "tool"],
+    )

@@ -6,6 +6,7 @@ they are called.
 
 from __future__ import annotations
 
+import json
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import aclosing
@@ -238,13 +239,24 @@ def _arguments(messages: list[BaseMessage], stop: list[str] | None, more: dict[s
     for message in messages:
         if (original := message.additional_kwargs.get(AS_IT_CAME)) is not None:
             current_turn_limits().extra_fields.add(original)
+    answered = {getattr(message, "tool_call_id", "") for message in messages}
     return arguments_of(
         {
-            "messages": convert_to_openai_messages([*map(said, messages)]),
+            "messages": convert_to_openai_messages(
+                [said(_with_invalid(message, answered)) for message in messages]
+            ),
             **options,
             "stop": stop or options.get("stop"),
         }
     )
+
+
+def _with_invalid(message: BaseMessage, answered: set[str]) -> BaseMessage:
+    """Add the invalid calls that have an answer to a message's calls, since endpoints refuse a result without its call."""
+    if not isinstance(message, AIMessage):
+        return message
+    calls = [{**call, "args": {}} for call in message.invalid_tool_calls if call["id"] in answered]
+    return message.model_copy(update={"tool_calls": [*message.tool_calls, *calls]}) if calls else message
 
 
 def said(message: Any) -> Any:
@@ -276,7 +288,11 @@ def _chunk(part: Mapping[str, Any]) -> AIMessageChunk:
         return AIMessageChunk(content=part["delta"])
     calls = [
         ToolCallChunk(
-            type="tool_call_chunk", id=call["id"], name=call["name"], args=call["arguments"], index=index
+            type="tool_call_chunk",
+            id=call["id"],
+            name=call["name"],
+            args=_uncompleted(call["arguments"]),
+            index=index,
         )
         for index, call in enumerate(part["tool_calls"])
     ]
@@ -286,6 +302,15 @@ def _chunk(part: Mapping[str, Any]) -> AIMessageChunk:
         usage_metadata=_usage(part),
         response_metadata={"finish_reason": part["finish"], "usd_micro": part["usage"]["usd_micro"]},
     )
+
+
+def _uncompleted(arguments: str) -> str:
+    """Quote arguments that are not JSON, so that their call is invalid. LangChain would complete a cut text, and run the tool."""
+    try:
+        json.loads(arguments or "{}", strict=False)
+    except (ValueError, RecursionError):
+        return json.dumps(arguments, ensure_ascii=False)
+    return arguments
 
 
 def _usage(answer: Mapping[str, Any]) -> UsageMetadata:
