@@ -26,6 +26,7 @@ from types import ModuleType
 from typing import Any
 
 from ..agent import turn_of
+from ..base.ids import capability_name
 from ..models.input.model_tools import digest
 from ..runtime.durable.api_versions import CodeOf
 from ..runtime.terms import Function
@@ -402,7 +403,8 @@ def _guarded_tool(tool: Any, run: Run, waits: bool) -> Any:
         # Turn off the SDK's approval, which would end its run. The wrapper below waits for the approval instead.
         guarded.needs_approval = False
     limit_s = None
-    if turn.is_effect(tool.name):
+    # Earlier releases left the time limit to the SDK, and a replay of their work needs the same cancellation.
+    if turn.is_effect(tool.name) and capability_name(tool.name) not in turn.keys.cancelled_before:
         # The SDK would cancel the guard too, and tell the model only that the tool has timed out.
         limit_s, guarded.timeout_seconds = tool.timeout_seconds, None
 

@@ -26,7 +26,8 @@ from vendor_kit import running, vendors
 
 import aip
 from aip.adapters import current_context
-from aip.errors import AgentFailed, EffectInDoubt
+from aip.adapters.calls.turn_limits import TurnLimits
+from aip.errors import AgentFailed, EffectInDoubt, InputNeeded
 from aip.runtime.durable import sequencer
 from aip.runtime.durable.recorder import StepsDiverged
 from aip.runtime.waits import each
@@ -455,3 +456,28 @@ async def test_a_repeatable_tool_runs_again_after_its_time_out(kind: str, option
     async with late_bank(kind, **options) as p:
         assert await p.call("app/a", "durable", fields=KEY) == "booked"
     assert len(ledger) == 2
+
+
+async def test_work_goes_on_whose_tool_the_sdk_has_cut_off_in_an_earlier_release(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def pay(order: str) -> None:
+        ledger.append(("pay", order))
+        await asyncio.Event().wait()
+
+    async def program(ctx: aip.Context) -> Any:
+        clerk = agents.Agent("clerk", model="gpt-4o", tools=[agents.function_tool(pay, timeout=0.5)])
+        result = await agents.Runner.run(clerk, "Pay.")
+        await ctx.effect("mail", str, "late")
+        await ctx.question("Close the case?", bool, name="close")
+        return result.final_output
+
+    writer = ScriptedModel("writer", tool_call("pay", order="A"), "late", serves=["*"])
+    async with platform(running(program), writer, api_version="aip/v2", approver=lambda _: True) as p:
+        with monkeypatch.context() as earlier:
+            earlier.setattr(TurnLimits, "is_effect", lambda *_: False)
+            with pytest.raises(InputNeeded):
+                await p.call("app/a", "durable", fields=KEY)
+        p.answers["close"] = True
+        assert await p.call("app/a", "durable", fields=KEY) == "late"
+    assert len(ledger) == 1

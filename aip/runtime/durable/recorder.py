@@ -211,6 +211,9 @@ class Recorder:
             begun = msgspec.structs.replace(begun, at_s=clock(), arguments=None, is_retry=drops)
         before.apply(begun)
         turn.keys.is_explicit = before.attempts[0].is_explicit
+        turn.keys.cancelled_before = {
+            step.begun.capability for step in before.steps.values() if step.cancelled_s is not None
+        }
         recorder._event_claims.recover(before)
         recorder._timers = len(before.timers)
         # The check of an update runs the new code at the old address, and so sets `version`.

@@ -179,6 +179,7 @@ class TurnKeys:
         "adapter",
         "at_end",
         "branches",
+        "cancelled_before",
         "cancelled_tools",
         "code",
         "effects_begun",
@@ -231,6 +232,9 @@ class TurnKeys:
         self.has_begun_tools: asyncio.Task[bool | AIPError] | None = None
         # The calls of a framework's tools that the code has cancelled in this attempt, by name and arguments.
         self.cancelled_tools: dict[tuple[str, bytes], bool] = {}
+        self.cancelled_before: set[str] = (
+            set()
+        )  # The capabilities of which an earlier attempt has cancelled a call.
         self.made: set[str | None] = set()  # The keys that `next_key` has generated.
         # The arguments of each tool call that a model requested, by idempotency key. Lists and objects that the model sent as
         # JSON strings are decoded here. The transcript keeps the arguments as the model sent them.
