@@ -38,6 +38,11 @@ ENDED_KEPT = {
     "RAY_maximum_gcs_dead_worker_cached_count": "100",
 }
 _LISTENS = f"(exec 3<>/dev/tcp/127.0.0.1/{PORT}) 2>/dev/null"
+# A start that has failed may leave the control store behind, which listens although the head is not up.
+_HAS_RAYLET = (
+    'grep -qs "(raylet) [^Z]" /proc/[0-9]*/stat || '
+    '{ echo "The head listens, but has no raylet. Run ray down, and launch again." >&2; false; }'
+)
 _FILES = f"ulimit -n {OPEN_FILES} || true"  # This fails if the hard limit is lower, but Ray still starts.
 # A shell loop that waits until the raylet exits. `ray start --block` alone hangs forever if the raylet exits cleanly.
 _UNTIL_RAYLET_ENDS = (
@@ -56,6 +61,8 @@ def environment(spec: ClusterSpec) -> dict[str, str]:
         "RAY_AUTH_MODE": "token",
         "RAY_AUTH_TOKEN_PATH": f"{secrets}/token",
         "RAY_USAGE_STATS_ENABLED": "0",
+        # At Ray's default niceness of 15, any busy program on the host would starve the kill switch's lease.
+        "RAY_worker_niceness": "0",
         **SILENCE,
         **OPEN_METRICS,
         **ENDED_KEPT,
@@ -97,13 +104,17 @@ def head_start(spec: ClusterSpec) -> str:
         *([f'--redis-password="$(cat {SECRETS}/{REDIS_PASSWORD} 2>/dev/null)"'] if spec.redis else []),
     ]
     if spec.hosts is None:
-        return f"{_LISTENS} || {{ {_FILES}; ray start --head {' '.join(flags)}; }}"
+        return _unless_up(f"{_FILES}; ray start --head {' '.join(flags)}")
     # Turn off autoscaler v2 for a cluster of existing hosts. In Ray 2.61 it does not see the head node of such a cluster, and
     # so starts no workers.
     address = f"--node-ip-address={spec.hosts.head}"
     resources = f"--resources='{json.dumps(head_resources())}'"
     begin = f"export RAY_enable_autoscaler_v2=0; {_FILES}; ray start --head --num-cpus=0"
-    return f"{_LISTENS} || {{ {begin} {address} {resources} {' '.join(flags)}; }}"
+    return _unless_up(f"{begin} {address} {resources} {' '.join(flags)}")
+
+
+def _unless_up(start: str) -> str:
+    return f"if {_LISTENS}; then {_HAS_RAYLET}; else {start}; fi"
 
 
 def worker_start(spec: ClusterSpec) -> str:

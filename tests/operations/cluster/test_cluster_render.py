@@ -7,6 +7,7 @@ import json
 import os
 import re
 import shutil
+import socket
 import subprocess
 import sys
 from pathlib import Path
@@ -357,3 +358,16 @@ def definition(properties: dict[str, Any]) -> str:
             "spec": {"group": "ray.io", "names": {"kind": "RayCluster"}, "versions": [version]},
         }
     )
+
+
+def test_a_launch_fails_on_a_head_that_listens_without_a_raylet(tmp_path):
+    """The test's own port and folder stand for those of the host."""
+    [command] = yaml.safe_load((CONFIGS / "ray-up-local.yaml").read_text())["head_start_ray_commands"]
+    (stat := tmp_path / "7" / "stat").parent.mkdir()
+    with socket.create_server(("127.0.0.1", 0)) as store:
+        command = command.replace("/6379)", f"/{store.getsockname()[1]})").replace("/proc/", f"{tmp_path}/")
+        command = command.replace("ray start", "echo started")
+        for process, code in ("(gcs_server) S", 1), ("(raylet) Z", 1), ("(raylet) S", 0):
+            stat.write_text(f"7 {process} 1")
+            done = subprocess.run(["bash", "-c", command], capture_output=True, text=True, check=False)
+            assert (done.returncode, "ray down" in done.stderr, done.stdout) == (code, bool(code), "")
