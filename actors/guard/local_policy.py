@@ -356,7 +356,7 @@ class LocalPolicy:
         if labels and self._reads_approved and (grants := Grants.of(envelope)):
             approved = grants.approvers(digest_of(envelope))
         rights = self._rights_of(envelope, is_person)
-        foreign = self._reads_foreign and bool(envelope.tenant) and self._is_foreign(envelope)
+        foreign = self._reads_foreign and self._is_foreign(envelope)
         if not self._reads_senders:
             sender = sender_type
         if not self._reads_recipients:
@@ -388,9 +388,16 @@ class LocalPolicy:
         )
 
     def _is_foreign(self, envelope: Envelope) -> bool:
-        """Return whether the recipient is the memory of someone other than the person behind the message."""
-        owner = owner_of_memory(envelope.recipient)
-        return bool(owner) and owner != person_name(self.credentials.of(envelope).claims.person)
+        """Return whether the recipient is the memory of someone other than the person behind the message.
+
+        In the default project, the platform's owner and the code of plans may open any memory.
+        """
+        if not (envelope.tenant or envelope.sender.startswith("client/")):
+            return False
+        if not (owner := owner_of_memory(envelope.recipient)):
+            return False
+        person = self.credentials.of(envelope).claims.person
+        return owner != person_name(person) and bool(envelope.tenant or person != self.credentials.owner)
 
     def reputation_of(self, agent: str, envelope: Envelope) -> float:
         """Return the upper bound of an agent's reputation with the person behind a message, or 1 without evidence."""

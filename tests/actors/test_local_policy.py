@@ -15,7 +15,7 @@ import pytest
 
 from aip.actors.guard import local_policy
 from aip.actors.guard.local_policy import LocalPolicy
-from aip.base.ids import key_of, well_known
+from aip.base.ids import key_of, sender_of, well_known
 from aip.base.principals import AS_SENT
 from aip.errors import ApprovalNeeded, Denied, PlatformUnavailable, UsageError, to_record
 from aip.governance.effects.gateway import Proposal
@@ -739,7 +739,7 @@ def test_a_truncated_approval_text_starts_with_a_truncation_notice() -> None:
 # Memories -------------------------------------------------------------------------------------------------------------
 
 
-async def test_in_a_project_only_its_person_reaches_a_memory(policy: LocalPolicy, home: Home) -> None:
+async def test_only_its_person_reaches_a_memory(policy: LocalPolicy, home: Home) -> None:
     laptop = rollout.read(rollout.shipped())
     place = rollout.folder(home)
     rollout.save_versions(
@@ -747,7 +747,9 @@ async def test_in_a_project_only_its_person_reaches_a_memory(policy: LocalPolicy
     )
     await taken(policy, laptop.revision)
 
-    def reaches(name: str, person: str, capability: str = "recall", tenant: str = "acme") -> bool:
+    def reaches(
+        name: str, person: str, capability: str = "recall", tenant: str = "acme", **more: str
+    ) -> bool:
         claims = Claims(person, ("admin",), project=tenant)
         return passes(
             policy,
@@ -755,6 +757,7 @@ async def test_in_a_project_only_its_person_reaches_a_memory(policy: LocalPolicy
             capability=capability,
             tenant=tenant,
             credential=policy.credentials.issue(claims),
+            **more,
         )
 
     assert reaches("user:ada", "user:ada")
@@ -762,7 +765,9 @@ async def test_in_a_project_only_its_person_reaches_a_memory(policy: LocalPolicy
     assert reaches("team", "user:bob")
     assert not reaches("user:ada", "user:bob")
     assert not reaches("ada@example.org", "user:bob")
-    assert reaches("user:ada", "user:bob", tenant="")  # The home's own project has one owner.
+    assert reaches("user:ada", "user:bob", tenant="")  # Agent code may do this in the default project.
+    for person, may in ("user:bob", False), ("user:ada", True), (policy.credentials.owner, True):
+        assert reaches("user:ada", person, tenant="", sender=sender_of(person)) == may
 
 
 async def test_labels_that_an_agent_adds_stay_with_the_run(policy: LocalPolicy, home: Home) -> None:

@@ -71,7 +71,7 @@ class Target(Party, frozen=True, kw_only=True):
         ),
     ] = False
     foreign: Annotated[
-        bool, Meta(description="in a project: the memory of another person than the one behind the message")
+        bool, Meta(description="the memory of another person than the one behind the message")
     ] = False
 
 
