@@ -87,23 +87,25 @@ async def settled(gateway: Gateway, id: str, *statuses: str) -> Any:
     return found
 
 
-async def test_a_stream_has_the_parts_that_came_before_its_client() -> None:
-    working = {
-        "message": runs.message_id("019b7000-0000-7000-8000-000000000001"),
-        "recipient": "talker/ada",
-        "conversation": "",
-        "state": "working",
-        "error": None,
-        "accepted_at": 1.0,
-        "ended_at": 0.0,
-    }
+WORKING = {
+    "message": runs.message_id("019b7000-0000-7000-8000-000000000001"),
+    "recipient": "talker/ada",
+    "conversation": "",
+    "state": "working",
+    "error": None,
+    "accepted_at": 1.0,
+    "changed_at": 1.0,
+    "ended_at": 0.0,
+}
 
+
+async def test_a_stream_has_the_parts_that_came_before_its_client() -> None:
     class Late:
         async def watch(self, id: str) -> Any:
-            return {**working, "parts": ["one ", "two "], "number": 2}
+            return {**WORKING, "parts": ["one ", "two "], "number": 2}
 
         async def updates(self, id: str, after: int) -> Any:
-            done = {**working, "state": "done", "answer": "one two three"}
+            done = {**WORKING, "state": "done", "answer": "one two three"}
             return [
                 {"number": 3, "message": None, "text": "", "part": "three"},
                 {"number": 4, "message": done},
@@ -113,6 +115,30 @@ async def test_a_stream_has_the_parts_that_came_before_its_client() -> None:
     events = [one async for one in stream_events(host, "") if one]
     assert [one["part"]["content"] for one in events if "part" in one] == ["one ", "two ", "three"]
     assert [one["type"] for one in events].count("message.created") == 1
+
+
+@pytest.mark.parametrize("states", [("accepted", "working"), ("working",)])
+async def test_a_second_attempt_streams_into_a_new_message(states: tuple[str, ...]) -> None:
+    class Crashed:
+        async def watch(self, id: str) -> Any:
+            return {**WORKING, "parts": ["one "], "number": 1}
+
+        async def updates(self, id: str, after: int) -> Any:
+            again = {**WORKING, "failures": 1, "changed_at": 2.0}
+            return [
+                *({"number": 2, "message": {**again, "state": state}} for state in states),
+                *({"number": 3, "message": None, "text": "", "part": part} for part in ("one ", "two")),
+                {"number": 4, "message": {**again, "state": "done", "answer": "one two"}},
+            ]
+
+    host: Any = Crashed()
+    events = [event async for event in stream_events(host, "") if event][2:]
+    assert [
+        event.get("generic") or event.get("part", {}).get("content") or event["type"] for event in events
+    ] == [
+        *("message.created", "one ", {"reset": True}),
+        *("message.created", "one ", "two", "message.completed", "run.completed"),
+    ]
 
 
 async def test_the_run_api(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

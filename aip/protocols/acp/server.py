@@ -300,13 +300,17 @@ async def stream_events(host: Host, id: str) -> AsyncIterator[dict[str, Any] | N
                     is_open = True
                 for part in parts_of(update["part"]):
                     yield {"type": "message.part", "part": write_part(part)}
-            elif (status := (now := run_of(new))["status"]) != run["status"]:
-                run = now
-                if status == "completed":
+            elif (new["state"], new["changed_at"]) != (message["state"], message["changed_at"]):
+                message, before, run = new, run["status"], run_of(new)
+                if run["status"] == "completed":
                     for event in _output_events(run)[-1:] if is_open else _output_events(run):
                         yield event
-                yield {"type": f"run.{status}", "run": run}
-                is_open = False  # After a status change, any further output starts a new message.
+                elif is_open and run["status"] not in SETTLED:
+                    # ACP cannot withdraw parts, and `message.completed` would present them as an answer.
+                    yield {"type": "generic", "generic": {"reset": True}}
+                if run["status"] != before:
+                    yield {"type": f"run.{run['status']}", "run": run}
+                is_open = False  # The next attempt streams its answer from the beginning, in a new message.
 
 
 def create_app(problem: Problem, prefix: str) -> FastAPI:
