@@ -35,6 +35,9 @@ PROBLEMS_SHOWN_MAX = 20  # An error's text lists at most this many of its proble
 # In a plan of the format `aip/v2`, this key in `details` marks an error from an effect or tool. The failed call may already
 # have changed something, so it must not be retried.
 MAY_HAVE_ACTED = "may_have_acted"
+# This key in `details` marks an error that ends a client's call whose work has come to an effect, an update or a call. Unlike
+# `MAY_HAVE_ACTED`, it allows a retry under the same idempotency key.
+PARTLY_DONE = "may_be_partly_done"
 
 
 class ErrorRecord(msgspec.Struct, frozen=True, array_like=True):

@@ -8,6 +8,7 @@ checked and recorded like those of agents. A call that has to wait for an approv
 from __future__ import annotations
 
 import asyncio
+import copy
 import itertools
 import os
 import random
@@ -24,8 +25,11 @@ import msgspec
 from aip.base.ids import is_well_known, sender_of
 from aip.base.system.ownership import owned
 from aip.errors import (
+    PARTLY_DONE,
+    AgentLost,
     AIPError,
     ApprovalNeeded,
+    DeadlineExceeded,
     EffectInDoubt,
     InputNeeded,
     PlatformUnavailable,
@@ -45,6 +49,7 @@ from aip.runtime.guard.question import encode_answers
 from aip.runtime.hosting.cell import Cell
 from aip.runtime.hosting.host import INNER_CLIENTS
 from aip.runtime.new_message import NewMessage, given_key
+from aip.runtime.outages import outside_cause
 from aip.runtime.ports import CellLost, Checkpoints, NotSent
 from aip.runtime.state.version_routing import MOVES_MAX
 from aip.runtime.turns.caller_log import LogReader
@@ -210,7 +215,7 @@ class ClientCell:
 
         If the agent asks a question, this raises `InputNeeded` with an idempotency key in its details. Repeat the call with
         that key and with `answers`. `ApprovalNeeded` and `Sleeping` carry the key too, and also the `message_id` under which
-        the work continues.
+        the work continues. So does an error that may leave the work half done, but without a `message_id`.
         """
         if self.gate.is_closed:
             timeout_s = await self.gate.admit(timeout_s)
@@ -229,7 +234,25 @@ class ClientCell:
             raise
         except (ApprovalNeeded, Sleeping, EffectInDoubt) as waits:
             return await self._hand_over(envelope, waits)
+        except AIPError as error:
+            raise self._with_cure(envelope, error) from None
         return codec.decode(answer or b"\xc0")
+
+    def _with_cure(self, call: Envelope, error: AIPError) -> AIPError:
+        """Add the call's idempotency key to an error that may leave work half done, since only that key continues the work."""
+        is_cut_off = isinstance(error, AgentLost | DeadlineExceeded)
+        if self.name.startswith(INNER_CLIENTS) or not (is_cut_off or PARTLY_DONE in error.details):
+            return error
+        error = copy.copy(error)  # One error may end several calls.
+        key = error.details["idempotency_key"] = call.idempotency_key or call.id
+        if PARTLY_DONE in error.details:
+            cure = "the work may be partly done, so check what it has done before a new call repeats that"
+            cure += f", or continue it under the idempotency key {key!r}" if error.retryable else ""
+            error.hint = f"{error.hint}; {cure}" if error.hint else cure
+            if outside_cause(error):  # Such an error invites a retry, and some clients show no hint.
+                error.message += " (the work may be partly done)"
+                error.args = (error.message,)
+        return error
 
     async def _hand_over(self, call: Envelope, waits: AIPError) -> Any:
         from . import waiting_calls
@@ -288,6 +311,8 @@ class ClientCell:
                 if move == MOVES_MAX:
                     raise
                 target, last_move = moved.details["address"], moved
+            except AIPError as error:
+                raise self._with_cure(envelope, error) from None
 
     def send(self, recipient: str, payload: str | Mapping[str, Any], **fields: Any) -> asyncio.Future[str]:
         """Submit a `new_message`, and return a future for its id."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 from collections import Counter
 from collections.abc import AsyncIterator, Coroutine, Mapping
 from pathlib import Path
@@ -13,7 +14,10 @@ import httpx2
 import pytest
 from processes_kit import Processes, Waiter, processes
 
+import aip
 from aip.gateway.transport import event_stream
+from aip.governance.kill.lease import LeaseLapsed
+from aip.runtime.guard.checks import Guard
 
 CALLS = 20
 HEADERS = {
@@ -106,3 +110,48 @@ async def test_a_slow_response_keeps_its_connection_open_with_pings(
         assert answer.text.count(": ping") > 1
         (result,) = events(answer)
         assert (result["id"], result["result"].get("isError", False)) == (1, False)
+
+
+paid: list[str] = []
+
+
+class Teller(aip.Agent):
+    @aip.capability(durable=True)
+    async def transfer(self, ctx: aip.Context) -> str:
+        await ctx.effect("debit", paid.append, "debit")
+        await ctx.effect("credit", paid.append, "credit")
+        return "paid"
+
+
+async def test_a_refusal_after_an_effect_says_so_and_gives_the_key_that_continues_the_work(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("processes_kit.Echo", Teller)
+    check_effect, has_lease = Guard.check_effect, False
+
+    def lapses_after_the_debit(*args: Any) -> Any:
+        return LeaseLapsed("no effect begins here") if paid and not has_lease else check_effect(*args)
+
+    monkeypatch.setattr(Guard, "check_effect", lapses_after_the_debit)
+    async with processes(tmp_path, 1, monkeypatch) as made, made.gateway(monkeypatch) as http:
+
+        async def transfer(**arguments: str) -> str:
+            answer = await http.post("/mcp/echo", **call("transfer", arguments))
+            return str(answer.json()["result"]["content"][0]["text"])
+
+        request = {"jsonrpc": "2.0", "id": 1, "method": "transfer"}
+        error = (await http.post("/anp/echo", json=request, headers=HEADERS)).json()["error"]
+        assert "may be partly done" in error["message"]
+        assert (error["data"]["code"], error["data"]["retryable"]) == ("refused.lease", True)
+
+        paid.clear()
+        refusal = await transfer()
+        assert "may be partly done" in refusal
+        (key,) = re.findall(r'"wait_for_call": "([^"]+)"', refusal)
+        assert "may be partly done" in await transfer(wait_for_call=key)
+        has_lease = True
+        assert await transfer(wait_for_call=key) == "paid"
+        assert paid == ["debit", "credit"]
+
+        assert [await transfer(wait_for_call="order-17") for _ in range(2)] == ["paid", "paid"]
+        assert paid == ["debit", "credit"] * 2

@@ -309,7 +309,12 @@ def failure(error: AIPError) -> CallToolResult:
     """Convert an error to a tool result, which the client's model can read in order to correct its call."""
     text = f"{error_text(error)}\nhint: {error.hint}" if error.hint else error_text(error)
     return CallToolResult(
-        content=[TextContent(text=waiting_calls.still_waiting(error) or text)], is_error=True
+        content=[
+            TextContent(
+                text=waiting_calls.still_waiting(error) or text + waiting_calls.how_to_continue(error)
+            )
+        ],
+        is_error=True,
     )
 
 

@@ -4,6 +4,8 @@ The work continues as a durable message, while the MCP call returns an error. Th
 key to the client's model. To get the outcome, the model repeats the call with that key in the argument `wait_for_call`. An
 argument is used because MCP has no field for idempotency keys.
 
+The same argument continues work that a passing error may have left half done.
+
 Every tool accepts `wait_for_call`, since a policy can require approval for any call. A tool's schema lists the argument only if
 the capability is durable or declares that it needs approval.
 """
@@ -53,4 +55,18 @@ def still_waiting(error: AIPError) -> str:
         f"no result yet: {error.message}\n"
         f"hint: {error.hint}. For the outcome, call this tool again later with the same arguments and "
         f'"{ARGUMENT}": "{key}". A call without {ARGUMENT} does the work a second time.'
+    )
+
+
+def how_to_continue(error: AIPError) -> str:
+    """Return a line of instructions if `error` may have left work half done, and a retry can help. Otherwise return ""."""
+    if (
+        not error.retryable
+        or "message_id" in error.details
+        or not (key := error.details.get("idempotency_key"))
+    ):
+        return ""
+    return (
+        f'\nTo continue this work, call this tool again with the same arguments and "{ARGUMENT}": "{key}". '
+        f"A call without {ARGUMENT} may do a part of the work a second time."
     )

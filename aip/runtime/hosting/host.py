@@ -16,6 +16,7 @@ answered or forwarded, never dropped.
 from __future__ import annotations
 
 import asyncio
+import copy
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Mapping
 from enum import IntEnum
@@ -27,6 +28,7 @@ import msgspec
 
 from ...base.ids import FOR_TWIN, PLAN_RULES, is_standing, levels_below, project_of, type_of
 from ...errors import (
+    PARTLY_DONE,
     AgentFailed,
     AIPError,
     ApprovalNeeded,
@@ -55,6 +57,7 @@ from ..ports import Activated, AgentQuota, PlatformCheckpoints
 from ..state.canary import Tally
 from ..turns.activation import Activation, State
 from ..turns.turn import CURRENT, CellPort, CellTurn, note_refusal
+from ..waits import WAITS
 from .spare_agents import SpareAgents
 
 if TYPE_CHECKING:  # A client's cell has no agents, so it avoids these imports.
@@ -86,12 +89,11 @@ class Intake(IntEnum):
     NONE = 2
 
     def refuses(self, envelope: Envelope) -> bool:
-        origin = envelope.origin
-        return self is Intake.NONE or (
-            self is Intake.NO_CLIENTS
-            and origin.startswith(f"{CLIENT}-")
-            and not origin.startswith(INNER_CLIENTS)
-        )
+        return self is Intake.NONE or (self is Intake.NO_CLIENTS and _is_from_client(envelope))
+
+
+def _is_from_client(envelope: Envelope) -> bool:
+    return envelope.origin.startswith(f"{CLIENT}-") and not envelope.origin.startswith(INNER_CLIENTS)
 
 
 def platform_stops(consequence: str) -> PlatformUnavailable:
@@ -333,6 +335,9 @@ class Host:
             log_exception(envelope.capability, raised, error)
             if activation.instance is not None and turn.stopped is None:
                 failure = _failure(raised, error)
+            if _is_from_client(envelope) and not isinstance(error, WAITS) and turn.has_come_to_act:
+                error = copy.copy(error)  # One error may stop several turns.
+                error.details[PARTLY_DONE] = True
         # From here on, the turn cannot be stopped and its answer is sent.
         self.turns.pop(envelope.id, None)
         if self.on_trial:

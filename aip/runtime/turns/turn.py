@@ -378,6 +378,15 @@ class CellTurn:
         return error
 
     @property
+    def has_come_to_act(self) -> bool:
+        """Whether this unfinished attempt has come to an effect, an update or a call, also in a replay."""
+        return (
+            self.keys.effects_begun > 0
+            or getattr(self.recorder, "has_acted", False)
+            or (self.acts is not None and self.acts.is_used)
+        )
+
+    @property
     def is_authors(self) -> bool:
         """Whether the capability is a user's code, and not one of AIP's own."""
         from ..durable.branches import is_authors_capability
