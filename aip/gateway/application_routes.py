@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -77,6 +77,11 @@ class _Routes:
         if self._find(self._platform.home) is None:
             await asyncio.to_thread(self._platform._await_takeover)
 
+    async def _await_next(self) -> bool:
+        """Return whether another worker may take over from a holder that does not answer."""
+        await self._await_platform()
+        return self._platform._follows_takeovers
+
     async def _catch_up(self, waiting: list[None]) -> list[None]:
         await asyncio.to_thread(catch_up, self._platform.home.root)
         return waiting
@@ -101,14 +106,20 @@ class _Routes:
             or (self._gateway.done() and self._gateway.exception())
         ):
             self._gateway, self._made_for = (
-                asyncio.ensure_future(asyncio.to_thread(_gateway_of, wanted[1], self._find)),
+                asyncio.ensure_future(
+                    asyncio.to_thread(_gateway_of, wanted[1], self._find, self._await_next)
+                ),
                 wanted,
             )
             self._catching_up: Batcher[None, None] = Batcher(self._catch_up, lambda _: 0)
         return await asyncio.shield(self._gateway)
 
 
-def _gateway_of(home: Home, find_platform: Callable[[Home], PlatformRecord | None]) -> ASGIApp:
+def _gateway_of(
+    home: Home,
+    find_platform: Callable[[Home], PlatformRecord | None],
+    await_next: Callable[[], Awaitable[bool]],
+) -> ASGIApp:
     from .on_demand import OnDemand  # This import takes seconds, and must not stall the application's loop.
 
-    return OnDemand(home, find_platform)
+    return OnDemand(home, find_platform, await_next)

@@ -8,7 +8,8 @@ runs, to which the app then connects. The console's static pages are always serv
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+import time
+from collections.abc import Awaitable, Callable
 from contextlib import closing, suppress
 
 from fastapi import FastAPI
@@ -18,6 +19,7 @@ from aip.actors.records.platform import PlatformRecord
 from aip.actors.records.running import find
 
 from ..client import Platform
+from ..client.local_connection import TAKEOVER_S
 from ..errors import AIPError, PlatformUnavailable
 from ..storage.settings import Home
 from .app import application
@@ -52,8 +54,13 @@ class Joined:
                 raise
             self._is_open.set_exception(error)
 
-    async def opened(self) -> None:
-        await asyncio.shield(self._is_open)
+    async def opened(self, is_current: Callable[[], bool]) -> None:
+        """Wait until the app is open. Raises `PlatformUnavailable` if the platform is replaced meanwhile, as a frozen one is."""
+        while not (await asyncio.wait([self._is_open], timeout=LOOK_EVERY_S))[0]:
+            if not is_current():
+                self._task.cancel()
+                raise PlatformUnavailable("the platform has ended while this process was connecting to it")
+        self._is_open.result()
 
     async def close(self) -> None:
         self._leave.set()
@@ -62,10 +69,15 @@ class Joined:
 
 
 class OnDemand:
+    """If the app cannot connect, it tries again for `TAKEOVER_S` while `await_next` returns True."""
+
     def __init__(
-        self, home: Home, find_platform: Callable[[Home], PlatformRecord | None] | None = None
+        self,
+        home: Home,
+        find_platform: Callable[[Home], PlatformRecord | None] | None = None,
+        await_next: Callable[[], Awaitable[bool]] | None = None,
     ) -> None:
-        self._home = home
+        self._home, self._await_next = home, await_next
         self._find = find_platform or find
         self._pages: FastAPI = application(home)
         self._joined: Joined | None = None
@@ -82,7 +94,7 @@ class OnDemand:
 
     async def _pass_on(self, scope: Scope, receive: Receive, send: Send) -> None:
         try:
-            joined = await self._join()
+            joined = await self._join_across_takeover()
         except AIPError as error:
             await problem_response(error)(scope, receive, send)
             return
@@ -92,6 +104,16 @@ class OnDemand:
         finally:
             joined.requests -= 1
             self._used_at = asyncio.get_running_loop().time()
+
+    async def _join_across_takeover(self) -> Joined:
+        until_s = time.monotonic() + TAKEOVER_S
+        while True:
+            try:
+                return await self._join()
+            except PlatformUnavailable:
+                if self._await_next is None or time.monotonic() > until_s or not await self._await_next():
+                    raise
+            await asyncio.sleep(LOOK_EVERY_S)
 
     async def _join(self) -> Joined:
         """Return the app for the running platform, connecting first if necessary. Raises `PlatformUnavailable`."""
@@ -110,8 +132,10 @@ class OnDemand:
                         raise PlatformUnavailable(
                             "the platform does not respond: it is starting or shutting down"
                         )
-                joined = Joined(self._home, record.platform_id)
-                await joined.opened()
+                joined = Joined(self._home, id := record.platform_id)
+                await joined.opened(
+                    lambda: (now := self._find(self._home)) is not None and now.platform_id == id
+                )
                 self._joined = joined
             return self._joined
 

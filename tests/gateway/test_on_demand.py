@@ -33,6 +33,8 @@ class World:
         @asynccontextmanager
         async def lifespan(app: FastAPI) -> AsyncIterator[None]:
             self.opened.append(f"open {self.platform}")
+            if self.platform == "frozen":
+                await asyncio.Event().wait()
             yield
             self.opened.append("close")
 
@@ -95,6 +97,27 @@ async def test_console_reports_a_stopped_platform_and_joins_the_next(world: Worl
         world.platform = "p2"
         assert (await http.get("/v1/about")).text == "hello"
     assert [one for one in world.opened if one != "close"] == ["open p1", "open p2"]
+
+
+@pytest.mark.parametrize("holder", ["frozen", "silent"])
+async def test_the_first_request_of_an_application_waits_for_the_next_holder(
+    world, tmp_path, monkeypatch, holder
+):
+    def platform(home, record):
+        probed.append(record.platform_id)
+        return SimpleNamespace(answers=lambda: record.platform_id != "silent", close=lambda: None)
+
+    async def await_next():
+        return True
+
+    probed, world.platform = [], holder
+    monkeypatch.setattr(on_demand, "Platform", platform)
+    async with served(OnDemand(Home(tmp_path), await_next=await_next)) as http:
+        asked = asyncio.ensure_future(http.get("/v1/about"))
+        while not (world.opened or len(probed) > 1):
+            await asyncio.sleep(0.001)
+        world.platform = "p2"
+        assert (await asked).text == "hello"
 
 
 def test_the_process_of_a_console_does_not_import_ray() -> None:
