@@ -100,3 +100,7 @@ def test_regression_programs_have_no_violations(family: str, seed: int) -> None:
 @pytest.mark.parametrize("seed", [60, 124, 126, 248, 362, 407, 1811, 5177, 10024])
 def test_regression_event_races_have_no_violations(seed: int) -> None:
     assert simulate(seed, family="events", shrinks=False).violations == []
+
+
+def test_a_closure_that_is_added_before_a_failed_one_repeats_no_payment():
+    assert simulate(208210076, family="branches").violations == []

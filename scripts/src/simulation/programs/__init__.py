@@ -134,6 +134,7 @@ def _run_branches(spelling: Spelling, has_source: bool, program: Block) -> Resul
     seed = spelling.seed
     rng, world = random.Random(f"{seed} update"), World(seed)
     world.says_failed = spelling.is_explicit and random.Random(f"{seed} failed").random() < 0.5
+    world.has_closures = not spelling.is_explicit
     versions = [program, edited(program, rng)] if program and rng.random() < UPDATED_SHARE else [program]
     texts = [source(version, spelling) for version in versions]
     world.events += [(0.0, "the program:\n" + text[text.index("    async def work") :]) for text in texts]
