@@ -7,6 +7,7 @@ import base64
 import itertools
 import json
 import re
+import time
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +17,8 @@ from crash_kit import CELL, Crash, across
 from deepagents import create_deep_agent
 from deepagents.backends import CompositeBackend, StateBackend
 from deepagents.middleware.summarization import SummarizationMiddleware
+from langchain.agents import create_agent
+from langchain_core.callbacks import BaseCallbackHandler
 from langchain_core.tools import tool
 from workspace_kit import needs_container
 
@@ -99,6 +102,23 @@ async def test_the_calls_of_one_answer_run_in_their_order_on_the_attachments(
     async with platform(configured(kind, "reader", {"workspace": True} if by_plan else {}), model) as p:
         assert await p.call("reader/a", "ask", prompt="Total it", files=SALES) == "Done."
     assert results(model.requests[-1])[-1] == aip.File("total.txt", "15\n").link
+
+
+@pytest.mark.parametrize("build", [react, create_agent])
+async def test_the_calls_keep_their_order_when_callbacks_finish_in_another(build: Any) -> None:
+    class Slow(BaseCallbackHandler):
+        def on_chain_start(self, *_: Any, **__: Any) -> None:
+            time.sleep(next(delays))
+
+    def graph(model: Any, tools: list[Any]) -> Any:
+        return build(model, tools).with_config(callbacks=[Slow()])
+
+    delays = itertools.cycle([0.06, 0.04, 0.02, 0])
+    edits = [tool_call("edit", path="n.txt", old=str(n), new=str(n + 1)) for n in range(6)]
+    model = following([tool_call("write", path="n.txt", text="0"), *edits, tool_call("share", path="n.txt")])
+    async with platform(agent_of(graph, name="reader", workspace=True), model) as p:
+        assert await p.call("reader/a", "ask", prompt="Count") == "Done."
+    assert results(model.requests[-1])[-1] == aip.File("n.txt", "6").link
 
 
 async def crashed(kind: Any, model: ScriptedModel, number: int, is_stored: bool) -> Any:

@@ -13,6 +13,7 @@ import copy
 import functools
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import AbstractAsyncContextManager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass
 from types import ModuleType
@@ -189,14 +190,18 @@ def install_tools(module: ModuleType) -> None:
         return await call.guarded(lambda: arun(self, call.input, *given, **options))
 
     async def ordered_arun(self: Any, *given: Any, **options: Any) -> Any:
-        # Workspace calls must run in the order in which they were made, so queue this call now. Next, LangChain runs the tool's
-        # callbacks in threads. They finish in any order, so the order would be lost after them.
-        if not is_of_workspace(self) or (turn := governed_turn()) is None:
-            return await governed_arun(self, *given, **options)
-        async with turn.in_order(True):
+        async with in_order(governed_turn(), self):
             return await governed_arun(self, *given, **options)
 
     kind.run, kind.arun = functools.wraps(run)(governed_run), functools.wraps(arun)(ordered_arun)
+
+
+def in_order(turn: TurnLimits | None, tool: Any) -> AbstractAsyncContextManager[None]:
+    """Queue a call of `tool` behind the earlier ones, if it is a tool of the workspace.
+
+    LangChain runs the callbacks of a node and of a tool in threads, which finish in any order. So the call is queued before them.
+    """
+    return turn.in_order(True) if turn and tool is not None and is_of_workspace(tool) else nullcontext()
 
 
 def is_of_workspace(tool: Any) -> bool:

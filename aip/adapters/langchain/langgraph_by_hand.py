@@ -49,6 +49,18 @@ def open_calls(graph: GraphRun, task: Any) -> list[dict[str, Any]]:
     ]
 
 
+def sent_tool(graph: GraphRun, task: Any) -> Any:
+    """Return the tool whose call this task runs, or None. `create_agent` and `langgraph_tools.py` start a task for each call."""
+    match task.input:
+        case [{"type": "tool_call", "name": str(name)}] | {
+            "tool_call": {"type": "tool_call", "name": str(name)}
+        }:
+            return graph.tools.get(name)
+        case ((), {"aip_tool": str(name)}):
+            return graph.tools.get(name)
+    return None
+
+
 async def before(graph: GraphRun, task: Any, calls: list[dict[str, Any]], execution: int = 1) -> None:
     """Prepare for a node that is about to receive the tool calls `calls`.
 

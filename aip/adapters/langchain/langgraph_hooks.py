@@ -38,6 +38,7 @@ from ..calls.recorded_call import SEND
 from ..calls.turn_limits import TurnLimits, governed_turn, timeless_digest
 from ..calls.turn_loop import CutOff
 from . import langgraph_by_hand as by_hand
+from .langchain_hooks import in_order
 from .langgraph_rewind import FRESH, rewound
 from .langgraph_run import GRAPH, GraphRun, graph_run
 
@@ -212,7 +213,8 @@ async def _watched(graph: GraphRun, task: Any, run: Callable[[], Awaitable[Any]]
     with by_hand.watched(graph, task, calls):
         if calls:
             await graph.run.turn.on_loop(by_hand.before(graph, task, calls, execution))
-        return await run()
+        async with in_order(graph.run.turn, by_hand.sent_tool(graph, task)):
+            return await run()
 
 
 async def _node(graph: GraphRun, task: Any, run: Callable[[], Awaitable[Any]]) -> Any:

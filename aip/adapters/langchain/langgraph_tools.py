@@ -41,10 +41,10 @@ async def _run_apart(run: Any, call: Any, input_type: Any, runtime: Any) -> Any:
     if input_type == "tool_calls" or not is_apart:
         return await run(call, input_type, runtime)
 
-    async def tool_call() -> Any:
+    async def tool_call(aip_tool: str) -> Any:
         return await run(call, input_type, dataclasses.replace(runtime, config=get_config()))
 
-    return await task(tool_call)()
+    return await task(tool_call)(aip_tool=call["name"])  # `sent_tool` reads this argument.
 
 
 def task_name() -> str:
