@@ -377,6 +377,9 @@ def _server_config(found: Section) -> dict[str, Any]:
         if key == "session" and config[key] == "shared" and is_personal:
             message = f"{found.what} has personal logins, so its session cannot be shared"
             found.problem(key, "plan.value", message, "write person or conversation")
+        if key == "repeat_after_errors" and "effects" not in found:
+            message = f"{found.path(key)} is for tools under `effects`"
+            found.problem(key, "plan.value", message, "list the tools that change something under `effects`")
         if key == "sessions_max" and ("session" not in found or found["session"].value == "shared"):
             message = f"{found.path(key)} is for sessions that have an owner"
             found.problem(key, "plan.value", message, "write `session: person` or `session: conversation`")

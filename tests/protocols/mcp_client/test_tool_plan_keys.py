@@ -16,7 +16,7 @@ from served import HOSTILE, Served, served
 from test_tool_server_web import SEEN, heard, listening
 from test_tool_server_web import server as friendly
 
-from aip.errors import EffectInDoubt, InvalidPayload, NotFound
+from aip.errors import EffectInDoubt, InvalidPayload, NotFound, PlanInvalid
 from aip.orchestration.parse import parse
 from aip.orchestration.parse import vocabulary as v
 from aip.orchestration.parse.agents import TOOL
@@ -201,3 +201,8 @@ async def test_repeat_after_errors_holds_the_retry_of_a_tool_that_has_failed() -
         for kind in ToolFailed, EffectInDoubt:
             with pytest.raises(kind):
                 await x.platform.call("tools.x/any", "greet", fields={"idempotency_key": "order"}, name="Ada")
+
+
+def test_repeat_after_errors_is_refused_without_effects() -> None:
+    with pytest.raises(PlanInvalid, match="is for tools under"):
+        plan_of(f"{hostile('none')}, repeat_after_errors: false")
