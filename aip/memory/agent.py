@@ -503,7 +503,8 @@ class Memory(Agent):
 
     async def _report(self, erasure: Erasure, ctx: Context, is_dry: bool) -> Erased:
         gone, doubtful = erasure.gone if is_dry else [], erasure.doubtful
-        owner = owner_of_memory(self._address) if project_of(self._address) else ""
+        is_guarded = project_of(self._address) or "admin" in ctx.principal.roles
+        owner = owner_of_memory(self._address) if is_guarded else ""
         if (owner and owner != person_name(ctx.principal.id)) or is_of_another(
             self._address, ctx.principal.id
         ):
