@@ -82,3 +82,12 @@ def test_paths_inside_an_input_are_made_absolute() -> None:
     assert resolve_inputs(nested, given, Path("/project")) == {
         "job": {"files": ["/project/a.txt", "/b.txt"], "name": "c.txt"}
     }
+
+
+def test_a_majority_counts_no_weights_and_says_so() -> None:
+    assign = "{mode: vote, voters: [a, b], method: majority, weights: {a: 3}}"
+    parsed = plan(
+        f"agents: {{a: {{use: 'x:V'}}, b: {{use: 'x:V'}}}}\ntasks:\n  v: {{capability: vote, assign: {assign}}}"
+    )
+    assert parsed.tasks["v"].vote.method == "majority"
+    assert ["have no effect with method: majority" in one.message for one in unused_keys(parsed)] == [True]

@@ -51,6 +51,7 @@ from ..plan import (
     Compensation,
     Isolation,
     Market,
+    Method,
     Plan,
     Position,
     TaskSpec,
@@ -443,6 +444,9 @@ def _unused_keys(plan: Plan) -> Iterator[Problem]:
         yield from _misspelt_units(plan.limits.budget, "limits.budget", Position(places[0].file, 1, 1))
     for task in plan.tasks.values():
         yield from _misspelt_units(task.budget, f"tasks.{task.name}.budget", task.position)
+        if (vote := task.vote) and vote.method is Method.MAJORITY and (vote.weights or vote.by_reputation):
+            message = f"the weights of tasks.{task.name} have no effect with method: majority"
+            yield _problem("check.unused", task.position, message, "remove them, or write method: weighted")
         if task.gate is not None and task.gate.default == "approve" and task.gate.expires_s is None:
             message = f"tasks.{task.name}.gate.default has no effect without `expires`: the gate waits for an answer"
             yield _problem(

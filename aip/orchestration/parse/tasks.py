@@ -417,7 +417,7 @@ def _voters(found: Section, who: _Candidates) -> tuple[str, ...]:
 
 
 def _method(found: Section) -> Method:
-    """Return the vote's counting method, which must be weighted if and only if the plan gives `weights` or `weight`."""
+    """Return the vote's counting method, which is weighted by default if the plan gives `weights` or `weight`."""
     weight_keys = [key for key in ("weights", "weight") if key in found]
     if len(weight_keys) > 1:
         message = f"{found.what} has both weights and weight"
@@ -432,8 +432,6 @@ def _method(found: Section) -> Method:
         found.reader.problem(
             "plan.value", found[weight_keys[0]], message, "remove it, or write method: weighted"
         )
-    elif weight_keys:
-        method = Method.WEIGHTED
     return method
 
 
