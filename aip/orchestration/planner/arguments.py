@@ -69,6 +69,8 @@ class ArgumentBuilder:
     item: Any = None
     read: list[Result] = field(default_factory=list)
     comments: list[str] = field(default_factory=list)
+    # The parameters that got their values from the goal only by the order of these values.
+    by_order: dict[str, Any] = field(default_factory=dict)
     _used: set[str] = field(default_factory=set)
 
     def find(self, written: Mapping[str, Any]) -> str:
@@ -179,6 +181,12 @@ class ArgumentBuilder:
                 return self._set(name, f"${{{{ inputs.{value.name} }}}}", f"the input {value.name}")
             if compatibility(schema_of(value), schema) is not Compatibility.NEVER:
                 del self.data[index]
+                if any(
+                    compatibility(schema_of(value), self._schema(other)) is not Compatibility.NEVER
+                    for other in self.capability.parameters
+                    if other != name and (other not in self.arguments or other in self.by_order)
+                ):
+                    self.by_order[name] = value
                 literal = inert(value) if isinstance(value, str) else value
                 return self._set(name, literal, "from the goal")
         return False

@@ -23,7 +23,8 @@ several parts only if it matches the action of *every* part. So `greet one perso
 only greets. A list such as `bees, wasps and ants` would be split into three parts too, so it must be quoted. These rules refuse
 some goals that a person would understand, but each refusal names the unmatched words.
 
-Quoted text is never split. An apostrophe within a word is not a quote.
+Quoted text is never split. An apostrophe within a word is not a quote. A number with a sign or a separator, such as `-20` or
+`1,500`, is one word of text.
 """
 
 from __future__ import annotations
@@ -145,7 +146,8 @@ ABBREVIATIONS = frozenset(
 )
 
 _QUOTED = r"\"[^\"]*\"|'(?=\w)[^']*'(?!\w)"
-_PIECE = re.compile(r"\"([^\"]*)\"|'(?=\w)([^']*)'(?!\w)|([\w][\w'’-]*)|[,;]")
+UNQUOTED = r"(?:(?<!\S)-(?=\d))?\w(?:[\w'’-]|(?<=\d)[.,](?=\d))*"  # This matches a word or a number.
+_PIECE = re.compile(rf"\"([^\"]*)\"|'(?=\w)([^']*)'(?!\w)|({UNQUOTED})|[,;]")
 _STOP = re.compile(rf"{_QUOTED}|(?P<word>\w*)(?P<stop>[.!?]+\s+|\s*\n\s*(?:[-*•]\s+|\d+[.)]\s+)?)(?=\S)")
 _LEAD = re.compile(r"([\w]+|[,;])\s*")
 

@@ -407,6 +407,13 @@ class Decomposer:
             return None
         comments = [f"{capability.name} {why}", *feed.comments]
         comments += [f"in the goal, but not used: {value}" for value in feed.unused]
+        if guessed := ", ".join(f"{key}={value}" for key, value in feed.by_order.items()):
+            grown = grown.with_notes(
+                f"warning: {name} gets {guessed} by the order of the goal's values, not by the "
+                "words beside them; check this, or name each value with -i NAME=VALUE"
+            )
+        dropped = [value for value in feed.unused if value not in feed.arguments]
+        grown = grown.with_notes(*(f"warning: {name} does not use {value}" for value in dropped))
         gives = VOTE_OUTPUT if "assign" in keys else capability.gives
         if feed.for_each is not None:
             gives = list_of(gives)

@@ -42,10 +42,10 @@ from ..parse.problem import invalid, quoted
 from ..parse.reader import Reader
 from ..parse.tasks import TASK
 from ..parse.vocabulary import API_VERSIONS, CAPABILITY_FORM, NAME_FORM
-from .goal_text import STOP_WORDS, stem, stems
+from .goal_text import STOP_WORDS, UNQUOTED, stem, stems
 
 GOAL_CHARS_MAX = 2_000
-_TOKEN = re.compile(r"\"[^\"]*\"|'(?=\w)[^']*'(?!\w)|\{\w+\}|[\w][\w'’-]*|[^\w\s]")
+_TOKEN = re.compile(rf"\"[^\"]*\"|'(?=\w)[^']*'(?!\w)|\{{\w+\}}|{UNQUOTED}|[^\w\s]")
 _SLOT = re.compile(r"\{(\w+)\}\Z")
 _IN_TEXT = re.compile(r"(?<!\{)\{(\w+)\}(?!\})")
 _EXPRESSION = re.compile(r"\$\{\{.*?\}\}(?!\})", re.DOTALL)

@@ -202,3 +202,23 @@ def test_only_sequence_words_make_a_goal_sequential() -> None:
     assert is_sequence("greet then sign")
     assert not is_sequence("cut and fold, or print")
     assert not is_sequence("greet 'then; sign'")
+
+
+def refund_of(goal: str, **inputs: Any) -> tuple[list[Any], str]:
+    number = {"type": "integer"}
+    refund = capability("Refund an amount in usd for an order.", TEXT, order=number, usd=number)
+    bank = capabilities_of({"agents:Bank": {"type": "bank", "capabilities": {"refund": refund}}})
+    made = make(goal, bank, given=inputs)
+    return [task.arguments.source for task in made.plan.tasks.values()], " ".join(made.notes)
+
+
+def test_values_that_fit_in_another_order_get_a_warning() -> None:
+    assert "refund gets order=20, usd=4711 by the order" in refund_of("refund 20 usd for order 4711")[1]
+    assert "warning" not in refund_of("refund 20 usd for the order", order=4711)[1]
+
+
+@pytest.mark.parametrize("amount", ["-20", "1,500", "20.50"])
+def test_no_part_of_a_number_becomes_a_value(amount: str) -> None:
+    tasks, notes = refund_of(f"refund order 4711 {amount} usd")
+    assert tasks == [{"order": 4711, "usd": "${{ inputs.usd }}"}]
+    assert f"refund does not use {amount}" in notes
