@@ -16,6 +16,7 @@ For each protocol or service, these codes leave the outcome unknown:
     AWS          as HTTP, except throttling; also any other error after botocore has repeated the request
     Stripe       as HTTP; also `idempotency_key_in_use`
     Slack        as HTTP; also `internal_error` and `fatal_error`, which come with the status 200
+    MCP          a time-out, a closed connection, an internal error, an unreadable message
     SMTP         a bad reply to QUIT, since the mail has been sent by then
     databases    SQLSTATE 08, 40003, 58, HYT and XX; PostgreSQL's codes that end a session (25P03, 25P04, 57P01, 57P02, 57P04,
                  57P05); equivalent MySQL error numbers; a driver's error without a code
@@ -81,6 +82,7 @@ _ERRNOS = (errno.ENETRESET, errno.ENETDOWN, errno.EHOSTUNREACH)
 
 HTTP_UNKNOWN = {408, 499, *range(500, 600)} - {501, 505, 511}
 _GRPC_UNKNOWN = ("CANCELLED", "UNKNOWN", "DEADLINE_EXCEEDED", "INTERNAL", "UNAVAILABLE", "DATA_LOSS")
+_MCP_UNKNOWN = (408, -32_000, -32_001, -32_603, -32_700)  # Version 1 of the SDK reports a time-out as 408.
 _AWS_THROTTLED = re.compile(
     r".*Throttl.*|SlowDown|(Request|Bandwidth)LimitExceeded|(TooManyRequests|ProvisionedThroughputExceeded)Exception"
 )
@@ -117,6 +119,11 @@ def was_never_sent(error: BaseException, handled: BaseException | None = None) -
         is_of_connecting or (_is_followed(link) and _wraps_failure_to_connect(link))
         for link, is_of_connecting in _links(error, handled)
     )
+
+
+def lacks_mcp_answer(error: BaseException) -> bool:
+    """Return whether `error` is or wraps an error of the MCP SDK that leaves a request's outcome unknown."""
+    return any(_is_unknown_in_mcp(link) for link, _ in _links(error, None))
 
 
 # The chain of an exception ----------------------------------------------------------------------------------------------
@@ -223,7 +230,7 @@ def _is_unknown(error: BaseException) -> bool:
         return number in _MYSQL_UNKNOWN
     if (sqlstate := _sqlstate(error)) is not None:
         return sqlstate.startswith(_SQLSTATE_UNKNOWN)
-    if _is(error, _LOST) or _is_connection_error(error):
+    if _is(error, _LOST) or _is_connection_error(error) or _is_unknown_in_mcp(error):
         return True
     classes = [kind.__name__ for kind in type(error).__mro__]
     if "SMTPException" in classes:
@@ -246,6 +253,10 @@ def _is_unknown(error: BaseException) -> bool:
     if isinstance(error, OSError) and (error.errno in _ERRNOS or error.filename):
         return not error.filename
     return _is(error, _VAGUE) and _says_lost(error)
+
+
+def _is_unknown_in_mcp(error: BaseException) -> bool:
+    return _library(error) == "mcp" and _attribute(_attribute(error, "error"), "code") in _MCP_UNKNOWN
 
 
 def _is_unknown_answer(error: BaseException, status: int) -> bool:

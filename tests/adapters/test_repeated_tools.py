@@ -21,6 +21,8 @@ from langchain_openai import ChatOpenAI
 from langgraph.graph import MessagesState, StateGraph
 from langgraph.prebuilt import ToolNode, tools_condition
 from langgraph.types import RetryPolicy
+from mcp.shared.exceptions import MCPError
+from mcp.types import CONNECTION_CLOSED
 from nesting_kit import KINDS, Basket, expected, graph_input, ledger, obedient
 from vendor_kit import running, vendors
 
@@ -378,28 +380,46 @@ async def hurried(request: Any, handler: Any) -> Any:
 
 
 def late_bank(kind: str, late_calls: int = 1, **options: Any) -> Any:
+    paying: list[asyncio.Future[Any]] = []
+
     async def pay(order: str) -> str:
         """Pay for an order."""
         ledger.append(("pay", order))
         if len(ledger) <= late_calls:
+            if kind == "mcp":  # pydantic-ai's `MCPToolset` raises this when its server dies.
+                raise pydantic_ai.ModelRetry("closed") from MCPError(CONNECTION_CLOSED, "Connection closed")
+            if paying:
+                paying[-1].get_loop().call_soon_threadsafe(paying[-1].cancel)
             await asyncio.Event().wait()
         return "booked"
 
     async def think(state: MessagesState) -> Any:
         return {"messages": [await ChatOpenAI(model="gpt-4o").bind_tools([pay]).ainvoke(state["messages"])]}
 
+    async def give_up(state: MessagesState) -> Any:
+        paying.append(asyncio.ensure_future(ToolNode([pay]).ainvoke(state)))
+        try:
+            return await paying[-1]
+        except asyncio.CancelledError:
+            if asyncio.current_task().cancelling():
+                raise
+            return {"messages": [ToolMessage("late", tool_call_id=state["messages"][-1].tool_calls[0]["id"])]}
+
     async def program(_: aip.Context) -> Any:
-        if kind == "pydantic":
+        if kind in ("pydantic", "mcp"):
             agent = pydantic_ai.Agent("openai:gpt-4o", tools=[pay], tool_timeout=0.1, retries=3)
             return (await agent.run("Pay.")).output
         if kind == "openai":
             clerk = agents.Agent("clerk", model="gpt-4o", tools=[agents.function_tool(pay, timeout=0.1)])
             return (await agents.Runner.run(clerk, "Pay.")).final_output
         graph: Any = create_agent(ChatOpenAI(model="gpt-4o"), [pay], middleware=[hurried])
-        if kind == "node":
+        if kind in ("node", "cancel"):
             retry = RetryPolicy(initial_interval=0.01, jitter=False, retry_on=Exception)
             nodes = StateGraph(MessagesState).add_node(think).add_edge("__start__", "think")
-            nodes.add_node("tools", ToolNode([pay]), timeout=1.5, retry_policy=retry)
+            if kind == "node":
+                nodes.add_node("tools", ToolNode([pay]), timeout=1.5, retry_policy=retry)
+            else:
+                nodes.add_node("tools", give_up)
             graph = nodes.add_conditional_edges("think", tools_condition).add_edge("tools", "think").compile()
         return (await graph.ainvoke(graph_input("Pay.")))["messages"][-1].text
 
@@ -413,7 +433,7 @@ def hasty(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sequencer, "PATIENCE_S", 0.05)
 
 
-TIME_LIMITS = ["pydantic", "openai", "node", "middleware"]
+TIME_LIMITS = ["pydantic", "openai", "node", "middleware", "cancel", "mcp"]
 
 
 @pytest.mark.usefixtures("hasty")
@@ -481,3 +501,16 @@ async def test_work_goes_on_whose_tool_the_sdk_has_cut_off_in_an_earlier_release
         p.answers["close"] = True
         assert await p.call("app/a", "durable", fields=KEY) == "late"
     assert len(ledger) == 1
+
+
+@pytest.mark.usefixtures("hasty")
+async def test_no_crash_lets_a_cancelled_tool_run_again() -> None:
+    """A replay skips the node that has cancelled the tool, so it must learn of that call from the records."""
+    for writes in range(0, 100, 4):
+        ledger.clear()
+        async with late_bank("cancel") as p:
+            crash, outcome = await crashed(p, writes)
+        assert isinstance(outcome, EffectInDoubt), (writes, outcome)
+        assert len(ledger) <= 1, writes
+        if not crash.before:
+            break

@@ -21,6 +21,7 @@ from ...runtime.durable.recorder import ENDS_THE_ATTEMPT
 from ...runtime.transcripts import typed_values
 from ...runtime.turns.own_effect import has_failed
 from ...runtime.turns.repeated_tools import unlisted
+from ...runtime.unknown_outcome import lacks_mcp_answer
 
 # A pydantic-ai tool raises these exceptions to ask to be called again.
 _CALL_AGAIN = frozenset({"ModelRetry", "ToolRetryError", "ApprovalRequired", "CallDeferred"})
@@ -82,14 +83,13 @@ class RaisedTools:
             try:
                 return await run()
             except asyncio.CancelledError:
-                if (
-                    not self._is_durable
-                ):  # Durable work finds the repeat among its steps, and holds it in doubt.
+                # Durable work finds the repeat among its steps, and holds it in doubt.
+                if not self._is_durable:
                     mark_acted(self._errors.setdefault(call, TimeLimitReached(CUT_OFF)))
                 raise
             except Exception as error:
                 if (is_late := _has_timed_out(error)) and self._is_durable:
-                    raise EffectInDoubt("it was cut off after its time") from error
+                    raise EffectInDoubt("it was cut off before its answer") from error
                 if is_late or not (
                     has_failed(error) or isinstance(error, ENDS_THE_ATTEMPT) or _asks_again(error)
                 ):
@@ -114,11 +114,11 @@ class RaisedTools:
 
 
 def _has_timed_out(error: Exception) -> bool:
-    """pydantic-ai turns a tool's time-out into `ModelRetry`, and then raises another error from that one."""
+    """pydantic-ai turns a time-out or an MCP server's lost answer into `ModelRetry`, and raises another error from that."""
     cause = error.__cause__
-    return isinstance(error, TimeLimitReached) or (
-        cause is not None and _asks_again(cause) and isinstance(cause.__context__, TimeoutError)
-    )
+    if cause is not None and _asks_again(cause):
+        return isinstance(cause.__context__, TimeoutError) or lacks_mcp_answer(cause)
+    return isinstance(error, TimeLimitReached)
 
 
 def _asks_again(error: BaseException) -> bool:

@@ -393,6 +393,7 @@ class Recorder:
             try:
                 begun, ended = await self._begin(slot, asked, check)
                 asked.number, asked.repeat = begun.number, self._unrecorded.repeat(asked, slot.record)
+                asked.follows_cancelled |= (asked.capability, asked.payload) in self._unrecorded.cancelled
                 if ended is None and (unsettled := self._numbering.unsettled(slot)) is not None:
                     unsettled.keys.pop(begun.key, None)
                     asked.unsettled = unsettled

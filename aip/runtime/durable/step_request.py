@@ -81,6 +81,7 @@ class StepRequest:
     is_own: bool = False  # True if the function of this `ctx.step` is part of AIP.
     # Earlier tool calls without a recorded outcome, which this step would repeat.
     repeat: Repeat | None = None
+    follows_cancelled: bool = False  # True if the code has cancelled an equal call, whose outcome is unknown.
     event: str = ""  # The name of the outside event that this step claims.
     happened_s: float = 0.0  # When the claimed event arrived, or else the wait's deadline.
 

@@ -2,6 +2,7 @@
 
     kind of call                                    how it is detected
     an interrupted call of a framework's tool       its step has begun and not ended
+    a call that the code has cancelled              its step is cancelled, and no equal step has been held in doubt since
     a call that the author's code runs itself       a step announces the call (`HANDED`), and no step for the tool follows
 
 A step counts as a call of a tool if the tool's name appears in the step's name or arguments.
@@ -18,7 +19,7 @@ from itertools import groupby
 from typing import NamedTuple
 
 from ...base.ids import capability_name
-from ...errors import ApprovalNeeded, UsageError
+from ...errors import ApprovalNeeded, EffectInDoubt, UsageError
 from .. import codec
 from ..transcripts.transcript import ACTS, Step, StepBegun, Transcript
 from ..waits import records
@@ -55,6 +56,8 @@ class UnrecordedCalls:
         error = before.outcome.error if before.outcome else None
         self._asked_about = {str(record.details.get("key")) for record in records(error)} if error else set()
         self._handed = _handed(before)
+        # These calls may lie inside a step that a replay skips, such as a graph's node.
+        self.cancelled = _cancelled(before)
         # The step sequences whose latest step calls or authorises a tool.
         self._after_tool: set[Lane] = set()
         # For each lane, a tool that its code executed outside of any step.
@@ -102,6 +105,19 @@ class UnrecordedCalls:
 
 def _is_tool(asked: StepRequest) -> bool:
     return asked.kind == "call" and asked.has_code
+
+
+def _cancelled(transcript: Transcript) -> set[tuple[str, bytes]]:
+    """Return the capability and arguments of each cancelled call that no person has been asked about."""
+    calls = set()
+    for step in transcript.steps.values():
+        call, outcomes = (step.begun.capability, step.begun.request), [*step.earlier, step.ended]
+        if any(ended and ended.error and ended.error.code == EffectInDoubt.code for ended in outcomes):
+            calls.discard(call)
+        has_failed = not step.is_open and step.ended is not None and step.ended.error is not None
+        if step.begun.kind == "call" and step.cancelled_s is not None and not has_failed:
+            calls.add(call)
+    return calls
 
 
 def _marked(name: str, mark: str) -> str:

@@ -271,11 +271,11 @@ class DurableTurn:
         is_effect = acts and turn.keys.is_explicit and bool(unlisted([capability], turn.repeated_tools))
         # The code may have cancelled an equal call, as a time-out of a graph's node does. That call's outcome is unknown.
         call, cancelled = (capability, asked.payload), turn.keys.cancelled_tools
-        follows_cancelled = is_effect and cancelled.pop(call, False)
+        asked.follows_cancelled = is_effect and cancelled.pop(call, False)
 
         async def make(_: str, key: str, tool: Any) -> Any:
             unknown = Repeat((capability,), f"{capability}:{key}", False, False)
-            if follows_cancelled and asked.repeat is None:
+            if is_effect and asked.follows_cancelled and asked.repeat is None:
                 await hold(turn, asked, unknown)
 
             async def run() -> Any:
