@@ -39,7 +39,7 @@ from ..calls.turn_limits import TurnLimits, governed_turn, timeless_digest
 from ..calls.turn_loop import CutOff
 from . import langgraph_by_hand as by_hand
 from .langchain_hooks import in_order
-from .langgraph_rewind import FRESH, rewound
+from .langgraph_rewind import FRESH, RewoundSaver
 from .langgraph_run import GRAPH, GraphRun, graph_run
 
 _INTERRUPT_ID = re.compile(r"[0-9a-f]{32}")
@@ -74,7 +74,7 @@ def _wrap_loop_init(original: Any, is_sync: bool) -> Any:
                 _run_hooks_in_threads(begun.nodes)
             options["config"] = {**config, "configurable": {**config.get("configurable", {}), GRAPH: begun}}
             if begun.is_recorded and options["checkpointer"] and not hasattr(options["checkpointer"], FRESH):
-                options["checkpointer"] = rewound(turn, options["checkpointer"])
+                options["checkpointer"] = begun.saver = RewoundSaver(turn, options["checkpointer"], "run")
         original(self, input, **options)
 
     return init
@@ -209,6 +209,8 @@ def _sending(turn: TurnLimits, task: Any) -> Iterator[None]:
 
 
 async def _watched(graph: GraphRun, task: Any, run: Callable[[], Awaitable[Any]], execution: int = 1) -> Any:
+    if graph.saver is not None:
+        graph.saver.go_on()
     calls = by_hand.open_calls(graph, task)
     with by_hand.watched(graph, task, calls):
         if calls:

@@ -35,6 +35,7 @@ class GraphRun:
     # replayed, and the objects that nodes have changed in this attempt, by id.
     replayed_changes: list[tuple[Any, Any]] = field(default_factory=list)
     changed_objects: dict[int, Any] = field(default_factory=dict)
+    saver: Any = None  # The wrapper of the author's checkpointer (`langgraph_rewind.py`).
 
     @property
     def tools(self) -> dict[str, Any]:
