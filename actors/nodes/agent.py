@@ -77,7 +77,7 @@ from ..clients.keys import HolderClient
 from ..clients.kill import KillClient
 from ..clients.node import ControlClient, NodeClient
 from ..clients.orchestrator import OrchestratorClient
-from ..ipc.paths import CONTROL, NodePaths
+from ..ipc.paths import CONTROL, NodePaths, node_name
 from ..ipc.peers import RELAY, NotOpen, relay
 from ..ipc.platform_keys import forget_key, link_key, link_key_of, store_key
 from ..ipc.request import handlers_of, handles
@@ -94,6 +94,7 @@ if TYPE_CHECKING:
 LOOK_EVERY_S = 1.0
 END_GRACE_S = 5.0  # Enough time for a turn to clean up after its cancellation.
 ASK_TIMEOUT_S = 1.0
+LOST_AFTER_S_MIN = 5.0  # Ray gives up no node whose connection has been down for less than this.
 AGENTS_NAMED_MAX = 20  # The maximum number of agents that one audit entry lists.
 
 
@@ -106,6 +107,7 @@ class NodeAgent(Process):
         self._control_home = site.root
         self._holder: NodeHolder | None = None
         self._clock_sync: ClockSync | None = None  # This stays None on the control node.
+        self._leased_ns = boot_ns()  # This is the time of the latest lease, or else of the start.
 
     async def introduce(self) -> bytes:
         """Return the public key for which the orchestrator encrypts the platform's key."""
@@ -222,13 +224,26 @@ class NodeAgent(Process):
 
     async def _ask_switch(self, renewal: Renewal) -> Grant:
         try:
-            return await KillClient(self.peers).lease.once(renewal)
+            grant = await KillClient(self.peers).lease.once(renewal)
         except NotSent:
             # A request with an outdated timestamp is refused. The control node's clock may have changed, so synchronise this
             # node's clock again.
             if self._clock_sync is not None:
                 await self._clock_sync.sync()
             raise
+        if boot_ns() - self._leased_ns > LOST_AFTER_S_MIN * 1e9 and await self._is_given_up():
+            raise Denied("Ray has given this node up, so it gets no further lease")
+        self._leased_ns = boot_ns()
+        return grant
+
+    async def _is_given_up(self) -> bool:
+        """Return whether Ray lists this node as dead. Its agents then run elsewhere, and Ray is about to end its cells."""
+        with suppress(
+            Exception
+        ):  # Ray's errors have no common class. The lease then still carries the kill orders.
+            nodes, _ = await asyncio.to_thread(self.host.nodes)
+            return any(node_name(node["NodeID"]) == self.name and not node["Alive"] for node in nodes)
+        return False
 
     async def _watch_processes(self) -> None:
         patience = partial(patience_with, limits=self.site.limits)

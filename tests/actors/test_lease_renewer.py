@@ -94,6 +94,19 @@ async def test_a_disconnected_node_stops_effects_and_catches_up_on_reconnect(
     await until(lambda: isinstance(two.refusal(), Killed))
 
 
+async def test_a_node_that_ray_has_given_up_gets_no_lease(
+    two: TwoNodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """N6. The connection is back, but the node's cells have been replaced."""
+    await until(lambda: two.refusal() is None)
+    node = {"NodeID": "1", "Alive": False}
+    monkeypatch.setattr(type(two.agent.host), "nodes", lambda _: ([node], {}))
+    monkeypatch.setattr("aip.actors.nodes.agent.LOST_AFTER_S_MIN", 0.0)
+    await until(lambda: isinstance(two.refusal(), LeaseLapsed))
+    node["Alive"] = True
+    await until(lambda: two.refusal() is None)
+
+
 async def test_node_reports_keep_the_latest_status_and_drop_departed_nodes(two: TwoNodes) -> None:
     two.switch.write(KillOrder("greeter", time.time(), "user:ada", "seen", level=Level.PAUSE))
     # In one look: on a busy machine a lease can end between two renewals.
