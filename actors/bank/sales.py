@@ -93,13 +93,19 @@ class Sales:
         timeout_s = min(timeout_s, TIMEOUT_S_MAX)
         name = _name(buyer, offer, key)
         id, is_paid = self._payment(name)
+        call = hashlib.sha256(msgspec.msgpack.encode(arguments, order="deterministic")).digest()[:16]
+        if is_paid and self._books.paid_for_other(id, call):
+            raise UsageError(
+                f"this idempotency key has paid for a call of {offer} with other arguments",
+                hint="use a new key for each call, and the same arguments when you repeat one",
+            )
         if is_paid:  # A repeated call only fetches the paid answer again, so no penalty applies.
             sold = msgspec.structs.replace(sold, stake=0)
         books, now, account = self._books, self._bank.clock(), account_of(buyer)
         pays, stake = sold.usd_micro > 0 and not is_paid, None
         if pays:
             until = now + timeout_s + GRACE_S
-            price = Entry(id, now, account, account_of(seller.name), sold.usd_micro, offer, until)
+            price = Entry(id, now, account, account_of(seller.name), sold.usd_micro, offer, until, call)
             stake = self.stakes.back(offer, sold, buyer, id, until) if sold.stake else None
             books.write([*books.hold(price), *(books.hold(stake) if stake else ())])
 

@@ -88,6 +88,7 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     usd_micro: int
     purpose: str = ""
     until: float = 0.0  # The time at which a reservation expires; 0 for a transfer.
+    call: bytes = b""  # The digest of a sold call's arguments; empty in the entries of earlier releases.
 
     def repeats(self, known: Entry) -> bool:
         return (self.source, self.target, self.usd_micro, self.purpose, bool(self.until)) == (
@@ -248,6 +249,10 @@ class Books:
         """Return the amount that the operation `id` paid, or None if the operation is unknown or unfinished."""
         ended = self._ended.get(id)
         return None if ended is None else ended.paid
+
+    def paid_for_other(self, id: str, call: bytes) -> bool:
+        """Return whether the finished operation `id` was for a call with other arguments."""
+        return self._ended[id].entry.call not in (b"", call)
 
     @property
     def ended(self) -> Collection[Ended]:

@@ -158,6 +158,8 @@ async def test_an_answer_is_paid_once_for_each_key(client: Client, shop: Callabl
     await client.pay(OWNER, "project:beta", 10)
     assert await shop("echo", "1") == {"answer": 7, "usd_micro": 4}
     assert await shop("echo", "1") == {"answer": 7, "usd_micro": 0}
+    with pytest.raises(UsageError, match="has paid for a call of default/echo with other arguments"):
+        await shop("echo", "1", arguments={"n": 8})
     assert await shop("echo", "2", price_max=4) == {"answer": 7, "usd_micro": 4}
     with pytest.raises(NoFunds):
         await shop("echo", "3")
