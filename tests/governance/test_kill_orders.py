@@ -315,3 +315,12 @@ def test_an_agent_stops_itself_and_its_descendants_only(tmp_path):
         ("b@0123456789ab/1", "a@0123456789ab/1", "odd"),
         ("a@0123456789ab/1", "a@0123456789ab/1", "done"),
     ]
+
+
+@pytest.mark.parametrize(
+    ("target", "is_covered"), [("bank.pay", True), ("Treasury.pay", True), ("bank", False)]
+)
+def test_a_capability_is_also_known_by_its_spelling_in_rules(target: str, is_covered: bool) -> None:
+    recipient = "treasury@0123456789ab/r-0123456789abcdefgh.bank.0"
+    message = Envelope("m", Kind.CALL, "client/a", recipient, "pay", b"")
+    assert (check_target(f"capability:{target}") in names(message)) == is_covered

@@ -197,21 +197,24 @@ def names(envelope: Envelope) -> list[str]:
     for address in dict.fromkeys((envelope.recipient, envelope.sender, *envelope.chain)):
         targets += names_of(address)
     targets.append(f"tenant:{envelope.tenant or OWNER}")
-    targets += capability_targets(envelope.recipient.partition("/")[0], envelope.capability)
+    recipient = envelope.recipient
+    targets += capability_targets(recipient.partition("/")[0], envelope.capability, name_in_plan(recipient))
     return targets
 
 
 @lru_cache(_KNOWN_ADDRESSES)
-def capability_targets(kind: str, capability: str) -> tuple[str, ...]:
+def capability_targets(kind: str, capability: str, agent: str = "") -> tuple[str, ...]:
     """Return the `capability:NAME` targets of kill orders that cover `capability` on the agent type `kind`.
 
-    NAME is the capability's name, a dotted prefix of it, or a tool name under which `aip mcp` may publish it.
+    NAME is the capability's name, a dotted prefix of it, or a tool name under which `aip mcp` may publish it. It may also be
+    `AGENT.CAPABILITY` as in rules, with the type or with `agent`, the recipient's name in its plan.
     """
     # Try both the normalised name and the name as written. A stored kill order may use an unnormalised name, such as `from_`.
     spellings = (normal_name(capability).split("."), capability.split("."))
     targets = [".".join(parts[:count]) for parts in spellings for count in range(len(parts), 0, -1)]
     for published in (capability, f"{plain_type(kind)}_{capability}"):
         targets += (identity(published), identity(shortened(published)))
+    targets += (normal_name(f"{name}.{capability}") for name in (plain_type(kind), agent) if name)
     return tuple(CAPABILITY + name for name in dict.fromkeys(targets))
 
 
