@@ -802,6 +802,8 @@ class Context:
             await ctx.note("mail.sent", {"template": "welcome"}, person="ada@example.org", personal={"name": "Ada Lovelace"})
 
         A note has up to 16 KiB, and a sustained rate above ten a second is throttled (docs/operate/security.md).
+        A replay of durable work under `aip/v2` writes no note again, unless a crash has followed that note at once.
+        Other attempts repeat their notes.
 
         Args:
             kind: A short name in lower case. `mail.sent` gives an entry of the kind `note.mail.sent`.

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 class Reservation:
     """Budget that is reserved for the duration of an `async with`."""
 
-    __slots__ = ("_amounts", "_spent", "_turn")
+    __slots__ = ("_amounts", "_recorded", "_spent", "_turn")
 
     def __init__(self, turn: Turn, amounts: Mapping[str, int]) -> None:
         self._turn = turn
@@ -28,13 +28,17 @@ class Reservation:
         self._spent = whole_amounts(spent, "settle")
 
     async def __aenter__(self) -> Self:
-        await self._turn.hold(self._amounts)
+        self._recorded = await self._turn.hold(self._amounts)
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, where: TracebackType | None
     ) -> None:
-        await self._turn.unhold(self._amounts, self._amounts if self._spent is None else self._spent)
+        spent = self._amounts if self._spent is None else self._spent
+        if self._recorded is None:
+            await self._turn.unhold(self._amounts, spent)
+        else:
+            await self._recorded.end(spent, has_failed=kind is not None)
 
 
 def whole_amounts(amounts: Mapping[str, int], what: str) -> dict[str, int]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
 from contextlib import suppress
 from dataclasses import dataclass
@@ -644,6 +645,85 @@ async def test_durable_work_spends_and_spawns_once():
         await attempt(p, program, "durable")
         assert p.spent["credits"] == 33
     assert [usd for _, usd in set(book)] == [101] * 3
+
+
+async def test_a_replay_needs_no_room_for_a_reservation_that_has_ended():
+    async def program(ctx):
+        async with ctx.reserve(credits=100):
+            await ctx.sleep("1d")
+        await ctx.sleep("1d")
+
+    async def ended_at_once(ctx):
+        async with ctx.reserve(credits=100):
+            pass
+        await ctx.sleep("1d")
+
+    for work, credits in (ended_at_once, 150), (program, 250):
+        async with accounts(budget={"credits": credits}, skip_time=True) as p:
+            await attempt(p, work, "durable")
+            assert p.spent["credits"] == 100
+
+
+async def test_a_replay_repeats_no_note():
+    async def program(ctx):
+        for _ in range(2):
+            await ctx.note("paid", {"usd": 1})
+            await ctx.sleep("1d")
+
+    async with accounts(skip_time=True) as p:
+        await attempt(p, program, "durable")
+        assert len(p.audit.of("note.paid")) == 2
+
+
+async def test_a_durable_capability_costs_once():
+    class Payroll(aip.Agent):
+        @aip.capability(durable=True, cost={"runs": 1})
+        async def run(self, ctx: aip.Context) -> None:
+            await ctx.sleep("1d")
+            await ctx.sleep("1d")
+
+    async with platform(Payroll, budget={"runs": 2}, skip_time=True, api_version="aip/v2") as p:
+        for count in (1, 2):
+            await p.call("payroll/a", "run")
+            assert p.spent["runs"] == count
+
+
+@pytest.mark.parametrize("how", ["spend", "reserve"])
+@pytest.mark.parametrize("is_caught", [True, False])
+async def test_a_replay_gets_a_spent_budget_again_only_if_the_code_has_caught_it(how, is_caught):
+    async def program(ctx):
+        try:
+            async with contextlib.AsyncExitStack() as stack:
+                await (
+                    ctx.spend(credits=60)
+                    if how == "spend"
+                    else stack.enter_async_context(ctx.reserve(credits=60))
+                )
+        except aip.errors.BudgetExceeded:
+            if not is_caught:
+                raise
+            await ctx.sleep("1d")
+            return "deferred"
+        return "paid"
+
+    async with accounts(budget={"credits": 100}, skip_time=True) as p:
+        services, refusals = p.cells["cell-test-0"].services, [aip.errors.BudgetExceeded("it is spent")]
+        real = services.budgets.hold, services.budgets.spend
+
+        def refusing_once(function):
+            async def charge(*given):
+                if refusals:
+                    raise refusals.pop()
+                await function(*given)
+
+            return charge
+
+        services.budgets.hold, services.budgets.spend = map(refusing_once, real)
+        if not is_caught:
+            with pytest.raises(aip.errors.BudgetExceeded):
+                await attempt(p, program, "durable")
+        assert await attempt(p, program, "durable") == ("deferred" if is_caught else "paid")
+        assert p.spent.get("credits", 0) == (0 if is_caught else 60)
 
 
 async def test_the_messages_of_a_reentrant_agent_begin_in_order_while_its_log_is_read(monkeypatch):

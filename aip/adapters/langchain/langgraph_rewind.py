@@ -128,7 +128,7 @@ class RewoundSaver:
                 config, *(functools.partial(in_caller, read) for read in (self._saver.get_tuple, written))
             )
 
-        return self._turn.loop.around(lambda: reads.pop()(), work)
+        return self._turn.loop.around(lambda: reads.pop()(), work)  # noqa: PLW0108 - `reads` fills later
 
     def _is_plain(self, config: Any) -> bool:
         is_named = config["configurable"].get("checkpoint_id")

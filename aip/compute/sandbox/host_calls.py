@@ -541,7 +541,8 @@ class HostCalls:
         if reservation is None:
             raise UsageError(f"unknown budget reservation number {args.number}")
         reservation.settle(**args.spent)
-        await reservation.__aexit__(None, None, None)
+        # The guest does not say whether its block has failed, so a replay must reserve again.
+        await reservation.__aexit__(Exception, None, None)
 
     async def _split(self, ctx: Context, call: wire.HostCall) -> int:
         args = _read(call, _Split)

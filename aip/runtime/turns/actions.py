@@ -57,6 +57,7 @@ from .audit_note import PREFIX, audit_note
 from .call_order import in_order
 from .chat_charges import note_charge
 from .effect_keys import keyed_effect, sharing
+from .recorded_costs import durable_acts_of, refused_as_before
 from .rules import judge_tell, label_untrusted
 from .turn import CURRENT, CellTurn, PartTurn, is_placed
 
@@ -593,13 +594,14 @@ class Actions:
                 self.turn, name, action, own_key, idempotent, timeout_s, arguments, bound
             )
 
-    async def spend(self, amounts: Mapping[str, int]) -> None:
+    async def spend(self, amounts: Mapping[str, int], kind: str = "spend") -> None:
         turn, acts = self.turn, acts_of(self.turn)
         # Other amounts are a new cost, since the code that causes it has run again.
-        id = turn.keys.numbered(f"aip.spend.{sorted(amounts.items())}") if acts else ""
+        id = turn.keys.numbered(f"aip.{kind}.{sorted(amounts.items())}") if acts else ""
         if acts and id in acts.earlier.results:
             return
-        await turn.cell.services.spend(turn.envelope, amounts)
+        async with refused_as_before(turn, id):
+            await turn.cell.services.spend(turn.envelope, amounts)
         await note_charge(turn, {"usd_micro": amounts.get("usd_micro", 0)})
         if acts:
             await acts.keep(id, b"")
@@ -610,8 +612,8 @@ class Actions:
     async def unhold(self, held: Mapping[str, int], spent: Mapping[str, int]) -> None:
         turn = self.turn
         # A replay only repeats the records of what the reservation has paid for. Any other attempt has the cost again.
-        acts = acts_of(turn) if turn.recording is not None else None
-        id = turn.keys.numbered(f"aip.settle.{sorted(spent.items())}") if acts and acts.is_durable else ""
+        acts = durable_acts_of(turn)
+        id = turn.keys.numbered(f"aip.settle.{sorted(spent.items())}") if acts else ""
         if acts and id in acts.earlier.results:
             spent, id = {}, ""
         turn.cell.services.unhold(turn.envelope, held, spent)
@@ -679,12 +681,19 @@ class Actions:
             turn.check_running()
         cell, envelope = turn.cell, turn.envelope
         entry, size_bytes = audit_note(kind, detail, person, personal, cell.limits)
+        # A step's function that runs again does its work again, so only the notes outside of steps are logged.
+        acts = None if turn.keys.scope().name else durable_acts_of(turn)
+        id = acts.numbered("note", kind, entry["said"]) if acts else ""
+        if acts and id in acts.earlier.results:
+            return
         if (wait_s := turn.activation.note(size_bytes, cell.clock(), cell.limits)) > 0:
             await asyncio.sleep(wait_s)
         tenant = {"tenant": envelope.tenant} if envelope.tenant else {}
         await cell.audit.record(
             PREFIX + kind, turn.agent, {"id": envelope.id, "run": turn.run, **tenant, **entry}
         )
+        if acts:
+            await acts.keep(id, b"")
 
     def only(self, capabilities: Sequence[str]) -> Actions:
         turn = self.turn

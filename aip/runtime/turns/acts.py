@@ -54,6 +54,7 @@ from .turn import DIVERGED, CellTurn, PartTurn
 
 # The beginning of the label by which a call names its entry in its caller's log. The length of the call's chain follows.
 CALLER = "aip:act:"
+REFUSAL = "logged_as"  # The detail of a `BudgetExceeded` that names its entry (`recorded_costs.py`).
 DATA_BYTES_MAX = 2**20  # A larger answer, or a call with larger arguments, is logged without its data.
 # How long a new act waits for the capability's other asyncio tasks to ask for the acts that are owed.
 PATIENCE_S = 10.0
@@ -296,6 +297,8 @@ class Acts:
             self._unwritten = [act for act in self._unwritten if act.status != "failed" or not act.data]
         if isinstance(error, WAITS):
             self._take_back_updates()
+        if isinstance(error, AIPError) and REFUSAL in error.details:
+            self._unwritten.append(Act("undone", error.details.pop(REFUSAL)))
         for act in self._waits:
             # The acts after a wait of the capability's own task are in the handlers of that wait.
             is_last = isinstance(error, WAITS) and not act.is_concurrent and act.place != (0, 0)

@@ -42,6 +42,7 @@ from .actions import SENT, Actions
 from .acts import id_of, ids_as_twin
 from .clean_up import cancel_recorded_calls
 from .declared_kind import key_for_caller, leave_kind
+from .recorded_costs import RecordedHold, durable_acts_of
 from .repeated_tools import hold, result_on_record, unlisted
 from .turn import DIVERGED, CellTurn, PartTurn
 
@@ -237,6 +238,13 @@ class DurableTurn:
 
     async def split(self, name: str, amounts: Mapping[str, int]) -> DurableTurn:
         return DurableTurn((await self._actions.split(name, amounts)).turn, self._recorder)
+
+    async def hold(self, amounts: Mapping[str, int]) -> RecordedHold | None:
+        if (acts := durable_acts_of(self.turn)) is None:
+            await self._actions.hold(amounts)
+            return None
+        await (held := RecordedHold(self._actions, acts, amounts)).begin()
+        return held
 
     async def call(
         self,
