@@ -11,6 +11,7 @@ from kill_kit import ASKER, GREETER, Board, envelope, folded, order
 from aip.errors import Denied, Killed, UsageError
 from aip.governance.kill import LEVEL_RULES, Fence, KillCheck, KillOrder, Level, Treatment, check_target
 from aip.governance.kill.orders import check_may_stop, names, new_order, strictest
+from aip.runtime.envelope import Envelope, Kind
 
 RUN = "r-01jd8m5x7k2q9w3h0v"
 REVIEWER = f"reviewer.1a2b3c4d@acme.0123456789ab/{RUN}.models.critic.2"
