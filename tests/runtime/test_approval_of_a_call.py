@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import time
 from datetime import timedelta
 
@@ -148,3 +149,22 @@ async def test_a_long_sleep_ends_the_turn_and_keeps_its_time(p) -> None:
     next(iter(p.cells.values())).clock = lambda: time.time() + 86_401
     await p.call("shop/a", "remind", seconds=86_400, fields=granted(), timeout_s=90_000)
     assert made == ["before", "after"]
+
+
+class Employee(aip.Agent):
+    @aip.capability(effect=True, approval=aip.Approval("role:editor"))
+    async def bonus(self, usd: int) -> None: ...
+
+    @aip.capability(durable=True)
+    async def pay_all(self, ctx: aip.Context) -> None:
+        for name in ("ada", "bob", "ada"):
+            await ctx.call(f"employee/{name}", "bonus", {"usd": 5}, idempotency_key=ctx.key("january"))
+
+
+async def test_an_approval_covers_no_agent_with_another_key(tmp_path) -> None:
+    agents = {name: {"use": f"{__name__}:Employee"} for name in ("boss", "employee")}
+    plan = {"apiVersion": "aip/v2", "kind": "Plan", "metadata": {"name": "firm"}, "agents": agents}
+    (tmp_path / "plan.yaml").write_text(json.dumps(plan))
+    async with platform(plan=tmp_path / "plan.yaml", approver=lambda _: True) as p:
+        await p.call("firm.boss/a", "pay_all")
+        assert len(p.approvals) == 2

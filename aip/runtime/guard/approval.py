@@ -12,7 +12,7 @@ approval through all processes.
 
 The digest covers the run, sender, recipient, capability and payload, byte for byte, so a different recipient or amount needs a
 new approval. Sender and recipient are identified as agents of the plan, regardless of replica or incarnation. A spawned agent
-counts as its parent.
+counts as its parent. Recipients with different keys are different agents (`for_key`).
 
 A capability can also declare an `Approval` itself. The hosting cell then refuses an unapproved call in the same way, after the
 guard has admitted it (`demand`). The digest of such a call also covers the approvers. If the caller is an agent, the digest
@@ -32,7 +32,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from ...base.ids import name_in_plan, name_of, plain_type
+from ...base.ids import levels_below, name_in_plan, name_of, plain_type, served_parts
 from ...errors import AIPError, ApprovalDenied, ApprovalNeeded, InvalidPayload
 from .. import codec
 from ..envelope import OWN, Envelope
@@ -120,7 +120,21 @@ def digest_of(envelope: Envelope) -> str:
     # Include an effect's idempotency key, so that an approval does not cover other effects of the same name.
     if envelope.recipient == OWN:
         payload = _encode((envelope.idempotency_key, payload))
-    return digest(envelope.run, envelope.sender, envelope.recipient, envelope.capability, payload)
+    return for_key(
+        digest(envelope.run, envelope.sender, envelope.recipient, envelope.capability, payload), envelope
+    )
+
+
+def for_key(mark: str, envelope: Envelope) -> str:
+    """Bind the digest `mark` to the key of a service's agent, so that it covers `employee/ada` and not `employee/bob`.
+
+    An earlier release has asked for `mark` itself, and an approval of it stays valid.
+    """
+    keys = served_parts(envelope.recipient)[2]
+    is_spawned = levels_below(envelope.recipient) is not None
+    if not keys or not envelope.chain or is_spawned or Grants.of(envelope).approvers(mark):
+        return mark
+    return hashlib.sha256(_encode((mark, keys[0]))).hexdigest()[:DIGEST_CHARS]
 
 
 def party(address: str, run: str) -> str:
@@ -211,9 +225,9 @@ def demand(
     text = json.dumps(arguments, ensure_ascii=False)
     if not mark:
         terms = approval.approvers, *([excluded] if excluded else [])
-        marks = (call_digest(form, text, *terms) for form in former)
+        marks = (for_key(call_digest(form, text, *terms), form) for form in former)
         granted = (earlier for earlier in marks if Grants.of(envelope).approvers(earlier))
-        mark = next(granted, "") or call_digest(envelope, text, *terms)
+        mark = next(granted, "") or for_key(call_digest(envelope, text, *terms), envelope)
     if repeat:
         mark = hashlib.sha256(_encode((mark, repeat))).hexdigest()[:DIGEST_CHARS]
         note += " (An earlier try raised an exception, and may have had its effect: check that first)"

@@ -225,7 +225,9 @@ class Review:
         instead of fetching it again.
         """
         turn, function = self._turn, self._function
-        matching = [correction for correction in corrections(self._grants) if correction.call == self._call]
+        matching = [
+            correction for correction in corrections(self._grants) if self._is_this_call(correction.call)
+        ]
         if matching:
             correction = self._correction = matching[-1]
             try:
@@ -257,7 +259,7 @@ class Review:
         for digest, answer in (
             decode_answers(self._sent.answers).items() if approval.has_denied_calls(self._sent) else ()
         ):
-            if isinstance(answer, dict) and answer.get(approval.DENIED_CALL) == self._call:
+            if isinstance(answer, dict) and self._is_this_call(answer.get(approval.DENIED_CALL)):
                 asked = ApprovalWait(
                     run=self._sent.run, digest=digest, question="", approvers=("role:operator",)
                 )
@@ -415,7 +417,11 @@ class Review:
 
     @cached_property
     def _call(self) -> str:
-        return approval.call_digest(self._sent)
+        return approval.for_key(approval.call_digest(self._sent), self._sent)
+
+    def _is_this_call(self, digest: object) -> bool:
+        """A correction or denial from an earlier release names its call without the recipient's key."""
+        return digest in (self._call, approval.call_digest(self._sent))
 
     async def _record(self, outcome: str) -> None:
         """Write an audit entry for the approvals that the call used, if any.
