@@ -102,7 +102,9 @@ class LogFacts:
             if len(self.agents) < OPEN_MAX:
                 self.agents.add(address.partition("/")[0].partition("@")[0])
         if entry_fields.is_refusal(entry):
-            self.refusals[entry_fields.code_of(entry) or kind] += 1
+            # The gateway sums equal refusals in one entry.
+            number = entry_fields.detail_of(entry).get("count", 1) if kind == "gateway.refused" else 1
+            self.refusals[entry_fields.code_of(entry) or kind] += number
         self.calls += sum(1 for _ in entry_fields.rows_of(entry))
         admitted = entry_fields.detail_of(entry).get("admitted")
         self.admitted += admitted if kind == "flush" and isinstance(admitted, int) else 0

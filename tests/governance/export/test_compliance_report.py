@@ -117,6 +117,11 @@ def test_report_lists_approvals_with_their_wait_time() -> None:
     assert "run.cancel 1" in text
 
 
+def test_a_summed_refusal_counts_as_often_as_it_happened() -> None:
+    facts = log_facts(entries(("gateway.refused", "127.0.0.1", {"code": "refused.key", "count": 10})))
+    assert facts.refusals == {"refused.key": 10}
+
+
 def test_effects_without_an_end_are_counted() -> None:
     begun = [("effect.begun", ADA, {"effect": "mail", "key": f"mail:{n}"}) for n in range(4)]
     ends: list[Said] = [
