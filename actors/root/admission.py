@@ -290,6 +290,8 @@ class Runs:
             # Link the run to its plan before its process starts, so that kill orders on the plan apply to the run.
             for name in plans_of(spec, plan):
                 self.process.kill_check.record_spawn(PLAN + name, f"run/{run}")
+            if spec.service:  # An order on a service also covers the runs of its schedules.
+                self.process.kill_check.record_spawn(f"run/{spec.service}", f"run/{run}")
             await self.pools.add_for(spec)
             if spec.updated_by and (service := service_pool(spec)) and self.pools.run_of(service.spec) == run:
                 # Declare the service's agents again. The orchestrator may have crashed while it was updating this service.

@@ -169,6 +169,20 @@ def test_the_rules_of_a_v1_plan_bind_no_child_and_the_check_says_so(shop):
     assert "do not bind" in checked(shop, plan).output
 
 
+def test_a_kill_order_on_a_service_stops_the_runs_of_its_schedules(shop):
+    order, job = shop.order(), shop.plan({"charge": charge(50)}).name
+    yearly = {"plan": job, "with": {"order": order}, "cron": "0 0 29 2 *"}
+    service = shop.platform.submit(shop.plan(name="firm", schedules={"yearly": yearly}), {}, update=True)
+    until(shop.platform.schedules)
+    shop.platform.kill("plan:firm", "a test")
+    assert (shop.ended(shop.platform.run_schedule("firm.yearly"))["state"], shop.ledger(order)) == (
+        "killed",
+        [],
+    )
+    shop.platform.lift("plan:firm")
+    shop.platform.cancel(service)
+
+
 def test_scheduled_runs_follow_the_current_rules_of_their_service(shop):
     order = shop.order()
     child = shop.plan({"ask": {"gate": {"question": "Charge?"}}, "charge": charge(50, "ask")})
