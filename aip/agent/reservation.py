@@ -38,7 +38,7 @@ class Reservation:
         if self._recorded is None:
             await self._turn.unhold(self._amounts, spent)
         else:
-            await self._recorded.end(spent, has_failed=kind is not None)
+            await self._recorded.end(spent, error)
 
 
 def whole_amounts(amounts: Mapping[str, int], what: str) -> dict[str, int]:

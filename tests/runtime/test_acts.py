@@ -649,8 +649,9 @@ async def test_durable_work_spends_and_spawns_once():
 
 async def test_a_replay_needs_no_room_for_a_reservation_that_has_ended():
     async def program(ctx):
-        async with ctx.reserve(credits=100):
+        async with ctx.reserve(credits=100) as held:
             await ctx.sleep("1d")
+            held.settle(credits=80)
         await ctx.sleep("1d")
 
     async def ended_at_once(ctx):
@@ -658,10 +659,31 @@ async def test_a_replay_needs_no_room_for_a_reservation_that_has_ended():
             pass
         await ctx.sleep("1d")
 
-    for work, credits in (ended_at_once, 150), (program, 250):
-        async with accounts(budget={"credits": credits}, skip_time=True) as p:
+    for work in ended_at_once, program:
+        async with accounts(budget={"credits": 150}, skip_time=True) as p:
             await attempt(p, work, "durable")
             assert p.spent["credits"] == 100
+
+
+async def test_a_failed_reservation_is_charged_again_only_if_its_step_runs_again():
+    def look_up():
+        raise ValueError("bad answer")
+
+    async def retried(ctx):
+        async with ctx.reserve(credits=10):
+            await ctx.step("look_up", look_up)
+
+    async def handled(ctx):
+        with contextlib.suppress(ValueError):
+            await retried(ctx)
+        await ctx.sleep("1d")
+
+    for work, credits in (retried, 30), (handled, 10):
+        async with accounts(budget={"credits": 100}, skip_time=True) as p:
+            for _ in range(3):
+                with contextlib.suppress(aip.errors.AgentFailed):
+                    await attempt(p, work, "durable")
+            assert p.spent["credits"] == credits
 
 
 async def test_a_replay_repeats_no_note():

@@ -542,7 +542,7 @@ class HostCalls:
             raise UsageError(f"unknown budget reservation number {args.number}")
         reservation.settle(**args.spent)
         # The guest does not say whether its block has failed, so a replay must reserve again.
-        await reservation.__aexit__(Exception, None, None)
+        await reservation.__aexit__(Exception, Exception(), None)
 
     async def _split(self, ctx: Context, call: wire.HostCall) -> int:
         args = _read(call, _Split)

@@ -194,6 +194,7 @@ class TurnKeys:
         "misuse",
         "model_calls",
         "refusal",
+        "steps_run",
         "task",
         "twin",
         "undecided",
@@ -230,6 +231,7 @@ class TurnKeys:
         self.undecided: dict[int, asyncio.Future[Any]] = {}
         # The task that asks the effect ledger whether an earlier attempt ran tools. Concurrent tool calls await this one task.
         self.has_begun_tools: asyncio.Task[bool | AIPError] | None = None
+        self.steps_run = 0  # How many steps this attempt has performed rather than replayed.
         # The calls of a framework's tools that the code has cancelled in this attempt, by name and arguments.
         self.cancelled_tools: dict[tuple[str, bytes], bool] = {}
         self.cancelled_before: set[str] = (

@@ -611,15 +611,8 @@ class Actions:
 
     async def unhold(self, held: Mapping[str, int], spent: Mapping[str, int]) -> None:
         turn = self.turn
-        # A replay only repeats the records of what the reservation has paid for. Any other attempt has the cost again.
-        acts = durable_acts_of(turn)
-        id = turn.keys.numbered(f"aip.settle.{sorted(spent.items())}") if acts else ""
-        if acts and id in acts.earlier.results:
-            spent, id = {}, ""
         turn.cell.services.unhold(turn.envelope, held, spent)
         await note_charge(turn, {"usd_micro": spent.get("usd_micro", 0)})
-        if acts and id and not turn.cell.tasks.ended:
-            await acts.keep(id, b"")
 
     async def store_file(self, name: str, data: bytes, is_read: bool) -> None:
         await self.turn.cell.services.files.store_file(self._work(), name, data, is_read)

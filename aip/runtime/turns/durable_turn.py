@@ -622,6 +622,7 @@ class DurableTurn:
     async def _step(self, asked: StepRequest, make: Make, action: Action | None = None) -> Any:
         async def send(_: Origin, function: Any) -> Any:
             async def encoded(target: str, key: str) -> bytes:
+                self.keys.steps_run += 1
                 try:
                     return codec.encode(await make(target, key, function), self.turn.cell.limits)
                 except ApprovalNeeded as needed:

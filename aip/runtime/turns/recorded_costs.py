@@ -1,21 +1,25 @@
 """Lets a replay of durable work meet its budget as the earlier attempts did (`aip/v2`, semantics W30).
 
     in an earlier attempt                          a replay
-    a `ctx.reserve` has ended without an error     reserves nothing, so that a nearly spent budget does not stall it
+    a `ctx.reserve` has ended without an error     reserves and pays nothing
+    the work has waited inside a `ctx.reserve`     reserves and pays only what exceeds the charge of that time
+    a `ctx.reserve` has ended with an error        pays again if a step runs in it
     the code has caught a `BudgetExceeded`         gets the same error, even if the budget has room by now
 
-Both facts are entries in the work's log of acts (`acts.py`), which forgets a refusal that has ended its attempt.
+These facts are entries in the work's log of acts (`acts.py`), which forgets a refusal that has ended its attempt.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Literal
 
 import msgspec
 
 from ...errors import BudgetExceeded, ErrorRecord, from_record, to_record
+from ..waits import WAITS
 from .acts import REFUSAL, Acts, acts_of
 
 if TYPE_CHECKING:
@@ -43,21 +47,46 @@ async def refused_as_before(turn: CellTurn, id: str) -> AsyncIterator[None]:
         raise
 
 
+class _Exit(msgspec.Struct, array_like=True):
+    """How the block of a reservation was last left, and what it has been charged since it last began anew."""
+
+    how: Literal["", "ended", "waited", "failed"] = ""
+    charged: dict[str, int] = {}
+
+
 class RecordedHold:
     """A `ctx.reserve` of durable work."""
 
     def __init__(self, actions: Actions, acts: Acts, amounts: Mapping[str, int]) -> None:
-        self._actions, self._acts = actions, acts
-        self._id = actions.turn.keys.numbered(f"aip.reserve.{sorted(amounts.items())}")
-        self._has_ended = self._id in acts.earlier.results
-        self._held = {} if self._has_ended else amounts
+        self._actions, self._acts, self._keys = actions, acts, actions.turn.keys
+        self._id = self._keys.numbered(f"aip.reserve.{sorted(amounts.items())}")
+        logged = acts.earlier.results.get(self._id)
+        self._before = msgspec.msgpack.decode(logged, type=_Exit) if logged else _Exit()
+        self._paid = self._before.charged if self._before.how == "waited" else {}
+        self._held = {} if self._before.how == "ended" else _beyond(amounts, self._paid)
+        self._steps_run = self._keys.steps_run
 
     async def begin(self) -> None:
-        if not self._has_ended:
+        if self._held:
             async with refused_as_before(self._actions.turn, self._id):
                 await self._actions.hold(self._held)
 
-    async def end(self, spent: Mapping[str, int], has_failed: bool) -> None:
-        await self._actions.unhold(self._held, spent)
-        if not (has_failed or self._has_ended or self._actions.turn.cell.tasks.ended):
-            await self._acts.keep(self._id, b"")
+    async def end(self, spent: Mapping[str, int], error: BaseException | None) -> None:
+        turn, how = self._actions.turn, self._before.how
+        # An earlier release has logged only the amounts of a settlement.
+        is_settled = self._keys.numbered(f"aip.settle.{sorted(spent.items())}") in self._acts.earlier.results
+        is_replay = how == "ended" or (
+            (how == "failed" or is_settled) and self._steps_run == self._keys.steps_run
+        )
+        await self._actions.unhold(self._held, {} if is_replay else _beyond(spent, self._paid))
+        if not (is_replay or turn.cell.tasks.ended):
+            waits = isinstance(turn.stopped or error, WAITS)
+            left = _Exit("ended" if error is None else "waited" if waits else "failed")
+            left.charged = dict(Counter(spent) | Counter(self._paid))
+            await self._acts.keep(self._id, msgspec.msgpack.encode(left))
+
+
+def _beyond(amounts: Mapping[str, int], paid: Mapping[str, int]) -> dict[str, int]:
+    return {
+        unit: amount - paid.get(unit, 0) for unit, amount in amounts.items() if amount > paid.get(unit, 0)
+    }
