@@ -400,11 +400,12 @@ class Platform(LocalConnection, PlatformAPI):
 
     def _submit(self, plan_path: Path, inputs: Json, key: str, by: str, rank_by: str, update: bool) -> str:
         from ..compute.bundle import removed_if_refused
+        from .deployment.builtin_agents import fresh_start_warnings
         from .deployment.idempotency import first_run
         from .deployment.unreplicated_data import data_warnings
 
         spec = self._spec_of(plan_path, inputs, by, idempotency_key=key, rank_by=rank_by)
-        self._warn(data_warnings(self.home, spec))
+        self._warn([*data_warnings(self.home, spec), *([] if update else fresh_start_warnings(self, spec))])
         with removed_if_refused(self.home, spec.bundle):
             if update:
                 return self.submit_spec(spec, update=True)

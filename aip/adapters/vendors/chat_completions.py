@@ -11,8 +11,10 @@ other setting is refused by name**, since dropping it would silently change the 
 
 from __future__ import annotations
 
+import functools
 import importlib
 import json
+import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Mapping
 from contextlib import aclosing
 from typing import TYPE_CHECKING, Any
@@ -118,10 +120,19 @@ async def _events(
 # Requests ---------------------------------------------------------------------------------------------------------------
 
 
+@functools.cache
+def _warn_of_tier() -> None:
+    logging.getLogger("aip.agent").warning(
+        "a request's service_tier does not reach the vendor; write it in the `extra_body` of the plan's model, with its `prices`"
+    )
+
+
 def arguments_of(body: Mapping[str, Any]) -> dict[str, Any]:
     """Convert a request body to the arguments of `chat`. Raise `InvalidPayload`, naming the setting, if one is unsupported."""
     arguments: dict[str, Any] = {"messages": body.get("messages") or []}
     settings = _reasoning(body.get("reasoning"))
+    if body.get("service_tier") not in (None, "auto", "default"):
+        _warn_of_tier()
     for name, value in body.items():
         if (
             value is None

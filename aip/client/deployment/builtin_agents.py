@@ -4,7 +4,7 @@ The type name of such an agent contains the digest of AIP's code. Updating AIP t
 `aip upgrade` does not help, since it handles only users' classes.
 
 Instead, the state is carried over when a plan first uses the new type. The new type is then registered as the successor of all
-older types with the same settings.
+older types with the same settings. A user's class may need a migration, so its new version only gets a warning.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import msgspec
 from aip.actors.records.pool import PoolSpec
 from aip.actors.records.run_spec import RunSpec
 
-from ...base.ids import OWN_CODE, base_type, is_well_known, project_of_pool, type_of
+from ...base.ids import OWN_CODE, base_type, is_well_known, plain_type, project_of, project_of_pool, type_of
 
 if TYPE_CHECKING:
     from .upgrade import Platform
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 def continue_own_agents(platform: Platform, spec: RunSpec) -> None:
     """Let the built-in agents in `spec` that have a `key` inherit the state that they had under earlier versions of AIP."""
-    keyed = list(_keyed(spec))
+    keyed = list(_keyed(spec, are_own=True))
     if not keyed:
         return
     standing = platform.get(platform.shard.standing())
@@ -46,8 +46,24 @@ def continue_own_agents(platform: Platform, spec: RunSpec) -> None:
             platform.get(platform.shard.succeed(successor=kind, predecessors=older, by=spec.submitted_by))
 
 
-def _keyed(spec: RunSpec) -> Iterator[tuple[str, PoolSpec]]:
-    """Yield the type and pool of each built-in agent that has a `key`.
+def fresh_start_warnings(platform: Platform, spec: RunSpec) -> list[str]:
+    """Return a warning for each agent with a `key` whose edited code is about to start without its state and effect records."""
+    kinds = dict.fromkeys(kind for kind, _ in _keyed(spec, are_own=False))
+    standing, warnings = platform.get(platform.shard.standing()) if kinds else (), []
+    for kind in (kind for kind in kinds if kind not in standing):
+        versions = (other for other in standing if base_type(other) == base_type(kind))
+        older = [other for other in versions if project_of(other) == project_of(kind)]
+        upgrades = platform.get(platform.shard.upgrades()) if older else {}
+        if any(other not in upgrades for other in older):
+            warnings.append(
+                f"the code of {plain_type(kind)} has changed, so its agents with a `key` start without their state, and "
+                "may repeat effects under keys that they have used; run `aip upgrade` first to keep both"
+            )
+    return warnings
+
+
+def _keyed(spec: RunSpec, *, are_own: bool) -> Iterator[tuple[str, PoolSpec]]:
+    """Yield the type and pool of each agent that has a `key`: the built-in ones, or those of users.
 
     These agents are recognized by their absence from a pool's `warm` list, which names the agents that start with the run.
     """
@@ -57,10 +73,10 @@ def _keyed(spec: RunSpec) -> Iterator[tuple[str, PoolSpec]]:
             is_own = (
                 entry.startswith(OWN_CODE) and not use.spec.is_sandboxed and not is_well_known(f"{kind}/any")
             )
-            if is_own and kind in named and kind not in map(type_of, use.warm):
+            if is_own == are_own and kind in named and kind not in map(type_of, use.warm):
                 yield kind, use.spec
     for inner in spec.plans.values():
-        yield from _keyed(inner)
+        yield from _keyed(inner, are_own=are_own)
 
 
 def _settings(pool: PoolSpec) -> PoolSpec:
