@@ -33,7 +33,7 @@ from typing import Any
 
 import msgspec
 
-from ..base.ids import EVENTS, new_id
+from ..base.ids import ACROSS_RUNS, EVENTS, new_id
 from ..errors import AIPError, ApprovalNeeded, InputNeeded, Refused, UsageError, to_record
 from ..runtime.addresses import AddressBook
 from ..runtime.guard.question import decode_answers
@@ -313,6 +313,8 @@ class Messages:
                 return ""
             first = self._messages[id]
         if not self.is_alike(first, message):
+            if first.run != message.run and message.given_key.startswith(ACROSS_RUNS):
+                return ""  # The service was submitted anew. The recipient knows the work by `given_key`.
             raise UsageError(
                 f"this idempotency key belongs to another message, {first.id}", hint="send with a new key"
             )

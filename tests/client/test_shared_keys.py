@@ -81,6 +81,16 @@ def test_a_message_of_work_under_a_key_across_runs_pays_once(platform, charged):
     assert charged() == ["A"]
 
 
+def test_a_service_that_is_submitted_anew_sends_under_its_key_across_runs_again(platform, charged):
+    for _ in range(2):
+        sent = platform.call("shop.till/a", "pass_on", {"order": "A"}, idempotency_key="across-runs:A")
+        assert ended(platform, sent)["answer"] == "receipt for A"
+        platform.cancel(service := platform.runs()[0]["run"])
+        until(lambda service=service: platform.run(service)["state"] == "cancelled")
+        platform.submit(PLANS / "service.yaml", {}, update=True)
+    assert charged() == ["A"]
+
+
 def test_an_agent_that_has_subscribed_under_two_addresses_gets_one_copy(platform, charged):
     for address in ("shop.till/bob", "till/bob"):
         platform.subscribe("topic/orders", address, "charge")
