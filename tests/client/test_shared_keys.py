@@ -1,5 +1,7 @@
 """An idempotency key belongs to a plan's agent, whichever way reaches it (semantics E2, E13, W31). The host is embedded."""
 
+import subprocess
+import sys
 import time
 from pathlib import Path
 from types import SimpleNamespace
@@ -186,3 +188,22 @@ def test_a_key_across_runs_belongs_to_its_project_plan_and_agent_and_outlasts_it
         status(7, "clerk:ada"),
     } == {"go"}
     assert table.standing() == {}
+
+
+def test_edited_code_of_a_standing_agent_gets_one_warning(tmp_path, charged):
+    (app := tmp_path / "app").mkdir()
+    (app / "plan.yaml").write_text(
+        "apiVersion: aip/v2\nkind: Plan\nmetadata: {name: daily}\nagents: {till: {use: 'keyed_till:Till', key: main}}\n"
+        "tasks: {pay: {agent: till, capability: settle, with: {order: A, how: ''}}}\n"
+    )
+    program = (
+        "import aip\nwith aip.embed('plan.yaml', home='../home') as p: p.result(p.submit('plan.yaml', {}))"
+    )
+    warned = []
+    for edit in ("", "# An edit.\n", "# An edit.\n"):
+        (app / "keyed_till.py").write_text((PLANS / "keyed_till.py").read_text() + edit)
+        ran = subprocess.run(
+            [sys.executable, "-c", program], cwd=app, capture_output=True, text=True, check=True
+        )
+        warned.append("run `aip upgrade` first" in ran.stderr)
+    assert warned == [False, True, False]
