@@ -30,6 +30,7 @@ from typing import TYPE_CHECKING, Any
 
 from aip.compute.attestation.settings import rules_of
 from aip.errors import AIPError, Unavailable
+from aip.governance.kill import KillCheck
 from aip.runtime.supervision.supervisor import ChildSpec, ChildState, Restart
 from aip.runtime.tick import next_tick
 
@@ -83,7 +84,9 @@ class ClusterNodes:
         supervisor: Branch,
         note: Callable[[str, str, Mapping[str, Any]], None],
         nodes_with_cells: Callable[[], Collection[str]],
+        orders: KillCheck | None = None,
     ) -> None:
+        self._orders = orders
         self._site = site
         self._supervisor = supervisor
         self._note = note
@@ -121,6 +124,7 @@ class ClusterNodes:
             self._supervisor.remove(name)
         for name in living.keys() - self.living.keys():
             self._note("node.joined", name, {"host": str(living[name].get("NodeManagerHostname", ""))})
+            self._inherit_orders(living[name], found)
         self.living = living
         now = time.monotonic()
         self._update_leaving(
@@ -143,6 +147,16 @@ class ClusterNodes:
             elif state in (None, ChildState.FINISHED) and now >= self._refused_until.get(name, now):
                 self._supervisor.remove(name)
                 self._supervisor.add(self._agent(name, node["NodeID"]))
+
+    def _inherit_orders(self, joined: Mapping[str, Any], found: list[dict[str, Any]]) -> None:
+        """Extend the kill orders on a host's dead nodes to the node that has joined. Ray names a host anew at each start."""
+        for node in (node for node in found if not node["Alive"]):
+            dead = f"node:{self.name(node['NodeID'])}"
+            is_same_host = all(
+                node.get(key) == joined.get(key) for key in ("NodeManagerHostname", "NodeManagerAddress")
+            )
+            if is_same_host and self._orders is not None and dead in self._orders.orders.standing:
+                self._orders.record_spawn(dead, f"node:{self.name(joined['NodeID'])}")
 
     def _has_left_in_order(self, name: str, found: list[dict[str, Any]]) -> bool:
         """Return whether node `name` was shut down on purpose, and its node agent had already exited.

@@ -338,7 +338,9 @@ class Orchestrator(Process):
         }
         self.control.declare({name: Child(ChildSpec(name), kind) for name, kind in always.items()})
         self.nodes.declare({CONTROL: Child(ChildSpec(CONTROL), NodeAgent)})
-        self.cluster = ClusterNodes(self.site, self.nodes, self.feed.note, self._nodes_with_cells)
+        self.cluster = ClusterNodes(
+            self.site, self.nodes, self.feed.note, self._nodes_with_cells, self.kill_check
+        )
         self.state.declare({ShardClient.process: Child(ChildSpec(ShardClient.process), CheckpointShard)})
         hosts = self._new_supervisor("runs", restarts_max=0)
         self.run_supervisors = RunSupervisors(self, hosts, self.membership, self._child_changed)

@@ -13,6 +13,7 @@ from aip.actors.base.process import ADMITTED_WITHIN_S
 from aip.actors.ipc.paths import NodePaths
 from aip.actors.nodes import cluster as nodes
 from aip.actors.nodes.cluster import LEAVE_S, LINGER_S, ClusterNodes
+from aip.governance.kill import Fence, KillCheck, KillOrder, Level
 from aip.runtime.supervision.supervisor import ChildState
 
 CONTROL, OTHER = "c" * 56, "a1b2c3d4" + "0" * 48
@@ -146,3 +147,17 @@ async def test_a_draining_nodes_agent_ends_right_after_its_last_cell(
 async def test_a_draining_node_without_a_deadline_waits_indefinitely(cluster: Cluster) -> None:
     cluster.update(CONTROL, OTHER, draining={OTHER: 0, CONTROL: 0})
     assert cluster.nodes.leaving == {NAME: math.inf}, "the control node's agents have no other"
+
+
+def test_a_kill_order_on_a_node_follows_its_host_to_a_new_name(tmp_path) -> None:
+    fence = Fence(tmp_path)
+    fence.write(KillOrder(f"node:{NAME}", 0.0, "user:ada", "a test", level=Level.LOCKDOWN))
+    site = NodePaths("p", "/home", "/s", CONTROL)
+    hosts = {OTHER: "worker-1", "b" * 56: "worker-1", "d" * 56: "worker-2"}
+    found = [
+        {"NodeID": id, "Alive": id != OTHER, "Resources": {}, "NodeManagerHostname": host}
+        for id, host in hosts.items()
+    ]
+    ClusterNodes(site, Shell(), lambda *_: None, set, KillCheck.at(fence)).update(found)
+    check = KillCheck.at(Fence(tmp_path))
+    assert [check.order_on(f"node:node-{letter * 8}") is not None for letter in "bd"] == [True, False]

@@ -342,9 +342,9 @@ class KillOrders:
 
     @property
     def inheritable(self) -> bool:
-        """Whether any kill order can pass to descendants. That is true of orders on an agent, an agent type, a run or a plan."""
+        """Whether any kill order can pass to descendants. That is true of orders on agents, a run, a plan or a node."""
         targets = (target for target in (*self.standing, *self.revoked) if target != PLATFORM)
-        return any(":" not in target or target.startswith(PLAN) for target in targets)
+        return any(":" not in target or target.startswith((PLAN, "node:")) for target in targets)
 
     def inherit(self, children: Mapping[str, Iterable[str]]) -> None:
         """Extend each kill order to its target's descendants. `children` maps a parent's address or `run/ID` to its children."""
