@@ -78,7 +78,11 @@ class RecordedHold:
         is_replay = how == "ended" or (
             (how == "failed" or is_settled) and self._steps_run == self._keys.steps_run
         )
-        await self._actions.unhold(self._held, {} if is_replay else _beyond(spent, self._paid))
+        due = {} if is_replay else _beyond(spent, self._paid)
+        if due and not self._held:  # A ledger takes a cost beyond its limit only as the end of a reservation.
+            await self._actions.hold({})
+        if due or self._held:
+            await self._actions.unhold(self._held, due)
         if not (is_replay or turn.cell.tasks.ended):
             waits = isinstance(turn.stopped or error, WAITS)
             left = _Exit("ended" if error is None else "waited" if waits else "failed")
