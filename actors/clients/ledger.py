@@ -128,8 +128,8 @@ class PayerClient(Client):
         """Long-poll briefly for the names of those budget reservations of the cell `holder` that no longer have to wait."""
 
     @idempotent
-    async def split(self, account: str, part: str, limits: dict[str, int]) -> None:
-        """Open a sub-account for an agent to which work is delegated."""
+    async def split(self, account: str, part: str, limits: dict[str, int]) -> bool:
+        """Open a sub-account for an agent to which work is delegated. Return whether it is new."""
 
 
 class PlatformLedgerClient(Client):
@@ -335,8 +335,8 @@ class LedgerClient:
         lease = self.leases.find(account)
         return {unit: left for unit, left in lease.left_in_all().items() if "." not in unit} if lease else {}
 
-    async def split(self, account: str, part: str, limits: Mapping[str, int]) -> None:
-        await PayerClient(self._peers, account).split(account, part, dict(limits))
+    async def split(self, account: str, part: str, limits: Mapping[str, int]) -> bool:
+        return await PayerClient(self._peers, account).split(account, part, dict(limits))
 
     async def fill(self, account: str, need: Mapping[str, int]) -> None:
         """Renew the budget lease on `account` until it covers the amounts in `need`. Raises `BudgetExceeded`."""

@@ -14,6 +14,7 @@ from typing import Any
 import msgspec
 
 from aip.base.ids import is_channel, project_of
+from aip.base.system import user_name
 from aip.consensus.postgres import inbox
 from aip.consensus.postgres.database import Connection
 from aip.errors import AIPError, PlatformUnavailable
@@ -24,7 +25,7 @@ from aip.runtime.guard.restore_record import last_restore
 from aip.runtime.new_message import MADE_UP, NewMessage
 from aip.storage import stores
 
-from ..clients.client_cell import ClientCell, OnDemandCell
+from ..clients.client_cell import ClientCell, OnDemandCell, warn_of_other_account
 from ..ipc.platform_keys import credentials_of
 from ..records.name_resolution import resolve
 from ..records.platform import PlatformRecord
@@ -85,6 +86,8 @@ class SentRows:
             is_whole = is_channel(sent.target) or "@" in kind or not key
             address = sent.target if is_whole else resolve(sent.target, types)
             tenant = project_of(address)
+            if sent.key:
+                warn_of_other_account(sent.by, f"user:{user_name()}")
             return cell.new_message(
                 address,
                 codec.decode(sent.payload),

@@ -258,10 +258,11 @@ class LedgerKeeper:
         self._calls_of(account, holder).settle(account, holder, reservation, spent)
 
     @handles(PayerClient.split)
-    async def _split(self, account: str, part: str, limits: dict[str, int]) -> None:
+    async def _split(self, account: str, part: str, limits: dict[str, int]) -> bool:
         calls = self._calls_of(account, str(PEER.get() or ""))
-        calls.split(account, part, limits)
+        is_new = calls.split(account, part, limits)
         calls.close_parts(f"{account.partition('/')[0]}/{CALLS}", PARTS_KEPT_MAX)
+        return is_new
 
     @handles(PayerClient.holds)
     async def _holds(self, changes: list[Reserve | Release], /) -> list[ErrorRecord | None]:

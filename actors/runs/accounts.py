@@ -211,14 +211,14 @@ class RunAccounts:
                 self._unhold(name, hold.account, dict(hold.amounts))
 
     @handles(PayerClient.split)
-    async def split(self, account: str, part: str, limits: dict[str, int]) -> None:
+    async def split(self, account: str, part: str, limits: dict[str, int]) -> bool:
         name = task_of(account)
         task = self._run.tasks.get(name)
         if name not in self._plan.serves and (task is None or task.state.terminal):
             raise NotFound(f"no task of {self._id} is using the account {account}")
         if task is not None and not self.has_budget:
             self.begin(task)
-        self._ledger.split(account, part, limits)
+        return self._ledger.split(account, part, limits)
 
     def _account(self, account: str) -> str:
         """Return the task's account, given either that account or one of its sub-accounts."""

@@ -298,11 +298,12 @@ class RunLedger:
         left = {unit: max(0, limit - self._spent_before.get(unit, 0)) for unit, limit in limits.items()}
         self._plan.replace_limits(self._run, left)
 
-    def split(self, account: str, part: str, limits: Amounts) -> None:
+    def split(self, account: str, part: str, limits: Amounts) -> bool:
         """Open a sub-account for an agent to which work is delegated. It closes with its parent account."""
         self._check_open(account)
-        self._plan.part(account, part, limits)
+        is_new = self._plan.part(account, part, limits)
         self._parts.setdefault(_task_account(account), {})[part] = None
+        return is_new
 
     def close_parts(self, account: str, most: int) -> None:
         """Close an account's oldest sub-accounts until `most` remain, except those in use. Their spending still counts."""

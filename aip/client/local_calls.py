@@ -15,7 +15,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 from weakref import WeakSet
 
-from aip.actors.clients.client_cell import ClientCell, Rights
+from aip.actors.clients.client_cell import ClientCell, Rights, warn_of_other_account
 from aip.actors.ipc.platform_keys import credentials_of
 from aip.actors.records.platform import PlatformRecord
 from aip.actors.records.running import sockets_of
@@ -102,13 +102,15 @@ class Caller:
         from .chat_client import ChatClient
 
         cell = await self.joined()
-        # Chat turns are sent as the platform's owner, so ask the registry for the owner's name. `whoami()` is unreliable here:
-        # it reads LOGNAME, which may name another account after `su`.
+        return ChatClient(cell, await self._platforms_owner(cell))
+
+    async def _platforms_owner(self, cell: ClientCell) -> str:
+        # `whoami()` is unreliable here: it reads LOGNAME, which may name another account after `su`.
         try:
             self._owner = self._owner or await cell.registry.owner()
         except NotFound:  # The platform still runs an earlier version of AIP, which has no such request.
             self._owner = whoami()
-        return ChatClient(cell, self._owner)
+        return self._owner
 
     def send(self, messages: Sequence[Sent]) -> list[str | AIPError]:
         types: dict[str, str] = {}
@@ -135,6 +137,8 @@ class Caller:
 
         async def send() -> list[str | AIPError]:
             cell = await self.joined()
+            if any(sent.idempotency_key for sent in messages):
+                warn_of_other_account(by, await self._platforms_owner(cell))
             return await cell.broker.submit_all(made(cell, sent) for sent in messages)
 
         return self._platform.get(send())

@@ -219,8 +219,8 @@ class Ledger:
             self._account(parent).children += 1
         self._accounts[account] = _Account(dict(limits or {}), parent)
 
-    def part(self, account: str, part: str, limits: Amounts) -> None:
-        """Open the sub-account `part` of `account`. Raise `UsageError` if it is already open with different limits."""
+    def part(self, account: str, part: str, limits: Amounts) -> bool:
+        """Open the sub-account `part` of `account`, and return whether it is new. Raise `UsageError` if it has other limits."""
         if parent_of(part) != account:
             raise UsageError(f"{part} is not a part (a direct sub-account) of {account}")
         existing = self._accounts.get(part)
@@ -231,6 +231,7 @@ class Ledger:
                 f"{part} was opened before with the limits {existing.limits}, not {dict(limits)}",
                 hint="within one task a name stands for one part of the budget: choose another name for the new part",
             )
+        return existing is None
 
     def close(self, account: str) -> None:
         """Close an account without open children and reservations. What it has spent becomes its parent's own spending."""

@@ -281,8 +281,8 @@ class Budgets(Protocol):
     def count(self, tenant: str, person: str, charge: Charge, run: str) -> None:
         """Add a cost to the spending report."""
 
-    async def split(self, account: str, part: str, limits: Mapping[str, int]) -> None:
-        """Open `part`, an account under `account` with limits of its own. Idempotent."""
+    async def split(self, account: str, part: str, limits: Mapping[str, int]) -> bool:
+        """Open `part`, an account under `account` with limits of its own, and return whether it is new. Idempotent."""
 
     async def fill(self, account: str, need: Mapping[str, int]) -> None: ...
     async def close(self, account: str) -> None: ...

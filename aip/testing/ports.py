@@ -97,8 +97,8 @@ class LocalBudgets:
     def count(self, tenant: str, person: str, charge: Charge, run: str) -> None:
         """Do nothing, since a test has no spending report."""
 
-    async def split(self, account: str, part: str, limits: Mapping[str, int]) -> None:
-        self._ledger.part(account, part, limits)
+    async def split(self, account: str, part: str, limits: Mapping[str, int]) -> bool:
+        return self._ledger.part(account, part, limits)
 
     async def fill(self, account: str, need: Mapping[str, int]) -> None:
         lease = self._leases.of(account)

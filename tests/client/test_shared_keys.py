@@ -58,13 +58,14 @@ def test_a_call_and_a_message_share_a_key(platform, charged):
     assert charged() == ["A", "B", "C", "E", "E"]
 
 
-def test_two_people_keep_keys_of_their_own_for_messages(platform, charged, monkeypatch):
+def test_two_people_keep_keys_of_their_own_for_messages(platform, charged, monkeypatch, caplog):
     for person in ("user:ada", "user:bob"):
         monkeypatch.setattr("aip.client.local_calls.whoami", lambda person=person: person)
         assert ended(
             platform, platform.send("shop.till/main", {"order": "A"}, "charge", idempotency_key="1")
         )["answer"]
     assert charged() == ["A", "A"]
+    assert "user:bob sends under an idempotency key, and the platform runs as" in caplog.text
 
 
 @pytest.mark.parametrize(("how", "expected"), [("within a run", "AABBC"), ("across runs", "ABC")])
@@ -81,6 +82,19 @@ def test_a_message_of_work_under_a_key_across_runs_pays_once(platform, charged):
         sent = platform.result(platform.submit(PLANS / "sending.yaml", {}))["sent"]
         assert ended(platform, sent)["answer"] == "receipt for A"
     assert charged() == ["A"]
+
+
+def test_a_replay_leaves_a_reservation_at_the_real_ledger(tmp_path, charged):
+    agents = {"till": {"use": "keyed_till:Till"}}
+    plan = {
+        "apiVersion": "aip/v2",
+        "metadata": {"name": "shop"},
+        "limits": {"budget": {"fees": 99}},
+        "agents": agents,
+    }
+    with aip.embed(plan, home=tmp_path / "home") as platform:
+        assert ended(platform, platform.send("shop.till/a", {}, "reserve"))["state"] == "done"
+        until(lambda: platform.run(platform.runs()[0]["run"])["spend"]["spent"].get("fees") == 8 + 14)
 
 
 def test_a_service_that_is_submitted_anew_sends_under_its_key_across_runs_again(platform, charged):

@@ -67,6 +67,10 @@ OWN_CALL_S_MAX = 3_600.0  # The timeout of an agent's call to itself, in a turn 
 URI_CHARS_MAX = 2_000  # Browsers reject longer URIs.
 # The maximum number of sub-budgets that `ctx.split` creates in one turn. More suggests a loop that should reuse one.
 PARTS_MAX = 256
+SHARE_RENEWED = (
+    "the share %r of the budget is full again, since its ledger has restarted; "
+    "for a limit that lasts, give the task a `budget`, or write a rule with a `total`"
+)
 UNSEEN = "the person will not see the answer to this message to `%s`: only under aip/v2 does it appear in their chat"
 
 
@@ -715,7 +719,11 @@ class Actions:
         part = f"{account}/{name}.{work}"
         if part not in turn.parts and len(turn.parts) >= PARTS_MAX:
             raise UsageError(f"{turn.agent} cannot split its budget more than {PARTS_MAX} times in one turn")
-        await turn.cell.services.split(account, part, amounts)
+        is_new = await turn.cell.services.split(account, part, amounts)
+        if is_new and (acts := durable_acts_of(turn)):
+            if (id := f"aip.split.{name}") in acts.earlier.results:
+                Context(cast(Any, turn)).log.warning(SHARE_RENEWED, name)
+            await acts.keep(id, b"")
         turn.parts[part] = None
         return Actions(PartTurn(turn, msgspec.structs.replace(turn.envelope, budget=part)))
 

@@ -268,8 +268,8 @@ class TurnServices:
             )
         return self._effects
 
-    async def split(self, account: str, part: str, limits: Mapping[str, int]) -> None:
-        await self._budgets_of(account).split(account, part, limits)
+    async def split(self, account: str, part: str, limits: Mapping[str, int]) -> bool:
+        return await self._budgets_of(account).split(account, part, limits)
 
     def _budgets_of(self, account: str) -> Budgets:
         if self.budgets is None:

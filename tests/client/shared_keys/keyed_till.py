@@ -46,6 +46,14 @@ class Till(aip.Agent):
         await ctx.call("till/airline", "book")
 
     @aip.capability(durable=True)
+    async def reserve(self, ctx: aip.Context) -> None:
+        async with ctx.reserve(fees=10) as held:
+            held.settle(fees=8)
+        async with ctx.reserve(fees=10) as held:
+            await ctx.sleep(2.5)
+            held.settle(fees=14)
+
+    @aip.capability(durable=True)
     async def book(self, ctx: aip.Context) -> None:
         await ctx.effect("charge", charge, "hold")
         try:
