@@ -723,7 +723,7 @@ async def test_a_replay_gets_a_spent_budget_again_only_if_the_code_has_caught_it
                 )
         except aip.errors.BudgetExceeded:
             if not is_caught:
-                raise
+                raise aip.errors.BudgetExceeded("it is wrapped") from None
             await ctx.sleep("1d")
             return "deferred"
         return "paid"

@@ -33,6 +33,7 @@ from ...agent.state import is_state
 from ...errors import (
     MAY_HAVE_ACTED,
     AIPError,
+    BudgetExceeded,
     DeadlineExceeded,
     EffectFailed,
     ErrorRecord,
@@ -49,7 +50,7 @@ from ..ports import Act, Attempted
 from ..state.act_log import log_key
 from ..transcripts import typed_values
 from ..transcripts.transcript import ENDS_THE_ATTEMPT, StepsDiverged, id_of_work, party
-from ..waits import OF_DURABLE_WORK, WAITS
+from ..waits import OF_DURABLE_WORK, WAITS, each
 from .turn import DIVERGED, CellTurn, PartTurn
 
 # The beginning of the label by which a call names its entry in its caller's log. The length of the call's chain follows.
@@ -96,6 +97,8 @@ class Acts:
         self._counts: Counter[str] = Counter()
         self._has_moved = asyncio.Event()
         self.is_used = False
+        # The budget's refusals in this attempt. They are logged only if the code goes on to wait for something else.
+        self.refusals: list[Act] = []
 
     async def load(self) -> None:
         turn = self._turn
@@ -299,6 +302,8 @@ class Acts:
             self._take_back_updates()
         if isinstance(error, AIPError) and REFUSAL in error.details:
             self._unwritten.append(Act("undone", error.details.pop(REFUSAL)))
+        elif isinstance(error, WAITS) and not any(isinstance(wait, BudgetExceeded) for wait in each(error)):
+            self._unwritten += self.refusals
         for act in self._waits:
             # The acts after a wait of the capability's own task are in the handlers of that wait.
             is_last = isinstance(error, WAITS) and not act.is_concurrent and act.place != (0, 0)

@@ -4,9 +4,9 @@
     a `ctx.reserve` has ended without an error     reserves and pays nothing
     the work has waited inside a `ctx.reserve`     reserves and pays only what exceeds the charge of that time
     a `ctx.reserve` has ended with an error        pays again if a step runs in it
-    the code has caught a `BudgetExceeded`         gets the same error, even if the budget has room by now
+    the code has waited after a `BudgetExceeded`   gets the same error, even if the budget has room by now
 
-These facts are entries in the work's log of acts (`acts.py`), which forgets a refusal that has ended its attempt.
+These facts are entries in the work's log of acts (`acts.py`). A refusal is forgotten once it ends an attempt.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Literal
 import msgspec
 
 from ...errors import BudgetExceeded, ErrorRecord, from_record, to_record
+from ..ports import Act
 from ..waits import WAITS
 from .acts import REFUSAL, Acts, acts_of
 
@@ -34,7 +35,7 @@ def durable_acts_of(turn: CellTurn) -> Acts | None:
 
 @asynccontextmanager
 async def refused_as_before(turn: CellTurn, id: str) -> AsyncIterator[None]:
-    """Raise the logged refusal of the cost `id`, or else run the block and log its refusal."""
+    """Raise the logged refusal of the cost `id`, or else run the block and note its refusal for the log."""
     acts, id = durable_acts_of(turn), f"{id}.refused"
     if acts and id in acts.earlier.results:
         raise from_record(msgspec.msgpack.decode(acts.earlier.results[id], type=ErrorRecord))
@@ -43,7 +44,7 @@ async def refused_as_before(turn: CellTurn, id: str) -> AsyncIterator[None]:
     except BudgetExceeded as refusal:
         if acts:
             refusal.details[REFUSAL] = id
-            await acts.keep(id, msgspec.msgpack.encode(to_record(refusal)))
+            acts.refusals.append(Act("result", id, msgspec.msgpack.encode(to_record(refusal))))
         raise
 
 
