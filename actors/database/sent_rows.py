@@ -17,7 +17,7 @@ from aip.base.ids import is_channel, project_of
 from aip.base.system import user_name
 from aip.consensus.postgres import inbox
 from aip.consensus.postgres.database import Connection
-from aip.errors import AIPError, PlatformUnavailable
+from aip.errors import AIPError, Killed, PlatformUnavailable
 from aip.governance.kill import Fence
 from aip.runtime import codec
 from aip.runtime.guard.credential import OWNER_ROLE, Claims
@@ -32,6 +32,9 @@ from ..records.platform import PlatformRecord
 from ..records.running import sockets_of
 from .machine import log
 
+KILLED_PAUSE_S_MAX = (
+    5.0  # A row that a kill order refuses is tried this often, so that it follows the lift soon.
+)
 LEAVE_WITHIN_S = 0.05
 
 
@@ -68,7 +71,8 @@ class SentRows:
                 for id, why in refused.items():
                     if isinstance(why, PlatformUnavailable):
                         raise why
-                    if await inbox.postpone(self._connection, id, why.code):
+                    pause_s_max = (KILLED_PAUSE_S_MAX,) if isinstance(why, Killed) else ()
+                    if await inbox.postpone(self._connection, id, why.code, *pause_s_max):
                         log.error(
                             "a message that was sent in a transaction waits as row %d of `aip database inbox`: %s",
                             id,

@@ -60,4 +60,6 @@ def test_a_described_webhook_starts_work_once_and_a_mismatch_is_explained(monkey
             app.platform.home, "audit", "query", "--kind", "gateway.refused", "-o", "json"
         ):
             time.sleep(0.2)
+        app.platform.kill("platform")
+        assert post(event_id="e4", event_type="paid").status_code == 503
     assert handled == [("e1", "paid")]

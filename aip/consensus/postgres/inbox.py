@@ -74,13 +74,13 @@ async def read(connection: Connection, kind: str, but: Collection[int] = ()) -> 
     return [Row(*row) for row in rows]
 
 
-async def postpone(connection: Connection, id: int, refusal: str) -> bool:
-    """Make a row wait as long as it has waited so far, at most an hour. Return whether its error's code `refusal` is new."""
+async def postpone(connection: Connection, id: int, refusal: str, pause_s_max: float = 3_600.0) -> bool:
+    """Make a row wait as long as it has waited so far, up to `pause_s_max`. Return whether its error's code `refusal` is new."""
     rows = await connection.execute(
         """UPDATE {schema}.inbox SET refusal = %(refusal)s,
-             due_at = now() + least(interval '1 hour', greatest(interval '1 s', now() - inbox.written_at))
+             due_at = now() + least(make_interval(secs => %(most)s), greatest(interval '1 s', now() - inbox.written_at))
            FROM {schema}.inbox AS before WHERE inbox.id = %(id)s AND before.id = inbox.id RETURNING before.refusal""",
-        {"id": id, "refusal": refusal},
+        {"id": id, "refusal": refusal, "most": pause_s_max},
     )
     return rows != [(refusal,)]
 

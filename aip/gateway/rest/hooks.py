@@ -12,7 +12,7 @@ from starlette.routing import Route
 from aip.actors.records.triggers import find
 
 from ... import secret
-from ...errors import AIPError, NotFound, PlatformUnavailable
+from ...errors import AIPError, Killed, NotFound, PlatformUnavailable
 from ...governance.projects import DEFAULT
 from ...orchestration.triggers import WebhookTrigger
 from ...protocols.signed_webhooks import SignatureRefused, challenge_answer, verified_event
@@ -56,7 +56,10 @@ async def receive(request: Request) -> Response:
     dropped = trigger.why_unwanted(event) if trigger.sender.is_news(request.headers, event) else "echo"
     if not dropped:
         codec.encode(event)  # This raises if the event is nested too deeply.
-        message = await service.cell.broker.trigger(*named, event)
+        try:
+            message = await service.cell.broker.trigger(*named, event)
+        except Killed:  # A sender takes the status 403 as final, and would never send this event again.
+            raise PlatformUnavailable("a kill order is in force", hint="send the event again later") from None
     answer = Response() if trigger.sender.shows_answer(event) else json_response({"message": message})
     if dropped:
         answer.headers["AIP-Dropped"] = dropped
