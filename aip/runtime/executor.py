@@ -18,15 +18,17 @@ import contextvars
 from collections import Counter
 from collections.abc import Callable, Coroutine, Iterable, Iterator
 from concurrent.futures import Executor, ThreadPoolExecutor
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, TypeVar
 from weakref import WeakValueDictionary
 
 from ..base.ids import type_of
-from ..errors import DeadlineExceeded, Undelivered
+from ..errors import AIPError, DeadlineExceeded, Undelivered, from_record, to_record
 from ..storage.settings import Limits
 from .agent_error import agent_error
 from .ports import Audit
+from .unknown_outcome import UNKNOWN
 
 if TYPE_CHECKING:
     from .ports import RunningTurn
@@ -36,6 +38,7 @@ T = TypeVar("T")
 LEFT_MAX = 64  # The maximum number of abandoned threads. Each keeps its stack and its objects in memory.
 # The maximum number of abandoned threads per capability. With default limits, one capability cannot reach `LEFT_MAX` alone.
 LEFT_EACH_MAX = 32
+NOT_BEGUN = "aip_not_begun"  # The attribute of a cancellation that has found an effect waiting for a thread.
 OVERDUE_S = 5.0
 # A call that has run for `OVERDUE_S` stops counting against the cell's thread limit. At most this many calls are exempt.
 OVERDUE_MAX = 64
@@ -129,6 +132,20 @@ class _ThreadJob:
     left: bool = False
 
 
+@contextmanager
+def _not_begun() -> Iterator[None]:
+    """Mark an error or a cancellation that comes before an effect's function begins, so that the effect is not in doubt."""
+    try:
+        yield
+    except asyncio.CancelledError as cancelled:
+        vars(cancelled)[NOT_BEGUN] = True
+        raise
+    except AIPError as error:
+        own = from_record(to_record(error))  # The error that has stopped a turn is shared by all its effects.
+        own.details[UNKNOWN] = False
+        raise own from None
+
+
 class Threads:
     def __init__(self, limits: Limits, executor: Executor | None) -> None:
         self._limit = limits.threads_max
@@ -168,6 +185,7 @@ class Threads:
             own_places = self._own_places[capability] = asyncio.Semaphore(self._limit)
         work = _ThreadJob(turn, own_places)
         context = contextvars.copy_context()
+        before_action = _not_begun if is_effect and check is not None else nullcontext
 
         def job() -> T:
             if check is not None:
@@ -177,7 +195,8 @@ class Threads:
 
         def perform() -> T:
             if check is not None:
-                check()
+                with before_action():
+                    check()
             self._at_work[work] = None
             try:
                 return context.run(job)
@@ -187,16 +206,18 @@ class Threads:
             finally:
                 del self._at_work[work]
 
-        await self._take(own_places, turn)
-        try:
-            await self._take(self._places, turn)
-        except BaseException:
-            own_places.release()
-            raise
+        with before_action():
+            await self._take(own_places, turn)
+            try:
+                await self._take(self._places, turn)
+            except BaseException:
+                own_places.release()
+                raise
         loop = asyncio.get_running_loop()
         timer = loop.call_later(OVERDUE_S, self._step_aside, work)
         try:
-            self._check_left(work)
+            with before_action():
+                self._check_left(work)
             # The empty context has no turn, so the pool does not enter the hooks a second time.
             return await contextvars.Context().run(loop.run_in_executor, self._executor, perform)
         finally:

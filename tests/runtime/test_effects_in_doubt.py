@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import AsyncIterator
 from contextlib import suppress
+from dataclasses import replace
+from decimal import Decimal
 from typing import Any
 
 import pytest
@@ -12,6 +15,7 @@ import pytest
 import aip
 from aip.errors import AgentFailed, EffectInDoubt, InvalidPayload, NotFound
 from aip.runtime.state.checkpoint import CheckpointTable
+from aip.storage.settings import DEFAULT_LIMITS
 from aip.testing import TestPlatform, platform
 
 outcomes: list[Any] = []  # Of the next payments.
@@ -158,3 +162,51 @@ async def test_an_effect_that_is_cancelled_while_its_intent_is_written_is_not_in
         may_answer.set()
         await p.call("till/a", "idle")
         assert await p.call("till/a", "whole", fields={"idempotency_key": "k"}) == "paid"
+
+
+@pytest.mark.parametrize("capability", ["whole", "function", "durable"])
+async def test_an_effect_that_is_cancelled_while_it_waits_for_a_thread_is_not_in_doubt(
+    capability: str,
+) -> None:
+    is_free, has_begun = threading.Event(), threading.Event()
+
+    class Busy(Till):
+        @aip.capability(durable=True)
+        async def durable(self, ctx: aip.Context) -> Any:
+            return await ctx.effect("pay", pay)
+
+        @aip.capability
+        def block(self) -> None:
+            has_begun.set()
+            is_free.wait()
+
+    outcomes[:], key = ["paid"], {"idempotency_key": "k"}
+    async with platform(Busy, limits=replace(DEFAULT_LIMITS, threads_max=1), api_version="aip/v2") as p:
+        blocking = asyncio.ensure_future(p.call("busy/b", "block"))
+        await asyncio.to_thread(has_begun.wait)
+        first = asyncio.ensure_future(p.call("busy/a", capability, fields=key))
+        while not p.audit.of("effect.begun"):
+            await asyncio.sleep(0.01)
+        await asyncio.sleep(0.01)
+        first.cancel()
+        while not (p.audit.of("effect.failed") or p.audit.of("effect.in_doubt")):
+            await asyncio.sleep(0.01)
+        is_free.set()
+        await blocking
+        assert await p.call("busy/a", capability, fields=key) == "paid"
+
+
+async def test_a_persons_result_gets_the_type_that_the_function_declares() -> None:
+    def price(order: str) -> Decimal:
+        raise TimeoutError
+
+    class Shop(aip.Agent):
+        @aip.capability(durable=True)
+        async def double(self, ctx: aip.Context) -> str:
+            return str(await ctx.effect("price", price, "A") * 2)
+
+    async with platform(Shop, api_version="aip/v2") as p:
+        with pytest.raises(EffectInDoubt) as held:
+            await p.call("shop/a", "double", fields={"idempotency_key": "k"})
+        p.resolve_effect(held.value.details["doubt"], True, "5")
+        assert await p.call("shop/a", "double", fields={"idempotency_key": "k"}) == "10"

@@ -37,6 +37,7 @@ from ...errors import (
     MAY_HAVE_ACTED,
     AIPError,
     BudgetExceeded,
+    DeadlineExceeded,
     EffectFailed,
     EffectInDoubt,
     Fenced,
@@ -51,11 +52,13 @@ from ..durable.arguments import DIGEST_BYTES
 from ..durable.arguments import digest_of as digest_of_value
 from ..durable.keyless import KEYLESS
 from ..envelope import OWN, Envelope, Kind, work_ids
+from ..executor import NOT_BEGUN
 from ..guard.approval import Grants, digest, digest_of, used
 from ..guard.checks import RULED
 from ..guard.credential import person_of
 from ..ports import EffectGrant
 from ..state.doubt import SAYS_CHARS_MAX, SCHEMA_BYTES_MAX, WHY_CHARS_MAX, Doubt, doubt_id, report
+from ..transcripts import typed_values
 from ..transcripts.transcript import StepsDiverged
 from ..unknown_outcome import UNKNOWN, leaves_unknown, was_never_sent
 from ..waits import WAITS
@@ -101,7 +104,7 @@ async def perform(
 
     `action` may wrap the function. Rules read the arguments from `bound`, which is the function as the agent passed it.
     """
-    once = functools.partial(_perform, turn, name, action, key, idempotent, timeout_s, arguments)
+    once = functools.partial(_perform, turn, name, action, key, idempotent, timeout_s, arguments, bound=bound)
     if turn.has_rules():
         from .effect_review import review_of
 
@@ -123,6 +126,7 @@ async def _perform(
     arguments: bytes,
     note_raised: NoteRaised | None,
     review: EffectReview | None = None,
+    bound: Callable[[], Any] | None = None,
 ) -> Any:
     turn.check_may_act(name, key or turn.idempotency_key)
     cell, incarnation = turn.cell, turn.activation.incarnation
@@ -149,7 +153,9 @@ async def _perform(
         if type(record) is dict and _GIVEN in record:
             return _recorded(name, record, arguments, task)
         if await _was_in_doubt(turn, key, arguments):
-            return record
+            # Without a digest of arguments, the record may also be the function's own result.
+            is_entered = bool(arguments) and bound is not None and turn.recorder is not None
+            return _as_declared(record, bound) if is_entered else record
         raise _other_arguments(name)
 
     def in_doubt(why: str) -> Coroutine[Any, Any, EffectInDoubt]:
@@ -223,8 +229,11 @@ async def _perform(
             result = await _act(turn, message, action, timeout_s)
     except GeneratorExit:
         raise
-    except asyncio.CancelledError:
-        _finish(turn, in_doubt(turn.stopped.message if turn.stopped else "it was cancelled"))
+    except asyncio.CancelledError as cancelled:
+        if vars(cancelled).pop(NOT_BEGUN, False):
+            _finish(turn, end(None, "effect.failed", error="it was stopped before its action"))
+        else:
+            _finish(turn, in_doubt(turn.stopped.message if turn.stopped else "it was cancelled"))
         raise
     except _Unknown as unknown:
         doubt = await in_doubt(_reason(unknown.error))
@@ -365,6 +374,22 @@ async def _was_in_doubt(turn: CellTurn, key: str, arguments: bytes) -> bool:
     return await is_first(turn, f"arguments in doubt {key}", arguments) or is_restarted
 
 
+def _as_declared(result: Any, function: Any) -> Any:
+    """Give a result that a person has entered the return type of the effect's function, and pack it as a step's result."""
+    from pydantic import TypeAdapter
+
+    try:
+        declared = inspect.signature(function, eval_str=True).return_annotation
+        if declared is not inspect.Signature.empty and typed_values.tree_of(result) is None:
+            return typed_values.pack(TypeAdapter(declared).validate_python(result))
+    except Exception as error:  # noqa: BLE001 - annotations and validators are the author's code
+        _log.warning(
+            "the result that a person has entered for an effect does not get its function's type: %s",
+            _reason(error),
+        )
+    return result
+
+
 def _other_arguments(name: str) -> StepsDiverged:
     return StepsDiverged(
         f"effect {name!r} was done under this key with other arguments, so its recorded result does not apply here",
@@ -502,7 +527,6 @@ async def _act(turn: CellTurn, effect: Envelope, action: Callable[[], Any], time
     def check() -> None:
         # Check again after waiting for a thread, so that a kill order issued in the meantime still applies (K1).
         if (refusal := _fenced(turn, effect)) is not None:
-            refusal.details[UNKNOWN] = False
             raise refusal
 
     def blocking() -> Any:
@@ -518,9 +542,13 @@ async def _act(turn: CellTurn, effect: Envelope, action: Callable[[], Any], time
             with _judged():
                 return await result if inspect.isawaitable(result) else result
     # The action may have turned its cancellation into another error.
-    except (Exception, asyncio.CancelledError):
+    except (Exception, asyncio.CancelledError) as error:
         if not time.expired():
             raise
+        if vars(error.__cause__ or error).pop(NOT_BEGUN, False):
+            late = DeadlineExceeded("the effect's time has run out while it waited for a thread")
+            late.details[UNKNOWN] = False
+            raise late from None
         raise _Unknown(EffectInDoubt("it was cut off after its time")) from None
 
 
