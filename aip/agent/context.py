@@ -693,6 +693,7 @@ class Context:
 
         Args:
             amounts: Whole numbers by unit, such as `tokens`, `tool_calls` and `usd_micro` (millionths of a dollar).
+                Whole dollars in `usd` count as `usd_micro` too.
 
         Raises:
             BudgetExceeded: The budget has too little left.

@@ -22,6 +22,7 @@ from ..runtime.codec import as_json, validated
 from ..runtime.terms import PLAIN, Approval, Terms
 from .context import Context, sent
 from .method_calls import guarded
+from .reservation import with_micro_dollars
 
 if TYPE_CHECKING:
     pass
@@ -103,7 +104,7 @@ def capability(
         if inspect.ismethod(method) or inspect.isbuiltin(method):
             method = functools.partial(method)
         method.__aip_capability__ = Mark(
-            name, dict(cost or {}), timeout_s, resource, prompt, durable, effect, approval
+            name, with_micro_dollars(cost or {}), timeout_s, resource, prompt, durable, effect, approval
         )
         return guarded(method) if effect or approval else method
 

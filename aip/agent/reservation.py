@@ -45,4 +45,9 @@ def whole_amounts(amounts: Mapping[str, int], what: str) -> dict[str, int]:
     for unit, amount in amounts.items():
         if not isinstance(amount, int) or isinstance(amount, bool) or amount < 0:
             raise UsageError(f"{what}({unit}={amount!r}): the amount must be an integer, 0 or more")
-    return dict(amounts)
+    return with_micro_dollars(amounts)
+
+
+def with_micro_dollars(amounts: Mapping[str, int]) -> dict[str, int]:
+    """Count `usd` as `usd_micro` too, since that is the unit which a plan's `usd` limits."""
+    return ({"usd_micro": round(amounts["usd"] * 10**6)} if "usd" in amounts else {}) | dict(amounts)

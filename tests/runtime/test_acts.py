@@ -686,6 +686,12 @@ async def test_a_failed_reservation_is_charged_again_only_if_its_step_runs_again
             assert p.spent["credits"] == credits
 
 
+async def test_dollars_count_against_a_limit_of_money():
+    async with accounts(budget={"usd_micro": 1_000_000}) as p:
+        with pytest.raises(aip.errors.BudgetExceeded):
+            await attempt(p, lambda ctx: ctx.spend(usd=5), "durable")
+
+
 async def test_a_replay_repeats_no_note():
     async def program(ctx):
         for _ in range(2):

@@ -605,7 +605,13 @@ class Actions:
         if acts and id in acts.earlier.results:
             return
         async with refused_as_before(turn, id):
-            await turn.cell.services.spend(turn.envelope, amounts)
+            if (
+                acts
+            ):  # A crash may lose what is spent from a lease, and no further attempt would charge it again.
+                await turn.cell.services.hold(turn.envelope, amounts)
+                turn.cell.services.unhold(turn.envelope, amounts, amounts)
+            else:
+                await turn.cell.services.spend(turn.envelope, amounts)
         await note_charge(turn, {"usd_micro": amounts.get("usd_micro", 0)})
         if acts:
             await acts.keep(id, b"")

@@ -302,8 +302,9 @@ class Acts:
             self._take_back_updates()
         if isinstance(error, AIPError) and REFUSAL in error.details:
             self._unwritten.append(Act("undone", error.details.pop(REFUSAL)))
-        elif isinstance(error, WAITS) and not any(isinstance(wait, BudgetExceeded) for wait in each(error)):
-            self._unwritten += self.refusals
+        elif isinstance(end := self._turn.stopped or error, WAITS):
+            is_stalled = any(isinstance(wait, BudgetExceeded) for wait in each(end))
+            self._unwritten += [] if is_stalled else self.refusals
         for act in self._waits:
             # The acts after a wait of the capability's own task are in the handlers of that wait.
             is_last = isinstance(error, WAITS) and not act.is_concurrent and act.place != (0, 0)

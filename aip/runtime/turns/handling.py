@@ -261,7 +261,7 @@ async def _handle(
         if envelope.kind == Kind.STREAM:
             return await _send_parts(turn, _unchecked, instance.handle_stream(name, given, context_of(turn)))
         return turn.reply(await instance.handle(name, given, context_of(turn)))
-    if spec.cost and durable_acts_of(turn):
+    if spec.cost and (durable_acts_of(turn) or (terms.effect and acts_of(turn))):
         await Actions(turn).spend(spec.cost, "cost")
     elif spec.cost:
         await cell.services.spend(envelope, spec.cost)
