@@ -16,8 +16,11 @@ from replay_kit import book, note, wait
 
 import aip
 from aip.errors import AgentFailed, EffectInDoubt, InputNeeded, PlatformUnavailable
+from aip.governance.kill.lease import LeaseLapsed
 from aip.runtime import codec
 from aip.runtime.durable.state_marks import split
+from aip.runtime.guard.checks import Guard
+from aip.runtime.outages import outside_cause
 from aip.runtime.ports import Act, Attempted
 from aip.runtime.state import act_log
 from aip.runtime.state.checkpoint import CheckpointTable
@@ -690,6 +693,39 @@ async def test_dollars_count_against_a_limit_of_money():
     async with accounts(budget={"usd_micro": 1_000_000}) as p:
         with pytest.raises(aip.errors.BudgetExceeded):
             await attempt(p, lambda ctx: ctx.spend(usd=5), "durable")
+
+
+async def test_a_lapsed_lease_sets_off_no_compensation(monkeypatch):
+    async def program(ctx):
+        try:
+            await ctx.effect("pay", book.append, "pay")
+        finally:
+            await ctx.effect("release", book.append, "release")
+
+    check, refusals = Guard.check_effect, [LeaseLapsed("no effect begins here")]
+    monkeypatch.setattr(Guard, "check_effect", lambda *given: refusals.pop() if refusals else check(*given))
+    async with accounts() as p:
+        with pytest.raises(LeaseLapsed):
+            await attempt(p, program, "durable")
+        assert book == []
+        await attempt(p, program, "durable")
+    assert book == ["pay", "release"]
+
+
+async def test_an_outage_that_the_code_has_answered_with_an_act_is_not_waited_out():
+    def down():
+        raise aip.errors.BulkheadFull("it is busy")
+
+    async def program(ctx):
+        try:
+            await ctx.step("look", down)
+        finally:
+            await ctx.effect("release", book.append, "release")
+
+    async with accounts() as p:
+        errors = [*await asyncio.gather(attempt(p, program, "durable"), return_exceptions=True)]
+        errors += await asyncio.gather(attempt(p, program, "durable"), return_exceptions=True)
+    assert [outside_cause(error) for error in errors] == ["outage", None]
 
 
 async def test_a_replay_repeats_no_note():

@@ -768,6 +768,10 @@ class Recorder:
         if ended.error is None:
             return ended.result or b"\xc0"
         error = from_record(ended.error)
+        if ended.replays and outside_cause(error):
+            error.details["may_last"] = (
+                True  # No later attempt gets past this error, so the work must not wait it out.
+            )
         if ended.raised is None:
             raise error if ended.replays else typed_values.error_named(error)
         try:
