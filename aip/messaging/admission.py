@@ -107,6 +107,7 @@ class _Key(_Group):
 class _Lane(_Group):
     limits: MessageLimits = _UNLIMITED
     service: Service | None = None
+    has_own: bool = False  # Whether the service's own agents have sent any of the lane's messages.
     waiting: int = 0
     keys: dict[str, _Key] = field(default_factory=dict)  # The keys with waiting or running messages.
     turns: OrderedDict[str, None] = field(default_factory=OrderedDict)  # The keys that may have room.
@@ -277,6 +278,7 @@ class Admission:
             lane = self._lanes[lane_name] = _Lane(lane_name)
         lane.limits = service.limits.get(name, _UNLIMITED) if service and not message.cancels else _UNLIMITED
         lane.service = service
+        lane.has_own |= bool(service and message.run == service.run and not message.cancels)
         self._list_if_paused(message, bool(service and service.is_paused))
         key_name = f"{lane_name} {key_of(message, agent, lane.limits.key)}"
         if (key := lane.keys.get(key_name)) is None:
@@ -341,8 +343,9 @@ class Admission:
 
     def _lane_free_at(self, lane: _Lane, now: float) -> float:
         # A paused service refuses every attempt. A few messages try all the same, so that their senders see the error.
+        # The messages and timers of its own agents do not pass the service, so they must wait here.
         is_paused = lane.service and lane.service.is_paused
-        if is_paused and (lane.limits != _UNLIMITED or lane.waiting > STARTING_MAX):
+        if is_paused and (lane.has_own or lane.limits != _UNLIMITED or lane.waiting > STARTING_MAX):
             return math.inf
         starting_max = ATTENDED_STARTING_MAX if now < self._way_at + ATTENDED_S else STARTING_MAX
         while len(lane.starting) >= starting_max:

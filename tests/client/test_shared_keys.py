@@ -97,6 +97,17 @@ def test_a_replay_leaves_a_reservation_at_the_real_ledger(tmp_path, charged):
         until(lambda: platform.run(platform.runs()[0]["run"])["spend"]["spent"].get("fees") == 8 + 14)
 
 
+@pytest.mark.parametrize("how", ["pause", "kill"])
+def test_a_timer_waits_while_its_service_is_paused_or_its_sender_killed(platform, charged, how):
+    run, timer = platform.runs()[0]["run"], platform.call("shop.till/ada", "charge_soon", {"order": "A"})
+    platform.pause(run) if how == "pause" else platform.kill("shop.till/ada")
+    was_late = bool(charged())  # On a busy machine the timer may have come first.
+    time.sleep(3)
+    assert was_late or charged() == []
+    platform.resume(run) if how == "pause" else platform.lift("shop.till/ada")
+    assert (ended(platform, timer)["state"], charged()) == ("done", ["A"])
+
+
 def test_a_service_that_is_submitted_anew_sends_under_its_key_across_runs_again(platform, charged):
     for _ in range(2):
         sent = platform.call("shop.till/a", "pass_on", {"order": "A"}, idempotency_key="across-runs:A")

@@ -11,7 +11,7 @@ from kill_kit import ASKER, GREETER, Board, envelope, folded, order
 from aip.errors import Denied, Killed, UsageError
 from aip.governance.kill import LEVEL_RULES, Fence, KillCheck, KillOrder, Level, Treatment, check_target
 from aip.governance.kill.orders import check_may_stop, names, new_order, strictest
-from aip.runtime.envelope import Envelope, Kind
+from aip.runtime.envelope import OWN, Envelope, Kind
 
 RUN = "r-01jd8m5x7k2q9w3h0v"
 REVIEWER = f"reviewer.1a2b3c4d@acme.0123456789ab/{RUN}.models.critic.2"
@@ -324,4 +324,7 @@ def test_an_agent_stops_itself_and_its_descendants_only(tmp_path):
 def test_a_capability_is_also_known_by_its_spelling_in_rules(target: str, is_covered: bool) -> None:
     recipient = "treasury@0123456789ab/r-0123456789abcdefgh.bank.0"
     message = Envelope("m", Kind.CALL, "client/a", recipient, "pay", b"")
-    assert (check_target(f"capability:{target}") in names(message)) == is_covered
+    own_effect = Envelope("m", Kind.CALL, recipient, OWN, "pay", b"")
+    assert {check_target(f"capability:{target}") in names(one) for one in (message, own_effect)} == {
+        is_covered
+    }

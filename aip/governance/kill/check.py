@@ -165,7 +165,7 @@ class KillCheck:
         )
 
     def _refused(self, envelope: Envelope, levels: frozenset[Level]) -> Killed | None:
-        order = self._orders.against(envelope, self._places)
+        order = self._orders.against(envelope, (*self._places, *self._orders.public_names(envelope)))
         return None if order is None or order.level not in levels else refusal(order)
 
     def changes(self) -> int:

@@ -197,8 +197,9 @@ def names(envelope: Envelope) -> list[str]:
     for address in dict.fromkeys((envelope.recipient, envelope.sender, *envelope.chain)):
         targets += names_of(address)
     targets.append(f"tenant:{envelope.tenant or OWNER}")
-    recipient = envelope.recipient
-    targets += capability_targets(recipient.partition("/")[0], envelope.capability, name_in_plan(recipient))
+    # An agent's own effect is a message from that agent to "own".
+    for agent in (envelope.recipient, *([envelope.sender] if envelope.recipient == "own" else ())):
+        targets += capability_targets(agent.partition("/")[0], envelope.capability, name_in_plan(agent))
     return targets
 
 
@@ -366,7 +367,8 @@ class KillOrders:
 
     def public_names(self, envelope: Envelope) -> Iterator[str]:
         """Yield `PLAN.AGENT` and `PLAN.AGENT/KEY` for the agents of services in this message, which names only their runs."""
-        for run, name, keys in map(served_parts, (envelope.recipient, envelope.sender, *envelope.chain)):
+        parties = (envelope.recipient, envelope.sender, *envelope.chain) if self._services else ()
+        for run, name, keys in map(served_parts, parties):
             for plan in self._services.get(f"run/{run}", ()):
                 yield from (f"{plan}.{name}", *(f"{plan}.{name}/{key}" for key in keys))
 

@@ -42,6 +42,10 @@ class Till(aip.Agent):
         return await ctx.send("shop.till/main", {"order": order}, "charge")
 
     @aip.capability
+    async def charge_soon(self, order: str, ctx: aip.Context) -> str:
+        return await ctx.send("till/main", {"order": order}, "charge", after=2)
+
+    @aip.capability
     async def relay(self, ctx: aip.Context) -> None:
         await ctx.call("till/airline", "book")
 
