@@ -28,7 +28,7 @@ from aip.base.ids import PLAN_RULES, record_name
 from aip.errors import AIPError, BudgetExceeded, UsageError, from_record
 from aip.governance.kill import ENDING, KillOrder
 from aip.governance.kill.check import refusal
-from aip.governance.kill.orders import PLAN
+from aip.governance.kill.orders import OWNER, PLAN
 from aip.models.profiles.serving import served
 from aip.orchestration.artifact import ArtifactRef
 from aip.orchestration.budget import account_of
@@ -489,7 +489,9 @@ class ActiveRun:
         # Name the plan explicitly, since the kill switch's own record of a run's plan is dropped after about 100,000 later
         # runs.
         order = self.kill_check.order_on(
-            f"run/{self.run}", *(PLAN + name for name in plans_of(self.spec, self.plan.name))
+            f"run/{self.run}",
+            f"tenant:{self.spec.project or OWNER}",
+            *(PLAN + name for name in plans_of(self.spec, self.plan.name)),
         )
         return order if order is not None and order.level >= ENDING else None
 

@@ -169,6 +169,18 @@ def test_the_rules_of_a_v1_plan_bind_no_child_and_the_check_says_so(shop):
     assert "do not bind" in checked(shop, plan).output
 
 
+def test_a_kill_order_on_its_project_ends_a_run_as_killed(shop):
+    run = shop.submit(
+        shop.plan({"ask": {"gate": {"question": "Charge?"}}, "charge": charge(50, "ask")}), shop.order()
+    )
+    shop.reaches(run, "held")
+    shop.platform.kill("tenant:default")
+    try:
+        assert shop.ended(run)["state"] == "killed"
+    finally:
+        shop.platform.lift("tenant:default")
+
+
 def test_a_kill_order_on_a_service_stops_the_runs_of_its_schedules(shop):
     order, job = shop.order(), shop.plan({"charge": charge(50)}).name
     yearly = {"plan": job, "with": {"order": order}, "cron": "0 0 29 2 *"}
