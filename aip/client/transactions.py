@@ -25,8 +25,7 @@ from ..storage.settings import DATABASE_KEY, DATABASE_SCHEMA, DEFAULT_LIMITS
 from .typed_results import check_sent
 
 # The condition keeps a message out of another installation's schema, whose holder could not decrypt it.
-_INSERT = """INSERT INTO "{schema}".inbox (kind, data) SELECT '{kind}', {data}
-             WHERE EXISTS (SELECT FROM "{schema}".lease WHERE key_id = '{key_id}')"""
+_ROW = """SELECT '{kind}', {data} WHERE EXISTS (SELECT FROM "{schema}".lease WHERE key_id = '{key_id}')"""
 _WRONG_PLACE = f"the connection must lead to AIP's own database; check {DATABASE_SCHEMA} and {DATABASE_KEY}"
 
 
@@ -45,10 +44,21 @@ class _Row:
         }
 
     def statement(self, *, of_sqlalchemy: bool) -> Any:
-        database, data = self._database, "CAST(:data AS bytea)" if of_sqlalchemy else "%(data)s"
+        database, data = self._database, "CAST(:sealed AS bytea)" if of_sqlalchemy else "%(data)s"
         key_id = database.seal.key_id.hex()
-        text = _INSERT.format(schema=database.schema, kind=inbox.MESSAGE, data=data, key_id=key_id)
-        return sys.modules["sqlalchemy"].text(text) if of_sqlalchemy else text
+        row = _ROW.format(schema=database.schema, kind=inbox.MESSAGE, data=data, key_id=key_id)
+        if not of_sqlalchemy:
+            return f'INSERT INTO "{database.schema}".inbox (kind, data) {row}'
+        # The session must see an insert and not a text, or zope.sqlalchemy rolls it back as one that has only read.
+        sql = sys.modules["sqlalchemy"]
+        columns = sql.column("kind"), sql.column("data")
+        table = sql.table("inbox", *columns, schema=sql.quoted_name(database.schema, True))
+        select = sql.text(row).columns(sql.column("kind"), sql.column("data"))
+        return (
+            table.insert()
+            .from_select(columns, select.bindparams(sealed=self.arguments["data"]))
+            .execution_options(preserve_rowcount=True)
+        )
 
     def stored(self, row_count: int) -> str | None:
         if row_count != 1:
@@ -109,7 +119,7 @@ class Transaction:
         statement = row.statement(of_sqlalchemy=self._is_of_sqlalchemy)
         with _explained():
             if self._is_of_sqlalchemy:
-                row_count = self._connection.execute(statement, row.arguments).rowcount
+                row_count = self._connection.execute(statement).rowcount
             else:
                 with self._connection.cursor() as cursor:
                     cursor.execute(statement, row.arguments)
@@ -140,7 +150,9 @@ class AsyncTransaction:
         row = _Row(self._by, target, message, capability, idempotency_key)
         with _explained():
             statement = row.statement(of_sqlalchemy=self._is_of_sqlalchemy)
-            result = await self._connection.execute(statement, row.arguments)
+            result = await self._connection.execute(
+                statement, None if self._is_of_sqlalchemy else row.arguments
+            )
         return row.stored(result.rowcount)
 
     async def send_event(self, name: str, data: Any = None, *, idempotency_key: str = "") -> str | None:

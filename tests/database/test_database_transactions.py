@@ -8,7 +8,7 @@ import psycopg
 import psycopg2
 import pytest
 from database_machines import until
-from sqlalchemy import create_engine
+from sqlalchemy import create_engine, event
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
@@ -53,11 +53,14 @@ async def test_each_driver_sends_once_on_commit_and_never_on_rollback_even_witho
         Session(engine) as session,
         engine.connect() as core,
     ):
+        writes = []  # zope.sqlalchemy commits a session only if this event has shown it a write.
+        event.listen(session, "do_orm_execute", lambda state: writes.append(state.is_insert))
         for invoice, connection in enumerate([new, old, session, core], 1):
             platform.in_transaction(connection).send(*order(-invoice))
             connection.rollback()
             id = platform.in_transaction(connection).send(*order(invoice))
             connection.commit()
+        assert writes == [True, True]
         for _ in range(2):
             assert platform.in_transaction(new).send(*order(5), idempotency_key="order 5") is None
         platform.in_transaction(new).send("nobody/a", "Hello")
