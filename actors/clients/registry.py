@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -73,8 +74,10 @@ class RegistryClient(Client):
         """Return a number that increases with each change of the types, even across restarts."""
 
     @idempotent
-    async def find(self, capability: str, person: str = ...) -> list[tuple[str, Beta]]:
-        """Return (address, reputation) for each agent with a capability.
+    async def find(
+        self, capability: str, person: str = ..., own: Sequence[str] = ...
+    ) -> list[tuple[str, Beta]]:
+        """Return (address, reputation) for each agent with a capability. `own` are a run's agents, which may not have started.
 
         The reputation is the beta distribution of the agent's worst-rated factor, such as reliability or quality.
         """

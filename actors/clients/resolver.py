@@ -6,7 +6,7 @@ import asyncio
 import hashlib
 import random
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from aip.base.ids import ANY, type_of
@@ -68,11 +68,17 @@ class RegistryResolver:
             str, asyncio.Task[Names | AIPError]
         ] = {}  # The request in flight for each run's agent addresses, which all agents of the cell share.
 
-    async def resolve(self, capability: str, person: str = "", waiting: Sequence[str] = ()) -> str:
+    async def resolve(
+        self,
+        capability: str,
+        person: str = "",
+        waiting: Sequence[str] = (),
+        own: Callable[[], list[str]] = list,
+    ) -> str:
         cached = self._known.get((capability, person))
         if cached is None or cached[0] < time.monotonic():
             candidates: dict[Beta, list[str]] = {}
-            for address, evidence in await self._registry.find(capability, person):
+            for address, evidence in await self._registry.find(capability, person, own()):
                 candidates.setdefault(evidence, []).append(address)
             if len(self._known) >= RESOLVED_MAX:
                 self._known.clear()

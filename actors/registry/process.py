@@ -26,7 +26,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter, OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import msgspec
@@ -134,7 +134,9 @@ class Registry(Process):
             del self._types[name]
 
     @handles(RegistryClient.find)
-    async def _find(self, capability: str, person: str = "") -> list[tuple[str, Beta]]:
+    async def _find(
+        self, capability: str, person: str = "", own: Sequence[str] = ()
+    ) -> list[tuple[str, Beta]]:
         project = await self._callers_project()
         kinds = {
             name
@@ -152,6 +154,12 @@ class Registry(Process):
             if address.partition("/")[0] in kinds
         )[:FOUND_MAX]
         running = {base_type(address) for address in live}
+        live += [
+            address
+            for address in own
+            if address.partition("/")[0] in kinds and base_type(address) not in running
+        ]
+        running |= set(map(base_type, live))
         newest = {base_type(name): name for name in sorted(kinds, key=lambda name: self._types[name].at)}
         resting = [
             f"{name}/{ANY}"

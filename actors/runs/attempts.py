@@ -196,7 +196,10 @@ class RunAttempts:
     async def _address(self, dispatch: msg.Dispatch, capability: str) -> str:
         active = self._active
         if dispatch.agent is None:
-            return dispatch.found or await self._resolver.resolve(capability, active.people.person)
+            # The run names its agents, or the first of them to start would get all the work, whatever its reputation.
+            return dispatch.found or await self._resolver.resolve(
+                capability, active.people.person, own=lambda: [*map(active.agents.of, active.spec.types)]
+            )
         return active.agents.of(dispatch.agent, dispatch.replica)
 
     def _listener(self, dispatch: msg.Dispatch) -> Listener:

@@ -82,6 +82,12 @@ async def test_registry_lookups_by_capability_are_cached(one_cell: Processes) ->
     assert one_cell.costs["find"] == 1
 
 
+async def test_a_runs_agents_are_candidates_before_they_have_started(one_cell: Processes) -> None:
+    cell = next(one for one in one_cell._opened if isinstance(one, CellProcess))
+    own = [f"{ECHO}/r-01jd5x0000abcdefgh.echo.0", "other@0123456789ab/r-01jd5x0000abcdefgh.other.0"]
+    assert await RegistryResolver(cell.peers, random.Random(1)).resolve("echo", own=lambda: own) == own[0]
+
+
 async def test_a_call_by_capability_avoids_the_agents_that_wait_for_it(
     one_cell: Processes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -89,7 +95,7 @@ async def test_a_call_by_capability_avoids_the_agents_that_wait_for_it(
     resolver, running = RegistryResolver(cell.peers, random.Random(1)), [f"{ECHO}/a", f"{ECHO}/b"]
     [(_, evidence)] = await resolver._registry.find("echo", "")
 
-    async def find(capability: str, person: str):
+    async def find(capability: str, person: str, own: list[str]):
         return [(address, evidence) for address in running]
 
     monkeypatch.setattr(resolver._registry, "find", find)
