@@ -269,6 +269,7 @@ class TurnLimits:
             lambda: (call.raised for call in (self.running.lineage() if self.running else ())),
             turn.is_durable,
         )
+        self.tools_done = 0  # How many calls of tools that must not be repeated have returned.
         self._other_views: dict[str, Views] = {}
         # The tool calls that the guard has allowed but that have not run yet. The key is a digest of a call's name and
         # arguments. The list has one `Scope` for each such call. When the call runs, it takes its idempotency key from that
@@ -568,7 +569,9 @@ class TurnLimits:
         if not (function and function.only_delegates):
             run = self._raised.marking(name, digest(name, plain), run)
         call = self._call(scope, f"tool {name}", roots, run, as_read, is_tool=True, usage=usage)
-        return await self.loop.run(self._guarded(name, plain, scope, call, needs_approval, function))
+        result = await self.loop.run(self._guarded(name, plain, scope, call, needs_approval, function))
+        self.tools_done += self.is_effect(name)
+        return result
 
     async def _guarded(
         self,

@@ -42,6 +42,10 @@ from .langchain_hooks import in_order
 from .langgraph_rewind import FRESH, RewoundSaver
 from .langgraph_run import GRAPH, GraphRun, graph_run
 
+ACTS_AGAIN = (
+    "the node %s has run a tool or an effect before its interrupt, and will do so again when the graph is resumed; "
+    "move the interrupt to a node of its own, or give the effect a `key` such as an order's id"
+)
 _INTERRUPT_ID = re.compile(r"[0-9a-f]{32}")
 
 
@@ -209,14 +213,26 @@ def _sending(turn: TurnLimits, task: Any) -> Iterator[None]:
 
 
 async def _watched(graph: GraphRun, task: Any, run: Callable[[], Awaitable[Any]], execution: int = 1) -> Any:
+    from langgraph.errors import GraphInterrupt
+
+    from .langgraph_interrupts import is_answered_here
+
     if graph.saver is not None:
         graph.saver.go_on()
     calls = by_hand.open_calls(graph, task)
     with by_hand.watched(graph, task, calls):
         if calls:
             await graph.run.turn.on_loop(by_hand.before(graph, task, calls, execution))
-        async with in_order(graph.run.turn, by_hand.sent_tool(graph, task)):
-            return await run()
+        turn = graph.run.turn
+        acts = turn.tools_done + turn.keys.effects_begun
+        try:
+            async with in_order(turn, by_hand.sent_tool(graph, task)):
+                return await run()
+        except GraphInterrupt as interrupt:
+            has_acted = turn.tools_done + turn.keys.effects_begun > acts
+            if has_acted and not all(is_answered_here(asked, turn) for asked in interrupt.args[0]):
+                turn.ctx.log.warning(ACTS_AGAIN, task.name)
+            raise
 
 
 async def _node(graph: GraphRun, task: Any, run: Callable[[], Awaitable[Any]]) -> Any:

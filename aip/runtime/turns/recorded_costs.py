@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 import msgspec
 
@@ -24,7 +24,6 @@ from ..waits import WAITS
 from .acts import REFUSAL, Acts, acts_of
 
 if TYPE_CHECKING:
-    from .actions import Actions
     from .turn import CellTurn
 
 
@@ -56,9 +55,9 @@ class _Exit(msgspec.Struct, array_like=True):
 
 
 class RecordedHold:
-    """A `ctx.reserve` of durable work."""
+    """A `ctx.reserve` of durable work. `actions` are the turn's `Actions`."""
 
-    def __init__(self, actions: Actions, acts: Acts, amounts: Mapping[str, int]) -> None:
+    def __init__(self, actions: Any, acts: Acts, amounts: Mapping[str, int]) -> None:
         self._actions, self._acts, self._keys = actions, acts, actions.turn.keys
         self._id = self._keys.numbered(f"aip.reserve.{sorted(amounts.items())}")
         logged = acts.earlier.results.get(self._id)
