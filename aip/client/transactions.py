@@ -6,6 +6,8 @@ own rows, and needs no living holder. The holder turns the row into a durable me
 
 from __future__ import annotations
 
+import functools
+import importlib
 import inspect
 import random
 import sys
@@ -29,6 +31,18 @@ _ROW = """SELECT '{kind}', {data} WHERE EXISTS (SELECT FROM "{schema}".lease WHE
 _WRONG_PLACE = f"the connection must lead to AIP's own database; check {DATABASE_SCHEMA} and {DATABASE_KEY}"
 
 
+@functools.cache
+def _mapped_inbox(schema: str) -> type:
+    """Return a class that SQLAlchemy's ORM maps to the inbox, in a registry apart from the application's."""
+    sql, orm = sys.modules["sqlalchemy"], importlib.import_module("sqlalchemy.orm")
+    columns = sql.Column("kind", sql.Text, primary_key=True), sql.Column("data", sql.LargeBinary)
+    table = sql.Table(
+        "inbox", sql.MetaData(), *columns, schema=schema, quote_schema=True, implicit_returning=False
+    )
+    orm.registry().map_imperatively(mapped := type("Inbox", (), {}), table)
+    return mapped
+
+
 class _Row:
     """The statement that stores one message."""
 
@@ -49,16 +63,15 @@ class _Row:
         row = _ROW.format(schema=database.schema, kind=inbox.MESSAGE, data=data, key_id=key_id)
         if not of_sqlalchemy:
             return f'INSERT INTO "{database.schema}".inbox (kind, data) {row}'
-        # The session must see an insert and not a text, or zope.sqlalchemy rolls it back as one that has only read.
+        # A session must see an insert of its ORM, or zope.sqlalchemy rolls it back as one that has only read.
         sql = sys.modules["sqlalchemy"]
-        columns = sql.column("kind"), sql.column("data")
-        table = sql.table("inbox", *columns, schema=sql.quoted_name(database.schema, True))
-        select = sql.text(row).columns(sql.column("kind"), sql.column("data"))
-        return (
-            table.insert()
-            .from_select(columns, select.bindparams(sealed=self.arguments["data"]))
-            .execution_options(preserve_rowcount=True)
+        select = (
+            sql.text(row)
+            .bindparams(sealed=self.arguments["data"])
+            .columns(sql.column("kind"), sql.column("data"))
         )
+        insert = sql.insert(_mapped_inbox(database.schema)).from_select(["kind", "data"], select)
+        return insert.execution_options(preserve_rowcount=True)
 
     def stored(self, row_count: int) -> str | None:
         if row_count != 1:

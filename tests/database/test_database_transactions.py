@@ -54,7 +54,9 @@ async def test_each_driver_sends_once_on_commit_and_never_on_rollback_even_witho
         engine.connect() as core,
     ):
         writes = []  # zope.sqlalchemy commits a session only if this event has shown it a write.
-        event.listen(session, "do_orm_execute", lambda state: writes.append(state.is_insert))
+        event.listen(
+            session, "do_orm_execute", lambda state: writes.append(state.is_insert and state.is_orm_statement)
+        )
         for invoice, connection in enumerate([new, old, session, core], 1):
             platform.in_transaction(connection).send(*order(-invoice))
             connection.rollback()
