@@ -44,7 +44,6 @@ from ..runtime.outages import outside_cause
 from ..storage import stores
 from ..storage.settings import Home
 from . import start_times, topics, webhooks
-from .addresses import unversioned
 from .audit_trail import AuditTrail
 from .backlog import BacklogIndex
 from .chat_log import Chat
@@ -81,6 +80,7 @@ from .states import (
     age_from,
     answered,
     series,
+    setter,
     unanswered,
     unheld,
     with_decided,
@@ -279,7 +279,7 @@ class Messages:
         return progress.state is State.SCHEDULED and progress.since is None
 
     def timers_set(self, sender: str) -> int:
-        return len(self._set.get(unversioned(sender), ()))
+        return len(self._set.get(setter(sender), ()))
 
     def last_timer(self, message: Message) -> tuple[Message, MessageProgress] | None:
         """Return the latest timer that has the same sender and timer key as this message."""
@@ -288,8 +288,8 @@ class Messages:
 
     def timers_of(self, sender: str, key: str) -> list[tuple[Message, MessageProgress]]:
         """Return the sender's latest timer with this key or, if it has none, all its timers that are set."""
-        id = self._timers.get((unversioned(sender), key)) if key else None
-        return [self.get(id) for id in ([id] if id else sorted(self._set.get(unversioned(sender), ())))]
+        id = self._timers.get((setter(sender), key)) if key else None
+        return [self.get(id) for id in ([id] if id else sorted(self._set.get(setter(sender), ())))]
 
     def is_alike(self, first: Message, second: Message) -> bool:
         """Return whether two messages have the same content for the same agent, under any of its addresses."""
@@ -856,7 +856,7 @@ class Messages:
             else:
                 ids.pop(id, None)
         if message.timer is not None:
-            timers = self._set.setdefault(sender := unversioned(message.sender), set())
+            timers = self._set.setdefault(sender := setter(message.sender), set())
             (timers.add if self.is_set(id) else timers.discard)(id)
             if not timers:
                 del self._set[sender]
@@ -901,4 +901,4 @@ class Messages:
 
 
 def _timer_key(message: Message) -> tuple[str, str]:
-    return unversioned(message.sender), message.timer.key if message.timer else ""
+    return setter(message.sender), message.timer.key if message.timer else ""

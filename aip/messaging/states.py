@@ -42,7 +42,7 @@ from typing import Any, Literal
 
 import msgspec
 
-from ..base.ids import QUEUE
+from ..base.ids import QUEUE, name_in_plan
 from ..errors import ErrorRecord, from_record
 from ..runtime import codec
 from ..runtime.envelope import CAUSES_MAX
@@ -188,6 +188,11 @@ class Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
     @property
     def content(self) -> tuple[str, str, bytes]:
         return unversioned(self.recipient), self.capability, self.payload
+
+
+def setter(sender: str) -> str:
+    """Return the name under which an agent's timers are kept. That of a plan's agent outlasts a change of its class."""
+    return sender.partition("/")[2] if name_in_plan(sender) else unversioned(sender)
 
 
 @lru_cache(10_000)

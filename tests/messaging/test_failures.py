@@ -16,6 +16,7 @@ from aip.messaging.message_limits import KEPT_S
 from aip.models.errors import Rejected, Unreachable
 from aip.runtime.failure_selection import Selection
 from aip.runtime.guard.conversations import conversation_key
+from aip.runtime.new_message import Timer
 
 HOOK = f"client/{key_of('user:webhook/shop.orders')}"
 BAD = InvalidPayload("no")
@@ -150,3 +151,9 @@ def test_the_key_of_an_event_leads_to_its_latest_retry() -> None:
         put(box, box.forget(id))
         id = again.id
     assert (restored(box).with_key(event(1).key), box.get(id)[0].work) == (id, "m-1")
+
+
+def test_a_timer_keeps_its_key_when_its_agent_gets_another_class() -> None:
+    old, new = (f"{kind}@0123456789ab/r-0123456789abcdefgh.billing:ada" for kind in ("billing", "invoicing"))
+    box = accepted(message("m-1", old, old, timer=Timer(key="dun", at=9.0)))
+    assert [timer.id for timer, _ in box.timers_of(new, "dun")] == ["m-1"]
