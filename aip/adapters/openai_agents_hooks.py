@@ -19,6 +19,7 @@ import dataclasses
 import functools
 import importlib
 import json
+import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextlib import aclosing, contextmanager
 from contextvars import ContextVar
@@ -309,13 +310,27 @@ _PARAMETERS = (
 )
 
 
+def _marked(item: Any) -> Any:
+    """Put a placeholder in place of each picture or file in a tool's result, which the SDK would drop without a mark."""
+    parts = (
+        item.get("output") if isinstance(item, dict) and item.get("type") == "function_call_output" else None
+    )
+    if not isinstance(parts, list) or all(part.get("type") == "input_text" for part in parts):
+        return item
+    logging.getLogger("aip.agent").warning(
+        "a picture or file from a tool of the Agents SDK does not reach the model"
+    )
+    left_out = {"type": "input_text", "text": "[a picture or file that cannot be shown to you]"}
+    return {**item, "output": [part if part.get("type") == "input_text" else left_out for part in parts]}
+
+
 def _searching(given: tuple[Any, ...], options: dict[str, Any]) -> dict[str, Any]:
     """Return a request's arguments, with the hosted search tool converted to chat completions' `web_search_options`."""
     options, kind = {**dict(zip(_PARAMETERS, given, strict=False)), **options}, sdk().WebSearchTool
     # Drop earlier web search calls from the input, since the SDK cannot convert them to chat messages.
     if isinstance(items := options["input"], list):
         options["input"] = [
-            item for item in items if not (isinstance(item, dict) and item.get("type") == CALL)
+            _marked(item) for item in items if not (isinstance(item, dict) and item.get("type") == CALL)
         ]
     search = next((tool for tool in options["tools"] if isinstance(tool, kind)), None)
     if search is None:

@@ -30,7 +30,7 @@ from scripted_server import Say, scripted
 
 from aip.adapters import current_context
 from aip.adapters.langgraph import agent_of, plan_model
-from aip.errors import AgentFailed, ApprovalDenied, InputNeeded
+from aip.errors import AgentFailed, ApprovalDenied, InputNeeded, UsageError
 from aip.testing import configured, platform
 
 MODEL = plan_model()
@@ -286,3 +286,13 @@ async def test_cut_arguments_run_no_tool_and_the_chat_goes_on() -> None:
         [1500],
         [message["tool_call_id"] for message in messages if message["role"] == "tool"],
     )
+
+
+async def test_a_kept_subgraph_that_interrupts_on_its_second_visit_is_refused(caplog: Any) -> None:
+    inner: Any = StateGraph(State).add_node("asks", lambda _: says(interrupt("Go on?")))
+    outer: Any = StateGraph(State).add_node("visit", inner.add_edge(START, "asks").compile(checkpointer=True))
+    outer.add_edge(START, "visit").add_conditional_edges("visit", lambda state: "visit")
+    async with chat(agent_of(outer.compile())) as talk:
+        with pytest.raises(UsageError, match="on its second visit"):
+            await talk.say("Go.", ["yes", "yes"])
+    assert "loses its state at each wait" in caplog.text

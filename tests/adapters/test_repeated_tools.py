@@ -514,3 +514,24 @@ async def test_no_crash_lets_a_cancelled_tool_run_again() -> None:
         assert len(ledger) <= 1, writes
         if not crash.before:
             break
+
+
+async def test_a_model_reads_that_a_tools_picture_is_left_out(caplog: pytest.LogCaptureFixture) -> None:
+    def pay(order: str) -> Any:
+        """Pay for an order."""
+        return [
+            agents.ToolOutputText(text="booked"),
+            agents.ToolOutputImage(image_url="data:image/png;base64,AA=="),
+        ]
+
+    def reads(request: dict[str, Any]) -> Any:
+        last = request["messages"][-1]
+        return str(last["content"]) if last["role"] == "tool" else [tool_call("pay", order="A")]
+
+    async def program(_: aip.Context) -> Any:
+        clerk = agents.Agent("clerk", model="gpt-4o", tools=[agents.function_tool(pay)])
+        return (await agents.Runner.run(clerk, "Pay.")).final_output
+
+    async with platform(running(program), ScriptedModel("writer", reads, reads, serves=["*"])) as p:
+        assert "cannot be shown to you" in await p.call("app/a", "durable")
+    assert "does not reach the model" in caplog.text

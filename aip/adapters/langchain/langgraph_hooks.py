@@ -29,6 +29,7 @@ from contextlib import contextmanager, suppress
 from types import ModuleType
 from typing import Any
 
+from ...errors import UsageError
 from ...models.input.model_tools import digest
 from ...runtime.durable.api_versions import CodeOf
 from ...runtime.durable.recorder import StepsDiverged
@@ -42,6 +43,9 @@ from .langchain_hooks import in_order
 from .langgraph_rewind import FRESH, RewoundSaver
 from .langgraph_run import GRAPH, GraphRun, graph_run
 
+KEEP_IN_PARENT = (
+    "compile it without a checkpointer, and keep what it must remember in the state of its parent"
+)
 ACTS_AGAIN = (
     "the node %s has run a tool or an effect before its interrupt, and will do so again when the graph is resumed; "
     "move the interrupt to a node of its own, or give the effect a `key` such as an order's id"
@@ -79,9 +83,24 @@ def _wrap_loop_init(original: Any, is_sync: bool) -> Any:
             options["config"] = {**config, "configurable": {**config.get("configurable", {}), GRAPH: begun}}
             if begun.is_recorded and options["checkpointer"] and not hasattr(options["checkpointer"], FRESH):
                 options["checkpointer"] = begun.saver = RewoundSaver(turn, options["checkpointer"], "run")
+            elif begun.is_recorded and options["checkpointer"]:
+                _note_kept_subgraph(
+                    begun, options["checkpointer"], config.get("configurable", {}).get("checkpoint_ns", "")
+                )
         original(self, input, **options)
 
     return init
+
+
+def _note_kept_subgraph(graph: GraphRun, saver: Any, namespace: str) -> None:
+    """Warn of a subgraph with `checkpointer=True` under a checkpointer that lasts one attempt. Its namespace names no task."""
+    if namespace and ":" not in namespace:
+        visited = vars(saver).setdefault("aip_visited", set())
+        graph.is_revisited = namespace in visited
+        visited.add(namespace)
+        graph.run.turn.ctx.log.warning(
+            "a subgraph with checkpointer=True loses its state at each wait and turn; %s", KEEP_IN_PARENT
+        )
 
 
 def _begun(turn: TurnLimits, given: Any, options: dict[str, Any], *, is_blocked: bool) -> GraphRun:
@@ -261,6 +280,9 @@ async def _node(graph: GraphRun, task: Any, run: Callable[[], Awaitable[Any]]) -
             if not is_answered_here(raised[0], turn):
                 graph.bubbling.add(raised[0].id)
                 raise interrupt
+            if graph.is_revisited:
+                text = "a subgraph with checkpointer=True cannot wait for an answer on its second visit"
+                turn.stop(UsageError(text, hint=KEEP_IN_PARENT))
             execution.resume(await turn.on_loop(answer_here(raised[0], turn, f"{scope}.{number}")))
     raise AssertionError
 

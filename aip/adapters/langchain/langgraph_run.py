@@ -35,6 +35,9 @@ class GraphRun:
     # replayed, and the objects that nodes have changed in this attempt, by id.
     replayed_changes: list[tuple[Any, Any]] = field(default_factory=list)
     changed_objects: dict[int, Any] = field(default_factory=dict)
+    is_revisited: bool = (
+        False  # Whether this run continues the state of a subgraph that a replay cannot restore.
+    )
     saver: Any = None  # The wrapper of the author's checkpointer (`langgraph_rewind.py`).
 
     @property
