@@ -49,6 +49,7 @@ if TYPE_CHECKING:
 
 NOT_REACHED = (
     *not_reached(),
+    "with PostgreSQL, messages that still wait in `aip database inbox`",
     "backups, exports, the logs of Ray and of replicas, and copies at vendors and tools",
 )
 
