@@ -32,9 +32,8 @@ from ..records.platform import PlatformRecord
 from ..records.running import sockets_of
 from .machine import log
 
-KILLED_PAUSE_S_MAX = (
-    5.0  # A row that a kill order refuses is tried this often, so that it follows the lift soon.
-)
+# A row that a kill order refuses is tried this often, so that it follows the lift soon.
+KILLED_PAUSE_S_MAX = 5.0
 LEAVE_WITHIN_S = 0.05
 
 

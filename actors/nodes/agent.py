@@ -238,9 +238,8 @@ class NodeAgent(Process):
 
     async def _is_given_up(self) -> bool:
         """Return whether Ray lists this node as dead. Its agents then run elsewhere, and Ray is about to end its cells."""
-        with suppress(
-            Exception
-        ):  # Ray's errors have no common class. The lease then still carries the kill orders.
+        # Ray's errors have no common class. After one, the node gets its lease, which still carries the kill orders.
+        with suppress(Exception):
             nodes, _ = await asyncio.to_thread(self.host.nodes)
             return any(node_name(node["NodeID"]) == self.name and not node["Alive"] for node in nodes)
         return False

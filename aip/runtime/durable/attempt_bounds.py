@@ -32,9 +32,8 @@ def ends_attempt(error: AIPError, turn: RecordedTurn, writer: EntryWriter) -> bo
     # first, so the error can arrive as the outcome of a call.
     if error is writer.failure or (isinstance(error, DeadlineExceeded) and not turn.remaining_s()):
         return True
-    if (
-        error.code == "refused.lease"
-    ):  # Like a kill order, a lapsed lease must not set off the code's compensations.
+    # Like a kill order, a lapsed lease must not set off the code's compensations.
+    if error.code == "refused.lease":
         return True
     # `BudgetExceeded` is exempt from ending the attempt: the refused call did not run, so the code can safely continue.
     return (

@@ -605,9 +605,8 @@ class Actions:
         if acts and id in acts.earlier.results:
             return
         async with refused_as_before(turn, id):
-            if (
-                acts
-            ):  # A crash may lose what is spent from a lease, and no further attempt would charge it again.
+            # A crash may lose what is spent from a lease, and no further attempt would charge it again.
+            if acts:
                 await turn.cell.services.hold(turn.envelope, amounts)
                 turn.cell.services.unhold(turn.envelope, amounts, amounts)
             else:
