@@ -37,9 +37,6 @@ class Till(aip.Agent):
         return pay()
 
     @aip.capability
-    async def idle(self) -> None: ...
-
-    @aip.capability
     async def function(self, ctx: aip.Context, idempotent: bool = False) -> Any:
         return await ctx.effect("pay", pay, idempotent=idempotent)
 
@@ -140,28 +137,6 @@ async def test_a_given_result_answers_no_other_request(p: TestPlatform) -> None:
     p.resolve_effect(await doubt(p, "connector"), True, "receipt 7")
     with pytest.raises(aip.AIPError, match="request"):
         await call(p, "connector", usd=90)
-
-
-async def test_an_effect_that_is_cancelled_while_its_intent_is_written_is_not_in_doubt() -> None:
-    outcomes[:] = ["paid"]
-    async with platform(Till) as p:
-        begin, is_written, may_answer = p.checkpoints.begin_effect, asyncio.Event(), asyncio.Event()
-
-        async def slow(*given: Any) -> Any:
-            grant = await begin(*given)
-            is_written.set()
-            await may_answer.wait()
-            return grant
-
-        p.checkpoints.begin_effect = slow
-        first = asyncio.ensure_future(p.call("till/a", "whole", fields={"idempotency_key": "k"}))
-        await is_written.wait()
-        first.cancel()
-        await asyncio.gather(first, return_exceptions=True)
-        await p.call("till/a", "idle")
-        may_answer.set()
-        await p.call("till/a", "idle")
-        assert await p.call("till/a", "whole", fields={"idempotency_key": "k"}) == "paid"
 
 
 @pytest.mark.parametrize("capability", ["whole", "function", "durable"])

@@ -288,21 +288,11 @@ async def _begin(
 async def _granted(turn: CellTurn, name: str, key: str, idempotent: bool) -> EffectGrant:
     """Ask the ledger to begin an effect. If another replica is performing it, wait a while for its outcome."""
     cell, until_s = turn.cell, turn.cell.clock() + min(ELSEWHERE_S_MAX, turn.remaining_s() / 2)
-    effect = (turn.agent, turn.activation.incarnation, key)
-
-    async def withdraw(intent: Awaitable[EffectGrant]) -> None:
-        """Remove an intent whose work was cancelled during its write. The effect would otherwise be in doubt."""
-        with suppress(AIPError):
-            if (await intent).status == "go" and not idempotent:
-                await cell.checkpoints.end_effect(*effect, None)
-
     for tries in itertools.count(1):
-        intent = asyncio.ensure_future(cell.checkpoints.begin_effect(*effect, name, idempotent))
         try:
-            grant = await asyncio.shield(intent)
-        except asyncio.CancelledError:
-            _finish(turn, withdraw(intent))
-            raise
+            grant = await cell.checkpoints.begin_effect(
+                turn.agent, turn.activation.incarnation, key, name, idempotent
+            )
         except Fenced as error:
             cell.fence_out(turn.activation, error)
             raise
