@@ -71,7 +71,7 @@ class _Row:
             .columns(sql.column("kind"), sql.column("data"))
         )
         insert = sql.insert(_mapped_inbox(database.schema)).from_select(["kind", "data"], select)
-        return insert.execution_options(preserve_rowcount=True)
+        return insert.execution_options(preserve_rowcount=True, autoflush=False)
 
     def stored(self, row_count: int) -> str | None:
         if row_count != 1:

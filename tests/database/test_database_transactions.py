@@ -57,6 +57,8 @@ async def test_each_driver_sends_once_on_commit_and_never_on_rollback_even_witho
         event.listen(
             session, "do_orm_execute", lambda state: writes.append(state.is_insert and state.is_orm_statement)
         )
+        # A send must not flush the objects that the application is still filling in.
+        session._autoflush = lambda: writes.append("flushed")
         for invoice, connection in enumerate([new, old, session, core], 1):
             platform.in_transaction(connection).send(*order(-invoice))
             connection.rollback()
