@@ -739,6 +739,16 @@ async def test_a_replay_repeats_no_note():
         assert len(p.audit.of("note.paid")) == 2
 
 
+async def test_a_cost_that_is_no_whole_number_is_refused_by_name():
+    class Payroll(aip.Agent):
+        @aip.capability(effect=True, cost={"usd": 0.05})
+        async def run(self) -> None: ...
+
+    async with platform(Payroll, budget={"usd_micro": 10**6}, api_version="aip/v2") as p:
+        with pytest.raises(aip.errors.UsageError, match=r"cost\(usd=0.05\): the amount must be an integer"):
+            await p.call("payroll/a", "run")
+
+
 async def test_a_durable_capability_costs_once():
     class Payroll(aip.Agent):
         @aip.capability(durable=True, cost={"runs": 1})

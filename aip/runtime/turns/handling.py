@@ -15,6 +15,7 @@ import msgspec
 from ...agent import Agent, Capability, Context, unknown_capability
 from ...agent.files import answer_with_files, load_files
 from ...agent.method_calls import admitted
+from ...agent.reservation import whole_amounts
 from ...errors import ApprovalNeeded, Cancelled, DeadlineExceeded
 from .. import codec
 from ..codec import all_parts
@@ -262,7 +263,7 @@ async def _handle(
             return await _send_parts(turn, _unchecked, instance.handle_stream(name, given, context_of(turn)))
         return turn.reply(await instance.handle(name, given, context_of(turn)))
     if spec.cost and (durable_acts_of(turn) or (terms.effect and acts_of(turn))):
-        await Actions(turn).spend(spec.cost, "cost")
+        await Actions(turn).spend(whole_amounts(spec.cost, "cost"), "cost")
     elif spec.cost:
         await cell.services.spend(envelope, spec.cost)
     if spec.timeout_s is None or terms.effect:
