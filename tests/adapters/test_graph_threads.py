@@ -3,6 +3,7 @@
 import asyncio
 
 import pytest
+from langgraph.checkpoint.base import BaseCheckpointSaver
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.graph import MessagesState, StateGraph
 from langgraph.types import interrupt
@@ -104,3 +105,10 @@ async def test_an_effect_before_an_interrupt_that_goes_to_the_caller_gets_a_warn
     async with desk(echo, asks) as p:
         await p.call("desk/a", "say", text="a")
     assert "the node asks has run a tool or an effect before its interrupt" in caplog.text
+
+
+async def test_a_checkpointer_without_a_list_gets_a_warning_when_a_replay_hides_a_turn(caplog, monkeypatch):
+    monkeypatch.setattr(InMemorySaver, "alist", BaseCheckpointSaver.alist)
+    async with desk(echo, approver=approver_that_says("c")) as p:
+        await p.call("desk/a", "say", text="b", how="once")
+    assert "has changed while this graph waited" in caplog.text

@@ -102,7 +102,7 @@ class RewoundSaver:
     async def aget_tuple(self, config: Any) -> Any:
         async def written(query: Any) -> Any:
             return next(
-                iter([one async for one in self._saver.alist(query[0], filter=query[1], limit=1)]), None
+                iter([saved async for saved in self._saver.alist(query[0], filter=query[1], limit=1)]), None
             )
 
         if self._is_plain(config):
@@ -150,11 +150,15 @@ class RewoundSaver:
             self._writer = digest(turn.ctx.idempotency_key, {"use": number})
             is_moved = latest is not None and [latest.checkpoint["id"]] != recorded[:1]
             if is_moved and not is_known and latest.metadata.get(WRITER) != self._writer:
-                with suppress(NotImplementedError):
-                    if own := await written(({"configurable": where}, {WRITER: self._writer})):
-                        if self._use == "update":
-                            raise _UpdatedBefore(own.config)
-                        self._overtaken = (thread[1],)
+                try:
+                    own = await written(({"configurable": where}, {WRITER: self._writer}))
+                except NotImplementedError:  # A checkpointer need not be able to list its checkpoints.
+                    own = None
+                    if not named:
+                        _log.warning(FORK_WARNING, thread[1])
+                if own and self._use == "update":
+                    raise _UpdatedBefore(own.config)
+                self._overtaken = (thread[1],) if own else None
             if not (self._overtaken or named):
                 turn.threads.add(thread)
         if named:
