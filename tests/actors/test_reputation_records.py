@@ -83,7 +83,7 @@ async def test_registry_lookups_by_capability_are_cached(one_cell: Processes) ->
 
 
 async def test_a_runs_agents_are_candidates_before_they_have_started(one_cell: Processes) -> None:
-    cell = next(one for one in one_cell._opened if isinstance(one, CellProcess))
+    cell = next(process for process in one_cell._opened if isinstance(process, CellProcess))
     own = [f"{ECHO}/r-01jd5x0000abcdefgh.echo.0", "other@0123456789ab/r-01jd5x0000abcdefgh.other.0"]
     assert await RegistryResolver(cell.peers, random.Random(1)).resolve("echo", own=lambda: own) == own[0]
 

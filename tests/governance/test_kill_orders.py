@@ -325,6 +325,6 @@ def test_a_capability_is_also_known_by_its_spelling_in_rules(target: str, is_cov
     recipient = "treasury@0123456789ab/r-0123456789abcdefgh.bank.0"
     message = Envelope("m", Kind.CALL, "client/a", recipient, "pay", b"")
     own_effect = Envelope("m", Kind.CALL, recipient, OWN, "pay", b"")
-    assert {check_target(f"capability:{target}") in names(one) for one in (message, own_effect)} == {
+    assert {check_target(f"capability:{target}") in names(sent) for sent in (message, own_effect)} == {
         is_covered
     }

@@ -90,4 +90,6 @@ def test_a_majority_counts_no_weights_and_says_so() -> None:
         f"agents: {{a: {{use: 'x:V'}}, b: {{use: 'x:V'}}}}\ntasks:\n  v: {{capability: vote, assign: {assign}}}"
     )
     assert parsed.tasks["v"].vote.method == "majority"
-    assert ["have no effect with method: majority" in one.message for one in unused_keys(parsed)] == [True]
+    assert ["have no effect with method: majority" in problem.message for problem in unused_keys(parsed)] == [
+        True
+    ]
