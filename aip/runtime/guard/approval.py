@@ -126,15 +126,20 @@ def digest_of(envelope: Envelope) -> str:
 
 
 def for_key(mark: str, envelope: Envelope) -> str:
-    """Bind the digest `mark` to the key of a service's agent, so that it covers `employee/ada` and not `employee/bob`.
+    """Bind the digest `mark` to the key of a plan's agent, so that it covers `employee/ada` and not `employee/bob`.
 
-    An earlier release has asked for `mark` itself, and an approval of it stays valid.
+    An earlier release has asked for `mark` itself, and a decision on it stays valid for every key. An agent without a key
+    therefore gets a bound digest too.
     """
-    keys = served_parts(envelope.recipient)[2]
-    is_spawned = levels_below(envelope.recipient) is not None
-    if not keys or not envelope.chain or is_spawned or Grants.of(envelope).approvers(mark):
+    recipient = envelope.recipient
+    if not envelope.chain or not (
+        name_in_plan(recipient) or name_of(recipient.partition("/")[2], envelope.run)
+    ):
         return mark
-    return hashlib.sha256(_encode((mark, keys[0]))).hexdigest()[:DIGEST_CHARS]
+    if Grants.of(envelope).approvers(mark) or mark.encode() in envelope.answers:
+        return mark
+    keys = served_parts(recipient)[2] if levels_below(recipient) is None else ()
+    return hashlib.sha256(_encode((mark, keys[0] if keys else ""))).hexdigest()[:DIGEST_CHARS]
 
 
 def party(address: str, run: str) -> str:
