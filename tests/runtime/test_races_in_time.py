@@ -323,3 +323,15 @@ async def test_a_time_out_that_has_expired_within_one_attempt_is_known_by_its_le
 
 async def never():
     await asyncio.Event().wait()
+
+
+@pytest.mark.parametrize(("timeout_s", "is_warned"), [(None, False), (30, True)])
+async def test_a_callee_that_sleeps_past_a_written_time_limit_gets_a_warning(timeout_s, is_warned, caplog):
+    async def program(ctx):
+        if ctx.agent.endswith("/b"):
+            return await ctx.sleep("1d")
+        return await ctx.call(f"{NEW}/b", "work", timeout_s=timeout_s)
+
+    async with desks(skip_time=True) as p:
+        await attempt(p, program)
+    assert ("work sleeps past the 30 s of its call" in caplog.text) == is_warned

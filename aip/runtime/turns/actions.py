@@ -71,6 +71,10 @@ SHARE_RENEWED = (
     "the share %r of the budget is full again, since its ledger has restarted; "
     "for a limit that lasts, give the task a `budget`, or write a rule with a `total`"
 )
+LIMIT_RENEWED = (
+    "%s sleeps past the %g s of its call, and that limit begins anew when it wakes; "
+    "for a deadline that lasts, race the call against ctx.sleep with ctx.first"
+)
 UNSEEN = "the person will not see the answer to this message to `%s`: only under aip/v2 does it appear in their chat"
 
 
@@ -148,6 +152,9 @@ class Actions:
             return codec.decode(await turn.cell.follow(envelope) or b"\xc0")
         except AIPError as error:
             note_callee(error, target, capability)
+            wakes_at_s = error.details.get("until_s") if isinstance(error, Sleeping) else None
+            if timeout_s is not None and isinstance(wakes_at_s, float) and wakes_at_s > envelope.deadline:
+                Context(cast(Any, turn)).log.warning(LIMIT_RENEWED, capability, timeout_s)
             if not falls_back or (fallback := turn.fallback(envelope, timeout_s)) is None:
                 raise
             return await fallback.call(error)
