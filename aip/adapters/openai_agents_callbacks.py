@@ -13,7 +13,7 @@ from typing import Any
 from ..models.input.model_tools import digest
 from ..runtime.durable.api_versions import CodeOf
 from ..runtime.turns.object_forms import RECORDED, is_recordable
-from .calls.recorded_call import AGAIN, TYPED
+from .calls.recorded_call import AGAIN, REFILLED, TYPED
 from .calls.turn_limits import TurnLimits, governed_turn, timeless_digest
 
 HOOKS = (
@@ -127,12 +127,18 @@ def recorded_session(turn: TurnLimits, session: Any) -> Any:
         return await turn.once(f"{name}.get", "the session", lambda: session.get_items(*given, **options))
 
     async def add_items(items: list[Any], **options: Any) -> None:
+        is_replay = True
+
         async def length() -> int:
+            nonlocal is_replay
+            is_replay = False
             return len(await session.get_items())
 
         before = await turn.once(f"{name}.length", "the session", length, int)
         now = await session.get_items()
         if not any(now[at : at + len(items)] == items for at in range(before, len(now))):
+            if is_replay and not now:
+                turn.ctx.log.warning(REFILLED, "session", session.session_id)
             await session.add_items(items, **options)
 
     async def pop_item(**options: Any) -> Any:

@@ -112,3 +112,15 @@ async def test_a_checkpointer_without_a_list_gets_a_warning_when_a_replay_hides_
     async with desk(echo, approver=approver_that_says("c")) as p:
         await p.call("desk/a", "say", text="b", how="once")
     assert "has changed while this graph waited" in caplog.text
+
+
+@pytest.mark.parametrize("is_emptied", [False, True])
+async def test_a_replay_that_fills_an_emptied_thread_gets_a_warning(caplog, is_emptied):
+    def approve(_):
+        if is_emptied:
+            graphs[0].checkpointer.delete_thread("t")
+        return True
+
+    async with desk(echo, approver=approve) as p:
+        await p.call("desk/a", "say", text="b", how="once")
+    assert ("the thread 't' is empty, so this replay" in caplog.text) == is_emptied

@@ -11,6 +11,7 @@ from typing import Any
 
 import agents
 import deepagents
+import openai
 import pydantic_ai
 import pytest
 from chat_kit import obedient
@@ -29,6 +30,7 @@ from scripted_server import scripted
 
 import aip
 from aip.adapters import langgraph
+from aip.adapters.vendors import chat_completions
 from aip.testing import ScriptedModel, platform, tool_call
 
 PROMPT = "do: note=A pay=B note=C"
@@ -459,3 +461,54 @@ async def test_agent_of_runs_a_synchronous_sub_agent() -> None:
     async with platform(desk, ScriptedModel("writer", *[writer] * 4)) as p:
         assert await p.call("desk/a", "ask", prompt="do: delegate=A") == "It is done."
     assert ledger == ["note A"]
+
+
+@pytest.mark.parametrize("is_emptied", [False, True])
+async def test_a_replay_that_fills_an_emptied_session_gets_a_warning(caplog, is_emptied) -> None:
+    memory = agents.SQLiteSession("ada")
+
+    class Desk(aip.Agent):
+        @aip.capability(durable=True)
+        async def run(self, ctx: aip.Context) -> None:
+            await agents.Runner.run(agents.Agent("clerk"), "hello", session=memory)
+            await ctx.question("Go on?", bool, name="go")
+
+    async with platform(Desk, ScriptedModel("writer", "Hello.")) as p:
+        with pytest.raises(aip.errors.InputNeeded):
+            await p.call("desk/a", "run", fields={"idempotency_key": "k"})
+        if is_emptied:
+            await memory.clear_session()
+        p.answers["go"] = True
+        await p.call("desk/a", "run", fields={"idempotency_key": "k"})
+    memory.close()
+    assert ("the session 'ada' is empty, so this replay" in caplog.text) == is_emptied
+
+
+async def through_sdk(**settings: Any) -> None:
+    async with openai.AsyncOpenAI() as client:
+        await client.chat.completions.create(model="writer", **said("hello"), **settings)
+
+
+async def through_agents_sdk(**settings: Any) -> None:
+    agent = agents.Agent("clerk", model="writer", model_settings=agents.ModelSettings(extra_args=settings))
+    await agents.Runner.run(agent, "hello")
+
+
+async def through_langchain(**settings: Any) -> None:
+    await ChatOpenAI(model="writer").ainvoke("hello", **settings)
+
+
+@pytest.mark.parametrize("request_with", [through_sdk, through_agents_sdk, through_langchain])
+async def test_a_setting_that_the_plans_model_ignores_gets_a_warning(caplog, request_with) -> None:
+    class Desk(aip.Agent):
+        @aip.capability(durable=True)
+        async def run(self, settings: dict) -> None:
+            await request_with(**settings)
+
+    chat_completions.warn_of_ignored.cache_clear()
+    async with platform(Desk, ScriptedModel("writer", "Hello.", "Hello.")) as p:
+        await p.call("desk/a", "run", settings={})
+        assert "ignores a request's" not in caplog.text
+        await p.call("desk/a", "run", settings={"timeout": 5, "user": "ada"})
+    assert "ignores a request's timeout" in caplog.text
+    assert "ignores a request's user" in caplog.text

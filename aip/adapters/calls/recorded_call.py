@@ -60,6 +60,10 @@ _RUNNING: ContextVar[RecordedCall | None] = ContextVar("aip_recorded_call", defa
 SEND: ContextVar[Callable[[list[Any]], None]] = ContextVar("aip_graph_send")
 OF_AN_AGENT = "aip_tool"  # This metadata key marks a tool whose call is already a message to another agent.
 OF_WORKSPACE = "aip_workspace"  # This metadata key marks a tool that only calls the workspace.
+REFILLED = (
+    "the %s %r is empty, so this replay writes its earlier turns to it again; "
+    "before you empty one on purpose, cancel its waiting work"
+)
 
 
 def running_call(contexts: ContextRules) -> RecordedCall | None:

@@ -10,6 +10,7 @@ from typing import Any
 from langchain_core.utils.function_calling import convert_to_json_schema, convert_to_openai_tool
 
 from ...errors import InvalidPayload
+from ..vendors.chat_completions import warn_of_ignored
 from ..vendors.hosted_search import search_options
 from .langgraph_model import PlanModel, tool_choice_of
 
@@ -26,6 +27,7 @@ VENDORS = (
     "xai",
 )
 ADDRESSES = ("azure_endpoint", "openai_api_base", "anthropic_api_url", "base_url", "api_base", "endpoint_url")
+TIMEOUTS = ("timeout", "request_timeout", "default_request_timeout")
 # Vendor-specific settings. The plan's model refuses them with an error that names the setting.
 OF_THE_VENDOR = (
     "top_k",
@@ -122,6 +124,8 @@ def _blocks(model: Any, options: dict[str, Any], has_search: bool) -> str:
 
 def stand_in(model: Any, name: str, options: dict[str, Any]) -> PlanModel:
     """Return a `PlanModel` with the settings of `model`, and rewrite the request's `options` in place for it."""
+    if options.get("timeout") or any(getattr(model, name, None) for name in TIMEOUTS):
+        warn_of_ignored("timeout")
     for unused in [key for key in options if key in OF_THE_CLIENT or key.startswith("_")]:
         del options[unused]
     search = next(filter(_hosted, options.get("tools") or ()), None)

@@ -18,6 +18,7 @@ from typing import Any
 
 from ...models.input.model_tools import digest
 from ...runtime.durable.recorder import StepsDiverged
+from ..calls.recorded_call import REFILLED
 from ..calls.turn_limits import TurnLimits, governed_turn
 
 FRESH = "aip_is_fresh"  # The name of the attribute that marks a checkpointer as discarded after each attempt.
@@ -142,10 +143,17 @@ class RewoundSaver:
         thread = id(self._saver), where.get("thread_id"), where["checkpoint_ns"]
         is_known = thread in turn.threads
         latest = await get({**config, "configurable": where} if named else config)
-        recorded = (
-            [named] if named else await turn.once("thread", "the thread of a graph", _mark(latest), list)
-        )
+        is_replay = not named
+
+        async def first_read() -> list[Any]:
+            nonlocal is_replay
+            is_replay = False
+            return _mark(latest)
+
+        recorded = [named] if named else await turn.once("thread", "the thread of a graph", first_read, list)
         if self._use != "read":
+            if is_replay and latest is None and not recorded:
+                _log.warning(REFILLED, "thread", thread[1])
             number = turn.keys.count(f"thread.{digest(repr(thread[1:]), {'from': recorded[:1]})}")
             self._writer = digest(turn.ctx.idempotency_key, {"use": number})
             is_moved = latest is not None and [latest.checkpoint["id"]] != recorded[:1]
@@ -163,7 +171,7 @@ class RewoundSaver:
                 turn.threads.add(thread)
         if named:
             return await get(config)
-        if is_known or recorded == await _mark(latest)():
+        if is_known or recorded == _mark(latest):
             return latest
         saved = recorded and await get({"configurable": {**where, "checkpoint_id": recorded[0]}})
         if recorded and not saved:
@@ -203,11 +211,7 @@ class RewoundSaver:
         return None
 
 
-def _mark(latest: Any) -> Callable[[], Awaitable[list[Any]]]:
-    """Return a function that gives a checkpoint's id, and the task and channel of each of its pending writes."""
-
-    async def mark() -> list[Any]:
-        writes = [list(write[:2]) for write in (latest and latest.pending_writes) or ()]
-        return [] if latest is None else [latest.checkpoint["id"], writes]
-
-    return mark
+def _mark(latest: Any) -> list[Any]:
+    """Return a checkpoint's id, and the task and channel of each of its pending writes."""
+    writes = [list(write[:2]) for write in (latest and latest.pending_writes) or ()]
+    return [] if latest is None else [latest.checkpoint["id"], writes]

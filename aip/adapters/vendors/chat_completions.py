@@ -34,10 +34,15 @@ PASSED_AS = {
     "max_completion_tokens": "max_output_tokens",
 }
 # These fields only affect delivery or the endpoint's bookkeeping, not the answer.
-IGNORED = frozenset(
-    {"model", "stream", "stream_options", "user", "safety_identifier", "metadata", "store", "service_tier"}
+OF_VENDOR = frozenset(
+    {"user", "safety_identifier", "metadata", "store", "service_tier"}
     | {"prompt_cache_key", "prompt_cache_retention"}
 )
+IGNORED = OF_VENDOR | {"model", "stream", "stream_options"}
+CURES = {
+    "service_tier": "write it in the `extra_body` of the plan's model, with its `prices`",
+    "timeout": "give the plan's model a `timeout_s`",
+}
 TRANSLATED = frozenset(
     {"messages", "tools", "tool_choice", "response_format", "stop", "reasoning", "web_search_options"}
 )
@@ -97,6 +102,8 @@ def _transport(turn: TurnLimits | RunModel) -> Any:
                     f"unsupported endpoint {request.url.path}: the plan's model answers chat completions and nothing else",
                     hint="remove the feature that needs this endpoint from the agent, or give that feature its own client",
                 )
+            if request.extensions.get("timeout", {}).get("read") not in (None, openai.DEFAULT_TIMEOUT.read):
+                warn_of_ignored("timeout")
             body = json.loads(await request.aread())
             arguments, model = arguments_of(body), str(body.get("model"))
             if body.get("stream"):
@@ -121,19 +128,19 @@ async def _events(
 
 
 @functools.cache
-def _warn_of_tier() -> None:
-    logging.getLogger("aip.agent").warning(
-        "a request's service_tier does not reach the vendor; write it in the `extra_body` of the plan's model, with its `prices`"
-    )
+def warn_of_ignored(name: str) -> None:
+    """Warn, once per process, that the plan's model does not obey this setting of a request."""
+    cure = CURES.get(name, "write it in the `extra_body` of the plan's model")
+    logging.getLogger("aip.agent").warning("the plan's model ignores a request's %s; %s", name, cure)
 
 
 def arguments_of(body: Mapping[str, Any]) -> dict[str, Any]:
     """Convert a request body to the arguments of `chat`. Raise `InvalidPayload`, naming the setting, if one is unsupported."""
     arguments: dict[str, Any] = {"messages": body.get("messages") or []}
     settings = _reasoning(body.get("reasoning"))
-    if body.get("service_tier") not in (None, "auto", "default"):
-        _warn_of_tier()
     for name, value in body.items():
+        if name in OF_VENDOR and value and value not in ("auto", "default"):
+            warn_of_ignored(name)
         if (
             value is None
             or name in TRANSLATED

@@ -36,7 +36,7 @@ from ...runtime.turns.ungoverned import BLOCKS, UNSERVED, check_budget, check_bu
 from ..calls.turn_limits import TurnLimits, governed_turn
 from ..calls.ungoverned import is_refusing, passed_models, ungoverned
 from . import missing_keys
-from .chat_completions import BASE_URL
+from .chat_completions import BASE_URL, warn_of_ignored
 from .missing_keys import PLACEHOLDER, check_key
 from .model_choice import gives_way, plan_model_for
 from .vendor_formats import FORMATS, RESPONSE_ID, Format
@@ -219,6 +219,7 @@ class _Request:
         self._sdk = type(options).__module__.partition(".")[0]
         self._path: str = options.url.partition("?")[0]
         self._plan_model = self._previous = ""
+        self._timeouts = options.timeout, client.timeout
         self.answer: dict[str, Any] = {}  # The response body, or the first part of a stream.
         self.format: Format | None = None
         self.why, self.is_streamed = UNSERVED, False
@@ -251,6 +252,8 @@ class _Request:
         assert self.format is not None
         if not await self._choose_model():
             return False
+        if any(isinstance(timeout, int | float) for timeout in self._timeouts):
+            warn_of_ignored("timeout")
         try:
             if self.is_streamed:
                 self._parts = self._turn.chat_stream(self.format.arguments, self._plan_model)
