@@ -226,9 +226,12 @@ class BrokerRequests:
         if type_of(check_address(topic)) != TOPIC:
             raise UsageError(f"not a {TOPIC}: {topic[:80]!r}", hint=f"write {TOPIC}/NAME")
         project, wanted = self._store.project(tenant), Subscription(topic, to, capability, by)
-        public = await self._public()
-        await project.commit(*project.messages.topics.subscribe(wanted, public))
-        return views.subscription(wanted)
+        public, topics, view = await self._public(), project.messages.topics, views.subscription(wanted)
+        for earlier in topics.of_subscriber(topic, to, public):
+            if earlier.capability != capability:
+                view["replaces"] = earlier.capability
+        await project.commit(*topics.subscribe(wanted, public))
+        return view
 
     @handles(BrokerClient.unsubscribe)
     async def _unsubscribe(self, topic: str, to: str, tenant: str = "") -> None:

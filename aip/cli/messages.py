@@ -370,7 +370,7 @@ def settle(session: Session, message: str, lease: str, error: str) -> None:
 )
 def subscribe(session: Session, topic: str, to: str, capability: str) -> None:
     """Subscribe an agent, a queue or a URL to a topic."""
-    with session.platform() as platform:
+    with session.platform() as platform, session.saying_warnings():
         subscription = platform.subscribe(topic, to, capability)
     show_value(session, subscription, lambda: session.say(f"{to} gets what is sent to {topic}"))
 

@@ -750,7 +750,16 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         """End a lease: mark the message as done or, with an `error`, release it to another consumer. Raises `LeaseEnded`."""
 
     def subscribe(self, topic: str, to: str, capability: str = "") -> SubscriptionView:
-        """Subscribe an agent, a queue or a URL to a topic."""
+        """Subscribe an agent, a queue or a URL to a topic. This replaces its earlier subscription to that topic."""
+
+    def _subscribed(self, view: SubscriptionView) -> SubscriptionView:
+        if "replaces" in view:
+            warning = (
+                f"{view['to']} no longer gets {view['topic']} in {view['replaces'] or 'its default capability'}, "
+                "since an agent has one subscription to a topic; for two, use another key or topic"
+            )
+            self._warn([warning])
+        return view
 
     def unsubscribe(self, topic: str, to: str) -> None:
         """Remove the subscription of `to`, which has the same form as in `subscribe`."""

@@ -422,11 +422,13 @@ class Platform(LocalConnection, PlatformAPI):
             from .deployment.builtin_agents import continue_own_agents
 
             continue_own_agents(self, spec)
-        if update:
-            return self.get(
-                self.orchestrator.update(spec, self.is_bound, of_others, is_watched=self.watches_updates)
-            )
-        return self.get(self.orchestrator.submit(spec, self.is_bound))
+        if not update:
+            return self.get(self.orchestrator.submit(spec, self.is_bound))
+        from .deployment.removed_agents import timer_warnings
+
+        updated = self.orchestrator.update(spec, self.is_bound, of_others, is_watched=self.watches_updates)
+        self._warn(timer_warnings(self, run := self.get(updated)))
+        return run
 
     def _check_update(self, spec: RunSpec) -> None:
         from .deployment.update_check import check_update
@@ -753,7 +755,9 @@ class Platform(LocalConnection, PlatformAPI):
         return self.get(self.broker.settle(id, lease, error))
 
     def subscribe(self, topic: str, to: str, capability: str = "") -> SubscriptionView:
-        return self.get(self.broker.subscribe(topic, self._subscriber(to), capability, by=whoami()))
+        return self._subscribed(
+            self.get(self.broker.subscribe(topic, self._subscriber(to), capability, by=whoami()))
+        )
 
     def unsubscribe(self, topic: str, to: str) -> None:
         self.get(self.broker.unsubscribe(topic, self._subscriber(to)))

@@ -429,7 +429,9 @@ class RemotePlatform(PlatformAPI):
         return self._post(f"/messages/{_part(id)}/settle", {"lease": lease, "error": error})
 
     def subscribe(self, topic: str, to: str, capability: str = "") -> SubscriptionView:
-        return self._post("/subscriptions", {"topic": topic, "to": to, "capability": capability})
+        return self._subscribed(
+            self._post("/subscriptions", {"topic": topic, "to": to, "capability": capability})
+        )
 
     def unsubscribe(self, topic: str, to: str) -> None:
         self._request("DELETE", "/subscriptions", params={"topic": topic, "to": to})

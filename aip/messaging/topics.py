@@ -66,12 +66,11 @@ class Topics:
 
     def unsubscribe(self, topic: str, to: str, public: Public = str) -> list[Written]:
         """End the subscription, whichever version or address of the agent it names."""
-        subscribers, meant = self._by_topic.get(topic, {}), unversioned(public(to))
-        return [
-            (UNSUBSCRIBED, _encode((topic, name)))
-            for name in subscribers
-            if unversioned(public(name)) == meant
-        ]
+        return [(UNSUBSCRIBED, _encode((topic, entry.to))) for entry in self.of_subscriber(topic, to, public)]
+
+    def of_subscriber(self, topic: str, to: str, public: Public = str) -> list[Subscription]:
+        meant = unversioned(public(to))
+        return [entry for entry in self.of(topic) if unversioned(public(entry.to)) == meant]
 
     def apply(self, record: Record) -> None:
         if record.kind == SUBSCRIBED:

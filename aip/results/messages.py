@@ -122,6 +122,7 @@ class SubscriptionView(TypedDict):
     to: str
     capability: str
     by: str
+    replaces: NotRequired[str]  # The other capability with which the subscriber was subscribed until now.
 
 
 class WebhookView(TypedDict):

@@ -1,6 +1,7 @@
 """An agent of a plan has one address, on the embedded host and in a test (A8, R13, R14)."""
 
 import itertools
+import json
 import sys
 
 import pytest
@@ -172,3 +173,23 @@ async def test_a_test_resolves_the_same_spellings(plan):
         for to, (error, words) in REFUSED.items():
             with pytest.raises(error, match=words):
                 await p.call(ADA, "pay", to=to, how="call")
+
+
+def test_a_second_subscription_of_one_agent_gets_a_warning(bank, caplog):
+    for _ in range(2):
+        assert "replaces" not in bank.subscribe("topic/rates", "account/sue", "deposit")
+    assert not caplog.text
+    assert bank.subscribe("topic/rates", "bank.account/sue", "balance")["replaces"] == "deposit"
+    assert "no longer gets topic/rates in deposit" in caplog.text
+
+
+def test_an_update_that_removes_an_agent_with_a_timer_gets_a_warning(bank, plan, caplog):
+    agents = {name: {"use": "one_address:Account"} for name in ("teller", "saver", "idler")}
+    club = {"apiVersion": "aip/v2", "kind": "Plan", "metadata": {"name": "club"}, "agents": agents}
+    (file := plan.with_name("club.yaml")).write_text(json.dumps(club))
+    bank.submit(file, {})
+    bank.call("club.saver/ada", "remind", {"key": "monthly"})
+    file.write_text(json.dumps(club | {"agents": {"teller": agents["teller"]}}))
+    bank.submit(file, {}, update=True)
+    assert "club no longer has the agent saver, but any timers" in caplog.text
+    assert "idler" not in caplog.text

@@ -37,6 +37,7 @@ from typing import Any, NamedTuple, Protocol, TypeVar, cast
 
 import msgspec
 
+from aip.actors.clients.broker import BrokerClient
 from aip.actors.clients.orchestrator import OrchestratorClient
 from aip.actors.clients.registry import RegistryClient
 from aip.actors.clients.shard import ShardClient
@@ -81,6 +82,8 @@ class Platform(Protocol):
 
     @property
     def orchestrator(self) -> OrchestratorClient: ...
+    @property
+    def broker(self) -> BrokerClient: ...
     @property
     def registry(self) -> RegistryClient: ...
     @property
