@@ -24,6 +24,7 @@ from aip.runtime.journal.disk_space import is_no_room, with_room
 from aip.runtime.state.version_routing import ALL
 from aip.storage.settings import Home
 
+from ..base.host import SLOTS
 from ..base.process import Process
 from ..clients.orchestrator import OrchestratorClient
 from ..clients.registry import RegistryClient
@@ -193,7 +194,12 @@ class Runs:
     async def refuse_unplaceable(self, run: RunSpec) -> None:
         self.process.host.check_run(run)
         density = self.process.site.limits.density
-        if any(slot_requests(run, density)):
+        largest = max(
+            (node["Resources"].get(SLOTS, 0) for node in self.pools.cluster.living.values()), default=0
+        )
+        if any(
+            wanted.kind or wanted.together or wanted.slots > largest for wanted in slot_requests(run, density)
+        ):
             nodes = (await self.pools.cluster.now()).values()
             refuse_unplaceable(run, await asyncio.to_thread(node_capacity, self._home, nodes), density)
 

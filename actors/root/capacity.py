@@ -5,7 +5,7 @@ only the Ray operator has that configuration. With a fixed list of hosts, some h
 run is refused, and a run's cells wait for a node instead.
 
 A run is never refused for lack of general-purpose nodes. Such a node can be added at any time, and most clusters begin without
-one.
+one. But it is refused if such nodes exist, and all are too small for one of its cells.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ def refuse_unplaceable(run: RunSpec, offers: NodeCapacity | None, density: int) 
 def slot_requests(run: RunSpec, density: int) -> Iterator[SlotRequest]:
     groups: dict[str, list[PoolUse]] = {}
     for use in run.pools:
-        if use.spec.node or use.spec.together:
+        if use.spec.node or use.spec.together or not use.spec.at_control:
             groups.setdefault(use.spec.together or use.spec.pool, []).append(use)
     for uses in groups.values():
         spec, pools = uses[0].spec, {use.spec.pool for use in uses}

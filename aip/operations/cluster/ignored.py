@@ -1,9 +1,10 @@
-"""Warnings about settings of `cluster.yaml` that have no effect. One file may serve several providers."""
+"""Warnings about settings of `cluster.yaml` that have no effect or leave no room. One file may serve several providers."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
+from ...storage.settings import DEFAULT_LIMITS
 from .spec import ClusterSpec, Hosts, Provider
 
 _CLOUDS = (Provider.AWS, Provider.GCP)
@@ -27,6 +28,11 @@ def warnings_of(spec: ClusterSpec) -> Iterator[str]:
     for key, providers in _READ_BY.items():
         if spec.is_given(key) and provider not in providers:
             yield f"`{key}` has no effect with provider {provider}: it is for {', '.join(providers)}"
+    if spec.workers.slots < DEFAULT_LIMITS.density:
+        yield (
+            f"`workers.slots` is {spec.workers.slots}, but a process of agents takes {DEFAULT_LIMITS.density} slots by default, "
+            "so no plan could start: raise it, or lower `limits.density` in aip.yaml to that number"
+        )
     if spec.hosts and provider is Provider.LOCAL:
         yield from _of_hosts(spec, spec.hosts)
         return

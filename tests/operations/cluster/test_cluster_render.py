@@ -288,6 +288,7 @@ def test_nothing_stays_on_a_given_host_after_its_raylet(tmp_path: Path, then: st
     [
         (THREE, "workers: {min: 0, max: 9}, idle_minutes: 1", []),
         (THREE, "idle_minutes: 1", ["idle_minutes"]),
+        (THREE, "workers: {slots: 40}", ["workers.slots"]),
         (THREE, "workers: {min: 4, max: 4}", ["workers.min"]),
         (THREE, "workers: {max: 0}, edge: {slots: 5}", ["edge.slots", "workers.max: 0"]),
         (THREE, "region: r, head: {disk_gb: 50}, edge: {max: 1}", ["region", "head.disk_gb", "edge.max"]),
