@@ -74,3 +74,10 @@ def test_a_setting_that_changes_token_prices_fails_the_check(typed: Type, folder
     result = typed(CHECK)
     assert result.exit_code == 3
     assert "models.writer: extra_body: service_tier changes the price of a token" in result.stderr
+
+
+def test_check_refuses_a_memory_without_a_key_as_submit_does(typed: Type, folder: Path) -> None:
+    (folder / "plan.yaml").write_text(PLAN + 'agents: {memory: {use: "aip.memory:Memory"}}\n')
+    result = typed("plan check plan.yaml")
+    assert result.exit_code == 3
+    assert "agents.memory lacks its key" in result.output

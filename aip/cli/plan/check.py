@@ -61,10 +61,16 @@ def parse_file(path: Path) -> Plan:
 
 def check_file(path: Path, client: Client, outer: Setup | None = None) -> Plan:
     """Parse a plan, and check its calls against the capabilities of its agents."""
+    from ...base.ids import WELL_KNOWN
     from ...orchestration.parse import check
 
     plan = parse_file(path)
     with_prices(plan, path)
+    if any(agent.use in WELL_KNOWN.values() for agent in plan.agents.values()):
+        from ...client.deployment.build import not_well_known
+
+        if problems := not_well_known(plan):
+            raise refusal(path, "does not match its agents", problems)
     setup = _setup(plan, path, outer)
     problems = check(plan, by_agent := manifests(plan, path, client, setup))
     if any("folders" in manifest for manifest in by_agent.values()):

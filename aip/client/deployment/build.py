@@ -289,7 +289,7 @@ def _spec(
     manifests = manifests_of(home, plan, bundle, owner.trusted)
     problems += missing_extras(plan, manifests)
     problems += [*_check_once(plan, manifests), *_unknown_connectors(home, plan), *_misplaced(plan, bundle)]
-    problems += _not_well_known(plan)
+    problems += not_well_known(plan)
     problems += _unknown_councils(home, plan, owner.project)
     plans: dict[str, RunSpec] = {}
     for task in (*plan.tasks.values(), *plan.closing.values()):
@@ -497,7 +497,7 @@ def _slots_over_budget(plan: Plan, demand: Demand) -> list[Problem]:
     return [_problem("plan.value", at, message, hint)]
 
 
-def _not_well_known(plan: Plan) -> list[Problem]:
+def not_well_known(plan: Plan) -> list[Problem]:
     """Return a problem for each invalid declaration of a memory agent.
 
     All plans share the memory agents. A plan must therefore give such an agent a `key`, and no settings of its own.
