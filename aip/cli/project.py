@@ -519,6 +519,10 @@ def offer(
             platform.get(platform.bank.stake(f"{project}/{name}", stake, person()))
     outcome = "is no longer sold" if withdraw else f"costs {text.amount('usd_micro', price)} a call"
     show_value(session, _plain(updated)["offers"], lambda: session.say(f"{project}/{name} {outcome}"))
+    if "." in capability:
+        session.say(
+            f"it sells the capability {capability} of the agent {agent}; name a service's agent without its service"
+        )
     if anyone and load(session.home).payments is None:
         session.say(
             "anonymous clients can buy it when gateway.yaml has `payments` (docs/advanced.md#sell-to-anyone)"

@@ -50,6 +50,8 @@ def test_a_public_offer_needs_a_price(tmp_path: Path) -> None:
     assert "add --price" in typed("offer", "acme", "echo", "greeter.echo", "--to", "anyone")[1]
     said = typed("offer", "acme", "echo", "greeter.echo", "--price", "0.01", "--to", "anyone")
     assert said[0] == 0
+    assert "without its service" not in said[1]
+    assert "echo.ask of the agent store" in typed("offer", "acme", "ask", "store.echo.ask")[1]
     assert "gateway.yaml has `payments`" in said[1]
     assert ProjectStore(Home(tmp_path)).page().project("acme").offers["echo"].anyone
     assert "also to anonymous clients" in typed("show", "acme")[1]
