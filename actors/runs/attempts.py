@@ -27,7 +27,7 @@ from aip.orchestration.machine import run_messages as msg
 from aip.orchestration.machine.added_tasks import added_specs, not_yet_added
 from aip.orchestration.machine.decision import grants_for
 from aip.orchestration.machine.run_state import Run
-from aip.orchestration.machine.run_tasks import MESSAGES_CLEAN_UP
+from aip.orchestration.machine.run_tasks import MESSAGES_CLEAN_UP, Attempt
 from aip.orchestration.parse import check
 from aip.orchestration.parse.plan_file import added_source
 from aip.orchestration.parse.problem import invalid
@@ -73,6 +73,11 @@ class RunAttempts:
             await self._end_messages(command)
         else:
             await self._call_agent(command)
+
+    def is_unplaced(self, attempt: Attempt) -> bool:
+        """Return whether no cell owns the agent of this attempt, as while a node starts for it."""
+        address = self._active.agents.of(attempt.agent, attempt.replica) if attempt.agent else attempt.found
+        return "/" in address and self._shared.placement.locate(address) is None
 
     async def _end_messages(self, dispatch: msg.Dispatch) -> None:
         active = self._active

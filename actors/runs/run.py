@@ -266,6 +266,7 @@ class ActiveRun:
             restore=(restore := last_restore(self.site.home)),
         )
         self.machine = self.driver.machine
+        self.machine.is_unplaced = self._attempts.is_unplaced
         self.machine.run.requester = self.people.requester
         if step is None:
             source = self.spec.plan_source.decode()

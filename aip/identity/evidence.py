@@ -10,8 +10,8 @@
     a person reviews its work (`rates`)              good quality if approved, bad if denied
 
 A failure counts as the agent's fault by default. The exceptions are error codes for a caller's mistake, a refusal, a platform
-problem or an outside service's problem. An attempt is ignored if a newer attempt superseded it. Bidding does not affect
-reliability. No agent is rated by another agent of its own type.
+problem or an outside service's problem. An attempt is ignored if a newer one superseded it, or if its agent had no process.
+Bidding does not affect reliability. No agent is rated by another agent of its own type.
 """
 
 from __future__ import annotations
@@ -130,7 +130,7 @@ class _MarkCollector:
     def _failed(self, attempt: Attempt, event: ev.AttemptFailed) -> None:
         worker, task, code = self._worker(attempt, event.agent), attempt.task, event.error.code
         is_late, is_fault = code == DeadlineExceeded.code, is_own_fault(code, worker)
-        if not worker or not (is_late or is_fault):
+        if not worker or not (is_late or is_fault) or event.error.details.get(ev.UNPLACED):
             return
         if is_late:
             self._mark(worker, Factor.RESPONSIVENESS, BAD)

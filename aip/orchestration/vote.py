@@ -90,7 +90,7 @@ class NoBids(AIPError):
     """An auction for a task got no valid bid within its `max_price`."""
 
     code = "market.no_bids"
-    default_hint = "raise max_price, or find out why the agents made no valid bid"
+    default_hint = "raise max_price, or bid_timeout if a node must start first; or find out why the agents made no valid bid"
 
 
 class Tally(msgspec.Struct, frozen=True, array_like=True):

@@ -48,6 +48,15 @@ def test_an_attempt_says_whether_the_agent_is_reliable_and_answers_in_time() -> 
     }
 
 
+def test_a_time_limit_that_ends_before_the_agent_has_a_process_says_nothing_of_it() -> None:
+    tasks = (task(name, agent=name, retry=ONCE, timeout_s=5.0) for name in ("ada", "bob"))
+    world = World(plan(*tasks, agents=AGENTS))
+    world.machine.is_unplaced = lambda attempt: attempt.agent == "ada"
+    world.wait(6.0)
+    assert said(world) == {"bob": {Factor.RESPONSIVENESS: BAD}}
+    assert "no process had started" in world.machine.run.tasks["ada"].error.hint
+
+
 @pytest.mark.parametrize(
     ("code", "counts"),
     [

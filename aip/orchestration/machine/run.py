@@ -80,7 +80,7 @@ may have to wait for people, for a sleep to end, or for a kill order to be lifte
 from __future__ import annotations
 
 import random
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from itertools import islice
 from math import inf
 from typing import Any
@@ -159,6 +159,8 @@ class RunMachine:
         self.stale_reports = 0
         self.is_draining = False  # True during shutdown, when no further attempt may start.
         self.restore = restore
+        # The driver may set this function, which says whether the agent of an attempt still waits for a process.
+        self.is_unplaced: Callable[[Attempt], bool] = lambda _: False
         self._load = load
         self._rng = rng
         self._reputation = reputation
@@ -481,6 +483,11 @@ class RunMachine:
         self, attempt: Attempt, error: ErrorRecord, spent: Mapping[str, int], *, final: bool = False
     ) -> None:
         """End a failed attempt. Its work either fails for good, or waits for a retry, budget, an approval or a wake-up time."""
+        if error.code == DeadlineExceeded.code and self.is_unplaced(attempt):
+            hint = (
+                "no process had started for the agent; see `aip status`, or allow the time for a node's start"
+            )
+            error = msgspec.structs.replace(error, hint=hint, details={**error.details, ev.UNPLACED: True})
         try:
             needed = {} if final else needed_of_people(self.run, attempt, error)
         except TooManyGates as refused:

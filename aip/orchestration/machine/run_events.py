@@ -40,6 +40,10 @@ from ..artifact import ArtifactRef
 from ..vote import Tally
 from .run_lifecycle import RunState, TaskState
 
+UNPLACED = (
+    "unplaced"  # This detail of an error marks an attempt whose time ran out while its agent had no process.
+)
+
 JOURNAL_VERSION = 1
 
 Value = bytes | ArtifactRef
