@@ -283,7 +283,7 @@ def check(session: Session, path: Path, no_code: bool, clean_env: bool = False) 
     Warnings do not change the exit code. Examples are a task that may receive null, a model whose key is not set, and a trigger
     that gets the operator role by default.
     """
-    from ...client.deployment.plan_rules import uninherited_rules, unused_rules
+    from ...client.deployment.plan_rules import unbound_schedules, uninherited_rules, unused_rules
     from ...orchestration.graph import critical_path, first_ready
     from ...orchestration.parse import render
     from ...orchestration.parse.check import cautions, unknown_connectors, unused_keys
@@ -298,6 +298,7 @@ def check(session: Session, path: Path, no_code: bool, clean_env: bool = False) 
         plan = check_file(path, session.client, Setup("", is_clean=clean_env))
     warnings = [*unused_keys(plan), *cautions(plan), *model_warnings(session, plan)]
     warnings += [*unused_rules(plan, str(path), path.parent), *uninherited_rules(plan)]
+    warnings += unbound_schedules(plan, str(path), path.parent)
     for find in () if no_code else (rule_warnings, effect_warnings, budget_warnings):
         warnings += find(session, plan, path)
     if plan.triggers:

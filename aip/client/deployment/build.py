@@ -54,7 +54,7 @@ from .copy_warnings import copy_warnings
 from .demand import demand_of
 from .memory_settings import check_memories
 from .plan_extras import missing_extras
-from .plan_rules import checked_rules, inner_plans, warn_of_unused_rules
+from .plan_rules import checked_rules, inner_plans, warn_of_unbound_work
 
 if TYPE_CHECKING:
     from ...compute.environment import Environment
@@ -364,7 +364,7 @@ def _spec(
         raise invalid(file, problems)
     check_memories(plan, file, manifests)
     if is_local:
-        warn_of_unused_rules(plan, file, here)
+        warn_of_unbound_work(plan, file, here)
     packed = Path(bundle.digest, here.relative_to(root))
     # Uploaded code lies in a temporary folder, so substitute a fixed path. Each tool server's type name includes a hash of this
     # path, and must stay the same when the plan is updated.

@@ -9,6 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from ...base.formats.amounts import OF_TRIGGER, unit_name, unit_of
 from ...base.ids import PLAN_SETTING, SERVED_BY, WORKSPACE, WORKSPACE_CLASS
 from ...errors import AIPError
 from ...orchestration.parse import Problem, parse
@@ -74,11 +75,41 @@ def uninherited_rules(plan: Plan) -> list[Problem]:
     return [_problem(plan.rules.position, message, "move the plan to aip/v2 with `aip plan upgrade`")]
 
 
-def warn_of_unused_rules(plan: Plan, file: str, folder: Path) -> None:
-    """Warn about rules that an `aip/v1` plan leaves unused. Under `aip/v2`, `checked_rules` rejects an unused file."""
+def unbound_schedules(plan: Plan, file: str, folder: Path) -> Iterator[Problem]:
+    """Yield a warning for each budget unit, and for an `untrusted` setting, that binds a service but not a plan that it schedules."""
+    for name in dict.fromkeys(schedule.plan for schedule, _ in plan.schedules):
+        try:
+            scheduled = parse((folder / name).read_bytes(), name)
+        except (AIPError, OSError):
+            continue  # The check of the schedule reports this fault.
+        at = Position(file, 1, 1)
+        for unit in sorted(_limited_units(plan) - _limited_units(scheduled)):
+            message = f"this service's budget does not bind the runs of {name}, which have no limit of {unit}"
+            yield _problem(at, message, f"add `limits: {{budget: {{{unit}: AMOUNT}}}}` to {name}")
+        own, other = (each.labels.get(PLAN_SETTING, "").strip() for each in (plan, scheduled))
+        if own and other not in (own, "deny") and not (own == "approval" and other):
+            message = (
+                f"this service's `untrusted` setting does not bind the runs of {name}, whose own is laxer"
+            )
+            yield _problem(at, message, f"write the same `untrusted` setting in {name}")
+
+
+def _limited_units(plan: Plan) -> set[str]:
+    """Return the units that the plan's budget limits, or that each of its tasks with work limits."""
+    units = {unit_of(limit) for limit in plan.limits.budget if not limit.startswith(OF_TRIGGER)}
+    budgets = [set(task.budget) for task in (*plan.tasks.values(), *plan.closing.values()) if not task.gate]
+    return set(map(unit_name, units | set.intersection(*budgets or [set()])))
+
+
+def warn_of_unbound_work(plan: Plan, file: str, folder: Path) -> None:
+    """Warn about rules that an `aip/v1` plan leaves unused, and about limits that do not reach a service's schedules.
+
+    Under `aip/v2`, `checked_rules` rejects an unused file.
+    """
     from ...compute.bundle import warn_once
 
-    for problem in () if plan.is_explicit else (*unused_rules(plan, file, folder), *uninherited_rules(plan)):
+    unused = () if plan.is_explicit else (*unused_rules(plan, file, folder), *uninherited_rules(plan))
+    for problem in (*unused, *unbound_schedules(plan, file, folder)):
         warn_once(f"warning: {file}: {problem.message}: {problem.suggestion}")
 
 
