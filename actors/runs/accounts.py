@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from functools import lru_cache
 
 from aip.base.formats.amounts import UNPRICED_USD_MICRO
 from aip.errors import AIPError, ErrorRecord, NotFound, to_record
@@ -30,10 +31,18 @@ from ..ipc.request import handles
 from .budget import Pool, RunLedger, cell_of
 
 REPORT_AGAIN_S = 0.2
+SHARE_GONE = (
+    "a share of the budget no longer limits the work that was published under it, since the run has restarted or rested; "
+    "let the subscriber call `ctx.split`, or give the service a budget `per_day`"
+)
 
 
 class RunAccounts:
-    def __init__(self, run: str, plan: Plan, driver: RunDriver, tenant: str = "") -> None:
+    def __init__(
+        self, run: str, plan: Plan, driver: RunDriver, tenant: str, warn: Callable[[str], None]
+    ) -> None:
+        """`warn` writes to the run's log."""
+        self._warn_once = lru_cache(warn)
         self._tenant = tenant
         self._refused: set[str] = set()  # The units for which the plan's budget refused the last call.
         self.changed = asyncio.Event()  # Set when the limits or the spending change.
@@ -87,6 +96,17 @@ class RunAccounts:
             ]
             self._ledger.begin(account, task.generation, task.budget_left(), pools)
         return account
+
+    def payer(self, agent: str, callers_account: str) -> str:
+        """Return the account that pays for a call which a service forwards to `agent`.
+
+        A topic reaches its subscribers in this way, also from within the service. So a share of this run stays the payer.
+        """
+        if self._ledger.has_part(callers_account):
+            return callers_account
+        if callers_account.startswith(f"{self._id}/") and callers_account.count("/") > 1:
+            self._warn_once(SHARE_GONE)
+        return account_of(self._id, agent) if self.has_budget else ""
 
     def update(self, plan: Plan) -> None:
         """Switch to a service's updated plan, whose limits are already journaled."""

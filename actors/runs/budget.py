@@ -315,9 +315,18 @@ class RunLedger:
                 self._plan.close(part)
                 del parts[part]
 
+    def has_part(self, account: str) -> bool:
+        return account in self._parts.get(_task_account(account), ())
+
     def _check_open(self, account: str) -> None:
         if _task_account(account) not in self._reported:
             raise NotFound(f"budget account not open: no work of {self._run} is using the account {account}")
+        if account != _task_account(account) and not self.has_part(account):
+            raise NotFound(
+                f"the share {account} of the budget is gone: shares end when their run restarts or rests",
+                hint="`aip messages retry` sends a failed message at your own expense; "
+                "send later work with `ctx`, and let its recipient call `ctx.split`",
+            )
 
 
 def _task_account(account: str) -> str:

@@ -176,7 +176,7 @@ class Family:
         if any(map(run.retry_scope.is_undone, run.order)):
             effect, _ = await asyncio.to_thread(skipped_effect, active.site.home, active.run)
             if effect:
-                self._warn(
+                self.warn(
                     f"a retry of {effect['task']} skips the undone effect {effect['effect']}; {USE_CTX_KEY}"
                 )
 
@@ -212,9 +212,9 @@ class Family:
         self._active.feed.note(
             "run.refused", parent, {"act": "retry", "code": error.code, "by": f"run/{run}"}
         )
-        self._warn(f"the parent run does not go on: {error.message}; {error.hint}")
+        self.warn(f"the parent run does not go on: {error.message}; {error.hint}")
 
-    def _warn(self, text: str) -> None:
+    def warn(self, text: str) -> None:
         run = self._active.run
         with contextlib.suppress(OSError):
             self._shared.logs.append(run, f"run/{run}", "", "WARNING", text, (), "")

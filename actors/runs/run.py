@@ -154,7 +154,7 @@ class ActiveRun:
         for run, why in unreadable.items():
             self.feed.note("run.history_unreadable", run, {"why": why})
         self.agents = Addresses(self.spec, self.plan)
-        self.accounts = RunAccounts(self.run, self.plan, self.driver, self.spec.project)
+        self.accounts = RunAccounts(self.run, self.plan, self.driver, self.spec.project, self._family.warn)
         self._council_gates = CouncilGates(self, self.driver, self.spec.project)
         self.people = self._people_of(self.spec)
         self._open_cell()
@@ -633,7 +633,7 @@ class ActiveRun:
             deadline=deadline,
             origin=self.cell.name,
             run=run,
-            budget=account_of(run, agent) if self.accounts.has_budget else "",
+            budget=self.accounts.payer(agent, envelope.budget),
             # The caller may send the same call again, with answers to the agent's questions. The forwarded call gets a new id
             # each time, so its idempotency key defaults to the incoming id.
             idempotency_key=envelope.idempotency_key or envelope.id,

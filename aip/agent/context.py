@@ -724,7 +724,9 @@ class Context:
         The shares may add up to more than the budget, but the budget itself is never overspent. Unspent amounts stay available.
         A share belongs to the current message or task, so a retry gets only what earlier attempts left of that share. But
         shares are counted in memory, so each is full again after the run has restarted or rested; durable work then logs
-        a warning. No share limits the subscribers of a topic. Kill orders and cancellation also apply to the returned context.
+        a warning. A share covers sent messages and a topic's subscribers, but not the agents of another service. A message that
+        outlasts its share fails, except that a service pays for its subscribers, and logs a warning.
+        Kill orders and cancellation also apply to the returned context.
 
         Args:
             name: The share's name: up to 32 lower-case letters, digits, `_` and `-`, beginning with a letter.

@@ -43,3 +43,44 @@ def test_a_service_warns_of_each_limit_that_its_scheduled_plan_lacks(
     for said in checked.output, caplog.text:
         assert said.count("does not bind the runs of") == len(expected)
         assert all(words in said for words in expected)
+
+
+def logged(shop, run):
+    return "\n".join(line["text"] for line in shop.platform.logs(run))
+
+
+def handed_out(shop, way, **more):
+    """Send four messages that each cost 10 under a share of 25. Return the run, its ledger and the errors of the messages."""
+    platform, name = shop.platform, shop.order()
+    run = platform.submit(shop.plan(name=name, agents=SPENDER, limits={"budget": {"fuel": 1000}}), {})
+    shop.reaches(run, "serving")
+    platform.subscribe(f"topic/{name}", f"{name}.spender/bob", "burn")
+    sent = platform.call(f"{name}.spender/ada", "hand_out", {"order": name, "to": way.format(name), **more})
+
+    def ended(id):
+        return until(lambda: (message := platform.message(id))["ended_at"] and message)
+
+    messages = [ended(id) for id in sent]
+    if way.startswith("topic/"):
+        messages = [ended(message["answer"][0]["message"]) for message in messages]
+    platform.cancel(run)
+    return run, shop.ledger(name), [message["error"] for message in messages if message["error"]]
+
+
+@pytest.mark.parametrize("way", ["topic/{}", "spender/bob"])
+def test_a_share_limits_what_is_sent_or_published_under_it(shop, way):
+    run, ledger, errors = handed_out(shop, way)
+    assert (ledger, [error["code"] for error in errors]) == (["burn"] * 2, ["refused.budget"] * 2)
+    assert "no longer limits" not in logged(shop, run)
+
+
+def test_the_service_pays_and_warns_once_if_published_work_outlasts_its_share(shop):
+    run, ledger, errors = handed_out(shop, "topic/{}", after="5s")
+    assert (ledger, errors) == (["burn"] * 4, [])
+    assert logged(shop, run).count("no longer limits") == 1
+
+
+def test_a_message_that_outlasts_its_share_fails_with_the_cure(shop):
+    _, ledger, errors = handed_out(shop, "spender/bob", after="5s")
+    assert ledger == []
+    assert ["`ctx.split`" in error["hint"] for error in errors] == [True] * 4

@@ -115,3 +115,23 @@ class Porter(aip.Agent):
     @aip.capability(effect=True)
     async def tip(self, order: str, usd: int = 1) -> str:
         return act(order, "tip")
+
+
+class Spender(aip.Agent):
+    @aip.capability
+    async def burn(self, ctx: aip.Context, order: str) -> None:
+        await ctx.spend(fuel=10)
+        act(order, "burn")
+
+    @aip.capability
+    async def hand_out(self, ctx: aip.Context, order: str, to: str, after: str = "") -> list[str]:
+        share = await ctx.split("errands", fuel=25)
+        capability = "" if to.startswith("topic/") else "burn"
+        timer = {"after": after} if after else {}
+        return [await share.send(to, {"order": order}, capability, **timer) for _ in range(4)]
+
+    @aip.capability
+    async def burn_and_hang(self, ctx: aip.Context, order: str) -> None:
+        await self.burn(ctx, order)
+        while not takes(f"{order}.wakes"):
+            await asyncio.sleep(0.05)
