@@ -1,7 +1,7 @@
 """A budget binds the work that it seems to bind, or a warning says that it does not. The host is embedded."""
 
 import pytest
-from children_kit import ORDER, call, opened, until
+from children_kit import call, opened, until
 from click.testing import CliRunner
 
 from aip.cli.framework.session import Session

@@ -76,7 +76,7 @@ def uninherited_rules(plan: Plan) -> list[Problem]:
 
 
 def unbound_schedules(plan: Plan, file: str, folder: Path) -> Iterator[Problem]:
-    """Yield a warning for each budget unit, and for an `untrusted` setting, that binds a service but not a plan that it schedules."""
+    """Yield a warning for each budget unit or `untrusted` setting that binds a service but not a plan that it schedules."""
     for name in dict.fromkeys(schedule.plan for schedule, _ in plan.schedules):
         try:
             scheduled = parse((folder / name).read_bytes(), name)

@@ -129,9 +129,3 @@ class Spender(aip.Agent):
         capability = "" if to.startswith("topic/") else "burn"
         timer = {"after": after} if after else {}
         return [await share.send(to, {"order": order}, capability, **timer) for _ in range(4)]
-
-    @aip.capability
-    async def burn_and_hang(self, ctx: aip.Context, order: str) -> None:
-        await self.burn(ctx, order)
-        while not takes(f"{order}.wakes"):
-            await asyncio.sleep(0.05)
