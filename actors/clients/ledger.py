@@ -21,6 +21,7 @@ from aip.base.formats.amounts import unit_of
 from aip.base.ids import PROJECT_PAYS
 from aip.errors import AIPError, BudgetExceeded, ErrorRecord, NotFound, from_record, to_record
 from aip.orchestration.budget import (
+    MESSAGE_COST,
     Amounts,
     BudgetLease,
     BudgetLeases,
@@ -28,6 +29,7 @@ from aip.orchestration.budget import (
     LeaseRequest,
     LeaseReturn,
     Reservation,
+    check_amounts,
 )
 from aip.orchestration.platform_ledger import USD, Account, Terms, Used, former_pseudonym, pseudonym
 from aip.runtime.batcher import Batcher
@@ -200,7 +202,9 @@ class LedgerClient:
     spends faster than the ledger answers. Turns that need a lease or end at the same time share one request.
     """
 
-    def __init__(self, peers: Peers, holder: str) -> None:
+    def __init__(self, peers: Peers, holder: str, *, has_journal: bool = True) -> None:
+        """`has_journal` is false for a ledger that ends with this process, so that every cost may come from a lease."""
+        self._has_journal = has_journal
         self.gather_s = 0.0  # The batching delay. A busy cell on a worker node sets it.
         self.leases = BudgetLeases(holder, runs_low=self._renew_ahead)
         self._holder = holder
@@ -224,7 +228,7 @@ class LedgerClient:
     async def spend(self, account: str, amounts: Mapping[str, int], person: str = "") -> None:
         """Spend from an account. Raises `BudgetExceeded`."""
         try:
-            while not self._is_shared(account, amounts):
+            while not self._needs_hold(account, amounts):
                 if self.leases.of(account).spend(amounts) is None:
                     return
                 await self.fill(account, amounts)
@@ -241,14 +245,14 @@ class LedgerClient:
         await self.hold(account, amounts, person)
         self.unhold(account, amounts, amounts, person)
 
-    def _is_shared(self, account: str, amounts: Mapping[str, int]) -> bool:
-        """Return whether any unit in `amounts` is limited at the platform's ledger, and so cannot be spent from a lease.
+    def _needs_hold(self, account: str, amounts: Mapping[str, int]) -> bool:
+        """Return whether `amounts` must be journaled first, and so cannot be spent from a lease, which a crash would forget.
 
-        For a run's account, the answer is known only once the run has granted its first lease.
+        A run leases only the count of messages, unless the platform's ledger limits that. The first lease reveals such a limit.
         """
         if account.startswith(PROJECT_PAYS):
             return USD in amounts
-        return any(
+        return (self._has_journal and amounts != MESSAGE_COST) or any(
             "." in limit and unit_of(limit) in amounts for limit in self.leases.of(account).left_in_all()
         )
 
@@ -257,6 +261,8 @@ class LedgerClient:
 
         The hold is journaled when this returns. Raises `BudgetExceeded`.
         """
+        # The ledger could not decode an invalid amount, and would fail the other changes of its batch too.
+        check_amounts(amounts)
         name, turn = f"{self._holder}+{next(self._numbers)}", CURRENT.get()
         caller = ("", "", ()) if turn is None else (turn.envelope.id, turn.agent, turn.envelope.chain)
         hold, is_project = Reserve(name, account, dict(amounts), *caller), account.startswith(PROJECT_PAYS)

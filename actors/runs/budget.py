@@ -8,7 +8,7 @@ Each task has an account under the plan's, so the plan's limits hold for it in e
 *earmark* reserves the unused part of that budget, so that no other task spends it. The earmark is lifted during each request of
 its own task. A task that may add tasks shares its budget with them through a *pool*, which is an account above theirs.
 
-Some calls learn their price only afterwards (`ctx.reserve`). Such a call uses no lease. It gets a *hold*, which reserves its
+A crash forgets leases, so cells lease only the count of messages. Any other cost gets a *hold*, which reserves the call's
 maximum cost in the ledger. The hold is journaled before the call begins. If the call's cell is lost, the hold is charged in
 full. A new hold may have to wait until other holds are released (`hold_queue.py`).
 

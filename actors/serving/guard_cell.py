@@ -258,7 +258,7 @@ class GuardCell:
         )
         placement = Placement(membership)
         self._feed.salt = credentials_of(self._home).salt
-        ledger = LedgerClient(_OwnLedger(self.name, self._budget), self.name)
+        ledger = LedgerClient(_OwnLedger(self.name, self._budget), self.name, has_journal=False)
         self._account = f"{self.name}/calls" if self._budget else ""
         self._policy = LocalPolicy(
             self._home,

@@ -21,7 +21,7 @@ from aip.actors.root.ledger import LedgerKeeper
 from aip.actors.root.project_quotas import ProjectQuotas
 from aip.actors.runs.accounts import RunAccounts
 from aip.base.formats.amounts import UNPRICED_USD_MICRO
-from aip.errors import BudgetExceeded, PlanInvalid
+from aip.errors import BudgetExceeded, PlanInvalid, UsageError
 from aip.orchestration import platform_ledger as core
 from aip.orchestration.machine.run_driver import RunDriver
 from aip.orchestration.parse import parse
@@ -271,3 +271,19 @@ async def test_legacy_journals_are_migrated_once(tmp_path, monkeypatch, is_kille
 def test_an_unenforceable_budget_limit_is_refused(budget):
     with pytest.raises(PlanInvalid, match=r"limits\.budget"):
         parse((SOURCE % budget).encode(), "plan.yaml")
+
+
+async def test_a_spend_is_in_the_runs_journal_before_its_turn_ends(desk):
+    await desk.cell.spend(ACCOUNT, {"fuel": 10})
+    run = desk.driver.machine.run
+    reserved = sum(call.amounts["fuel"] for call in run.calls_in_flight.values())
+    assert run.spent.get("fuel", 0) + reserved == 10
+    await desk.cell.close(ACCOUNT)
+    assert (run.spent, run.calls_in_flight) == ({"fuel": 10}, {})
+
+
+async def test_an_invalid_cost_fails_no_other_spend(desk):
+    spends = (desk.cell.spend(ACCOUNT, {"fuel": amount}) for amount in (0.5, 1))
+    invalid, valid = await asyncio.gather(*spends, return_exceptions=True)
+    await desk.cell.close(ACCOUNT)
+    assert (type(invalid), valid) == (UsageError, None)
