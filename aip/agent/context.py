@@ -691,6 +691,8 @@ class Context:
     async def spend(self, **amounts: int) -> None:
         """Charge this turn's budget: `await ctx.spend(tokens=120)`.
 
+        A replay that names other amounts pays them in addition. So enclose a fee that may change in a `ctx.step`.
+
         Args:
             amounts: Whole numbers by unit, such as `tokens`, `tool_calls` and `usd_micro` (millionths of a dollar).
                 Whole dollars in `usd` count as `usd_micro` too.
@@ -708,7 +710,8 @@ class Context:
                 answer = await ...
                 held.settle(tokens=answer.tokens)             # the rest is free again
 
-        A reservation that is not settled counts as spent in full, because its cost is unknown.
+        A reservation that is not settled counts as spent in full, because its cost is unknown. So does one in which
+        durable work waits. A replay that names other amounts pays again, unless a `ctx.step` encloses the reservation.
 
         Args:
             amounts: The maximum cost of the work, in whole numbers by unit, such as `tokens` and `usd_micro`.

@@ -762,6 +762,44 @@ async def test_a_durable_capability_costs_once():
             assert p.spent["runs"] == count
 
 
+async def test_a_durable_capability_costs_once_although_its_cost_has_changed():
+    class Payroll(aip.Agent):
+        @aip.capability(durable=True, cost={"credits": 10})
+        async def run(self, ctx: aip.Context) -> None:
+            spec = self.capabilities["run"]
+            object.__setattr__(spec, "cost", {"credits": 12})
+            await ctx.sleep("1d")
+
+    async with platform(Payroll, budget={"credits": 100}, skip_time=True, api_version="aip/v2") as p:
+        for credits in (10, 22):
+            await p.call("payroll/a", "run")
+            assert p.spent["credits"] == credits
+
+
+@pytest.mark.parametrize(
+    ("how", "is_in_step", "credits"),
+    [("spend", False, 22), ("spend", True, 10), ("reserve", False, 13), ("reserve", True, 1)],
+)
+async def test_a_changed_fee_is_a_new_cost_unless_a_step_encloses_it(how, is_in_step, credits):
+    fees = [10]
+
+    async def program(ctx):
+        async def pay():
+            if how == "spend":
+                await ctx.spend(credits=fees[-1])
+                return
+            async with ctx.reserve(credits=fees[-1]) as held:
+                await ctx.step("work", lambda: held.settle(credits=1))
+
+        await (ctx.step("pay", pay) if is_in_step else pay())
+        fees.append(12)
+        await ctx.sleep("1d")
+
+    async with accounts(budget={"credits": 100}, skip_time=True) as p:
+        await attempt(p, program, "durable")
+        assert p.spent["credits"] == credits
+
+
 @pytest.mark.parametrize("how", ["spend", "reserve"])
 @pytest.mark.parametrize("is_caught", [True, False])
 async def test_a_replay_gets_a_spent_budget_again_only_if_the_code_has_caught_it(how, is_caught):

@@ -37,7 +37,7 @@ from .acts import acts_of, ids_as_twin
 from .declared_kind import check_kind, key_for_caller, key_of_kind, leave_kind
 from .effect_keys import under_given_key
 from .own_effect import of_capability
-from .recorded_costs import durable_acts_of
+from .recorded_costs import durable_acts_of, has_paid_cost
 from .review import Review
 from .rules import under_own_rules
 from .start_report import owes_report, reporting
@@ -262,8 +262,9 @@ async def _handle(
         if envelope.kind == Kind.STREAM:
             return await _send_parts(turn, _unchecked, instance.handle_stream(name, given, context_of(turn)))
         return turn.reply(await instance.handle(name, given, context_of(turn)))
-    if spec.cost and (durable_acts_of(turn) or (terms.effect and acts_of(turn))):
-        await Actions(turn).spend(whole_amounts(spec.cost, "cost"), "cost")
+    if spec.cost and (acts := acts_of(turn) if terms.effect else durable_acts_of(turn)):
+        if not has_paid_cost(acts):
+            await Actions(turn).spend(whole_amounts(spec.cost, "cost"), "cost")
     elif spec.cost:
         await cell.services.spend(envelope, spec.cost)
     if spec.timeout_s is None or terms.effect:

@@ -1,6 +1,7 @@
 """Lets a replay of durable work meet its budget as the earlier attempts did (`aip/v2`, semantics W30).
 
     in an earlier attempt                          a replay
+    the capability's `cost` was paid               pays nothing, even if new code names another cost
     a `ctx.reserve` has ended without an error     reserves and pays nothing
     the work has waited inside a `ctx.reserve`     reserves and pays only what exceeds the charge of that time
     a `ctx.reserve` has ended with an error        pays again if a step runs in it
@@ -30,6 +31,11 @@ if TYPE_CHECKING:
 def durable_acts_of(turn: CellTurn) -> Acts | None:
     acts = acts_of(turn) if turn.recording is not None else None
     return acts if acts and acts.is_durable else None
+
+
+def has_paid_cost(acts: Acts) -> bool:
+    """Return whether an earlier attempt has paid the capability's `cost`, whatever its amounts were then."""
+    return any(id.startswith("aip.cost.") and not id.endswith(".refused") for id in acts.earlier.results)
 
 
 @asynccontextmanager
