@@ -8,8 +8,8 @@ Each member of a team is a tool of the model. Each call of that tool starts a ne
 - It is called with the parent's remaining time. Cancelling or killing the parent ends the child.
 
 The key in a child's address is derived from the idempotency key of the tool call. So a retried attempt of the parent finds the
-same child, with its recorded steps, its effects and its remaining budget. The address also says how many further levels of
-children the child may start. So no model can change that limit.
+same child, with its recorded steps, its effects and its remaining budget. Only a restart of the ledger renews that budget, with
+a warning. The address also says how many further levels of children the child may start. So no model can change that limit.
 """
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ from ..runtime.agent_error import note_cure
 from ..runtime.envelope import WAITED_S_MAX
 from ..runtime.guard.credential import CAPABILITIES_FORM, PATTERNS_MAX
 from ..runtime.transcripts.transcript import party
+from ..runtime.turns.services import IS_NEW_SHARE
 from .ask_limits import CheckedCall
 from .input.model_tools import DOC_CHARS_MAX, Found, Reference, chosen
 
@@ -52,6 +53,10 @@ ASK = "ask"
 NOT_HANDED = (
     "\n\n[The agent that asks you has attachments that it did not hand on with this request. If you need one, do not guess "
     "its content: answer that the request must contain the file's link.]"
+)
+BUDGET_RENEWED = (
+    "the `budget` of this team or of a member no longer counts what the children have spent, since the run has restarted "
+    "or rested; for a limit that lasts, give the task a `budget`, or the service a budget `per_day`"
 )
 
 
@@ -171,7 +176,7 @@ class Children:
         amounts, part = budget.amounts(), ""
         if team.members and amounts:
             part = f"team-{_mark(turn_of(ctx).keys.numbered(TEAM))}"
-            ctx = await ctx.split(part, **amounts)
+            ctx = await _share(ctx, part, amounts, has_begun=bool(_recorded_steps(ctx)))
         return cls(team, ctx, amounts, part)
 
     @contextmanager
@@ -219,7 +224,8 @@ class Children:
         kind, own_key = await _type_of(ctx, name), child_key(ctx.run, name, team.levels - 1, mark)
         halves = {unit: -(-amount // 2) for unit, amount in self._budget.items()}
         if amounts := halves | terms.budget.amounts():
-            ctx = await ctx.split(f"child-{mark}", **amounts)
+            has_begun = turn_of(ctx).keys.scope().name in _recorded_steps(ctx)
+            ctx = await _share(ctx, f"child-{mark}", amounts, has_begun=has_begun)
         if terms.may is not None:
             ctx = ctx.only(f"{name}.{capability}", *terms.may)
         losses = 0
@@ -285,6 +291,19 @@ async def _type_of(ctx: Context, name: str) -> str:
             hint="list the members in `tools` instead of `team`, or change the agent's `isolation`",
         )
     return type_of(await find(name, "aip.start"))
+
+
+async def _share(ctx: Context, name: str, amounts: Mapping[str, int], *, has_begun: bool) -> Context:
+    """Split off a share of the budget. Warn if an earlier attempt `has_begun` its work, but the ledger has forgotten it."""
+    share = await ctx.split(name, **amounts)
+    if has_begun and IS_NEW_SHARE.get():
+        ctx.log.warning(BUDGET_RENEWED)
+    return share
+
+
+def _recorded_steps(ctx: Context) -> frozenset[str]:
+    """Return the words in the names of the steps that earlier attempts have begun."""
+    return getattr(getattr(turn_of(ctx), "recording", None), "words", frozenset())
 
 
 def _mark(*about: str) -> str:

@@ -27,6 +27,7 @@ from aip.errors import (
     to_record,
 )
 from aip.models import LLMAgent
+from aip.models.errors import CallLimitReached
 from aip.models.team import LOST_MAX, PartSpent
 from aip.runtime.guard.approval import APPROVED, Grant, denial, label
 from aip.runtime.waits import approval_in
@@ -148,6 +149,41 @@ async def test_a_team_never_spends_more_than_the_budget_of_its_ask() -> None:
         with pytest.raises(PartSpent):
             await ask(p, "worker hello large")
         assert p.spent["tokens"] == 6_000
+
+
+def restart_ledger(p: Any) -> None:
+    """Forget the shares of the budget, as a run does when it restarts or rests."""
+    for account in sorted((name for name in p._ledger._accounts if "." in name), key=len, reverse=True):
+        p._ledger.close(account)
+
+
+@pytest.mark.parametrize("is_restarted", [True, False])
+@pytest.mark.parametrize(
+    "config", [{"team": {"worker": {"budget": {"tokens": 10**4}}}}, {"budget": {"tokens": 10**5}}]
+)
+async def test_a_team_warns_if_a_restart_has_renewed_its_budget(
+    config: Any, is_restarted: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with team(**config) as p:
+        for _ in range(2):
+            assert "no longer counts" not in caplog.text
+            with pytest.raises(ApprovalNeeded):
+                await ask(p, "worker refund large")
+            if is_restarted:
+                restart_ledger(p)
+    assert ("no longer counts" in caplog.text) == is_restarted
+
+
+async def test_a_restart_does_not_renew_the_budget_of_an_ask_for_its_own_model_calls() -> None:
+    async with team(budget={"tokens": 4_000}, team=[], tools=["worker.refund"]) as p:
+        with pytest.raises(ApprovalNeeded) as raised:
+            await ask(p, "refund large")
+        restart_ledger(p)
+        question = approval_in(to_record(raised.value), RUN)
+        assert question is not None
+        with pytest.raises(CallLimitReached, match="may use 1,000 tokens"):
+            await ask(p, "refund large", labels=((APPROVED, label([Grant(question.digest, "role:editor")])),))
+        assert p.spent["tokens"] == 3_000
 
 
 async def test_the_budget_of_the_whole_work_ends_the_attempt() -> None:

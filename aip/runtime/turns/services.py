@@ -10,6 +10,7 @@ import hashlib
 import re
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Protocol
 
 import msgspec
@@ -31,6 +32,8 @@ _ONE_MESSAGE = {"messages": 1}
 STARTED_CHARS_MAX = 100  # The length limit for the name of background work that a chat turn starts.
 # How many reports of started background work a cell remembers, so that it does not send the broker the same report twice.
 NOTED_MAX = 1_000
+# Whether the ledger had to open the share of this asyncio task's latest `ctx.split`.
+IS_NEW_SHARE = ContextVar("aip_is_new_share", default=False)
 
 
 class TurnServices:
@@ -269,7 +272,8 @@ class TurnServices:
         return self._effects
 
     async def split(self, account: str, part: str, limits: Mapping[str, int]) -> bool:
-        return await self._budgets_of(account).split(account, part, limits)
+        IS_NEW_SHARE.set(is_new := await self._budgets_of(account).split(account, part, limits))
+        return is_new
 
     def _budgets_of(self, account: str) -> Budgets:
         if self.budgets is None:
