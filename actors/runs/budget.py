@@ -8,7 +8,7 @@ Each task has an account under the plan's, so the plan's limits hold for it in e
 *earmark* reserves the unused part of that budget, so that no other task spends it. The earmark is lifted during each request of
 its own task. A task that may add tasks shares its budget with them through a *pool*, which is an account above theirs.
 
-Some calls learn their price only afterwards (`ctx.reserve`). Such a call uses no lease. It gets a *hold*, which reserves its
+A crash forgets leases, so cells lease only the count of messages. Any other cost gets a *hold*, which reserves the call's
 maximum cost in the ledger. The hold is journaled before the call begins. If the call's cell is lost, the hold is charged in
 full. A new hold may have to wait until other holds are released (`hold_queue.py`).
 
@@ -315,9 +315,18 @@ class RunLedger:
                 self._plan.close(part)
                 del parts[part]
 
+    def has_part(self, account: str) -> bool:
+        return account in self._parts.get(_task_account(account), ())
+
     def _check_open(self, account: str) -> None:
         if _task_account(account) not in self._reported:
             raise NotFound(f"budget account not open: no work of {self._run} is using the account {account}")
+        if account != _task_account(account) and not self.has_part(account):
+            raise NotFound(
+                f"the share {account} of the budget is gone: shares end when their run restarts or rests",
+                hint="`aip messages retry` sends a failed message at your own expense; "
+                "send later work with `ctx`, and let its recipient call `ctx.split`",
+            )
 
 
 def _task_account(account: str) -> str:

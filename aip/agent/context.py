@@ -691,6 +691,8 @@ class Context:
     async def spend(self, **amounts: int) -> None:
         """Charge this turn's budget: `await ctx.spend(tokens=120)`.
 
+        A replay that names other amounts pays them in addition. So enclose a fee that may change in a `ctx.step`.
+
         Args:
             amounts: Whole numbers by unit, such as `tokens`, `tool_calls` and `usd_micro` (millionths of a dollar).
                 Whole dollars in `usd` count as `usd_micro` too.
@@ -708,7 +710,8 @@ class Context:
                 answer = await ...
                 held.settle(tokens=answer.tokens)             # the rest is free again
 
-        A reservation that is not settled counts as spent in full, because its cost is unknown.
+        A reservation that is not settled counts as spent in full, because its cost is unknown. So does one in which
+        durable work waits. A replay that names other amounts pays again, unless a `ctx.step` encloses the reservation.
 
         Args:
             amounts: The maximum cost of the work, in whole numbers by unit, such as `tokens` and `usd_micro`.
@@ -724,7 +727,9 @@ class Context:
         The shares may add up to more than the budget, but the budget itself is never overspent. Unspent amounts stay available.
         A share belongs to the current message or task, so a retry gets only what earlier attempts left of that share. But
         shares are counted in memory, so each is full again after the run has restarted or rested; durable work then logs
-        a warning. No share limits the subscribers of a topic. Kill orders and cancellation also apply to the returned context.
+        a warning. A share covers sent messages and a topic's subscribers, but not the agents of another service. A message that
+        outlasts its share fails, except that a service pays for its subscribers, and logs a warning.
+        Kill orders and cancellation also apply to the returned context.
 
         Args:
             name: The share's name: up to 32 lower-case letters, digits, `_` and `-`, beginning with a letter.
