@@ -9,6 +9,7 @@ Anonymous clients buy through `paid_calls.py`.
 Guarantees
   - An answer is returned only after it is paid for. A call that fails costs nothing.
   - The same idempotency key is never paid twice. After a crash, money that was held but not paid is released.
+  - A project that a kill order pauses or stops buys nothing.
   - A seller with a stake pays for broken promises (`stakes.py`).
 """
 
@@ -28,6 +29,8 @@ from aip.base.formats.amounts import dollars
 from aip.base.ids import CALLS, project_account
 from aip.economy.bank import Entry, account_of
 from aip.errors import PlatformUnavailable, Refused, UsageError
+from aip.governance.kill import Level
+from aip.governance.kill.check import refusal
 from aip.governance.projects import ProjectStore
 from aip.governance.projects.project import Offer, Project
 from aip.results.bank import Sold
@@ -83,10 +86,14 @@ class Sales:
         """Call `offer` (PROJECT/NAME) for the project `buyer`. Return the answer and its cost.
 
         `by` is the person on whose behalf the call is bought. `depth` is the number of sales in which this one is nested.
-        Raises `NotFound`, `PriceTooHigh`, `NoFunds`, `OfferClosed`, `PromiseBroken`, and the agent's error.
+        Raises `NotFound`, `PriceTooHigh`, `NoFunds`, `OfferClosed`, `PromiseBroken`, `Killed`, and the agent's error.
         """
         if depth >= DEPTH_MAX:
             raise UsageError(f"too many nested sales: the limit is {DEPTH_MAX}")
+        # The sold call belongs to the seller's project, so the guard does not see an order on the buyer.
+        for order in self._bank.kill_check.orders.covering([f"tenant:{buyer}"]):
+            if order.level is not Level.THROTTLE:
+                raise refusal(order)
         seller, sold = self.projects.page().offer(offer, buyer)
         if price_max is not None and sold.usd_micro > price_max:
             raise PriceTooHigh(f"{offer} costs {dollars(sold.usd_micro)}, more than {dollars(price_max)}")

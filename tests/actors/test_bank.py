@@ -26,8 +26,9 @@ from aip.actors.clients.client_cell import ClientCell
 from aip.actors.ipc.platform_keys import credentials_of
 from aip.base.formats.json_schema import UntrustedSchema
 from aip.economy.bank import Entry, NoFunds, Payment
-from aip.errors import InvalidPayload, NotFound, PlatformUnavailable, UnknownCapability, UsageError
-from aip.governance.kill import Fence
+from aip.errors import InvalidPayload, Killed, NotFound, PlatformUnavailable, UnknownCapability, UsageError
+from aip.governance.kill import Fence, Level
+from aip.governance.kill.orders import new_order
 from aip.governance.projects import ProjectStore, Role
 from aip.governance.projects.project import Offer, mint
 from aip.runtime import codec
@@ -176,6 +177,17 @@ async def test_an_answer_is_paid_once_for_each_key(client: Client, shop: Callabl
     )
     assert (bought["usd_micro"], sold["usd_micro"]) == (2, 8)
     assert [(line["purpose"], line["count"]) for line in sold["lines"]] == [("default/echo", 2)]
+
+
+@pytest.mark.parametrize("level", [Level.PAUSE, Level.TERMINATE, Level.LOCKDOWN])
+async def test_a_project_under_a_kill_order_buys_nothing(client: Client, shop, level) -> None:
+    for buyer in ("beta", "gamma"):
+        await client.pay(OWNER, f"project:{buyer}", 10)
+    client.banks[-1].fence.write(new_order("tenant:gamma", "user:ada", "", 0.0, level))
+    with pytest.raises(Killed, match="tenant:gamma"):
+        await shop("wait", "1", "gamma")
+    assert (await client.ask("statement", project="gamma"))["usd_micro"] == 10
+    assert await shop("echo", "1") == {"answer": 7, "usd_micro": 4}
 
 
 async def test_failed_and_cancelled_calls_cost_nothing(client: Client, shop: Callable[..., Any]) -> None:
