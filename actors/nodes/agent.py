@@ -231,8 +231,12 @@ class NodeAgent(Process):
             if self._clock_sync is not None:
                 await self._clock_sync.sync()
             raise
-        if boot_ns() - self._leased_ns > LOST_AFTER_S_MIN * 1e9 and await self._is_given_up():
-            raise Denied("Ray has given this node up, so it gets no further lease")
+        if boot_ns() - self._leased_ns > LOST_AFTER_S_MIN * 1e9:
+            if await self._is_given_up():
+                raise Denied("Ray has given this node up, so it gets no further lease")
+            # A change of the policy has not waited for this node, so the node takes only the kill orders until it has caught up.
+            if not self._file_sync.has_current_policy():
+                return msgspec.structs.replace(grant, life_s=0.0)
         self._leased_ns = boot_ns()
         return grant
 

@@ -24,6 +24,7 @@ import asyncio
 import contextlib
 import fcntl
 import io
+import math
 import os
 import shutil
 import tarfile
@@ -36,6 +37,7 @@ from typing import Any
 import msgspec
 
 from aip.base.ids import KEY
+from aip.base.system import BOOT_CLOCK
 from aip.base.system.listing import files_in
 from aip.base.system.ownership import owned
 from aip.base.system.private_file import write_private
@@ -240,6 +242,7 @@ class NodeSyncClient:
         self._note = note
         self._policy = ""
         self._policy_received = self._policy_loaded = 0  # Both are values of `Versions.number`.
+        self._asked_s = -math.inf  # When the latest successful exchange began.
         self._sent = _SentSizes(stores.CARRIED.at(home))
         self._fetching: dict[str, asyncio.Future[None]] = {}
         self._lock = asyncio.Lock()
@@ -261,6 +264,11 @@ class NodeSyncClient:
         async with self._lock:  # Concurrent exchanges would send the same lines twice.
             return await self._sync()
 
+    def has_current_policy(self) -> bool:
+        """Return whether this node's processes have loaded the newest policy, and a further change would wait for them."""
+        is_followed = time.clock_gettime(BOOT_CLOCK) - self._asked_s < NODE_SILENT_S / 2
+        return is_followed and not followers.behind(self._home, self._policy_received)
+
     async def _sync(self) -> bool:
         lineage, runs = lineage_of(self._home), self._home.runs
         local = [path.name for path in files_in(lineage) if not is_others(path.name)]
@@ -275,6 +283,7 @@ class NodeSyncClient:
         request = SyncRequest(
             self._node, self._policy, known, tuple(spawns), tuple(logs), self._policy_loaded
         )
+        asked_s = time.clock_gettime(BOOT_CLOCK)
         response = await self._control.visit.once(request)
         self._sent.add("births", spawns)
         self._sent.add("logs", logs)
@@ -282,6 +291,7 @@ class NodeSyncClient:
             await asyncio.to_thread(self._write_policy, response.files)
             self._policy = response.policy
             self._policy_received = rollout.load_versions(rollout.folder(self._home)).number
+        self._asked_s = asked_s
         for piece in response.spawns:
             put(lineage / Path(piece.name).name, piece)
         if response.spawns:

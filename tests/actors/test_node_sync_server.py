@@ -8,13 +8,15 @@ import tarfile
 import time
 from contextlib import closing
 from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 
 from aip.actors.base.run_log import RunLogs, log_path
 from aip.actors.clients.node import ControlClient, Piece, SyncRequest
 from aip.actors.ipc.request import handlers_of
-from aip.actors.nodes import sync
+from aip.actors.nodes import agent, sync
 from aip.actors.nodes.sync import (
     NodeSyncClient,
     NodeSyncServer,
@@ -24,6 +26,7 @@ from aip.actors.nodes.sync import (
 )
 from aip.errors import NotFound, UsageError
 from aip.governance.kill.fence import Lineage
+from aip.governance.kill.lease import LIFE_S, Grant
 from aip.governance.policy import followers, rollout
 from aip.storage.settings import Home
 
@@ -92,6 +95,27 @@ async def test_a_policy_change_does_not_wait_for_a_silent_node(pair: Pair, monke
     monkeypatch.setattr(sync, "NODE_SILENT_S", 600)
     await pair.client.sync()
     assert followers.behind(pair.control, 1) == ["node-1"]
+
+
+async def test_a_node_that_was_cut_off_gets_its_lease_only_with_the_policy(pair: Pair, monkeypatch) -> None:
+    """N3."""
+    grant = Grant("fence", 0, (), LIFE_S)
+    switch = SimpleNamespace(lease=SimpleNamespace(once=AsyncMock(return_value=grant)))
+    monkeypatch.setattr(agent, "KillClient", lambda _: switch)
+    node = SimpleNamespace(
+        peers=None, _leased_ns=-(10**12), _file_sync=pair.client, _is_given_up=AsyncMock(return_value=False)
+    )
+
+    async def lease_s() -> float:
+        return (await agent.NodeAgent._ask_switch(node, None)).life_s
+
+    rollout.activate(pair.control, rollout.shipped())
+    with closing(followers.Follower(pair.node, "pid-1")) as cell:
+        assert await lease_s() == 0
+        await pair.client.sync()
+        assert await lease_s() == 0
+        cell.loaded(rollout.load_versions(rollout.folder(pair.control)).number)
+        assert await lease_s() == LIFE_S
 
 
 async def test_an_empty_trust_folder_syncs_to_a_node(pair: Pair) -> None:
