@@ -158,6 +158,10 @@ class ClusterNodes:
             if is_same_host and self._orders is not None and dead in self._orders.orders.standing:
                 self._orders.record_spawn(dead, f"node:{self.name(joined['NodeID'])}")
 
+    def has_order(self, name: str) -> bool:
+        """Return whether a kill order covers this node."""
+        return self._orders is not None and any(self._orders.orders.covering([f"node:{name}"]))
+
     def _has_left_in_order(self, name: str, found: list[dict[str, Any]]) -> bool:
         """Return whether node `name` was shut down on purpose, and its node agent had already exited.
 

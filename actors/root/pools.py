@@ -306,14 +306,11 @@ class Pools:
             if home_node not in self.cluster.living:
                 raise PlatformUnavailable(f"the cell cannot start, since its node {home_node} was lost")
             return on_node(self.cluster.living[home_node]["NodeID"])
-        nodes = self._staying()
-        # Leave a pool's only cell to Ray, which packs cells tightly so that nodes can become empty.
-        if (
-            len(nodes) < 2
-            or pool.spec.at_control
-            or len(pool.serving()) < 2
-            or not (node := self.spreading.choose(pool, cell, nodes))
-        ):
+        staying = self._staying()
+        nodes = {name: node for name, node in staying.items() if not self.cluster.has_order(name)}
+        # Leave a pool's only cell to Ray, which packs cells tightly so that nodes can become empty, but knows no kill orders.
+        is_left_to_ray = len(nodes) == len(staying) and (len(nodes) < 2 or len(pool.serving()) < 2)
+        if is_left_to_ray or pool.spec.at_control or not (node := self.spreading.choose(pool, cell, nodes)):
             return {}
         return on_node(nodes[node]["NodeID"], soft=True, _spill_on_unavailable=True)
 

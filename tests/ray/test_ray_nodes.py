@@ -304,3 +304,21 @@ def test_a_lost_node_costs_no_checkpoint(cluster: Platform, pair: tuple[str, str
     until(lambda: cluster.status()["nodes"][lost]["state"] == "lost")
     assert cluster.call(here, "add", {"amount": 0}, timeout_s=200.0) == value
     assert node_of(cluster, here) != lost
+
+
+def test_new_cells_avoid_a_node_under_a_kill_order(tmp_path: Path) -> None:
+    home, options = Home(tmp_path / "home"), LaunchOptions(nodes=2, slots_per_node=2_000)
+
+    def started(version: str) -> str:
+        shutil.copytree(AGENTS, tmp_path / version)
+        (tmp_path / version / "VERSION").write_text(version)
+        address = platform.deploy(tmp_path / version, "agents:Counter/a")
+        assert platform.call(address, "add", {"amount": 1}, timeout_s=60.0) >= 1
+        return node_of(platform, address)
+
+    try:
+        with connect(home, start=True, options=options, idle_stop_s=0) as platform:
+            platform.kill(f"node:{(stopped := started('one'))}", "a test")
+            assert stopped not in {started("two"), started("three")}
+    finally:
+        launcher.stop(home)
