@@ -21,12 +21,12 @@ import os
 import time
 from collections.abc import Awaitable, Mapping
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from aip.base.formats.amounts import dollars
-from aip.base.ids import CALLS, project_account
+from aip.base.ids import CALLS, project_account, sender_of, well_known
 from aip.economy.bank import Entry, account_of
 from aip.errors import PlatformUnavailable, Refused, UsageError
 from aip.governance.kill import Level
@@ -34,7 +34,9 @@ from aip.governance.kill.check import refusal
 from aip.governance.projects import ProjectStore
 from aip.governance.projects.project import Offer, Project
 from aip.results.bank import Sold
+from aip.runtime import codec
 from aip.runtime.guard.credential import Claims
+from aip.runtime.new_message import NewMessage
 
 from ..base.process import Process
 from ..clients.bank import BankClient
@@ -45,6 +47,9 @@ from ..ipc.request import handles
 from ..records.name_resolution import resolve_type
 from .books import StoredBooks
 from .stakes import PromiseBroken, Stakes
+
+if TYPE_CHECKING:
+    from ..broker.guard import BrokerGuard
 
 TIMEOUT_S_MAX = 3_600.0  # The maximum timeout of a sale. It equals the limit for one delivery attempt.
 GRACE_S = 30.0  # Money stays reserved for this long after the call's timeout.
@@ -69,6 +74,8 @@ class Sales:
         self.projects = ProjectStore(bank.site.home)
         self.cell = OnDemandCell(self._client)
         self.stakes = Stakes(bank, books, self.projects)
+        self._guard: BrokerGuard | None = None
+        self._opening = asyncio.Lock()
         self._running: dict[str, asyncio.Task[Any] | None] = {}  # The task of each sale in progress.
         self._types: dict[tuple[str, str], tuple[str, float]] = {}  # (name, project) -> (type, expiry time)
 
@@ -82,6 +89,7 @@ class Sales:
         price_max: int | None = None,
         timeout_s: float = 60.0,
         depth: int = 0,
+        credential: str = "",
     ) -> Sold:
         """Call `offer` (PROJECT/NAME) for the project `buyer`. Return the answer and its cost.
 
@@ -95,11 +103,13 @@ class Sales:
             if order.level is not Level.THROTTLE:
                 raise refusal(order)
         seller, sold = self.projects.page().offer(offer, buyer)
-        if price_max is not None and sold.usd_micro > price_max:
-            raise PriceTooHigh(f"{offer} costs {dollars(sold.usd_micro)}, more than {dollars(price_max)}")
+        if credential:
+            await self._check(offer, buyer, arguments, by, credential)
         timeout_s = min(timeout_s, TIMEOUT_S_MAX)
         name = _name(buyer, offer, key)
         id, is_paid = self._payment(name)
+        if not is_paid and price_max is not None and sold.usd_micro > price_max:
+            raise PriceTooHigh(f"{offer} costs {dollars(sold.usd_micro)}, more than {dollars(price_max)}")
         call = hashlib.sha256(msgspec.msgpack.encode(arguments, order="deterministic")).digest()[:16]
         if is_paid and self._books.paid_for_other(id, call):
             raise UsageError(
@@ -139,6 +149,24 @@ class Sales:
                 "bank.sale", offer, {"buyer": buyer, "usd_micro": sold.usd_micro, "by": by, "id": id}
             )
         return {"answer": answer, "usd_micro": 0 if is_paid else sold.usd_micro}
+
+    async def _check(
+        self, offer: str, buyer: str, arguments: Mapping[str, Any], by: str, credential: str
+    ) -> None:
+        """Let the guard check a client's order, as a call of `buy` at `offer/PROJECT.NAME` in the buyer's project."""
+        tenant = self.projects.page().project(buyer).tenant
+        address = f"{well_known('offer', tenant)}/{offer.replace('/', '.')}"
+        payload = codec.encode(arguments, self._bank.site.limits)
+        async with self._opening:
+            if self._guard is None:
+                # The import is late, since only the orders of clients need the policy engine.
+                from ..broker.guard import BrokerGuard, TypeCache
+
+                await (guard := BrokerGuard(self._bank, TypeCache(self._bank.peers))).open()
+                self._guard = guard
+        self._guard.check_call(
+            NewMessage(sender_of(by), address, payload, "buy", tenant=tenant, credential=credential)
+        )
 
     @handles(BankClient.quote)
     async def _quote(self, offer: str, buyer: str) -> int:

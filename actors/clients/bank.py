@@ -41,6 +41,8 @@ class Order(_Order):
     by: str
     price_max: NotRequired[int]
     depth: NotRequired[int]
+    # A client's order has not passed the guard as a message yet, so the bank checks it with this credential.
+    credential: NotRequired[str]
 
 
 @final

@@ -223,7 +223,7 @@ class ClientCell:
             timeout_s = await self.gate.admit(timeout_s)
         await self._catch_up(target)
         if person is not None:
-            fields["credential"] = self._credential(person, may, timeout_s)
+            fields["credential"] = self.credential(person, may, timeout_s)
         if answers:
             fields["answers"] = encode_answers(answers)
         if log is not None:
@@ -285,7 +285,7 @@ class ClientCell:
         timeout_s = await self.gate.admit(timeout_s)
         await self._catch_up(target)
         if person is not None:
-            fields["credential"] = self._credential(person, may, timeout_s)
+            fields["credential"] = self.credential(person, may, timeout_s)
         if answers:
             fields["answers"] = answers if isinstance(answers, bytes) else encode_answers(answers)
         count = chars = 0
@@ -348,14 +348,15 @@ class ClientCell:
             capability,
             key=f"{sender} {key or next(self._idempotency_keys)}",
             tenant=tenant,
-            credential=self._credential(person, may, ACCEPTED_WITHIN_S) if person else "",
+            credential=self.credential(person, may, ACCEPTED_WITHIN_S) if person else "",
             budget=budget,
             id=id,
             conversation=conversation,
             given_key=given_key(key) if shares_key else "",
         )
 
-    def _credential(self, person: Claims, may: Sequence[str], timeout_s: float) -> str:
+    def credential(self, person: Claims, may: Sequence[str], timeout_s: float) -> str:
+        """Issue a credential for `person`, which `may` restricts to some capabilities."""
         claims = msgspec.structs.replace(
             person, epoch=self._kill_check.epoch(), expires_at=end_after(time.time() + timeout_s)
         )

@@ -28,6 +28,7 @@ import msgspec
 from aip.actors.clients.audit import AuditClient
 from aip.actors.clients.bank import BankClient, Order, PaidOrder
 from aip.actors.clients.client_cell import ASK_TIMEOUT_S, ClientCell, Rights
+from aip.actors.clients.proxy_ledger import ProxyLedger
 from aip.actors.clients.registry import Updates
 from aip.actors.guard.principal import names_of
 from aip.actors.ipc.platform_keys import credentials_of
@@ -78,6 +79,7 @@ from .access.auth import TELL_EVERY_S, Caller, NotAllowed, Refusals
 from .access.credentials import CredentialExchange, give_once
 from .access.untrusted_plan import missing_secrets, violations
 from .chat_load import ChatLoad
+from .purchases import within_quota
 from .settings import GatewaySettings
 from .transport.overload import IS_URGENT
 from .transport.replicas import Replicas
@@ -137,6 +139,7 @@ class Service:
         self.sockets = sockets_of(record)
         self.cell = ClientCell(self.sockets, name, fence, record.in_force, credentials)
         self._bank = BankClient(self.cell.peers, timeout_s=ASK_TIMEOUT_S)
+        self._ledger = ProxyLedger(lambda: self.cell.peers, name)
         await self.cell.join()
         self._reporting = asyncio.ensure_future(self._report_refusals())
 
@@ -148,6 +151,7 @@ class Service:
     async def close(self) -> None:
         self._reporting.cancel()
         self.refusals.report(self.cell.note)
+        await self._ledger.flush()
         await self.cell.leave()
         await asyncio.to_thread(self.platform.close)
         for threads in (self._threads, self._urgent_threads, self._followers):
@@ -245,7 +249,13 @@ class Service:
         """Call another project's offer at the expense of the caller's project. Cancelling this cancels the call."""
         buyer, by, key = caller.project.name, caller.person, f"{caller.person} {key or uuid.uuid4()}"
         order = Order(offer=offer, buyer=buyer, key=key, arguments=arguments, timeout_s=timeout_s, by=by)
-        return await self._bank.purchase(order)
+        person = rights_of(caller)["person"]
+        assert person is not None
+        order["credential"] = self.cell.credential(person, caller.capabilities, timeout_s)
+        if caller.project.quota.usd_a_day is None:
+            return await self._bank.purchase(order)
+        price = self.projects.page().offer(offer, buyer)[1].usd_micro
+        return await within_quota(self._bank, self._ledger, caller.project, order, price)
 
     async def sell(self, offer: str, payment: Payment, arguments: Json, timeout_s: float) -> Sold:
         """Call a public offer for a paying client. Cancelling this cancels the call, unless the payment is being settled."""

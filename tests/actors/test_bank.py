@@ -9,7 +9,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import msgspec
 import pytest
@@ -24,13 +24,17 @@ from aip.actors.bank.stakes import OfferClosed, PromiseBroken
 from aip.actors.clients.bank import BankClient
 from aip.actors.clients.client_cell import ClientCell
 from aip.actors.ipc.platform_keys import credentials_of
+from aip.actors.ipc.request import handlers_of
+from aip.actors.root.ledger import LedgerKeeper
 from aip.base.formats.json_schema import UntrustedSchema
 from aip.economy.bank import Entry, NoFunds, Payment
 from aip.errors import InvalidPayload, Killed, NotFound, PlatformUnavailable, UnknownCapability, UsageError
 from aip.governance.kill import Fence, Level
 from aip.governance.kill.orders import new_order
+from aip.governance.policy import rollout
 from aip.governance.projects import ProjectStore, Role
 from aip.governance.projects.project import Offer, mint
+from aip.governance.projects.quota import Quota
 from aip.runtime import codec
 from aip.runtime.delivery.frame_auth import SenderNotAllowed
 
@@ -369,6 +373,58 @@ async def test_a_project_buys_over_the_gateway(
         assert (
             await http.post("/v1/offers/default/echo", json={"n": 3})
         ).status_code == 404  # Its own offer.
+
+
+@pytest.fixture
+async def order(client: Client, shop, monkeypatch):
+    """Buy over the gateway with a new key of beta. Return the price paid, or the code of the refusal."""
+    await client.pay(OWNER, "project:beta", 100)
+
+    async def post(key, may=()):
+        record, shown = mint("beta", Role.OPERATOR, "user:bob", time.time())
+        with ProjectStore(client.made.site.home).changed(lambda changes: None) as page:
+            page.add_key(msgspec.structs.replace(record, may=may))
+        headers = {"Authorization": f"Bearer {shown}", "Idempotency-Key": key}
+        answer = (await http.post("/v1/offers/default/echo", json={"n": 3}, headers=headers)).json()
+        return answer.get("code") or answer["usd_micro"]
+
+    async with client.made.gateway(monkeypatch) as http:
+        yield post
+
+
+async def test_a_narrowed_key_buys_only_if_it_may(order) -> None:
+    assert [await order("k", (may,)) for may in ("echo.echo", "offer.buy")] == ["refused.credential", 4]
+
+
+@pytest.mark.parametrize(
+    "decision",
+    [
+        '{"allow": false, "reasons": [{"rule": "no", "text": "no"}], "obligations": []}',
+        '{"allow": true, "reasons": [], "obligations": [{"kind": "approval", "approvers": ["role:operator"]}]}',
+    ],
+)
+async def test_the_policy_decides_on_the_buyer(client: Client, order, tmp_path: Path, decision) -> None:
+    (folder := tmp_path / "rego").mkdir()
+    (folder / "policy.rego").write_text(
+        'package aip\ndefault decision := {"allow": true, "reasons": [], "obligations": []}\n'
+        f'decision := {decision} if input.subject.tenant == "beta"\n'
+    )
+    rollout.activate(client.made.site.home, folder)
+    assert await order("k") == "refused.policy"
+    assert (await client.ask("statement", project="beta"))["usd_micro"] == 100
+
+
+async def test_purchases_count_against_the_quota(client: Client, order) -> None:
+    home = client.made.site.home
+    with ProjectStore(home).changed(lambda changes: None) as page:
+        page.put(msgspec.structs.replace(page.project("beta"), quota=Quota(usd_a_day=10)))
+    quotas = Mock(usage=AsyncMock(), money=lambda *_: (10, 0), left_for_calls=lambda *_: 10)
+    ledger = LedgerKeeper(home, 1, quotas, lambda _: True)
+    next(process for process in client.made._opened if process.role == "orchestrator").methods.update(
+        handlers_of(ledger)
+    )
+    assert [await order(key) for key in "aabca"] == [4, 0, 4, "refused.quota", 0]
+    await ledger.close()
 
 
 async def test_a_sale_costs_one_request_and_no_task_of_its_own(

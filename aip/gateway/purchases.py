@@ -1,0 +1,39 @@
+"""Counts a client's purchase against the daily quota of its project, as a plan's purchase counts against its budget."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from aip.actors.clients.bank import BankClient, Order
+from aip.actors.clients.proxy_ledger import ProxyLedger, SharedBudget
+
+from ..errors import AIPError, BudgetExceeded, Refused
+from ..governance.projects.project import Project
+from ..orchestration.platform_ledger import USD, Account
+from ..results.bank import Sold
+
+
+async def within_quota(
+    bank: BankClient, ledger: ProxyLedger, buyer: Project, order: Order, price: int
+) -> Sold:
+    """Reserve the `price`, buy, and settle what was paid. A cancelled purchase counts in full, since it may have been paid."""
+    budget = SharedBudget(
+        ledger, Account("", payer=buyer.payer, tenant=buyer.tenant), "raise the project's quota"
+    )
+    try:
+        hold = await budget.hold({USD: price})
+    except BudgetExceeded:
+        # The answer of a call that was paid before is still handed over.
+        with suppress(Refused):
+            return await bank.purchase(Order(**order, price_max=0))
+        raise
+    paid = price
+    try:
+        sold = await bank.purchase(Order(**order, price_max=price))
+        paid = sold["usd_micro"]
+        return sold
+    except AIPError:
+        paid = 0
+        raise
+    finally:
+        budget.settle(hold, {USD: paid})
