@@ -2,6 +2,9 @@
 
 Each row is submitted under an idempotency key, and deleted after the broker has committed it. So it starts once. A row that the
 platform refuses is never dropped, since its transaction has committed: it stays, and is tried again at growing intervals.
+
+A kill order keeps the order of each sender's rows to one recipient, which form a *line*. Once it has refused a row, the later rows
+of that line wait without being submitted, until all such rows are read again in their order.
 """
 
 from __future__ import annotations
@@ -13,12 +16,13 @@ from typing import Any
 
 import msgspec
 
-from aip.base.ids import is_channel, project_of
+from aip.base.ids import is_channel, project_of, unversioned
 from aip.base.system import user_name
 from aip.consensus.postgres import inbox
 from aip.consensus.postgres.database import Connection
 from aip.errors import AIPError, Killed, PlatformUnavailable
 from aip.governance.kill import Fence
+from aip.messaging.states import Line
 from aip.runtime import codec
 from aip.runtime.guard.credential import OWNER_ROLE, Claims
 from aip.runtime.guard.restore_record import last_restore
@@ -46,6 +50,8 @@ class SentRows:
 
         self._connection, self._token, self._home = connection, token, record.home
         self._cell = OnDemandCell(make)
+        # The refusals of the lines that wait for a kill order. A new holder finds all rows due, so it needs no earlier ones.
+        self._killed: dict[Line, Killed] = {}
 
     async def run(self, has_rows: asyncio.Event) -> None:
         try:
@@ -59,25 +65,46 @@ class SentRows:
 
     async def _take(self) -> None:
         """Submit all rows that are due. Raises `PlatformUnavailable`, after which the rows are still there."""
+        if self._killed and await inbox.wake_together(self._connection, Killed.code):
+            self._killed.clear()
         while rows := await inbox.read(self._connection, inbox.MESSAGE):
             async with self._cell as cell:
                 types = await cell.registry.types()
-                answers = await cell.broker.submit_all(self._message(cell, types, row) for row in rows)
-                refused = {
-                    row.id: why for row, why in zip(rows, answers, strict=True) if isinstance(why, AIPError)
-                }
+                refused = await self._submit(cell, {row.id: self._message(cell, types, row) for row in rows})
                 await inbox.delete(self._connection, {row.id for row in rows} - {*refused}, self._token)
-                for id, why in refused.items():
-                    if isinstance(why, PlatformUnavailable):
-                        raise why
-                    pause_s_max = (KILLED_PAUSE_S_MAX,) if isinstance(why, Killed) else ()
-                    if await inbox.postpone(self._connection, id, why.code, *pause_s_max):
+                for code in {why.code for why in refused.values()}:
+                    ids = [id for id, why in refused.items() if why.code == code]
+                    pause_s_max = (KILLED_PAUSE_S_MAX,) if code == Killed.code else ()
+                    for id in await inbox.postpone(self._connection, ids, code, *pause_s_max):
                         log.error(
                             "a message that was sent in a transaction waits as row %d of `aip database inbox`: %s",
                             id,
-                            why,
+                            refused[id],
                         )
-                        cell.note("message.waits_in_inbox", f"inbox/{id}", {"error": why.code})
+                        cell.note("message.waits_in_inbox", f"inbox/{id}", {"error": code})
+
+    async def _submit(
+        self, cell: ClientCell, messages: dict[int, NewMessage | AIPError]
+    ) -> dict[int, AIPError]:
+        """Submit the messages of rows, and return the refusals by row. Raises `PlatformUnavailable`."""
+        lines = {
+            id: (new.sender, unversioned(new.recipient))
+            for id, new in messages.items()
+            if isinstance(new, NewMessage)
+        }
+        firsts = {line: id for id, line in reversed(lines.items())}.values()
+        refused: dict[int, AIPError] = {}
+        # The first row of each line goes ahead, since an order may be lifted between two messages of one batch.
+        for ids in sorted(firsts), sorted(messages.keys() - firsts):
+            batch = (self._killed.get(lines.get(id, ("", "")), messages[id]) for id in ids)
+            for id, answer in zip(ids, await cell.broker.submit_all(batch), strict=True):
+                if isinstance(answer, PlatformUnavailable):
+                    raise answer
+                if isinstance(answer, AIPError):
+                    refused[id] = answer
+                if isinstance(answer, Killed) and id in lines:
+                    self._killed[lines[id]] = answer
+        return refused
 
     def _message(self, cell: ClientCell, types: Any, row: inbox.Row) -> NewMessage | AIPError:
         try:

@@ -7,7 +7,7 @@ import sys
 import psycopg
 import psycopg2
 import pytest
-from database_machines import until
+from database_machines import EMBED, until
 from sqlalchemy import create_engine, event
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
@@ -109,3 +109,40 @@ async def test_a_thing_that_has_no_transaction_of_the_clients_kind_is_refused(da
     with psycopg.connect(database.url) as connection, pytest.raises(psycopg.errors.UndefinedTable) as raised:
         platform.in_transaction(connection).send(*order(1))
     assert "AIP's own database" in raised.value.__notes__[0]
+
+
+def send(machines, platform, *messages):
+    with psycopg.connect(machines.database.url) as connection:
+        for message in messages:
+            platform.in_transaction(connection).send(*message)
+
+
+def refusals(machines):
+    return [refusal for (refusal,) in machines.sql("SELECT refusal FROM {schema}.inbox ORDER BY id")]
+
+
+# The order is lifted just after the broker has refused the message that is the first of a batch.
+LIFTS_IN_A_BATCH = """
+from aip.actors.broker.guard import BrokerGuard
+from aip.governance.kill import KillOrder, operations
+checked, lifts = BrokerGuard.checked, []
+def check(guard, alike):
+    first = checked(guard, alike[:1])
+    if lifts:
+        operations.fence_of(platform.home).write(KillOrder(lifts.pop(), 0.0, "user:ada", "", lifted=True))
+    return first + (checked(guard, alike[1:]) if alike[1:] else [])
+BrokerGuard.checked = check
+"""
+
+
+def test_messages_keep_their_order_across_a_kill_order(machines, platform):
+    holder = machines.start("a", program=LIFTS_IN_A_BATCH + EMBED)
+    holder.ask("platform.kill('shop.till/a')")
+    holder.ask("lifts.extend(operations.fence_of(platform.home).orders().standing)")
+    send(machines, platform, order(1), order(2))
+    until(lambda: refusals(machines)[:1] == ["refused.killed"])
+    # The order is lifted by now, and the refused rows are in a long pause.
+    machines.sql("UPDATE {schema}.inbox SET due_at = now() + interval '1 h'")
+    send(machines, platform, order(3))
+    until(lambda: 3 in machines.paid)
+    assert machines.paid == [1, 2, 3]

@@ -74,15 +74,26 @@ async def read(connection: Connection, kind: str, but: Collection[int] = ()) -> 
     return [Row(*row) for row in rows]
 
 
-async def postpone(connection: Connection, id: int, refusal: str, pause_s_max: float = 3_600.0) -> bool:
-    """Make a row wait as long as it has waited so far, up to `pause_s_max`. Return whether its error's code `refusal` is new."""
+async def postpone(
+    connection: Connection, ids: Collection[int], refusal: str, pause_s_max: float = 3_600.0
+) -> list[int]:
+    """Make rows wait as long as they have waited so far, up to `pause_s_max`. Return those for which the code `refusal` is new."""
     rows = await connection.execute(
         """UPDATE {schema}.inbox SET refusal = %(refusal)s,
              due_at = now() + least(make_interval(secs => %(most)s), greatest(interval '1 s', now() - inbox.written_at))
-           FROM {schema}.inbox AS before WHERE inbox.id = %(id)s AND before.id = inbox.id RETURNING before.refusal""",
-        {"id": id, "refusal": refusal, "most": pause_s_max},
+           FROM {schema}.inbox AS before WHERE inbox.id = ANY (%(ids)b::bigint[]) AND before.id = inbox.id
+           RETURNING inbox.id, before.refusal""",
+        {"ids": [*ids], "refusal": refusal, "most": pause_s_max},
     )
-    return rows != [(refusal,)]
+    return sorted(id for id, before in rows if before != refusal)
+
+
+async def wake_together(connection: Connection, refusal: str) -> bool:
+    """Make all rows with this refusal due if one of them is, and return whether one was."""
+    statement = """WITH due AS (SELECT FROM {schema}.inbox WHERE refusal = %(refusal)s AND due_at <= now() LIMIT 1),
+                     woken AS (UPDATE {schema}.inbox SET due_at = now() FROM due WHERE refusal = %(refusal)s)
+                   SELECT true FROM due"""
+    return bool(await connection.execute(statement, {"refusal": refusal}))
 
 
 async def delete(connection: Connection, ids: Collection[int], token: str) -> None:
