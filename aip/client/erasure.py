@@ -11,7 +11,7 @@ import re
 import shlex
 import time
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from itertools import product
 from typing import TYPE_CHECKING, Any
@@ -23,7 +23,7 @@ from aip.actors.retention.artifacts import GRACE_S
 from ..base.ids import ANY, person_name, well_known
 from ..base.principals import is_same
 from ..base.system.extras import lacks
-from ..errors import AIPError
+from ..errors import AIPError, UsageError
 from ..governance.audit.content import has_plain_content
 from ..governance.audit.entry import batch_by
 from ..governance.audit.erasure import Vault
@@ -31,13 +31,15 @@ from ..governance.audit.feed import FLUSH_EVERY_S
 from ..governance.audit.segments import entries, lines, log_path
 from ..governance.projects import ProjectStore
 from ..governance.projects.names import names_file
+from ..memory.persons import Mentions
 from ..memory.store import folders
 from ..orchestration.artifact import ArtifactStore
 from ..orchestration.machine.run_lifecycle import ENDED
 from ..orchestration.platform_ledger import pseudonym
 from ..orchestration.stored_runs.transcript_reader import TranscriptReader
+from ..runtime.guard.conversations import is_of
 from ..storage import stores
-from ..storage.settings import Home
+from ..storage.settings import DATABASE_URL, Home
 from ..storage.stores.removal import remove_person
 from ..storage.stores.table import not_reached
 from .conversations import erase_under, spellings_of
@@ -49,9 +51,9 @@ if TYPE_CHECKING:
 
 NOT_REACHED = (
     *not_reached(),
-    "with PostgreSQL, messages that still wait in `aip database inbox`",
     "backups, exports, the logs of Ray and of replicas, and copies at vendors and tools",
 )
+_DELETE_ROWS = 'DELETE FROM "{schema}".inbox WHERE id = ANY (ARRAY{ids}::bigint[])'
 
 
 def erase_folders(home: Home, person: str) -> int:
@@ -136,6 +138,8 @@ class Erasure:
 
     def look_for_mentions(self, vault: Vault) -> None:
         """Add to `kept` the data that belongs to other people and mentions this person."""
+        with self._trying("the inbox of transactions"):
+            self._search_inbox(erases=False)
         with self._trying("mentions in the work of others"):
             for what, remedy in self._mentioned().kept():
                 self._keep(what, remedy)
@@ -143,12 +147,41 @@ class Erasure:
             for what, remedy in in_audit_log(self._platform, vault, self._person, self._submitters):
                 self._keep(what, remedy)
 
+    def _search_inbox(self, *, erases: bool) -> None:
+        """Delete the person's own messages in the database's inbox, or else add those that name them to `kept`."""
+        if not self._platform.home.has_database:
+            return
+        from ..consensus.postgres import inbox  # Imported late: it needs the extra for PostgreSQL.
+        from .database import DatabaseClient
+
+        if (client := DatabaseClient.of(self._platform.home)) is None:
+            raise UsageError(
+                "its database is not named here", hint=f"set {DATABASE_URL}, and repeat this command"
+            )
+        person, rows = self._person, client.run(inbox.messages)
+        own = {id for id, sent in rows.items() if is_same(sent.by, person) or is_of(sent.target, person)}
+        mentions, schema = Mentions(person), client.database.schema
+
+        def deletion(ids: Iterable[int]) -> str:
+            return _DELETE_ROWS.format(schema=schema, ids=sorted(ids))
+
+        if erases:
+            client.run(lambda connection: connection.execute(deletion(own)))
+            self.erased["messages"] += len(own)
+        elif ids := [id for id in rows.keys() - own if mentions.are_in(None, given=rows[id])]:
+            self._keep(
+                f"messages in `aip database inbox` that name them ({len(ids)})",
+                f"to give them up: {deletion(ids)}",
+            )
+
     def _mentioned(self) -> Mentioned:
         return Mentioned(self._platform, self._person, self.runs, self._services)
 
     def perform(self, vault: Vault, reason: str, *, with_mentions: bool = False) -> None:
         platform, person, by, home = self._platform, self._person, self._by, self._platform.home
         tenants = sorted({"", *(project.tenant for project in self._page.projects.values())})
+        with self._trying("the inbox of transactions"):
+            self._search_inbox(erases=True)
         for tenant, name in product(tenants, self._spellings):
             with self._trying("messages"):
                 self.erased["messages"] += platform.get(

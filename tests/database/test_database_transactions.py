@@ -146,3 +146,18 @@ def test_messages_keep_their_order_across_a_kill_order(machines, platform):
     send(machines, platform, order(3))
     until(lambda: 3 in machines.paid)
     assert machines.paid == [1, 2, 3]
+
+
+def test_an_erasure_deletes_a_persons_rows_and_names_those_that_mention_them(machines, platform, monkeypatch):
+    machines.start("a")
+    ada = "ada@example.org"
+    send(machines, platform, ("misspelt/a", {"to": ada}), ("misspelt/a", {"to": "bob@example.org"}))
+    monkeypatch.setattr("aip.client.interface.whoami", lambda: f"user:{ada}")
+    send(machines, platform, ("misspelt/a", "Hello"))
+    until(lambda: all(refusals(machines)))
+    erasure = machines.aip("a", "erase", ada, "--yes", "-o", "json")
+    assert machines.sql("SELECT id FROM {schema}.inbox ORDER BY id") == [(1,), (2,)]
+    [kept] = json.loads(erasure.stdout)["kept"]
+    assert erasure.returncode == 4
+    machines.sql(kept["remedy"].partition(": ")[2])
+    assert machines.sql("SELECT id FROM {schema}.inbox") == [(2,)]

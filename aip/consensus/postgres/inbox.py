@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import NamedTuple
 
+import msgspec
+
 from .database import Connection, Database
 from .frames import HOLDER
 from .lease import DURABLY
@@ -60,24 +62,35 @@ async def put(connection: Connection, kind: str, content: bytes) -> None:
     )
 
 
-async def read(connection: Connection, kind: str, but: Collection[int] = ()) -> list[Row]:
+async def read(
+    connection: Connection, kind: str, but: Collection[int] = (), *, postponed_too: bool = False
+) -> list[Row]:
     """Return the oldest rows that are due."""
     rows = await connection.execute(
         f"""SELECT id, extract(epoch FROM written_at)::float8, data FROM (
               SELECT *, sum(octet_length(data)) OVER (ORDER BY id) - octet_length(data) AS before FROM (
-                SELECT * FROM {{schema}}.inbox WHERE kind = %(kind)s AND due_at <= now() AND id <> ALL (%(but)b::bigint[])
-                ORDER BY id LIMIT {ROWS_MAX}
+                SELECT * FROM {{schema}}.inbox WHERE kind = %(kind)s AND (due_at <= now() OR %(postponed_too)s)
+                AND id <> ALL (%(but)b::bigint[]) ORDER BY id LIMIT {ROWS_MAX}
               ) AS first
             ) AS page WHERE before < {ROWS_BYTES} ORDER BY id""",  # noqa: S608
-        {"kind": kind, "but": [*but]},
+        {"kind": kind, "but": [*but], "postponed_too": postponed_too},
     )
     return [Row(*row) for row in rows]
+
+
+async def messages(connection: Connection) -> dict[int, Sent]:
+    """Return all messages that wait, by the ids of their rows."""
+    found: dict[int, Sent] = {}
+    while rows := await read(connection, MESSAGE, found, postponed_too=True):
+        for row in rows:
+            found[row.id] = msgspec.msgpack.decode(opened(connection.database, MESSAGE, row), type=Sent)
+    return found
 
 
 async def postpone(
     connection: Connection, ids: Collection[int], refusal: str, pause_s_max: float = 3_600.0
 ) -> list[int]:
-    """Make rows wait as long as they have waited so far, up to `pause_s_max`. Return those for which the code `refusal` is new."""
+    """Make rows wait as long as they have waited so far, up to `pause_s_max`. Return those whose code `refusal` is new."""
     rows = await connection.execute(
         """UPDATE {schema}.inbox SET refusal = %(refusal)s,
              due_at = now() + least(make_interval(secs => %(most)s), greatest(interval '1 s', now() - inbox.written_at))
