@@ -213,7 +213,7 @@ class Holder:
         self.task(self._frames.listen())
         self.task(self._receive(record))
         self.task(self._empty_inbox())
-        self.task(SentRows(machine.connection, self.lease.token, record).run(self._inbox_has_messages))
+        self.task(SentRows(machine, self.lease.token, record).run(self._inbox_has_messages))
 
     async def _empty_inbox(self) -> None:
         while await self._inbox_has_rows.wait():

@@ -3,8 +3,8 @@
 Each row is submitted under an idempotency key, and deleted after the broker has committed it. So it starts once. A row that the
 platform refuses is never dropped, since its transaction has committed: it stays, and is tried again at growing intervals.
 
-A kill order keeps the order of each sender's rows to one recipient, which form a *line*. Once it has refused a row, the later rows
-of that line wait without being submitted, until all such rows are read again in their order.
+A kill order keeps the order of each sender's rows to one recipient, which form a *line*. Once it has refused a row, the later
+rows of that line wait without being submitted, until all such rows are read again in their order.
 """
 
 from __future__ import annotations
@@ -19,7 +19,6 @@ import msgspec
 from aip.base.ids import is_channel, project_of, unversioned
 from aip.base.system import user_name
 from aip.consensus.postgres import inbox
-from aip.consensus.postgres.database import Connection
 from aip.errors import AIPError, Killed, PlatformUnavailable
 from aip.governance.kill import Fence
 from aip.messaging.states import Line
@@ -34,7 +33,7 @@ from ..ipc.platform_keys import credentials_of
 from ..records.name_resolution import resolve
 from ..records.platform import PlatformRecord
 from ..records.running import sockets_of
-from .machine import log
+from .machine import Machine, log
 
 # A row that a kill order refuses is tried this often, so that it follows the lift soon.
 KILLED_PAUSE_S_MAX = 5.0
@@ -42,13 +41,14 @@ LEAVE_WITHIN_S = 0.05
 
 
 class SentRows:
-    def __init__(self, connection: Connection, token: str, record: PlatformRecord) -> None:
+    def __init__(self, machine: Machine, token: str, record: PlatformRecord) -> None:
         def make() -> ClientCell:
             home, name = record.home, f"client-{os.getpid()}-{os.urandom(3).hex()}"
             fence = Fence(stores.KILL.at(home))
             return ClientCell(sockets_of(record), name, fence, record.in_force, credentials_of(home))
 
-        self._connection, self._token, self._home = connection, token, record.home
+        self._connection, self._token, self._home = machine.connection, token, record.home
+        self._machine = machine
         self._cell = OnDemandCell(make)
         # The refusals of the lines that wait for a kill order. A new holder finds all rows due, so it needs no earlier ones.
         self._killed: dict[Line, Killed] = {}
@@ -67,7 +67,10 @@ class SentRows:
         """Submit all rows that are due. Raises `PlatformUnavailable`, after which the rows are still there."""
         if self._killed and await inbox.wake_together(self._connection, Killed.code):
             self._killed.clear()
-        while rows := await inbox.read(self._connection, inbox.MESSAGE):
+        # A newer release asks for the platform before it writes a row, so this order of questions leaves its rows to it.
+        while (
+            rows := await inbox.read(self._connection, inbox.MESSAGE)
+        ) and not await self._machine.is_asked():
             async with self._cell as cell:
                 types = await cell.registry.types()
                 refused = await self._submit(cell, {row.id: self._message(cell, types, row) for row in rows})

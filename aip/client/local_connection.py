@@ -154,6 +154,8 @@ class LocalConnection:
     test_home: ClassVar[Home | None] = None
     # A worker of an embedding application sets this. It tells whether a platform may take this process's requests yet.
     _is_served: ClassVar[Callable[[PlatformRecord | None], bool] | None] = None
+    # Such a worker also sets this, for a send in a transaction. It keeps an older release from taking the message.
+    _ask: ClassVar[Callable[[], None] | None] = None
     # The databases of the folders that are caches, for all clients of this process.
     _databases: ClassVar[dict[Home, DatabaseTie]] = {}
     _is_of_default_home = False

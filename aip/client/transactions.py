@@ -24,6 +24,7 @@ from ..consensus.postgres.database import Database
 from ..errors import UsageError
 from ..runtime import codec
 from ..storage.settings import DATABASE_KEY, DATABASE_SCHEMA, DEFAULT_LIMITS
+from .local_connection import LocalConnection
 from .typed_results import check_sent
 
 # The condition keeps a message out of another installation's schema, whose holder could not decrypt it.
@@ -50,6 +51,8 @@ class _Row:
         self, by: str, target: str, message: str | Mapping[str, Any], capability: str, key: str
     ) -> None:
         check_sent(message)
+        if ask := LocalConnection._ask:
+            ask()
         id, self._database = new_id("m", time.time(), random.SystemRandom()), Database.at("")
         self.id = None if key else id
         sent = inbox.Sent(id, by, target, codec.encode(message, DEFAULT_LIMITS), capability, key)

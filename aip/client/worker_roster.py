@@ -176,6 +176,10 @@ class Roster:
         """Return `entries`, or an empty list without testing any lock if all have this worker's release."""
         return self.entries() if any(entry.release != self.own.release for entry in self._listed()) else []
 
+    def is_asked(self) -> bool:
+        """Return whether a worker of a newer release asks for the platform."""
+        return any(entry.state == ASKS for entry in newer_than(self.own, self.rivals()))
+
     def enter(
         self, plan: str, release: str, folder: str, *, is_replacement: bool = False, ticket: int = 0
     ) -> None:

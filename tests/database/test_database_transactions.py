@@ -161,3 +161,13 @@ def test_an_erasure_deletes_a_persons_rows_and_names_those_that_mention_them(mac
     assert erasure.returncode == 4
     machines.sql(kept["remedy"].partition(": ")[2])
     assert machines.sql("SELECT id FROM {schema}.inbox") == [(2,)]
+
+
+def test_a_message_from_a_new_release_is_handled_by_that_release(machines):
+    machines.start("a")
+    never_asks = "import aip.client.embedded.worker as worker, psycopg; worker.ASK_AFTER_S = 3600; "
+    new = machines.start("b", "two", never_asks + EMBED)
+    connection = "psycopg.connect(os.environ['AIP_DATABASE_URL'], autocommit=True)"
+    id = new.ask(f"platform.in_transaction({connection}).send('shop.till/a', {{}}, 'edition')")
+    until(lambda: not refusals(machines))
+    assert until(lambda: eval(new.ask(f"[platform.message({id!r})['answer']]"))[0]) == "two"

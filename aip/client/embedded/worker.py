@@ -113,6 +113,7 @@ class Worker:
                     hint="call aip.embed once, and reach it elsewhere with aip.connect()",
                 )
             Worker.current, Home.embedded, LocalConnection._is_served = self, home, self._is_served
+            LocalConnection._ask = self._ask
         try:
             try:
                 self._enter()  # The first import is made in the caller's thread, which may be importing the same modules.
@@ -148,7 +149,7 @@ class Worker:
             if self._attachment is not None:
                 self._attachment.close()
             self._opened.close()
-            Worker.current = Home.embedded = LocalConnection._is_served = None
+            Worker.current = Home.embedded = LocalConnection._is_served = LocalConnection._ask = None
 
     def _is_served(self, record: PlatformRecord | None) -> bool:
         """Return whether a request may go to this platform now. Raises `PlatformUnavailable` if waiting would not help."""
@@ -163,6 +164,19 @@ class Worker:
         self._ask_at_s = 0.0
         self._look_now.set()
         return False
+
+    def _ask(self) -> None:
+        """Ask an older release for the platform, without waiting. Its holder takes no message from the inbox after this."""
+        if (
+            self._attachment
+            and self._has_entered
+            and not self._served_by
+            and self._roster.own.state != FAILED
+        ):
+            # A message must be sent even if the folder or AIP's own connection fails.
+            with suppress(OSError, PlatformUnavailable):
+                self._roster.set_state(ASKS)
+                self._attachment.thread.run(self._attachment.machine.announce(at_once=True))
 
     def _enter(self) -> None:
         """Import the application's code, and join its workers."""
@@ -377,7 +391,7 @@ class Worker:
             self._settle(self._served_by)
             while not host.has_failed and self._pause(is_served=True):
                 host.check_files()
-                if any(entry.state == ASKS for entry in newer_than(roster.own, roster.rivals())):
+                if roster.is_asked():
                     _log.info("this worker hands the platform over to a newer release")
                     return
 
@@ -415,7 +429,7 @@ def _after_fork() -> None:
     worker, Worker.current, Worker._opening = Worker.current, None, threading.Lock()
     if worker is not None:
         Worker._inherited.append(worker)
-        LocalConnection._is_served = None
+        LocalConnection._is_served = LocalConnection._ask = None
         worker._roster.leave()
         if (record := read_record(worker.home)) is not None:
             drop_inherited(worker.home, record)
