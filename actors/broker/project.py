@@ -97,6 +97,7 @@ class ProjectMessages:
             has_ended=lambda run: has_ended(home, run),
             pool_lock=partitions.pool_lock,
             admission=self.admission,
+            durable=self.journal.durable if broker.site.is_embedded else None,
         )
         self.turns = LiveTurns(self.messages.chats, self.delivery)
         self.files = PeopleFiles(stores.ATTACHMENTS.at(home) / name, is_own=partitions.has_folder)

@@ -9,14 +9,17 @@ from __future__ import annotations
 
 import asyncio
 import heapq
+import logging
 import random
 from collections.abc import Awaitable, Callable, Container, Coroutine, Mapping, Sequence
 from typing import Any, NamedTuple, TypeVar
 
+from msgspec.structs import replace
+
 from ..errors import AIPError, Cancelled, DeadlineExceeded, PlatformUnavailable, to_record
 from ..runtime.backoff import asked_in
 from ..runtime.journal.records import Record
-from . import approvals, retries, timers, views
+from . import approvals, poison_messages, retries, timers, views
 from .admission import Admission, Ticket
 from .message_limits import Written
 from .messages import Messages
@@ -30,6 +33,8 @@ ALARM_S_MAX = 60.0
 DUE_AT_ONCE = 100  # After this many due messages, the loop yields to other tasks.
 
 T = TypeVar("T")
+
+_log = logging.getLogger("aip.embedded")
 
 
 class PartlyRead(NamedTuple):
@@ -61,12 +66,16 @@ class Delivery:
         has_ended: Callable[[str], bool] = lambda run: False,
         pool_lock: PoolLock | None = None,
         admission: Admission | None = None,
+        durable: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
         """Set up the delivery of `messages`.
 
         `append` writes records to the journal, as `StateJournal` does. `send` makes one delivery attempt, and raises `AIPError`
         if that fails. `note` writes an audit event. Without `admission`, each message starts as soon as it is due.
+
+        `durable` waits for the journal. Pass it if the agents share this process, so that their crashes are counted.
         """
+        self._durable, self._opened_at = durable, clock()
         self._note = note
         self._has_ended = has_ended
         # The time of the next alarm; None if the alarm task is not running.
@@ -350,7 +359,7 @@ class Delivery:
                     return
             await self._attempt(message, progress)
         finally:
-            self._suspects.leave(message)
+            self._suspects.leave(message, progress)
 
     async def _unless_cancelled(self, id: str, work: Awaitable[T]) -> asyncio.Future[T]:
         """Wait for an attempt or a sleep, which `cancel` can end early, and return its future."""
@@ -370,7 +379,13 @@ class Delivery:
         # A message that is already `working` was interrupted by a crash.
         if self._messages.get(id)[1].state is not State.WORKING:
             self.write(self._messages.begin(id, self._clock()))
-        attempt = await self._unless_cancelled(id, self._send(message, began.answers))
+        elif self._durable and not self._count_interruption(message, began):
+            return
+        # A message from an earlier process may have crashed that process, so its start must outlast another crash.
+        is_old = self._durable and message.accepted_at < self._opened_at
+        attempt = await self._unless_cancelled(
+            id, (self._send_durably if is_old else self._send)(message, began.answers)
+        )
         if self._admission:
             self._admission.started(id)
         if self._messages.get(id)[1].state is not State.WORKING:
@@ -378,6 +393,8 @@ class Delivery:
                 attempt.exception()  # Retrieve the exception, or asyncio would log it.
             return  # The message was cancelled during the attempt.
         if self._is_cut and attempt.cancelled():
+            if poison_messages.interruptions(progress := self._messages.get(id)[1]):
+                self.write(self._messages.continued(id, replace(progress, error=None)))
             return
         error = PlatformUnavailable("the attempt was cut off") if attempt.cancelled() else attempt.exception()
         if error is None:
@@ -387,3 +404,21 @@ class Delivery:
             return
         failure = error if isinstance(error, AIPError) else AIPError(f"{type(error).__name__}: {error}")
         self.fail(id, failure, began)
+
+    def _count_interruption(self, message: Message, progress: MessageProgress) -> bool:
+        """Record that the last attempt has ended with its process, and return whether another one may begin."""
+        id, count = message.id, poison_messages.interruptions(progress) + 1
+        error = poison_messages.interrupted(message, count)
+        # The first interruption may have been a clean stop.
+        if count > 1:
+            _log.error("%s\n  %s", error, error.hint)
+        if count < poison_messages.INTERRUPTIONS_MAX:
+            self.write(self._messages.continued(id, replace(progress, error=to_record(error))))
+            return True
+        self._end_attempt(id, self._messages.move(id, State.FAILED, self._clock(), error=to_record(error)))
+        return False
+
+    async def _send_durably(self, message: Message, answers: bytes) -> bytes | PartlyRead:
+        assert self._durable
+        await self._durable()
+        return await self._send(message, answers)

@@ -17,6 +17,10 @@ suspect is recognised by its last error.
 Broker partitions do not see each other's attempts. So after its second failure, a suspect also needs a lock on the pool. Only
 one partition holds that lock at a time. Without the lock, the suspect could again run alongside a poison message from another
 partition.
+
+In an embedded platform, a crash also ends the broker, so no failure is recorded. The next broker finds the message `working`.
+Before it repeats the attempt, it journals an error that counts these *interruptions*. Any outcome replaces that error, and a
+clean stop removes it. Such suspects are isolated only from each other, in whichever pool, and fail at `INTERRUPTIONS_MAX`.
 """
 
 from __future__ import annotations
@@ -27,7 +31,7 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Any
 
-from ..base.ids import type_of
+from ..base.ids import type_of, unversioned
 from ..errors import AgentLost
 from .states import Message, MessageProgress
 
@@ -36,6 +40,9 @@ LOOK_S = 0.05
 # Messages that were running during two crashes are retried in groups, to find the one that causes the crashes. Each group is
 # one eighth of the messages still waiting. A thousand messages take about fifty groups.
 PARTS = 8
+# This is higher than the limit of failures, since each kill -9 and each lost lease interrupts all running attempts.
+INTERRUPTIONS_MAX = 10
+WHOLE_PROCESS = "*"  # The pool of all interrupted messages.
 
 # Tries to lock a pool. Returns the function that releases the lock, or None if another partition holds it.
 PoolLock = Callable[[str], Callable[[], None] | None]
@@ -58,17 +65,32 @@ class _Pool:
     release: Callable[[], None] | None = None  # Releases the pool's lock; None unless the lock is held.
 
 
+def interruptions(progress: MessageProgress) -> int:
+    """Return how many attempts in a row have ended with the broker's process, apart from the last one."""
+    error = progress.error
+    return int(error.details.get("interruptions", 0)) if error and error.code == AgentLost.code else 0
+
+
+def interrupted(message: Message, count: int) -> AgentLost:
+    return AgentLost(
+        f"message {message.id} to {unversioned(message.recipient)} ({message.capability}) was running at {count} ends of "
+        f"its process in a row; the limit is {INTERRUPTIONS_MAX}",
+        hint=f"if its handler crashes the process, mend that, and see `aip messages show {message.id}`",
+        interruptions=count,
+    )
+
+
 def _suspicion(progress: MessageProgress) -> Suspicion:
     error = progress.error
     # "returned" means that the process sent the call back without starting it, so the call cannot have caused the crash.
     if error is None or error.code != AgentLost.code or "returned" in error.details:
         return Suspicion.NONE
-    return Suspicion(min(progress.failures, Suspicion.LATER))
+    return Suspicion(min(interruptions(progress) or progress.failures, Suspicion.LATER))
 
 
-def _pool_name(message: Message) -> str:
+def _pool_name(message: Message, progress: MessageProgress) -> str:
     """Return the name of the recipient's pool, which is empty for a URL or a connector."""
-    return type_of(message.recipient).partition("@")[2]
+    return WHOLE_PROCESS if interruptions(progress) else type_of(message.recipient).partition("@")[2]
 
 
 class Suspects:
@@ -88,9 +110,9 @@ class Suspects:
     def enter(self, message: Message, progress: MessageProgress) -> asyncio.Future[None] | None:
         """Admit an attempt at `message`. Return None if it may begin now, or else a future to await first.
 
-        In both cases, call `leave` after the attempt.
+        In both cases, call `leave` with the same arguments after the attempt.
         """
-        if not (name := _pool_name(message)):
+        if not (name := _pool_name(message, progress)):
             return None
         if (pool := self._pools.get(name)) is None:
             pool = self._pools[name] = _Pool()
@@ -109,8 +131,8 @@ class Suspects:
             self._start_task(self._watch(name, pool))
         return turn
 
-    def leave(self, message: Message) -> None:
-        if (pool := self._pools.get(name := _pool_name(message))) is not None:
+    def leave(self, message: Message, progress: MessageProgress) -> None:
+        if (pool := self._pools.get(name := _pool_name(message, progress))) is not None:
             pool.running.pop(message.id, None)
             pool.waiting.pop(message.id, None)
             if not pool.running and not pool.is_watched:
