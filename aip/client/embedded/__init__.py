@@ -69,7 +69,7 @@ class Embedded:
     def problem(self) -> PlatformUnavailable | None:
         """Why this worker's agents do not run, for a health page. It is None while they run, and during an ordinary takeover.
 
-        It also names an outage of the database, for whose end requests wait.
+        It also names a frozen holder on this machine and an outage of the database, during which requests wait.
         """
         if self._opened is None:
             return PlatformUnavailable("the platform is not open", hint="call `open()`")

@@ -21,10 +21,13 @@ from concurrent.futures import Future, ThreadPoolExecutor, wait  # noqa: F401 - 
 from contextlib import ExitStack, suppress
 from typing import TYPE_CHECKING, ClassVar
 
+from aip.actors.clients.orchestrator import OrchestratorClient
 from aip.actors.ipc.paths import NodePaths
 from aip.actors.launch.embedded import HostType, drop_inherited, holding, import_platform
 from aip.actors.launch.embedded_host import EmbeddedHost
 from aip.actors.launch.launcher import refuse_cache
+from aip.actors.records.frozen import SILENT_S, is_alive
+from aip.actors.records.health import read_pulses
 from aip.actors.records.platform import OutOfReach, PlatformRecord, read_record
 from aip.actors.records.running import find
 
@@ -132,12 +135,23 @@ class Worker:
         return not self._ready.done()
 
     def outage(self) -> PlatformUnavailable | None:
-        """Return why the database is away. Requests wait for its return, whereas a `problem` makes them fail."""
-        if self._attachment is None:
-            return None
+        """Return why the holder or the database is away. Requests wait for that, whereas a `problem` makes them fail."""
+        if (frozen := self._frozen_holder()) or self._attachment is None:
+            return frozen
         from aip.actors.database.machine import outage_of
 
         return outage_of(self.home)
+
+    def _frozen_holder(self) -> PlatformUnavailable | None:
+        """Return an error if another process on this machine holds the platform, and has no heartbeat."""
+        with suppress(OSError):
+            for pulse in read_pulses(self.home.platform / "health", [OrchestratorClient.process]):
+                if pulse.silent_s() > SILENT_S and pulse.pid != os.getpid() and is_alive(pulse):
+                    return PlatformUnavailable(
+                        f"process {pulse.pid} holds the platform in {self.home.root} and is frozen, so requests wait",
+                        hint="end that process, and another worker takes over",
+                    )
+        return None
 
     def close(self) -> None:
         if Worker.current is self:
@@ -284,6 +298,7 @@ class Worker:
     def _await_turn(self) -> None:
         """Stand by until the platform is free and no newer release claims it, or until this worker closes."""
         roster, vacant_at_s = self._roster, time.monotonic() + VACANT_AFTER_S
+        frozen = None
         while True:
             is_free = self._attachment is None or self._attachment.look()
             newer = newer_than(roster.own, rivals := roster.rivals())
@@ -300,6 +315,9 @@ class Worker:
                 if is_outranked or not is_free:
                     raise
                 return  # `holding` gives that holder time to end, or to restore its files.
+            was_frozen, frozen = frozen, self._frozen_holder()
+            if frozen and not was_frozen:
+                _log.error("%s\n  %s", frozen, frozen.hint)
             if record is not None:
                 self._stand_by(record, is_outranked)
                 vacant_at_s = time.monotonic() + VACANT_AFTER_S
