@@ -172,7 +172,29 @@ rules: policy/rules.yaml
     assert all((bundle / "handbook/a.md").exists() for bundle in bundles(tmp_path))
 
 
-def test_a_start_warns_of_a_waiting_run_that_keeps_older_rules(tmp_path, caplog):
+OUTER = """
+apiVersion: aip/v2
+kind: Plan
+metadata: {name: outer}
+"""
+SERVICE = OUTER + 'agents: {till: {use: "capped_till:Till"}}\n'
+
+
+@pytest.mark.parametrize(
+    ("outer", "embedded", "submitted"),
+    [
+        ("", "plan.yaml", "plan.yaml"),
+        (SERVICE, "outer.yaml", "plan.yaml"),
+        (
+            OUTER + "tasks: {wait: {gate: {question: Go}}, job: {needs: [wait], plan: plan.yaml}}",
+            "outer.yaml",
+            "outer.yaml",
+        ),
+        (SERVICE + "schedules: {nightly: {cron: '0 3 1 1 *', plan: plan.yaml}}", "outer.yaml", ""),
+    ],
+    ids=["own plan", "beside a service", "inner plan", "schedule of a service"],
+)
+def test_a_start_warns_of_a_waiting_run_that_keeps_older_rules(tmp_path, caplog, outer, embedded, submitted):
     plan = """
 apiVersion: aip/v2
 kind: Plan
@@ -184,12 +206,15 @@ tasks:
   pay: {needs: [sign], agent: till, capability: pay, with: {usd: 400}}
 """
     till = "import aip\nclass Till(aip.Agent):\n    @aip.capability\n    def pay(self, usd: int) -> None: ..."
-    file, run = tmp_path / "app" / "plan.yaml", ""
+    folder, run = tmp_path / "app", ""
     for limit in ("1000", "1000", "100"):
-        write(file.parent, {"plan.yaml": plan.replace("LIMIT", limit), "capped_till.py": till})
-        with aip.embed(file, home=tmp_path / "home") as platform:
-            run = run or platform.submit(file, {})
-        assert ("do not bind" in caplog.text) == (limit == "100")
+        write(
+            folder, {"plan.yaml": plan.replace("LIMIT", limit), "capped_till.py": till, "outer.yaml": outer}
+        )
+        with aip.embed(folder / embedded, home=tmp_path / "home") as platform:
+            run = run or (submitted and platform.submit(folder / submitted, {}))
+        # An update of a service replaces its schedules.
+        assert ("do not bind" in caplog.text) == (limit == "100" and bool(run))
     assert run in caplog.text
 
 

@@ -23,7 +23,7 @@ from aip.actors.records.run_spec import RunSpec
 from ...agent import Agent
 from ...compute.bundle import some_names
 from ...compute.imported_code import ImportedCode
-from ...errors import AIPError, Killed, Unavailable, UsageError
+from ...errors import AIPError, Killed, Unavailable, UsageError, UserError
 from ...orchestration.machine.run_lifecycle import ENDED, RunState
 from ...orchestration.parse import parse
 from ...orchestration.stored_runs import last_view
@@ -32,10 +32,11 @@ from ...runtime.turns.frameworks import EARLIER_TOOLS, watch_imports
 from ...storage.settings import DATABASE_SCHEMA, DEFAULT_LIMITS, Home
 from ..deployment import build, plan_code
 from ..deployment.move_to_ray import templates, unfinished_runs
+from ..deployment.plan_rules import checked_rules
 from ..interface import whoami
 from ..local import Platform
 from ..worker_roster import short_hash
-from .release import Release
+from .release import Release, plans_of
 
 PlanSource = str | os.PathLike[str] | Mapping[str, Any]
 
@@ -151,11 +152,28 @@ class Application:
                 threading.Thread(
                     target=self._deploy_after, args=arguments, name="aip-deploy", daemon=True
                 ).start()
+            else:
+                self._warn_of_older_rules(spec)  # The update has replaced the service's schedules by now.
 
     def _warn_of_older_rules(self, spec: RunSpec) -> None:
-        runs = [*unfinished_runs(self.home), *templates(self.home)]
-        own = (run for run in runs if (run.project, run.plan) == (spec.project, spec.plan))
-        if older := [run.run for run in own if run.rules != spec.rules]:
+        """Compare the rules of unfinished work with those that its plans have in this release."""
+        runs, folder = [*unfinished_runs(self.home), *templates(self.home)], self.code.folder
+        runs = [run for run in runs if not run.project and not (spec.serves and _is_same_service(run, spec))]
+        plans = [parse(self.source, self.file)]
+        for name in {Path(run.plan_file).name for run in runs}:
+            with suppress(UserError):  # The release no longer has this plan, or cannot submit it.
+                plans.insert(0, parse(build.read_plan(folder / name), name))
+        rules = {
+            each.name: checked_rules(each, path.name, folder / path.parent, folder, None)[0]
+            for plan in plans
+            for path, each in plans_of(plan, Path(Path(self.file).name), folder, set())
+        }
+
+        def is_older(run: RunSpec) -> bool:
+            own = run.rules or b""
+            return rules.get(run.plan, own) != own or any(map(is_older, run.plans.values()))
+
+        if older := [run.run for run in runs if is_older(run)]:
             _log.warning(
                 "the new rules of %s do not bind its earlier runs, schedules and published plans, which keep their own: %s; "
                 "begin these anew, or put the limit into the policy",

@@ -103,14 +103,14 @@ def _installed_packages() -> list[str]:
     return sorted(path.name for folder in site.getsitepackages() for path in Path(folder).glob("*.dist-info"))
 
 
-def _plans(plan: Plan, name: Path, folder: Path, seen: set[str]) -> Iterator[tuple[Path, Plan]]:
+def plans_of(plan: Plan, name: Path, folder: Path, seen: set[str]) -> Iterator[tuple[Path, Plan]]:
     """Yield a plan and those that its tasks and schedules run, each with its relative path."""
     yield name, plan
     for inner in (os.path.normpath(name.parent / file) for file in inner_files(plan)):
         if inner not in seen:
             seen.add(inner)
             with suppress(UserError):  # The check of the plan reports this mistake with its place.
-                yield from _plans(parse(build.read_plan(folder / inner), inner), Path(inner), folder, seen)
+                yield from plans_of(parse(build.read_plan(folder / inner), inner), Path(inner), folder, seen)
 
 
 def _select(
@@ -124,7 +124,7 @@ def _select(
                 f"files: there is no {file} in {folder}", hint="name a file or folder in the plan's folder"
             )
     chosen, outside = Selection(str(folder), [".", "src"], [], [*files], []), list[Selection]()
-    for path, each in _plans(plan, Path(name), folder, set()):
+    for path, each in plans_of(plan, Path(name), folder, set()):
         if lacking := missing_extras(each, {}):
             raise build.invalid(str(path), lacking)
         names = [path.name, *BESIDE, *([each.rules.file] if each.rules and each.rules.file else [])]
