@@ -7,7 +7,7 @@ import sys
 import psycopg
 import psycopg2
 import pytest
-from database_machines import EMBED, until
+from database_machines import EMBED, TILL, until
 from sqlalchemy import create_engine, event
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
@@ -171,3 +171,18 @@ def test_a_message_from_a_new_release_is_handled_by_that_release(machines):
     id = new.ask(f"platform.in_transaction({connection}).send('shop.till/a', {{}}, 'edition')")
     until(lambda: not refusals(machines))
     assert until(lambda: eval(new.ask(f"[platform.message({id!r})['answer']]"))[0]) == "two"
+
+
+@pytest.mark.nightly
+def test_a_message_that_ends_each_holder_is_counted_in_the_database(machines, platform):
+    machines.code(till=TILL + "\n    @aip.capability\n    def poison(self) -> None:\n        os._exit(9)\n")
+    machines.start("a").stop()
+    send(machines, platform, ("shop.till/a", {}, "poison"), order(1))
+    program = "import aip.messaging.poison_messages as poison; poison.INTERRUPTIONS_MAX = 2; " + EMBED
+    for _ in range(5):
+        worker = machines.begin("a", program=program)
+        until(lambda worker=worker: machines.paid or worker.process.poll())
+        if machines.paid:
+            break
+    assert machines.paid == [1]
+    assert "(poison) was running at 2 ends" in worker.log

@@ -7,13 +7,14 @@ import copy
 import random
 from collections import Counter
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 
 import pytest
 from simulation.clock import VirtualLoop
 
 from aip.errors import AgentLost
 from aip.messaging import ENDED, Delivery, Message, Messages, State
-from aip.messaging.poison_messages import APART_S
+from aip.messaging.poison_messages import APART_S, INTERRUPTIONS_MAX
 
 RESTART_S = 3.0
 
@@ -166,5 +167,46 @@ def test_a_broker_that_stops_begins_no_waiting_message() -> None:
         world.delivery.hold()
         assert await world.ends() == {State.DONE: 1}
         assert "next" not in world.began
+
+    play(story)
+
+
+@pytest.mark.parametrize("is_clean", [False, True])
+def test_only_the_message_that_keeps_ending_an_embedded_broker_fails(is_clean: bool) -> None:
+    messages = Messages()
+
+    async def live() -> None:
+        now, ended, tasks = asyncio.get_running_loop().time, asyncio.Event(), []
+
+        async def send(message: Message, answers: bytes) -> bytes:
+            await asyncio.sleep(1 if message.id == "bad" else 2)
+            if message.id == "bad":
+                ended.set()
+                await asyncio.Future()
+            return b"\xc0"
+
+        delivery = Delivery(
+            messages,
+            lambda *_: None,
+            send,
+            clock=now,
+            rng=random.Random(0),
+            start_task=lambda work: tasks.append(asyncio.ensure_future(work)),
+            durable=lambda: asyncio.sleep(0),
+        )
+        for id in () if "bad" in messages else ("beside", "bad"):
+            delivery.write(*messages.accept(Message(id, "a/b", f"clerk@{id}/a", "do", b"\x80", now())))
+        delivery.serve_all()
+        with suppress(TimeoutError):
+            await asyncio.wait_for(ended.wait(), 60)
+        for stop in [delivery.cut] if is_clean else [task.cancel for task in tasks]:
+            stop()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def story(_: World) -> None:
+        for _ in range(INTERRUPTIONS_MAX + 1):
+            await live()
+        states = [messages.get(id)[1].state for id in ("beside", "bad")]
+        assert states == ([State.WORKING] * 2 if is_clean else [State.DONE, State.FAILED])
 
     play(story)
