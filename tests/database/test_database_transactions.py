@@ -7,7 +7,7 @@ import sys
 import psycopg
 import psycopg2
 import pytest
-from database_machines import until
+from database_machines import EMBED, TILL, until
 from sqlalchemy import create_engine, event
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
@@ -109,3 +109,80 @@ async def test_a_thing_that_has_no_transaction_of_the_clients_kind_is_refused(da
     with psycopg.connect(database.url) as connection, pytest.raises(psycopg.errors.UndefinedTable) as raised:
         platform.in_transaction(connection).send(*order(1))
     assert "AIP's own database" in raised.value.__notes__[0]
+
+
+def send(machines, platform, *messages):
+    with psycopg.connect(machines.database.url) as connection:
+        for message in messages:
+            platform.in_transaction(connection).send(*message)
+
+
+def refusals(machines):
+    return [refusal for (refusal,) in machines.sql("SELECT refusal FROM {schema}.inbox ORDER BY id")]
+
+
+# The order is lifted just after the broker has refused the message that is the first of a batch.
+LIFTS_IN_A_BATCH = """
+from aip.actors.broker.guard import BrokerGuard
+from aip.governance.kill import KillOrder, operations
+checked, lifts = BrokerGuard.checked, []
+def check(guard, alike):
+    first = checked(guard, alike[:1])
+    if lifts:
+        operations.fence_of(platform.home).write(KillOrder(lifts.pop(), 0.0, "user:ada", "", lifted=True))
+    return first + (checked(guard, alike[1:]) if alike[1:] else [])
+BrokerGuard.checked = check
+"""
+
+
+def test_messages_keep_their_order_across_a_kill_order(machines, platform):
+    holder = machines.start("a", program=LIFTS_IN_A_BATCH + EMBED)
+    holder.ask("platform.kill('shop.till/a')")
+    holder.ask("lifts.extend(operations.fence_of(platform.home).orders().standing)")
+    send(machines, platform, order(1), order(2))
+    until(lambda: refusals(machines)[:1] == ["refused.killed"])
+    # The order is lifted by now, and the refused rows are in a long pause.
+    machines.sql("UPDATE {schema}.inbox SET due_at = now() + interval '1 h'")
+    send(machines, platform, order(3))
+    until(lambda: 3 in machines.paid)
+    assert machines.paid == [1, 2, 3]
+
+
+def test_an_erasure_deletes_a_persons_rows_and_names_those_that_mention_them(machines, platform, monkeypatch):
+    machines.start("a")
+    ada = "ada@example.org"
+    send(machines, platform, ("misspelt/a", {"to": ada}), ("misspelt/a", {"to": "bob@example.org"}))
+    monkeypatch.setattr("aip.client.interface.whoami", lambda: f"user:{ada}")
+    send(machines, platform, ("misspelt/a", "Hello"))
+    until(lambda: all(refusals(machines)))
+    erasure = machines.aip("a", "erase", ada, "--yes", "-o", "json")
+    assert machines.sql("SELECT id FROM {schema}.inbox ORDER BY id") == [(1,), (2,)]
+    [kept] = json.loads(erasure.stdout)["kept"]
+    assert erasure.returncode == 4
+    machines.sql(kept["remedy"].partition(": ")[2])
+    assert machines.sql("SELECT id FROM {schema}.inbox") == [(2,)]
+
+
+def test_a_message_from_a_new_release_is_handled_by_that_release(machines):
+    machines.start("a")
+    never_asks = "import aip.client.embedded.worker as worker, psycopg; worker.ASK_AFTER_S = 3600; "
+    new = machines.start("b", "two", never_asks + EMBED)
+    connection = "psycopg.connect(os.environ['AIP_DATABASE_URL'], autocommit=True)"
+    id = new.ask(f"platform.in_transaction({connection}).send('shop.till/a', {{}}, 'edition')")
+    until(lambda: not refusals(machines))
+    assert until(lambda: eval(new.ask(f"[platform.message({id!r})['answer']]"))[0]) == "two"
+
+
+@pytest.mark.nightly
+def test_a_message_that_ends_each_holder_is_counted_in_the_database(machines, platform):
+    machines.code(till=TILL + "\n    @aip.capability\n    def poison(self) -> None:\n        os._exit(9)\n")
+    machines.start("a").stop()
+    send(machines, platform, ("shop.till/a", {}, "poison"), order(1))
+    program = "import aip.messaging.poison_messages as poison; poison.INTERRUPTIONS_MAX = 2; " + EMBED
+    for _ in range(5):
+        worker = machines.begin("a", program=program)
+        until(lambda worker=worker: machines.paid or worker.process.poll())
+        if machines.paid:
+            break
+    assert machines.paid == [1]
+    assert "(poison) was running at 2 ends" in worker.log

@@ -21,10 +21,13 @@ from concurrent.futures import Future, ThreadPoolExecutor, wait  # noqa: F401 - 
 from contextlib import ExitStack, suppress
 from typing import TYPE_CHECKING, ClassVar
 
+from aip.actors.clients.orchestrator import OrchestratorClient
 from aip.actors.ipc.paths import NodePaths
 from aip.actors.launch.embedded import HostType, drop_inherited, holding, import_platform
 from aip.actors.launch.embedded_host import EmbeddedHost
 from aip.actors.launch.launcher import refuse_cache
+from aip.actors.records.frozen import SILENT_S, is_alive
+from aip.actors.records.health import read_pulses
 from aip.actors.records.platform import OutOfReach, PlatformRecord, read_record
 from aip.actors.records.running import find
 
@@ -113,6 +116,7 @@ class Worker:
                     hint="call aip.embed once, and reach it elsewhere with aip.connect()",
                 )
             Worker.current, Home.embedded, LocalConnection._is_served = self, home, self._is_served
+            LocalConnection._ask = self._ask
         try:
             try:
                 self._enter()  # The first import is made in the caller's thread, which may be importing the same modules.
@@ -131,12 +135,23 @@ class Worker:
         return not self._ready.done()
 
     def outage(self) -> PlatformUnavailable | None:
-        """Return why the database is away. Requests wait for its return, whereas a `problem` makes them fail."""
-        if self._attachment is None:
-            return None
+        """Return why the holder or the database is away. Requests wait for that, whereas a `problem` makes them fail."""
+        if (frozen := self._frozen_holder()) or self._attachment is None:
+            return frozen
         from aip.actors.database.machine import outage_of
 
         return outage_of(self.home)
+
+    def _frozen_holder(self) -> PlatformUnavailable | None:
+        """Return an error if another process on this machine holds the platform, and has no heartbeat."""
+        with suppress(OSError):
+            for pulse in read_pulses(self.home.platform / "health", [OrchestratorClient.process]):
+                if pulse.silent_s() > SILENT_S and pulse.pid != os.getpid() and is_alive(pulse):
+                    return PlatformUnavailable(
+                        f"process {pulse.pid} holds the platform in {self.home.root} and is frozen, so requests wait",
+                        hint="end that process, and another worker takes over",
+                    )
+        return None
 
     def close(self) -> None:
         if Worker.current is self:
@@ -148,7 +163,7 @@ class Worker:
             if self._attachment is not None:
                 self._attachment.close()
             self._opened.close()
-            Worker.current = Home.embedded = LocalConnection._is_served = None
+            Worker.current = Home.embedded = LocalConnection._is_served = LocalConnection._ask = None
 
     def _is_served(self, record: PlatformRecord | None) -> bool:
         """Return whether a request may go to this platform now. Raises `PlatformUnavailable` if waiting would not help."""
@@ -163,6 +178,19 @@ class Worker:
         self._ask_at_s = 0.0
         self._look_now.set()
         return False
+
+    def _ask(self) -> None:
+        """Ask an older release for the platform, without waiting. Its holder takes no message from the inbox after this."""
+        if (
+            self._attachment
+            and self._has_entered
+            and not self._served_by
+            and self._roster.own.state != FAILED
+        ):
+            # A message must be sent even if the folder or AIP's own connection fails.
+            with suppress(OSError, PlatformUnavailable):
+                self._roster.set_state(ASKS)
+                self._attachment.thread.run(self._attachment.machine.announce(at_once=True))
 
     def _enter(self) -> None:
         """Import the application's code, and join its workers."""
@@ -270,6 +298,7 @@ class Worker:
     def _await_turn(self) -> None:
         """Stand by until the platform is free and no newer release claims it, or until this worker closes."""
         roster, vacant_at_s = self._roster, time.monotonic() + VACANT_AFTER_S
+        frozen = None
         while True:
             is_free = self._attachment is None or self._attachment.look()
             newer = newer_than(roster.own, rivals := roster.rivals())
@@ -286,6 +315,9 @@ class Worker:
                 if is_outranked or not is_free:
                     raise
                 return  # `holding` gives that holder time to end, or to restore its files.
+            was_frozen, frozen = frozen, self._frozen_holder()
+            if frozen and not was_frozen:
+                _log.error("%s\n  %s", frozen, frozen.hint)
             if record is not None:
                 self._stand_by(record, is_outranked)
                 vacant_at_s = time.monotonic() + VACANT_AFTER_S
@@ -377,7 +409,7 @@ class Worker:
             self._settle(self._served_by)
             while not host.has_failed and self._pause(is_served=True):
                 host.check_files()
-                if any(entry.state == ASKS for entry in newer_than(roster.own, roster.rivals())):
+                if roster.is_asked():
                     _log.info("this worker hands the platform over to a newer release")
                     return
 
@@ -415,7 +447,7 @@ def _after_fork() -> None:
     worker, Worker.current, Worker._opening = Worker.current, None, threading.Lock()
     if worker is not None:
         Worker._inherited.append(worker)
-        LocalConnection._is_served = None
+        LocalConnection._is_served = LocalConnection._ask = None
         worker._roster.leave()
         if (record := read_record(worker.home)) is not None:
             drop_inherited(worker.home, record)
