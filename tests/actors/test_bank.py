@@ -410,7 +410,7 @@ async def test_the_policy_decides_on_the_buyer(client: Client, order, tmp_path: 
         f'decision := {decision} if input.subject.tenant == "beta"\n'
     )
     rollout.activate(client.made.site.home, folder)
-    assert await order("k") == "refused.policy"
+    assert await order("k") == ("refused.denied" if "approval" in decision else "refused.policy")
     assert (await client.ask("statement", project="beta"))["usd_micro"] == 100
 
 
