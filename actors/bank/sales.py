@@ -21,12 +21,12 @@ import os
 import time
 from collections.abc import Awaitable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
 from aip.base.formats.amounts import dollars
-from aip.base.ids import CALLS, project_account, sender_of, well_known
+from aip.base.ids import CALLS, project_account
 from aip.economy.bank import Entry, account_of
 from aip.errors import PlatformUnavailable, Refused, UsageError
 from aip.governance.kill import Level
@@ -34,9 +34,7 @@ from aip.governance.kill.check import refusal
 from aip.governance.projects import ProjectStore
 from aip.governance.projects.project import Offer, Project
 from aip.results.bank import Sold
-from aip.runtime import codec
 from aip.runtime.guard.credential import Claims
-from aip.runtime.new_message import NewMessage
 
 from ..base.process import Process
 from ..clients.bank import BankClient
@@ -46,10 +44,8 @@ from ..ipc.platform_keys import credentials_of
 from ..ipc.request import handles
 from ..records.name_resolution import resolve_type
 from .books import StoredBooks
+from .buyer_guard import BuyerGuard
 from .stakes import PromiseBroken, Stakes
-
-if TYPE_CHECKING:
-    from ..broker.guard import BrokerGuard
 
 TIMEOUT_S_MAX = 3_600.0  # The maximum timeout of a sale. It equals the limit for one delivery attempt.
 GRACE_S = 30.0  # Money stays reserved for this long after the call's timeout.
@@ -74,8 +70,7 @@ class Sales:
         self.projects = ProjectStore(bank.site.home)
         self.cell = OnDemandCell(self._client)
         self.stakes = Stakes(bank, books, self.projects)
-        self._guard: BrokerGuard | None = None
-        self._opening = asyncio.Lock()
+        self._guard = BuyerGuard(bank)
         self._running: dict[str, asyncio.Task[Any] | None] = {}  # The task of each sale in progress.
         self._types: dict[tuple[str, str], tuple[str, float]] = {}  # (name, project) -> (type, expiry time)
 
@@ -104,7 +99,8 @@ class Sales:
                 raise refusal(order)
         seller, sold = self.projects.page().offer(offer, buyer)
         if credential:
-            await self._check(offer, buyer, arguments, by, credential)
+            tenant = self.projects.page().project(buyer).tenant
+            await self._guard.check(offer, tenant, arguments, by, credential, timeout_s)
         timeout_s = min(timeout_s, TIMEOUT_S_MAX)
         name = _name(buyer, offer, key)
         id, is_paid = self._payment(name)
@@ -149,24 +145,6 @@ class Sales:
                 "bank.sale", offer, {"buyer": buyer, "usd_micro": sold.usd_micro, "by": by, "id": id}
             )
         return {"answer": answer, "usd_micro": 0 if is_paid else sold.usd_micro}
-
-    async def _check(
-        self, offer: str, buyer: str, arguments: Mapping[str, Any], by: str, credential: str
-    ) -> None:
-        """Let the guard check a client's order, as a call of `buy` at `offer/PROJECT.NAME` in the buyer's project."""
-        tenant = self.projects.page().project(buyer).tenant
-        address = f"{well_known('offer', tenant)}/{offer.replace('/', '.')}"
-        payload = codec.encode(arguments, self._bank.site.limits)
-        async with self._opening:
-            if self._guard is None:
-                # The import is late, since only the orders of clients need the policy engine.
-                from ..broker.guard import BrokerGuard, TypeCache
-
-                await (guard := BrokerGuard(self._bank, TypeCache(self._bank.peers))).open()
-                self._guard = guard
-        self._guard.check_call(
-            NewMessage(sender_of(by), address, payload, "buy", tenant=tenant, credential=credential)
-        )
 
     @handles(BankClient.quote)
     async def _quote(self, offer: str, buyer: str) -> int:

@@ -30,7 +30,7 @@ from aip.base.ids import (
     unversioned,
     well_known,
 )
-from aip.errors import AIPError, ApprovalNeeded, Denied, NotFound, PlatformUnavailable, from_record, to_record
+from aip.errors import AIPError, ApprovalNeeded, NotFound, PlatformUnavailable, from_record, to_record
 from aip.message import is_message
 from aip.messaging import Message, NewMessage, addressed
 from aip.messaging.addresses import is_url
@@ -269,29 +269,6 @@ class BrokerGuard:
         )
         self._check(message, judged_recipient(message.recipient, message.tenant), credential, now, approved)
         return credential
-
-    def check_call(self, new: NewMessage) -> None:
-        """Raise the guard's refusal of a client's request that no agent receives. Such a request cannot wait for an approval."""
-        now = self._broker.clock()
-        message = Message(
-            new_id("m", now, self._broker.rng),
-            new.sender,
-            new.recipient,
-            new.capability,
-            new.payload,
-            now,
-            tenant=new.tenant,
-            credential=new.credential,
-        )
-        try:
-            self._check(message, new.recipient, new.credential, now)
-        except ApprovalNeeded:
-            refusal = Denied(
-                f"the policy wants an approval of {new.capability}, for which this request cannot wait",
-                hint="let an agent of a plan make the call",
-            )
-            self._note_refusal(message, refusal)
-            raise refusal from None
 
     def rules_labels(self, message: Message) -> tuple[tuple[str, str], ...]:
         """Return the label that identifies the current rules of the sender's plan.
