@@ -424,7 +424,7 @@ class Platform(LocalConnection, PlatformAPI):
             continue_own_agents(self, spec)
         if not update:
             return self.get(self.orchestrator.submit(spec, self.is_bound))
-        from .deployment.removed_agents import timer_warnings
+        from .deployment.update_warnings import timer_warnings
 
         updated = self.orchestrator.update(spec, self.is_bound, of_others, is_watched=self.watches_updates)
         self._warn(timer_warnings(self, run := self.get(updated)))

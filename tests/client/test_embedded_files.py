@@ -218,6 +218,17 @@ tasks:
     assert run in caplog.text
 
 
+def test_a_start_warns_of_a_capability_that_cannot_read_its_earlier_records(tmp_path):
+    till = "import aip\nclass Till(aip.Agent):\n    @aip.capability({})\n    async def pay(self) -> None: ..."
+    program = "import aip\nwith aip.embed('plan.yaml', home='../home'): pass"
+    for marks, is_warned in ("", False), ("durable=True", False), ("", True), ("effect=True", True):
+        write(tmp_path / "app", {"plan.yaml": SERVICE, "capped_till.py": till.format(marks)})
+        done = subprocess.run(
+            [sys.executable, "-c", program], cwd=tmp_path / "app", capture_output=True, text=True, check=True
+        )
+        assert ("till.pay has changed its `effect=` or `durable=`" in done.stderr) == is_warned
+
+
 def test_a_command_submits_another_plan_of_the_folder_until_the_code_changes(tmp_path, start):
     files = {"job.yaml": JOB, "job-rules.yaml": "rules: []", "jobs.py": CLERK, "texts/greeting.txt": "hello"}
     worker = start(folder := write(release(tmp_path / "app", "one"), files | {"media/scan.pdf": ""}))

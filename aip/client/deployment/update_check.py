@@ -27,6 +27,7 @@ from ...orchestration.stored_runs.transcript_reader import LISTED_MAX
 from ...orchestration.stored_runs.transcripts import transcript_reader
 from ...runtime.transcripts.transcript import StepsDiverged
 from ...storage.settings import Home
+from .update_warnings import kind_warnings
 
 PROGRAM = "aip.cli.run.replay.waiting"
 # The time limit for replaying with one version. Work not replayed by then is reported in a warning.
@@ -79,7 +80,7 @@ def check_update(home: Home, update: RunSpec) -> list[str]:
     if unknown := [verdict for verdict in verdicts if verdict.message]:
         count = f"{len(unknown)} of {len(works)}"
         warnings.append(f"work that waits could not be played back ({count}):{_listed(unknown, works)}")
-    return warnings
+    return [*warnings, *kind_warnings(read_spec(home, run), update)]
 
 
 def _service(home: Home, update: RunSpec) -> str:

@@ -33,6 +33,7 @@ from ...storage.settings import DATABASE_SCHEMA, DEFAULT_LIMITS, Home
 from ..deployment import build, plan_code
 from ..deployment.move_to_ray import templates, unfinished_runs
 from ..deployment.plan_rules import checked_rules
+from ..deployment.update_warnings import kind_warnings
 from ..interface import whoami
 from ..local import Platform
 from ..worker_roster import short_hash
@@ -137,11 +138,19 @@ class Application:
         """
         with Platform(self.home, record) as platform:
             platform.get(platform.orchestrator.audited())
-            if not (spec := self.spec(record.in_force.density)).serves:
+            spec = self.spec(record.in_force.density)
+            own = [
+                run
+                for run in unfinished_runs(self.home)
+                if (run.project, run.plan) == (spec.project, spec.plan)
+            ]
+            for warning in {warning for run in own for warning in kind_warnings(run, spec)}:
+                _log.warning("%s", warning)
+            if not spec.serves:
                 self._warn_of_older_rules(spec)
                 return
             platform.watches_updates = False
-            earlier = [run.run for run in unfinished_runs(self.home) if _is_same_service(run, spec)]
+            earlier = [run.run for run in own if _is_same_service(run, spec)]
             try:
                 platform.submit_spec(spec, update=True)
             except UsageError:

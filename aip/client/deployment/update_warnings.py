@@ -1,10 +1,10 @@
-"""Warns of the timers that go on for agents which an update has removed from their service."""
+"""Warns of what new code leaves behind: the timers of removed agents, and the records of another kind of capability."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from aip.actors.records.run_spec import read_spec
+from aip.actors.records.run_spec import RunSpec, read_spec
 
 from ...base.ids import name_of
 
@@ -26,4 +26,22 @@ def timer_warnings(platform: Platform, run: str) -> list[str]:
         "find them with `aip messages list --state scheduled`, and end them with `aip messages cancel`"
         for name in removed
         if name in names or len(rows) == SEARCHED_MAX
+    ]
+
+
+def kind_warnings(old: RunSpec, new: RunSpec) -> list[str]:
+    """Return a warning for each capability that can no longer read the records of its unfinished work (semantics W36)."""
+    before, after = (
+        {
+            f"{agent}.{name}": (bool(declared.get("effect")), bool(declared.get("durable")))
+            for agent, manifest in spec.manifests().items()
+            for name, declared in manifest["capabilities"].items()
+        }
+        for spec in (old, new)
+    )
+    return [
+        f"{name} has changed its `effect=` or `durable=`, so work that a crash has just cut off may act again; "
+        "give a capability a new name when you change these"
+        for name, (is_effect, is_durable) in after.items()
+        if name in before and (is_effect != before[name][0] or is_durable < before[name][1])
     ]
