@@ -193,7 +193,18 @@ class LedgerKeeper:
 
     @handles(PlatformLedgerClient.shared_holds)
     async def _shared_holds(self, changes: Sequence[CellChange], /) -> list[ErrorRecord | None]:
-        return [await self._of_cell(change) for change in changes]
+        answers = [await self._of_cell(change) for change in changes]
+        await self._commit_holds(changes)
+        return answers
+
+    async def _commit_holds(self, changes: Sequence[object]) -> None:
+        """With a database, wait for the commit of new reservations, since the disk may be lost during their calls."""
+        if (
+            any(isinstance(change, Reserve | Hold) for change in changes)
+            and "state" in vars(self)
+            and self._home.has_database
+        ):
+            await self._journal.durable()
 
     async def _of_cell(self, change: CellChange) -> ErrorRecord | None:
         try:
@@ -298,6 +309,7 @@ class LedgerKeeper:
             if isinstance(entry, Settle) and entry.name in holds
         ]
         answers = [await self._of_proxy(change) for change in changes]
+        await self._commit_holds(changes)
         return Changed(answers, {account.name: self.state.left(account) for account in charged})
 
     async def _of_proxy(self, change: Change) -> ErrorRecord | None:

@@ -39,9 +39,17 @@ SHARE_GONE = (
 
 class RunAccounts:
     def __init__(
-        self, run: str, plan: Plan, driver: RunDriver, tenant: str, warn: Callable[[str], None]
+        self,
+        run: str,
+        plan: Plan,
+        driver: RunDriver,
+        tenant: str,
+        warn: Callable[[str], None],
+        *,
+        has_database: bool = False,
     ) -> None:
-        """`warn` writes to the run's log."""
+        """`warn` writes to the run's log. With `has_database`, a hold waits for its commit, since the disk may be lost."""
+        self._has_database = has_database
         self._warn_once = lru_cache(warn)
         self._tenant = tenant
         self._refused: set[str] = set()  # The units for which the plan's budget refused the last call.
@@ -196,7 +204,8 @@ class RunAccounts:
     async def holds(self, changes: list[Reserve | Release], /) -> list[ErrorRecord | None]:
         with self._driver.one_write():
             answers = [self._change(change) for change in changes]
-        await self._driver.written()
+        needs_commit = self._has_database and any(isinstance(change, Reserve) for change in changes)
+        await (self._driver.durable() if needs_commit else self._driver.written())
         return answers
 
     def _change(self, change: Reserve | Release) -> ErrorRecord | None:

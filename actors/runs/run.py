@@ -154,7 +154,14 @@ class ActiveRun:
         for run, why in unreadable.items():
             self.feed.note("run.history_unreadable", run, {"why": why})
         self.agents = Addresses(self.spec, self.plan)
-        self.accounts = RunAccounts(self.run, self.plan, self.driver, self.spec.project, self._family.warn)
+        self.accounts = RunAccounts(
+            self.run,
+            self.plan,
+            self.driver,
+            self.spec.project,
+            self._family.warn,
+            has_database=self.site.home.has_database,
+        )
         self._council_gates = CouncilGates(self, self.driver, self.spec.project)
         self.people = self._people_of(self.spec)
         self._open_cell()

@@ -8,6 +8,7 @@ import random
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -113,6 +114,14 @@ async def test_a_call_takes_two_requests_and_is_charged_immediately_and_once(run
     assert (run.requests, run.state.spent) == (4, tokens(20))
     run.end_attempt()
     assert (run.state.spent, run.state.tasks["ask"].spent) == (tokens(20), tokens(20))
+
+
+@pytest.mark.parametrize("has_database", [False, True])
+async def test_a_hold_waits_for_its_commit_only_with_a_database(run: Run, has_database, monkeypatch) -> None:
+    run.accounts._has_database = has_database
+    monkeypatch.setattr(run.driver.journal, "durable", commit := AsyncMock())
+    await run.call(90, 10)
+    assert commit.await_count == has_database
 
 
 async def test_a_calls_hold_survives_a_run_restart_and_settles_at_the_reported_cost(
