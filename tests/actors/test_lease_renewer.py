@@ -68,6 +68,7 @@ async def two(tmp_path: Path) -> AsyncIterator[TwoNodes]:
         process.start()
         agent = NodeAgent(node, "node-1", 1)
         await agent.open()
+        agent._file_sync.has_current_policy = lambda: True  # No control node serves a policy here.
         try:
             assert process.pid is not None
             yield TwoNodes(switch, node, process.pid, agent)
