@@ -29,7 +29,10 @@ from .typed_results import check_sent
 
 # The condition keeps a message out of another installation's schema, whose holder could not decrypt it.
 _ROW = """SELECT '{kind}', {data} WHERE EXISTS (SELECT FROM "{schema}".lease WHERE key_id = '{key_id}')"""
-_WRONG_PLACE = f"the connection must lead to AIP's own database; check {DATABASE_SCHEMA} and {DATABASE_KEY}"
+_WRONG_PLACE = (
+    "the connection must lead to AIP's own database, in which a platform has started once; "
+    f"check {DATABASE_SCHEMA} and {DATABASE_KEY}"
+)
 
 
 @functools.cache
