@@ -27,13 +27,15 @@ import msgspec
 
 from aip.base.formats.amounts import dollars
 from aip.base.ids import CALLS, project_account
+from aip.base.system.sized_cache import SizedCache
 from aip.economy.bank import Entry, account_of
-from aip.errors import PlatformUnavailable, Refused, UsageError
+from aip.errors import AIPError, PlatformUnavailable, Refused, UsageError
 from aip.governance.kill import Level
 from aip.governance.kill.check import refusal
 from aip.governance.projects import ProjectStore
 from aip.governance.projects.project import Offer, Project
 from aip.results.bank import Sold
+from aip.runtime import codec
 from aip.runtime.guard.credential import Claims
 
 from ..base.process import Process
@@ -51,6 +53,8 @@ TIMEOUT_S_MAX = 3_600.0  # The maximum timeout of a sale. It equals the limit fo
 GRACE_S = 30.0  # Money stays reserved for this long after the call's timeout.
 # The message label that counts nested sales, and the limit of that count, which stops cycles.
 DEPTH, DEPTH_MAX = "sales", 4
+ANSWERS_BYTES_MAX = 32 * 2**20
+ANSWER_OVERHEAD_BYTES = 300  # The memory that a cached answer takes beside its bytes.
 ATTEMPTS_MAX = 1_000  # The maximum number of attempts with one idempotency key.
 TYPES_FOR_S = 1.0  # Agent types are cached this long, so a new version is sold after at most this delay.
 TYPES_MAX = 10_000  # The maximum number of cached agent types.
@@ -71,6 +75,8 @@ class Sales:
         self.cell = OnDemandCell(self._client)
         self.stakes = Stakes(bank, books, self.projects)
         self._guard = BuyerGuard(bank)
+        # Paid answers by payment id. Without them, each repeat of a paid call would get new work for nothing.
+        self._answers = SizedCache[str, bytes](ANSWERS_BYTES_MAX)
         self._running: dict[str, asyncio.Task[Any] | None] = {}  # The task of each sale in progress.
         self._types: dict[tuple[str, str], tuple[str, float]] = {}  # (name, project) -> (type, expiry time)
 
@@ -112,6 +118,9 @@ class Sales:
                 f"this idempotency key has paid for a call of {offer} with other arguments",
                 hint="use a new key for each call, and the same arguments when you repeat one",
             )
+        if is_paid and (kept := self._answers.get(id)) is not None:
+            await self._books.journal.durable()
+            return {"answer": codec.decode(kept), "usd_micro": 0}
         if is_paid:  # A repeated call only fetches the paid answer again, so no penalty applies.
             sold = msgspec.structs.replace(sold, stake=0)
         books, now, account = self._books, self._bank.clock(), account_of(buyer)
@@ -138,8 +147,11 @@ class Sales:
         except BaseException:
             end(0)
             raise
+        end(sold.usd_micro)
+        if pays or is_paid:
+            kept = codec.encode(answer, self._bank.site.limits)
+            self._answers.put(id, kept, len(kept) + ANSWER_OVERHEAD_BYTES)
         if pays:
-            end(sold.usd_micro)
             await self._books.journal.durable()
             self._bank.feed.note(
                 "bank.sale", offer, {"buyer": buyer, "usd_micro": sold.usd_micro, "by": by, "id": id}
@@ -213,6 +225,11 @@ class Sales:
                 if not sold.stake:
                     return await call(timeout_s)
                 return await self.stakes.judged(offer, sold, buyer, address, arguments, timeout_s, call)
+        except AIPError as error:
+            # The buyer learns why the call has failed, but not the seller's code.
+            for detail in ("traceback", "location"):
+                error.details.pop(detail, None)
+            raise
         finally:
             del self._running[name]
 

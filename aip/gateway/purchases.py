@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import suppress
 
 from aip.actors.clients.bank import BankClient, Order
@@ -16,7 +17,7 @@ from ..results.bank import Sold
 async def within_quota(
     bank: BankClient, ledger: ProxyLedger, buyer: Project, order: Order, price: int
 ) -> Sold:
-    """Reserve the `price`, buy, and settle what was paid. A cancelled purchase counts in full, since it may have been paid."""
+    """Reserve the `price`, buy, and settle what was paid."""
     budget = SharedBudget(
         ledger, Account("", payer=buyer.payer, tenant=buyer.tenant), "raise the project's quota"
     )
@@ -34,6 +35,14 @@ async def within_quota(
         return sold
     except AIPError:
         paid = 0
+        raise
+    except asyncio.CancelledError:
+        # The sale may have been paid just before its cancellation. If not, the bank refuses to repeat it for nothing.
+        try:
+            if price:
+                await bank.purchase(Order(**order, price_max=0))
+        except AIPError as refusal:
+            paid = 0 if isinstance(refusal, Refused) else price
         raise
     finally:
         budget.settle(hold, {USD: paid})

@@ -9,7 +9,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 from typing import Any
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, Mock, patch
 
 import msgspec
 import pytest
@@ -28,7 +28,15 @@ from aip.actors.ipc.request import handlers_of
 from aip.actors.root.ledger import LedgerKeeper
 from aip.base.formats.json_schema import UntrustedSchema
 from aip.economy.bank import Entry, NoFunds, Payment
-from aip.errors import InvalidPayload, Killed, NotFound, PlatformUnavailable, UnknownCapability, UsageError
+from aip.errors import (
+    AIPError,
+    InvalidPayload,
+    Killed,
+    NotFound,
+    PlatformUnavailable,
+    UnknownCapability,
+    UsageError,
+)
 from aip.governance.kill import Fence, Level
 from aip.governance.kill.orders import new_order
 from aip.governance.policy import rollout
@@ -162,7 +170,8 @@ def shop(client: Client) -> Callable[..., Awaitable[Any]]:
 async def test_an_answer_is_paid_once_for_each_key(client: Client, shop: Callable[..., Any]) -> None:
     await client.pay(OWNER, "project:beta", 10)
     assert await shop("echo", "1") == {"answer": 7, "usd_micro": 4}
-    assert await shop("echo", "1") == {"answer": 7, "usd_micro": 0}
+    with patch.object(client.banks[-1]._sales, "call", side_effect=AssertionError("the seller works again")):
+        assert await shop("echo", "1") == {"answer": 7, "usd_micro": 0}
     with pytest.raises(UsageError, match="has paid for a call of default/echo with other arguments"):
         await shop("echo", "1", arguments={"n": 8})
     assert await shop("echo", "2", price_max=4) == {"answer": 7, "usd_micro": 4}
@@ -214,6 +223,17 @@ async def test_failed_and_cancelled_calls_cost_nothing(client: Client, shop: Cal
         while (found := await client.ask("statement", project="beta"))["held"]:
             await asyncio.sleep(0.01)
     assert found["usd_micro"] == 10
+
+
+async def test_a_buyer_does_not_see_the_sellers_code(client: Client, shop, monkeypatch) -> None:
+    await client.pay(OWNER, "project:beta", 10)
+    failure = AIPError(
+        "ValueError: no", type="ValueError", location="seller.py:6", traceback="raise ValueError"
+    )
+    monkeypatch.setattr(ClientCell, "call", AsyncMock(side_effect=failure))
+    with pytest.raises(AIPError, match="ValueError: no") as raised:
+        await shop("echo", "1")
+    assert raised.value.details.keys() & {"type", "location", "traceback"} == {"type"}
 
 
 async def test_a_bank_restart_releases_held_money(client: Client, shop: Callable[..., Any]) -> None:
@@ -380,12 +400,14 @@ async def order(client: Client, shop, monkeypatch):
     """Buy over the gateway with a new key of beta. Return the price paid, or the code of the refusal."""
     await client.pay(OWNER, "project:beta", 100)
 
-    async def post(key, may=()):
+    async def post(key, may=(), offer="echo", arguments=None):
         record, shown = mint("beta", Role.OPERATOR, "user:bob", time.time())
         with ProjectStore(client.made.site.home).changed(lambda changes: None) as page:
             page.add_key(msgspec.structs.replace(record, may=may))
         headers = {"Authorization": f"Bearer {shown}", "Idempotency-Key": key}
-        answer = (await http.post("/v1/offers/default/echo", json={"n": 3}, headers=headers)).json()
+        answer = (
+            await http.post(f"/v1/offers/default/{offer}", json=arguments or {"n": 3}, headers=headers)
+        ).json()
         return answer.get("code") or answer["usd_micro"]
 
     async with client.made.gateway(monkeypatch) as http:
@@ -423,6 +445,12 @@ async def test_purchases_count_against_the_quota(client: Client, order) -> None:
     next(process for process in client.made._opened if process.role == "orchestrator").methods.update(
         handlers_of(ledger)
     )
+    left = asyncio.ensure_future(order("left", offer="wait", arguments={"name": "left"}))
+    async with asyncio.timeout(60):
+        while "left" not in Waiter.begun:
+            await asyncio.sleep(0.01)
+    left.cancel()
+    await asyncio.wait([left])
     assert [await order(key) for key in "aabca"] == [4, 0, 4, "refused.quota", 0]
     await ledger.close()
 
