@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import json
 from collections.abc import AsyncIterator, Callable, Mapping
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +18,7 @@ from aip.governance.policy import rollout
 from aip.governance.policy.enforcement import PolicyDenied
 from aip.runtime.delivery.placement import AgentFacts
 from aip.runtime.guard.approval import APPROVED, Grant, label
+from aip.runtime.turns import own_effect
 from aip.runtime.waits import approval_in
 from aip.storage.settings import Home
 from aip.testing import TestPlatform
@@ -52,6 +53,9 @@ class Secrets(aip.Agent):
 diary: list[str] = []
 
 
+policies: list[LocalPolicy] = []
+
+
 @asynccontextmanager
 async def governed(
     folder: Path,
@@ -74,6 +78,7 @@ async def governed(
     await policy.open()
     async with aip.testing.platform(Diarist, Secrets, checks=[policy.check], budget=budget) as p:
         cells += p.cells.values()
+        policies[:] = [policy]
         yield p
     policy.close()
 
@@ -95,6 +100,28 @@ async def test_an_effect_is_audited_with_the_policy_revision_that_allowed_it(tmp
         assert agent == "diarist/a"
         assert begun["policy"] == rollout.configured(SHIPPED, LAPTOP).revision
         assert begun["decision"]
+
+
+@pytest.mark.parametrize(("left_min", "written"), [(1, ["x"]), (10**6, [])])
+async def test_a_policy_that_comes_during_the_intent_decides_again(
+    tmp_path, monkeypatch, left_min, written
+) -> None:
+    """E5′."""
+    place = rollout.folder(Home(tmp_path))
+    newer = granting(LAPTOP, limits={**LAPTOP["limits"], "budget_left_min": {"usd_micro": left_min}})
+    begin = own_effect._begin
+
+    async def begin_and_reload(*given):
+        version = rollout.save_bundle(place, rollout.configured(SHIPPED, newer))
+        rollout.save_versions(place, rollout.load_versions(place).stage(version).activate())
+        await policies[0]._look()
+        return await begin(*given)
+
+    monkeypatch.setattr(own_effect, "_begin", begin_and_reload)
+    async with governed(tmp_path, LAPTOP, budget={"usd_micro": 5_000}) as p:
+        with suppress(PolicyDenied):
+            await p.call("diarist/a", "write", line="x", cost=1)
+        assert (diary, len(p.audit.of("effect.refused"))) == (written, 1 - len(written))
 
 
 async def test_after_reading_a_secret_only_catalogued_effects_run(

@@ -205,6 +205,10 @@ class PolicyCheck:
         refusal = self.peek(deed, now)
         return self._decider.revision if refusal is None else refusal
 
+    @property
+    def revision(self) -> str:
+        return self._decider.revision
+
     def forget(self) -> None:
         """Clear the cache of allowed messages. Call this after another policy is activated."""
         self._passed = set()

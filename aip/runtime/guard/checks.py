@@ -234,7 +234,7 @@ class Guard:
         self.names = tuple(check.name for check in (fence, *checks))
         self._peeks = [fence.enters, *(check.peek for check in checks)]
         self._again = [fence.enters, *(check.peek for check in again)] if again else []
-        self._effect_checks = [check.acts for check in checks if isinstance(check, EffectCheck)]
+        self._effect_checks = [check for check in checks if isinstance(check, EffectCheck)]
         self._permits = [check for check in checks if isinstance(check, Permit)]
         self._takes = [permit.take for permit in self._permits]
         self._settles = [permit.settle for permit in self._permits]
@@ -267,12 +267,19 @@ class Guard:
         Return a refusal, or the revisions of the policies that allow the effect, separated by spaces.
         """
         revisions = []
-        for acts in self._effect_checks:
-            ruled = acts(message, now)
+        for check in self._effect_checks:
+            ruled = check.acts(message, now)
             if isinstance(ruled, AIPError):
                 return ruled
             revisions.append(ruled)
         return " ".join(revisions)
+
+    def recheck_effect(self, message: Envelope, now: float, allowed_by: str) -> AIPError | None:
+        """Return the refusal of a policy that has replaced one of the revisions `allowed_by` since `check_effect`."""
+        if all(getattr(check, "revision", "") in allowed_by for check in self._effect_checks):
+            return None
+        ruled = self.check_effect(message, now)
+        return ruled if isinstance(ruled, AIPError) else None
 
     def settle(self, envelope: Envelope, now: float, duration_s: float, error: AIPError | None) -> None:
         for settle in self._settles:

@@ -200,8 +200,10 @@ async def _perform(
     except (AIPError, asyncio.CancelledError):
         _finish(turn, end(None, "effect.failed", error="it was stopped before its action"))
         raise
-    if (refusal := _fenced(turn, message)) is not None:
-        # A kill order arrived while the intent was being written. Record that nothing was done.
+    if (
+        refusal := _fenced(turn, message) or cell.guard.recheck_effect(message, cell.clock(), ruled)
+    ) is not None:
+        # A kill order or another policy arrived while the intent was being written. Record that nothing was done.
         await end(None, "effect.refused", code=refusal.code)
         raise refusal
 
