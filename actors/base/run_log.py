@@ -20,7 +20,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import contextvars
-import fcntl
 import gc
 import io
 import json
@@ -39,7 +38,7 @@ from typing import Any, TextIO
 from aip.base.system import NO_ROOM
 from aip.base.system.log_taps import keep_enabled, printed_record, tap
 from aip.base.system.ownership import owned
-from aip.base.system.private_file import append_private, forwarding_root, write_private
+from aip.base.system.private_file import append_private, forwarding_root, locked_here, write_private
 from aip.orchestration.stored_runs import LOG_FILE, OLD_LOG_FILE, SPEC_FILE
 from aip.results.runs import LogLine
 from aip.runtime.agent_error import FAILURES
@@ -76,14 +75,10 @@ def begin_new_log(path: Path) -> None:
     with contextlib.suppress(FileNotFoundError):
         if path.stat().st_size <= LOG_BYTES_MAX // 2:
             return
-        folder = os.open(path.parent, os.O_RDONLY | os.O_CLOEXEC)
-        try:
-            # Lock the folder instead of the log file, whose lock the writers of an encrypted log already use.
-            fcntl.flock(folder, fcntl.LOCK_EX)
+        # Lock the folder instead of the log file, whose lock the writers of an encrypted log already use.
+        with locked_here(path.parent):
             if path.stat().st_size > LOG_BYTES_MAX // 2:
                 path.replace(path.with_name(OLD_LOG_FILE))
-        finally:
-            os.close(folder)
 
 
 def erase_lines(runs: Path, run: str, person: str) -> int:

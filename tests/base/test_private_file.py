@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from aip.base.system.private_file import private_file, write_private
+from aip.base.system.private_file import locked, private_file, write_private
 
 
 def test_only_the_owner_can_read_a_private_file(tmp_path: Path) -> None:
@@ -72,3 +72,36 @@ def test_two_writers_with_the_same_ids_do_not_share_a_draft(tmp_path: Path) -> N
         write_private(path, b"second", replace=True)
         first.write(b"st")
     assert (path.read_bytes(), os.listdir(tmp_path)) == (b"first", ["key"])
+
+
+HOLDERS = {
+    "gevent": """
+from gevent import monkey, sleep
+monkey.patch_all()
+sleep(0)
+with locked(folder):
+    pass
+""",
+    "fork": """
+with locked(folder):
+    if os.fork() == 0:
+        sys.stdin.read()
+        os._exit(0)
+""",
+}
+
+
+@pytest.mark.parametrize("holder", HOLDERS)
+def test_a_folder_is_free_after_its_lock_although_its_descriptor_stays_open(tmp_path, holder):
+    if holder == "gevent":
+        pytest.importorskip("gevent")
+    program = (
+        "import os, pathlib, sys; from aip.base.system.private_file import locked; folder = pathlib.Path(sys.argv[1])"
+        f"{HOLDERS[holder]}print('released', flush=True); sys.stdin.read()"
+    )
+    with subprocess.Popen(
+        [sys.executable, "-c", program, tmp_path], stdin=subprocess.PIPE, stdout=subprocess.PIPE
+    ) as process:
+        assert process.stdout.readline() == b"released\n"
+        with locked(tmp_path, waits=False):
+            assert process.poll() is None

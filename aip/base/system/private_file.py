@@ -14,7 +14,7 @@ import os
 import re
 import time
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from functools import lru_cache
 from pathlib import Path
 from typing import IO, BinaryIO
@@ -186,12 +186,23 @@ def locked(path: Path, *, waits: bool = True) -> Iterator[None]:
             yield
         return
     flags = os.O_RDWR | os.O_CREAT if path.name.endswith(".lock") and not path.is_dir() else os.O_RDONLY
-    descriptor = os.open(path, flags | os.O_CLOEXEC, 0o600)
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | (0 if waits else fcntl.LOCK_NB))
+    with locked_here(path, flags, waits=waits):
         yield
-    finally:
-        os.close(descriptor)
+
+
+@contextmanager
+def locked_here(path: Path, flags: int = os.O_RDONLY, *, waits: bool = True) -> Iterator[None]:
+    """Open a file or folder with `flags`, and lock it against the other writers of this machine.
+
+    Closing alone may not release the lock. A child that another thread forks meanwhile shares the descriptor (flock(2)), and
+    gevent's `os.close` keeps a folder open until its event loop runs next.
+    """
+    with ExitStack() as opened:
+        descriptor = os.open(path, flags | os.O_CLOEXEC, 0o600)
+        opened.callback(os.close, descriptor)
+        fcntl.flock(descriptor, fcntl.LOCK_EX | (0 if waits else fcntl.LOCK_NB))
+        opened.callback(fcntl.flock, descriptor, fcntl.LOCK_UN)
+        yield
 
 
 def unforwarded(path: Path, what: str) -> AbstractContextManager[None]:

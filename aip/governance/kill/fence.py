@@ -32,11 +32,10 @@ container`).
 
 from __future__ import annotations
 
-import fcntl
 import os
 import secrets
 from collections.abc import Callable, Iterable, Iterator, Mapping, MutableSequence
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, suppress
 from functools import cached_property
 from pathlib import Path
 
@@ -44,7 +43,7 @@ import msgspec
 
 from ...base.system import allocate_ahead, shared_words, sync_file
 from ...base.system.listing import files_in
-from ...base.system.private_file import append_whole, cut_file, write_private
+from ...base.system.private_file import append_whole, cut_file, locked_here, write_private
 from ...errors import Corrupt
 from .lease import HOLDER_WORD, FenceChanged, LeaseWord
 from .orders import DRILL, KillOrder, KillOrders, new_order, not_lifted
@@ -167,14 +166,8 @@ class Fence:
     def _changed(self) -> None:
         self._words[0] += 1
 
-    @contextmanager
-    def _locked(self) -> Iterator[None]:
-        fd = os.open(self._own.path, os.O_RDWR | os.O_CREAT | os.O_APPEND, 0o600)
-        try:
-            fcntl.flock(fd, fcntl.LOCK_EX)
-            yield
-        finally:
-            os.close(fd)
+    def _locked(self) -> AbstractContextManager[None]:
+        return locked_here(self._own.path, os.O_RDWR | os.O_CREAT | os.O_APPEND)
 
     # Between nodes (`lease.py`) ----------------------------------------------------------------------------------------
 
