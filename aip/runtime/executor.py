@@ -169,12 +169,14 @@ class Threads:
         check: Callable[[], None] | None = None,
         *,
         is_effect: bool = True,
+        admit: Callable[[], None] | None = None,
     ) -> T:
         """Run `action` in a thread. The action's log lines and prints are attributed to `turn`.
 
         `check` runs in the thread just before `action`. It can raise if the call was stopped while it waited for a thread.
         Only an agent's own code has a `check`, and it runs within the hooks of `aip.around_tools`. `is_effect` then says whether
-        `action` is the whole function of an effect.
+        `action` is the whole function of an effect. `admit` is a check that is not thread-safe, so it runs on the event loop
+        once a thread is free.
         """
         # These are imported lazily, since a client's cell runs no code.
         from .django_connections import released
@@ -218,6 +220,8 @@ class Threads:
         try:
             with before_action():
                 self._check_left(work)
+                if admit is not None:
+                    admit()
             # The empty context has no turn, so the pool does not enter the hooks a second time.
             return await contextvars.Context().run(loop.run_in_executor, self._executor, perform)
         finally:

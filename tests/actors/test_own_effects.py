@@ -17,6 +17,7 @@ from aip.errors import ApprovalNeeded, to_record
 from aip.governance.policy import rollout
 from aip.governance.policy.enforcement import PolicyDenied
 from aip.runtime.delivery.placement import AgentFacts
+from aip.runtime.executor import Threads
 from aip.runtime.guard.approval import APPROVED, Grant, label
 from aip.runtime.turns import own_effect
 from aip.runtime.waits import approval_in
@@ -103,25 +104,30 @@ async def test_an_effect_is_audited_with_the_policy_revision_that_allowed_it(tmp
 
 
 @pytest.mark.parametrize(("left_min", "written"), [(1, ["x"]), (10**6, [])])
-async def test_a_policy_that_comes_during_the_intent_decides_again(
-    tmp_path, monkeypatch, left_min, written
+@pytest.mark.parametrize("wait", ["intent", "thread"])
+async def test_a_policy_that_comes_while_an_effect_waits_decides_again(
+    tmp_path, monkeypatch, wait, left_min, written
 ) -> None:
     """E5′."""
     place = rollout.folder(Home(tmp_path))
     newer = granting(LAPTOP, limits={**LAPTOP["limits"], "budget_left_min": {"usd_micro": left_min}})
-    begin = own_effect._begin
+    owner, name = (own_effect, "_begin") if wait == "intent" else (Threads, "_take")
+    waiting = getattr(owner, name)
 
-    async def begin_and_reload(*given):
+    async def reload_and_wait(*given):
+        monkeypatch.setattr(owner, name, waiting)
         version = rollout.save_bundle(place, rollout.configured(SHIPPED, newer))
         rollout.save_versions(place, rollout.load_versions(place).stage(version).activate())
         await policies[0]._look()
-        return await begin(*given)
+        return await waiting(*given)
 
-    monkeypatch.setattr(own_effect, "_begin", begin_and_reload)
     async with governed(tmp_path, LAPTOP, budget={"usd_micro": 5_000}) as p:
+        monkeypatch.setattr(owner, name, reload_and_wait)
         with suppress(PolicyDenied):
             await p.call("diarist/a", "write", line="x", cost=1)
-        assert (diary, len(p.audit.of("effect.refused"))) == (written, 1 - len(written))
+        stopped = p.audit.of("effect.refused" if wait == "intent" else "effect.failed")
+        assert (diary, len(stopped)) == (written, 1 - len(written))
+        assert not any(own_effect.MAY_HAVE_ACTED in detail for _, detail in stopped)
 
 
 async def test_after_reading_a_secret_only_catalogued_effects_run(

@@ -228,7 +228,7 @@ async def _perform(
     handled = sys.exception()
     try:
         with in_effect():
-            result = await _act(turn, message, action, timeout_s)
+            result = await _act(turn, message, action, timeout_s, ruled)
     except GeneratorExit:
         raise
     except asyncio.CancelledError as cancelled:
@@ -515,7 +515,13 @@ def _fenced(turn: CellTurn, effect: Envelope) -> AIPError | None:
     return fence.effect(turn.envelope, now) or fence.effect(effect, now)
 
 
-async def _act(turn: CellTurn, effect: Envelope, action: Callable[[], Any], timeout_s: float | None) -> Any:
+async def _act(
+    turn: CellTurn, effect: Envelope, action: Callable[[], Any], timeout_s: float | None, allowed_by: str
+) -> Any:
+    def admit() -> None:
+        if (refusal := turn.cell.guard.recheck_effect(effect, turn.cell.clock(), allowed_by)) is not None:
+            raise refusal
+
     def check() -> None:
         # Check again after waiting for a thread, so that a kill order issued in the meantime still applies (K1).
         if (refusal := _fenced(turn, effect)) is not None:
@@ -530,7 +536,7 @@ async def _act(turn: CellTurn, effect: Envelope, action: Callable[[], Any], time
             if inspect.iscoroutinefunction(action):
                 result = action()
             else:
-                result = await turn.cell.threads.run(CURRENT.get(), blocking, check)
+                result = await turn.cell.threads.run(CURRENT.get(), blocking, check, admit=admit)
             with _judged():
                 return await result if inspect.isawaitable(result) else result
     # The action may have turned its cancellation into another error.
