@@ -1,4 +1,4 @@
-"""Counts a client's purchase against the daily quota of its project, as a plan's purchase counts against its budget."""
+"""Counts a client's purchase against the daily quota of its project and in the spending report, like a plan's purchase."""
 
 from __future__ import annotations
 
@@ -12,17 +12,18 @@ from ..errors import AIPError, BudgetExceeded, Refused
 from ..governance.projects.project import Project
 from ..orchestration.platform_ledger import USD, Account
 from ..results.bank import Sold
+from ..runtime.spending import Charge
 
 
-async def within_quota(
-    bank: BankClient, ledger: ProxyLedger, buyer: Project, order: Order, price: int
+async def accounted_purchase(
+    bank: BankClient, ledger: ProxyLedger, buyer: Project, spender: str, order: Order, price: int
 ) -> Sold:
-    """Reserve the `price`, buy, and settle what was paid."""
+    """Reserve the `price`, buy, and settle what was paid. The spending report lists that under the person `spender`."""
     budget = SharedBudget(
         ledger, Account("", payer=buyer.payer, tenant=buyer.tenant), "raise the project's quota"
     )
     try:
-        hold = await budget.hold({USD: price})
+        hold = await budget.hold({USD: price}) if buyer.payer else ""
     except BudgetExceeded:
         # The answer of a call that was paid before is still handed over.
         with suppress(Refused):
@@ -30,7 +31,9 @@ async def within_quota(
         raise
     paid = price
     try:
-        sold = await bank.purchase(Order(**order, price_max=price))
+        sold = await bank.purchase(
+            order if buyer.quota.usd_a_day is None else Order(**order, price_max=price)
+        )
         paid = sold["usd_micro"]
         return sold
     except AIPError:
@@ -45,4 +48,7 @@ async def within_quota(
             paid = 0 if isinstance(refusal, Refused) else price
         raise
     finally:
-        budget.settle(hold, {USD: paid})
+        if hold:
+            budget.settle(hold, {USD: paid})
+        if paid:
+            ledger.count(buyer.tenant, spender, Charge("", 0, 0, paid))

@@ -79,7 +79,7 @@ from .access.auth import TELL_EVERY_S, Caller, NotAllowed, Refusals
 from .access.credentials import CredentialExchange, give_once
 from .access.untrusted_plan import missing_secrets, violations
 from .chat_load import ChatLoad
-from .purchases import within_quota
+from .purchases import accounted_purchase
 from .settings import GatewaySettings
 from .transport.overload import IS_URGENT
 from .transport.replicas import Replicas
@@ -252,10 +252,9 @@ class Service:
         person = rights_of(caller)["person"]
         assert person is not None
         order["credential"] = self.cell.credential(person, caller.capabilities, timeout_s)
-        if caller.project.quota.usd_a_day is None:
-            return await self._bank.purchase(order)
         price = self.projects.page().offer(offer, buyer)[1].usd_micro
-        return await within_quota(self._bank, self._ledger, caller.project, order, price)
+        spender = person.paid_by or person.person
+        return await accounted_purchase(self._bank, self._ledger, caller.project, spender, order, price)
 
     async def sell(self, offer: str, payment: Payment, arguments: Json, timeout_s: float) -> Sold:
         """Call a public offer for a paying client. Cancelling this cancels the call, unless the payment is being settled."""

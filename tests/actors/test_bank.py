@@ -379,7 +379,7 @@ async def test_an_offer_takes_part_in_a_market_and_keeps_to_its_bid(
 
 
 async def test_a_project_buys_over_the_gateway(
-    client: Client, shop: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
+    client: Client, shop: Callable[..., Any], ledger, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await client.pay(OWNER, "project:beta", 10)
     record, key = mint("beta", Role.OPERATOR, "user:bob", time.time())
@@ -396,7 +396,18 @@ async def test_a_project_buys_over_the_gateway(
 
 
 @pytest.fixture
-async def order(client: Client, shop, monkeypatch):
+async def ledger(client: Client):
+    quotas = Mock(usage=AsyncMock(), money=lambda *_: (10, 0), left_for_calls=lambda *_: 10)
+    keeper = LedgerKeeper(client.made.site.home, 1, quotas, lambda _: True)
+    next(process for process in client.made._opened if process.role == "orchestrator").methods.update(
+        handlers_of(keeper)
+    )
+    yield keeper
+    await keeper.close()
+
+
+@pytest.fixture
+async def order(client: Client, shop, ledger, monkeypatch):
     """Buy over the gateway with a new key of beta. Return the price paid, or the code of the refusal."""
     await client.pay(OWNER, "project:beta", 100)
 
@@ -440,11 +451,6 @@ async def test_purchases_count_against_the_quota(client: Client, order) -> None:
     home = client.made.site.home
     with ProjectStore(home).changed(lambda changes: None) as page:
         page.put(msgspec.structs.replace(page.project("beta"), quota=Quota(usd_a_day=10)))
-    quotas = Mock(usage=AsyncMock(), money=lambda *_: (10, 0), left_for_calls=lambda *_: 10)
-    ledger = LedgerKeeper(home, 1, quotas, lambda _: True)
-    next(process for process in client.made._opened if process.role == "orchestrator").methods.update(
-        handlers_of(ledger)
-    )
     left = asyncio.ensure_future(order("left", offer="wait", arguments={"name": "left"}))
     async with asyncio.timeout(60):
         while "left" not in Waiter.begun:
@@ -452,7 +458,14 @@ async def test_purchases_count_against_the_quota(client: Client, order) -> None:
     left.cancel()
     await asyncio.wait([left])
     assert [await order(key) for key in "aabca"] == [4, 0, 4, "refused.quota", 0]
-    await ledger.close()
+
+
+async def test_purchases_without_a_quota_count_once_in_the_spending_of_the_day(order, ledger) -> None:
+    assert [await order(key) for key in "aab"] == [4, 0, 4]
+    await order("c", may=("echo.echo",))  # The ledger answers this reservation after the earlier changes.
+    (spent,) = ledger.state.spending.days.values()
+    assert spent == {("beta", "user:bob", ""): [0, 0, 0, 8]}
+    assert ledger.state.of_calls("project:beta", time.time())[0] == 8
 
 
 async def test_a_sale_costs_one_request_and_no_task_of_its_own(
