@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
@@ -95,6 +96,15 @@ async def desk(tmp_path):
     reporting.cancel()
     await made.keeper.close()
     await made.driver.journal.close()
+
+
+@pytest.mark.parametrize("has_database", [False, True])
+async def test_a_reservation_waits_for_its_commit_only_with_a_database(desk, has_database, monkeypatch):
+    await desk.spend("ada", 1)
+    monkeypatch.setattr(desk.keeper, "_home", SimpleNamespace(has_database=has_database))
+    monkeypatch.setattr(desk.keeper._journal, "durable", commit := AsyncMock())
+    assert await desk.spend("ada", 1) is None
+    assert commit.called == has_database
 
 
 async def test_a_person_cannot_spend_the_whole_daily_budget_and_periods_reset(desk):
