@@ -26,6 +26,7 @@ from aip.storage.settings import Home
 
 from ..base.host import SLOTS
 from ..base.process import Process
+from ..base.run_log import RunLogs
 from ..clients.orchestrator import OrchestratorClient
 from ..clients.registry import RegistryClient
 from ..clients.run import RunClient
@@ -153,7 +154,7 @@ class Runs:
             await self.durable()
             return existing
         await self.admit()
-        await self.refuse_unplaceable(run)
+        warning = await self.refuse_unplaceable(run)
         returning: dict[str, list[str]] = {}
         if (service := service_pool(run)) is not None:
             await self.pools.refuse_taken_names(service.spec)
@@ -169,8 +170,16 @@ class Runs:
         if service is not None:
             await self.pools.declare_service(service)
         await self.durable()
+        self.warn(run.run, warning)
         await self.queue.begin(run.run)
         return run.run
+
+    def warn(self, run: str, text: str) -> None:
+        """Write a warning to the log of a run, unless `text` is empty."""
+        if text:
+            logs = RunLogs(self._home.runs, self.process.clock)
+            with contextlib.suppress(OSError), contextlib.closing(logs):
+                logs.append(run, f"run/{run}", "", "WARNING", text, ())
 
     async def _returning_types(self, new: RunSpec) -> dict[str, list[str]]:
         """Map each type with a `key` in a new service to the version that the update of an ended service gave its agents.
@@ -191,7 +200,8 @@ class Runs:
             used.update((await asyncio.to_thread(read_spec, self._home, run)).types.values())
         return {kind: [later] for kind, later in found.items() if later not in used}
 
-    async def refuse_unplaceable(self, run: RunSpec) -> None:
+    async def refuse_unplaceable(self, run: RunSpec) -> str:
+        """Raise if no node could take the agents of `run`. Return a warning if they need a larger node, or else ""."""
         self.process.host.check_run(run)
         density = self.process.site.limits.density
         largest = max(
@@ -201,7 +211,8 @@ class Runs:
             wanted.kind or wanted.together or wanted.slots > largest for wanted in slot_requests(run, density)
         ):
             nodes = (await self.pools.cluster.now()).values()
-            refuse_unplaceable(run, await asyncio.to_thread(node_capacity, self._home, nodes), density)
+            return refuse_unplaceable(run, await asyncio.to_thread(node_capacity, self._home, nodes), density)
+        return ""
 
     # Resuming runs
 

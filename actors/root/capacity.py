@@ -5,7 +5,7 @@ only the Ray operator has that configuration. With a fixed list of hosts, some h
 run is refused, and a run's cells wait for a node instead.
 
 A run is never refused for lack of general-purpose nodes. Such a node can be added at any time, and most clusters begin without
-one. But it is refused if such nodes exist, and all are too small for one of its cells.
+one. If such nodes exist, and all are too small for one of its cells, the run's log gets a warning.
 """
 
 from __future__ import annotations
@@ -45,13 +45,15 @@ class SlotRequest(NamedTuple):
     together: bool
 
 
-def refuse_unplaceable(run: RunSpec, offers: NodeCapacity | None, density: int) -> None:
+def refuse_unplaceable(run: RunSpec, offers: NodeCapacity | None, density: int) -> str:
     """Raise `NoSuchNode` if this run, or one that it starts, needs more slots on one node than any node has.
 
-    `density` is the number of agents per cell for pools without their own.
+    Return a warning instead if a larger general-purpose node would do, or else "". `density` is the number of agents per cell
+    for pools without their own.
     """
     if offers is None:
-        return
+        return ""
+    warning = ""
     for request in slot_requests(run, density):
         largest = int(max((offer.get(slots_of(request.kind), 0) for offer in offers), default=0))
         if request.slots <= largest or not (largest or request.kind):
@@ -62,10 +64,12 @@ def refuse_unplaceable(run: RunSpec, offers: NodeCapacity | None, density: int) 
                 f"cannot place {request.agents}: there is no node of the kind {request.kind}, and none can be added",
                 hint=f"start one with `ray start {offer}`, see docs/operate/cluster.md; or remove the agent's `node` setting",
             )
-        raise NoSuchNode(
-            f"cannot place {request.agents}: they want {request.slots} slots on one node, and the largest has {largest}",
-            hint="lower their `density`" + (", or leave `together` out" if request.together else ""),
-        )
+        problem = f"cannot place {request.agents}: they want {request.slots} slots on one node, and the largest has {largest}"
+        hint = "lower their `density`" + (", or leave `together` out" if request.together else "")
+        if request.kind or request.together:
+            raise NoSuchNode(problem, hint=hint)
+        warning = f"{problem}; they wait until you add a larger node, or {hint}"
+    return warning
 
 
 def slot_requests(run: RunSpec, density: int) -> Iterator[SlotRequest]:

@@ -127,7 +127,7 @@ class ServiceUpdates:
         if not self.process.host.is_deploying:
             refuse_in_lockdown(self.process.kill_check, f"run/{run}", f"{PLAN}{fresh.plan}")
         await self.pools.refuse_taken_names(service.spec, run)
-        await self.runs.refuse_unplaceable(fresh)
+        self.runs.warn(run, await self.runs.refuse_unplaceable(fresh))
         await self.runs.schedules.check(fresh)
         try:
             await self._start_version(fresh, within_s)

@@ -145,12 +145,12 @@ def test_a_group_larger_than_the_largest_node_is_refused() -> None:
     refuse_unplaceable(run(*USES), [], 500)  # Ordinary nodes can be added at any time.
 
 
-def test_a_cell_larger_than_every_ordinary_node_is_refused() -> None:
+def test_a_cell_larger_than_every_ordinary_node_gets_a_warning() -> None:
     ordinary = run(PoolUse(PoolSpec("one", {}, "/code"), {}))
-    with pytest.raises(NoSuchNode, match="want 500 slots on one node, and the largest has 40"):
-        refuse_unplaceable(ordinary, [{"agent_slots": 40}], 500)
-    refuse_unplaceable(ordinary, [{"agent_slots": 40}], 40)
-    refuse_unplaceable(ordinary, [{"control": 1}], 500)
+    warning = refuse_unplaceable(ordinary, [{"agent_slots": 40}], 500)
+    assert "want 500 slots on one node, and the largest has 40" in warning
+    assert not refuse_unplaceable(ordinary, [{"agent_slots": 40}], 40)
+    assert not refuse_unplaceable(ordinary, [{"control": 1}], 500)
 
 
 def test_possible_nodes_are_read_from_the_autoscaler_config() -> None:

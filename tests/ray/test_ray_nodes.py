@@ -306,6 +306,24 @@ def test_a_lost_node_costs_no_checkpoint(cluster: Platform, pair: tuple[str, str
     assert node_of(cluster, here) != lost
 
 
+def test_a_run_that_needs_a_larger_node_says_so_and_waits_for_one(cluster: Platform, tmp_path: Path) -> None:
+    (tmp_path / "agents.py").write_text(
+        "import aip\n\n\nclass Large(aip.Agent):\n"
+        "    @aip.capability\n    async def work(self) -> str:\n        return 'done'\n"
+    )
+    (tmp_path / "plan.yaml").write_text(
+        "apiVersion: aip/v1\nkind: Plan\nmetadata: {name: large}\n"
+        "agents:\n  large: {use: agents:Large, density: 700}\n"
+        "tasks:\n  work: {agent: large, capability: work}\n"
+    )
+    run = cluster.submit(tmp_path / "plan.yaml", {})
+    (line,) = cluster.logs(run)
+    assert "they want 700 slots on one node, and the largest has 600" in line["text"]
+    local_nodes.start(cluster.record, OPTIONS, 1, resources={"agent_slots": 700})
+    *_, view = cluster.watch(run)
+    assert view["state"] == "succeeded"
+
+
 def test_new_cells_avoid_a_node_under_a_kill_order(tmp_path: Path) -> None:
     home, options = Home(tmp_path / "home"), LaunchOptions(nodes=2, slots_per_node=2_000)
 
