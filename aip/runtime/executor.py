@@ -45,6 +45,8 @@ OVERDUE_MAX = 64
 NAMED_MAX = 5
 # A call without a thread fails this long before its deadline, so that its caller gets the reason.
 GIVE_UP_S = 1.0
+# The current effect's last check of the policy. It is not thread-safe, so it runs on the event loop once a thread is free.
+ADMIT_EFFECT = contextvars.ContextVar[Callable[[], None] | None]("aip_admit_effect", default=None)
 
 
 def executor_of(limits: Limits) -> ThreadPoolExecutor:
@@ -169,14 +171,12 @@ class Threads:
         check: Callable[[], None] | None = None,
         *,
         is_effect: bool = True,
-        admit: Callable[[], None] | None = None,
     ) -> T:
         """Run `action` in a thread. The action's log lines and prints are attributed to `turn`.
 
         `check` runs in the thread just before `action`. It can raise if the call was stopped while it waited for a thread.
         Only an agent's own code has a `check`, and it runs within the hooks of `aip.around_tools`. `is_effect` then says whether
-        `action` is the whole function of an effect. `admit` is a check that is not thread-safe, so it runs on the event loop
-        once a thread is free.
+        `action` is the whole function of an effect.
         """
         # These are imported lazily, since a client's cell runs no code.
         from .django_connections import released
@@ -220,7 +220,7 @@ class Threads:
         try:
             with before_action():
                 self._check_left(work)
-                if admit is not None:
+                if is_effect and check is not None and (admit := ADMIT_EFFECT.get()):
                     admit()
             # The empty context has no turn, so the pool does not enter the hooks a second time.
             return await contextvars.Context().run(loop.run_in_executor, self._executor, perform)

@@ -44,6 +44,10 @@ class Diarist(aip.Agent):
         count: int = await ctx.effect("diary.append", append, key=key)
         return count
 
+    @aip.capability(effect=True)
+    def jot(self, line: str, cost: int) -> None:
+        diary.append(line)
+
 
 class Secrets(aip.Agent):
     @aip.capability
@@ -105,8 +109,9 @@ async def test_an_effect_is_audited_with_the_policy_revision_that_allowed_it(tmp
 
 @pytest.mark.parametrize(("left_min", "written"), [(1, ["x"]), (10**6, [])])
 @pytest.mark.parametrize("wait", ["intent", "thread"])
+@pytest.mark.parametrize("capability", ["write", "jot"])
 async def test_a_policy_that_comes_while_an_effect_waits_decides_again(
-    tmp_path, monkeypatch, wait, left_min, written
+    tmp_path, monkeypatch, capability, wait, left_min, written
 ) -> None:
     """E5′."""
     place = rollout.folder(Home(tmp_path))
@@ -124,7 +129,7 @@ async def test_a_policy_that_comes_while_an_effect_waits_decides_again(
     async with governed(tmp_path, LAPTOP, budget={"usd_micro": 5_000}) as p:
         monkeypatch.setattr(owner, name, reload_and_wait)
         with suppress(PolicyDenied):
-            await p.call("diarist/a", "write", line="x", cost=1)
+            await p.call("diarist/a", capability, line="x", cost=1)
         stopped = p.audit.of("effect.refused" if wait == "intent" else "effect.failed")
         assert (diary, len(stopped)) == (written, 1 - len(written))
         assert not any(own_effect.MAY_HAVE_ACTED in detail for _, detail in stopped)

@@ -52,7 +52,7 @@ from ..durable.arguments import DIGEST_BYTES
 from ..durable.arguments import digest_of as digest_of_value
 from ..durable.keyless import KEYLESS
 from ..envelope import OWN, Envelope, Kind, work_ids
-from ..executor import NOT_BEGUN
+from ..executor import ADMIT_EFFECT, NOT_BEGUN
 from ..guard.approval import Grants, digest, digest_of, used
 from ..guard.checks import RULED
 from ..guard.credential import person_of
@@ -531,12 +531,14 @@ async def _act(
         with _judged():
             return action()
 
+    outer = ADMIT_EFFECT.get()
+    ADMIT_EFFECT.set(admit)
     try:
         async with asyncio.timeout(min(turn.remaining_s(), 1e9) if timeout_s is None else timeout_s) as time:
             if inspect.iscoroutinefunction(action):
                 result = action()
             else:
-                result = await turn.cell.threads.run(CURRENT.get(), blocking, check, admit=admit)
+                result = await turn.cell.threads.run(CURRENT.get(), blocking, check)
             with _judged():
                 return await result if inspect.isawaitable(result) else result
     # The action may have turned its cancellation into another error.
@@ -548,6 +550,9 @@ async def _act(
             late.details[UNKNOWN] = False
             raise late from None
         raise _Unknown(EffectInDoubt("it was cut off after its time")) from None
+    finally:
+        # Not `reset`, which fails if garbage collection runs this in another context.
+        ADMIT_EFFECT.set(outer)
 
 
 async def of_capability(
