@@ -8,6 +8,7 @@ from contextlib import suppress
 from aip.actors.clients.bank import BankClient, Order
 from aip.actors.clients.proxy_ledger import ProxyLedger, SharedBudget
 
+from ..base.ids import CALLS, project_account
 from ..errors import AIPError, BudgetExceeded, Refused
 from ..governance.projects.project import Project
 from ..orchestration.platform_ledger import USD, Account
@@ -19,11 +20,11 @@ async def accounted_purchase(
     bank: BankClient, ledger: ProxyLedger, buyer: Project, spender: str, order: Order, price: int
 ) -> Sold:
     """Reserve the `price`, buy, and settle what was paid. The spending report lists that under the person `spender`."""
-    budget = SharedBudget(
-        ledger, Account("", payer=buyer.payer, tenant=buyer.tenant), "raise the project's quota"
-    )
+    # A purchase counts even while the project has no quota, since one may be set later in the day.
+    account = Account("", payer=f"{project_account(buyer.tenant)}/{CALLS}", tenant=buyer.tenant)
+    budget = SharedBudget(ledger, account, "raise the project's quota")
     try:
-        hold = await budget.hold({USD: price}) if buyer.payer else ""
+        hold = await budget.hold({USD: price})
     except BudgetExceeded:
         # The answer of a call that was paid before is still handed over.
         with suppress(Refused):
@@ -48,7 +49,6 @@ async def accounted_purchase(
             paid = 0 if isinstance(refusal, Refused) else price
         raise
     finally:
-        if hold:
-            budget.settle(hold, {USD: paid})
+        budget.settle(hold, {USD: paid})
         if paid:
             ledger.count(buyer.tenant, spender, Charge("", 0, 0, paid))

@@ -23,6 +23,7 @@ from aip.actors.bank.sales import PriceTooHigh, _name
 from aip.actors.bank.stakes import OfferClosed, PromiseBroken
 from aip.actors.clients.bank import BankClient
 from aip.actors.clients.client_cell import ClientCell
+from aip.actors.clients.proxy_ledger import ProxyLedger
 from aip.actors.ipc.platform_keys import credentials_of
 from aip.actors.ipc.request import handlers_of
 from aip.actors.root.ledger import LedgerKeeper
@@ -37,6 +38,7 @@ from aip.errors import (
     UnknownCapability,
     UsageError,
 )
+from aip.gateway.purchases import accounted_purchase
 from aip.governance.kill import Fence, Level
 from aip.governance.kill.orders import new_order
 from aip.governance.policy import rollout
@@ -466,6 +468,15 @@ async def test_purchases_without_a_quota_count_once_in_the_spending_of_the_day(o
     (spent,) = ledger.state.spending.days.values()
     assert spent == {("beta", "user:bob", ""): [0, 0, 0, 8]}
     assert ledger.state.of_calls("project:beta", time.time())[0] == 8
+
+
+async def test_a_purchase_of_the_default_project_counts_before_it_has_a_quota(client: Client, ledger) -> None:
+    bank = Mock(purchase=AsyncMock(return_value={"answer": 3, "usd_micro": 4}))
+    proxy = ProxyLedger(lambda: client.cell.peers, "client-1")
+    buyer = ProjectStore(client.made.site.home).page().project("default")
+    await accounted_purchase(bank, proxy, buyer, "user:bob", {}, 4)
+    await proxy.flush()
+    assert ledger.state.of_calls(DEFAULT, time.time()) == (4, 0)
 
 
 async def test_a_sale_costs_one_request_and_no_task_of_its_own(

@@ -144,7 +144,7 @@ def exceeded(project: str, what: str, most: int, used: int, asked: int, alone: i
     fits_later = needed <= most and what != "stored_bytes"
     unit = "usd" if what == "usd_a_day" else what
     if what == "usd_a_day":
-        use = f"{dollars(used)} of its {dollars(most)} a day, and this takes {dollars(asked)}"
+        use = f"used {dollars(used)} of its {dollars(most)} a day, and this takes {dollars(asked)}"
         enough = figure(USD, needed).replace(",", "")
     else:
         use = f"{used} of {most} {what} in use, and this takes up to {asked if fits_later else needed}"
