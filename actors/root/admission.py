@@ -19,7 +19,7 @@ from aip.governance.projects import FairScheduler, ProjectStore, RunQueued
 from aip.governance.projects.project import DEFAULT
 from aip.governance.projects.quota import PoolAgents
 from aip.orchestration.machine.run_lifecycle import BY_KILL_ORDER, ENDED
-from aip.orchestration.stored_runs import last_view
+from aip.orchestration.stored_runs import ADMISSION, last_view
 from aip.runtime.journal.disk_space import is_no_room, with_room
 from aip.runtime.state.version_routing import ALL
 from aip.storage.settings import Home
@@ -179,7 +179,7 @@ class Runs:
         if text:
             logs = RunLogs(self._home.runs, self.process.clock)
             with contextlib.suppress(OSError), contextlib.closing(logs):
-                logs.append(run, f"run/{run}", "", "WARNING", text, ())
+                logs.append(run, ADMISSION, "", "WARNING", text, ())
 
     async def _returning_types(self, new: RunSpec) -> dict[str, list[str]]:
         """Map each type with a `key` in a new service to the version that the update of an ended service gave its agents.

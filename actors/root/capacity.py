@@ -68,7 +68,9 @@ def refuse_unplaceable(run: RunSpec, offers: NodeCapacity | None, density: int) 
         hint = "lower their `density`" + (", or leave `together` out" if request.together else "")
         if request.kind or request.together:
             raise NoSuchNode(problem, hint=hint)
-        warning = f"{problem}; they wait until you add a larger node, or {hint}"
+        warning = (
+            f"{problem}. They wait, and so do later runs: add a larger node, or cancel this run and {hint}"
+        )
     return warning
 
 

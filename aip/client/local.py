@@ -423,7 +423,11 @@ class Platform(LocalConnection, PlatformAPI):
 
             continue_own_agents(self, spec)
         if not update:
-            return self.get(self.orchestrator.submit(spec, self.is_bound))
+            from ..orchestration.stored_runs import admission_warnings
+
+            run = self.get(self.orchestrator.submit(spec, self.is_bound))
+            self._warn(admission_warnings(self.home, run))
+            return run
         from .deployment.update_warnings import timer_warnings
 
         updated = self.orchestrator.update(spec, self.is_bound, of_others, is_watched=self.watches_updates)

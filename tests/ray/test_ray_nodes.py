@@ -306,7 +306,7 @@ def test_a_lost_node_costs_no_checkpoint(cluster: Platform, pair: tuple[str, str
     assert node_of(cluster, here) != lost
 
 
-def test_a_run_that_needs_a_larger_node_says_so_and_waits_for_one(cluster: Platform, tmp_path: Path) -> None:
+def test_a_run_that_needs_a_larger_node_says_so_and_waits_for_one(cluster, tmp_path, caplog) -> None:
     (tmp_path / "agents.py").write_text(
         "import aip\n\n\nclass Large(aip.Agent):\n"
         "    @aip.capability\n    async def work(self) -> str:\n        return 'done'\n"
@@ -319,6 +319,7 @@ def test_a_run_that_needs_a_larger_node_says_so_and_waits_for_one(cluster: Platf
     run = cluster.submit(tmp_path / "plan.yaml", {})
     (line,) = cluster.logs(run)
     assert "they want 700 slots on one node, and the largest has 600" in line["text"]
+    assert line["text"] in caplog.text
     local_nodes.start(cluster.record, OPTIONS, 1, resources={"agent_slots": 700})
     *_, view = cluster.watch(run)
     assert view["state"] == "succeeded"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 from typing import Annotated, Any, Literal, TypeVar
@@ -19,6 +20,7 @@ from ...compute.bundle import removed_if_refused
 from ...errors import AIPError
 from ...governance.projects import Role
 from ...governance.projects.quota import USD
+from ...orchestration.stored_runs import admission_warnings
 from ...orchestration.stored_runs.index import RunFilter
 from ...results.runs import RunView
 from ...storage.settings import DEFAULT_LIMITS
@@ -145,7 +147,10 @@ async def submit(request: Request) -> Response:
     )
     with removed_if_refused(service.home, spec.bundle):
         run = await service.submit(caller, spec, update=body.update)
-    warnings = data_warnings(service.home, spec)
+    warnings = [
+        *data_warnings(service.home, spec),
+        *await asyncio.to_thread(admission_warnings, service.home, run),
+    ]
     return json_response({"run": run, **({"warnings": warnings} if warnings else {})}, 201)
 
 

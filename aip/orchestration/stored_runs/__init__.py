@@ -16,12 +16,13 @@ import os
 from collections import Counter, deque
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
+from itertools import takewhile
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple
 
 import msgspec
 
-from ...errors import InvalidPayload, NotFound
+from ...errors import AIPError, InvalidPayload, NotFound
 from ...storage import stores
 from ...storage.at_rest import read_file
 from ...storage.settings import Home
@@ -33,6 +34,7 @@ SPEC_FILE = "spec.msgpack"  # The file that holds a run's `aip.actors.records.ru
 VIEW_FILE = "view.json"
 LOG_FILE = "log.jsonl"
 OLD_LOG_FILE = "log.old.jsonl"
+ADMISSION = "aip:admission"  # The author of the log lines that the orchestrator writes when it accepts a run.
 USD = "usd_micro"
 ERROR_CHARS_MAX = 300  # The maximum length of the error line in a list of runs.
 
@@ -262,6 +264,14 @@ def stored_logs(home: Home, run: str, task: str | None = None) -> Iterator[LogLi
     for _, line in log_lines(home, run):
         if task is None or line["task"] == task:
             yield line
+
+
+def admission_warnings(home: Home, run: str) -> list[str]:
+    """Return the warnings that the orchestrator wrote to the start of a run's log when it accepted the run."""
+    with suppress(AIPError, OSError):  # The run is accepted even if its log cannot be read.
+        lines = takewhile(lambda line: line["agent"] == ADMISSION, stored_logs(home, run))
+        return [line["text"] for line in lines]
+    return []
 
 
 def last_logs(home: Home, run: str, task: str | None, most: int) -> list[LogLine]:
