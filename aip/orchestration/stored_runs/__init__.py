@@ -269,8 +269,9 @@ def stored_logs(home: Home, run: str, task: str | None = None) -> Iterator[LogLi
 def admission_warnings(home: Home, run: str) -> list[str]:
     """Return the warnings that the orchestrator wrote to the start of a run's log when it accepted the run."""
     with suppress(AIPError, OSError):  # The run is accepted even if its log cannot be read.
-        lines = takewhile(lambda line: line["agent"] == ADMISSION, stored_logs(home, run))
-        return [line["text"] for line in lines]
+        if (home.runs / run / LOG_FILE).exists():
+            lines = takewhile(lambda line: line["agent"] == ADMISSION, stored_logs(home, run))
+            return [line["text"] for line in lines]
     return []
 
 
