@@ -632,3 +632,26 @@ async def test_the_error_names_the_setting_that_restores_maps(p) -> None:
 async def test_finished_work_returns_its_recorded_answer(p) -> None:
     p.answers["go"] = True
     assert [await attempt(p, nothing_left) for _ in range(2)] == [{"a": "a"}] * 2
+
+
+async def test_a_second_person_does_not_get_the_result_of_other_arguments() -> None:
+    paid = []
+
+    class Till(aip.Agent):
+        @aip.capability(effect=True)
+        async def refund(self, order: str) -> str:
+            paid.append(order)
+            return order
+
+    async with aip.testing.platform(Till, api_version="aip/v2") as p:
+
+        def refund(person, order):
+            return p.as_user(person, app="shop").call(
+                "till/a", "refund", order=order, fields={"idempotency_key": "1"}
+            )
+
+        for person, order in (("ada", "A"), ("ada", "with a new time"), ("bob", "A")):
+            assert await refund(person, order) == "A"
+        with pytest.raises(StepsDiverged, match="other arguments"):
+            await refund("bob", "B")
+    assert paid == ["A"]

@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import hashlib
 import inspect
 import itertools
 import json
@@ -33,6 +34,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from ...base.ids import project_of
+from ...base.principals import folded
 from ...errors import (
     MAY_HAVE_ACTED,
     AIPError,
@@ -80,7 +82,7 @@ RAISED_WARNING = (
 _log = logging.getLogger("aip.agent")  # This is the logger of `ctx.log`.
 # Record keys for an effect with arguments: their digest, and the result.
 _GIVEN, _RESULT = b"given", b"result"
-_TASK = b"task"  # The record key for the task and item for which an effect capability has run.
+_TASK = b"task"  # The record key for the task and item, or else the person, for whom an effect capability has run.
 _RAISED = b"raised"  # The record key for the error of an effect that raised.
 _encode = msgspec.msgpack.Encoder().encode
 # How long an effect waits for the outcome of an equal one at another replica. It is then held in doubt until that has one.
@@ -146,6 +148,9 @@ async def _perform(
     key, grant, raised = await _begin(turn, name, key, await sharing(turn, own_key), idempotent)
     # An attempt's id is `RUN/TASK/ITEM/NUMBER`.
     task = turn.labels.get("attempt", "").rpartition("/")[0] if len(arguments) > DIGEST_BYTES else ""
+    if len(arguments) > DIGEST_BYTES and not task and (person := person_of(turn.envelope.credential)):
+        # The callers of a project count as the tasks of a run without a name. The record keeps no person's name.
+        task = "/" + hashlib.sha256(f"{own_key} {folded(person)}".encode()).hexdigest()[:16]
     if grant.status == "done":
         if review:
             await review.note_done_before()
@@ -393,7 +398,7 @@ def _recorded(name: str, result: dict[bytes, Any], arguments: bytes, task: str) 
     given = result[_GIVEN]
     if len(arguments) > DIGEST_BYTES and len(given) > DIGEST_BYTES:
         # A call that is repeated under its key gets its result whatever its arguments are, since they may hold the time.
-        # A call for another task or item of the same run is no repetition.
+        # A call for another task or item of the same run, or for another person, is no repetition.
         first = result.get(_TASK, task)
         is_sibling = first != task and first.partition("/")[0] == task.partition("/")[0]
         is_other = (is_sibling or _SENT in (arguments[-1:], given[-1:])) and arguments[:-1] != given[:-1]
