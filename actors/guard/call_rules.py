@@ -290,7 +290,9 @@ class CallRules:
         if needs is None or not (callee.has_passed_rules or (is_no_effect and needs.reads_effects)):
             return concern
         if callee.has_passed_rules:
-            return concern._replace(rules=tuple(rule for rule in concern.rules if needs.of(rule).of_effect))
+            return concern._replace(
+                rules=tuple(rule for rule in concern.rules if _applies_again(rule, needs, callee))
+            )
         return concern._replace(
             rules=tuple(rule for rule in concern.rules if not needs.of(rule).of_effect),
             exemptions=tuple(rule for rule in concern.exemptions if not needs.of(rule).of_effect),
@@ -565,6 +567,13 @@ def _unreadable(envelope: Envelope, callee: Callee) -> AIPError | None:
     if callee.effect_arguments is None and envelope.recipient == OWN:
         return UsageError("it came into force while the effect was being checked: try again")
     return callee.effect_arguments if isinstance(callee.effect_arguments, AIPError) else None
+
+
+def _applies_again(rule: Rule, needs: Needs, callee: Callee) -> bool:
+    """Return whether a rule judges an effect although a call of the same name has passed the rules."""
+    reads = needs.of(rule)
+    is_plain_denial = (rule.then, rule.mode) == ("deny", "enforce") and not reads.remembers
+    return bool(reads.of_effect) or (callee.is_part_of_call and is_plain_denial)
 
 
 def _can_count_effect(rule: Rule, needs: Needs, callee: Callee) -> bool:

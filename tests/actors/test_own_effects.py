@@ -44,6 +44,13 @@ class Diarist(aip.Agent):
         count: int = await ctx.effect("diary.append", append, key=key)
         return count
 
+    @aip.capability
+    async def copy(self, lines: list[str], ctx: aip.Context) -> None:
+        for line in lines:
+            await ctx.effect("copy", diary.append, line, key=line)
+            for change in changes:
+                await change()
+
     @aip.capability(effect=True)
     def jot(self, line: str, cost: int) -> None:
         diary.append(line)
@@ -56,6 +63,7 @@ class Secrets(aip.Agent):
 
 
 diary: list[str] = []
+changes: list[Callable[[], Any]] = []
 
 
 policies: list[LocalPolicy] = []
@@ -133,6 +141,26 @@ async def test_a_policy_that_comes_while_an_effect_waits_decides_again(
         stopped = p.audit.of("effect.refused" if wait == "intent" else "effect.failed")
         assert (diary, len(stopped)) == (written, 1 - len(written))
         assert not any(own_effect.MAY_HAVE_ACTED in detail for _, detail in stopped)
+
+
+@pytest.mark.parametrize(("first", "written"), [("a", ["a"]), ("z", ["a", "b"])])
+async def test_a_new_denial_stops_an_effect_that_has_the_name_of_its_capability(
+    tmp_path, monkeypatch, first, written
+):
+    """G3."""
+    (folder := tmp_path / "newer").mkdir()
+    rule = {"name": "no", "capability": "copy", "when": f"args.lines[0] == '{first}'", "then": "deny"}
+    (folder / "rules.yaml").write_text(json.dumps({"base": "laptop", "rules": [rule]}))
+
+    async def reload():
+        rollout.activate(Home(tmp_path), folder)
+        await policies[0]._look()
+
+    monkeypatch.setitem(globals(), "changes", [reload])
+    async with governed(tmp_path, LAPTOP) as p:
+        with suppress(PolicyDenied):
+            await p.call("diarist/a", "copy", lines=["a", "b"])
+    assert diary == written
 
 
 async def test_after_reading_a_secret_only_catalogued_effects_run(

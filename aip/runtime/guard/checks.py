@@ -30,6 +30,8 @@ from ..waits import RuleTotal
 
 # The keys in a refusal's details that identify the policy behind it, for the audit log.
 RULED = ("reasons", "revision", "decision", "input")
+# The maximum number of rule evaluations per attempt. The rules are evaluated again when a concurrent call changes a total.
+JUDGEMENTS_MAX = 20
 
 
 class Check(Protocol):
@@ -108,6 +110,8 @@ class Callee(NamedTuple):
     is_preview: bool = False
     # Whether the rules have passed a call of this name. Only untrusted text and rules that read `effect.args` remain to check.
     has_passed_rules: bool = False
+    # Whether that call had these `arguments`. Its denying rules then apply again, since the policy may have changed meanwhile.
+    is_part_of_call: bool = False
     # A function that raises `ApprovalNeeded` unless the call is approved. It takes an `Approval` and the requiring rule's name.
     demand: Callable[[Any, str], None] | None = None
     # Whether the callee is idempotent: a call repeated with the same key resumes the first call or gets its result.

@@ -26,7 +26,7 @@ from .. import codec
 from ..agent_error import sendable
 from ..envelope import Envelope, Kind
 from ..guard import approval
-from ..guard.checks import Recall
+from ..guard.checks import JUDGEMENTS_MAX, Recall
 from ..guard.correction import Correction, check_schema, corrections
 from ..guard.question import SCHEMA_BYTES_MAX, decode_answers
 from ..guard.sessions import plan_rules
@@ -41,8 +41,6 @@ from .turn import CellTurn, NoteRaised, PartTurn
 if TYPE_CHECKING:
     from ...agent import Capability
 
-# The maximum number of rule evaluations per attempt. The rules are evaluated again when a concurrent call changes a total.
-JUDGEMENTS_MAX = 20
 GROWN = " (Asked again, since the total is higher than its approver saw)"
 
 

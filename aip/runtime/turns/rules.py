@@ -125,10 +125,17 @@ def judge_effect(turn: CellTurn, effect: Envelope) -> AIPError | None:
 def effect_callee(turn: CellTurn, effect: Envelope) -> Callee:
     """Describe an effect to the rules. Its `arguments` are those of the call that the turn handles."""
     spec, terms = _handled(turn)
-    was_a_call = effect.capability == turn.envelope.capability or effect.capability in turn.keys.functions
+    is_of_tool = effect.capability in turn.keys.functions
+    is_part_of_call = effect.capability == turn.envelope.capability and not is_of_tool
     arguments = partial(_arguments, turn.envelope, spec)
     return Callee(
-        arguments, spec is not None, terms.schema, True, has_passed_rules=was_a_call, acts_once=True
+        arguments,
+        spec is not None,
+        terms.schema,
+        True,
+        has_passed_rules=is_of_tool or is_part_of_call,
+        is_part_of_call=is_part_of_call,
+        acts_once=True,
     )
 
 
