@@ -7,12 +7,13 @@ from collections.abc import Mapping
 from typing import Any
 
 from aip.base.ids import new_id, sender_of, well_known
-from aip.errors import ApprovalNeeded, Denied
+from aip.errors import AIPError, ApprovalNeeded, BulkheadFull, Denied
 from aip.runtime import codec
 from aip.runtime.envelope import Envelope, Kind
-from aip.runtime.guard.checks import Guard
+from aip.runtime.guard.checks import JUDGEMENTS_MAX, Callee, Guard, Judge
 
 from ..base.process import Process
+from ..clients.rule_memory import RuleMemoryClient
 from ..guard.principal import PrincipalCheck
 
 
@@ -27,6 +28,7 @@ class BuyerGuard:
         offer: str,
         tenant: str,
         arguments: Mapping[str, Any],
+        key: str,
         by: str,
         credential: str,
         timeout_s: float,
@@ -39,28 +41,34 @@ class BuyerGuard:
             new_id("m", now, bank.rng),
             Kind.CALL,
             sender_of(by),
-            f"{well_known('offer', tenant)}/{offer.replace('/', '.')}",
+            _address(offer, tenant),
             "buy",
             codec.encode(arguments, bank.site.limits),
             deadline=now + timeout_s,
+            idempotency_key=key,
             credential=credential,
             tenant=tenant,
         )
-        if isinstance(refusal := guard.arrives(envelope, now), ApprovalNeeded):
-            refusal = Denied(
-                "the policy wants an approval of this purchase, for which the request cannot wait",
-                hint="buy in a plan, with an `aip.offers:Offer` agent",
-            )
-        if refusal is not None:
-            detail = {
-                "code": refusal.code,
-                "id": envelope.id,
-                "sender": envelope.sender,
-                "person": by,
-                "tenant": tenant,
-            }
-            bank.feed.note("message.refused", envelope.recipient, detail)
-            raise refusal
+        try:
+            if (refusal := guard.arrives(envelope, now)) is not None:
+                raise refusal
+            if guard.judge is not None and guard.judge.applies(envelope):
+                await _apply_rules(
+                    guard.judge, envelope, Callee(lambda: arguments, is_call=True, acts_once=True)
+                )
+        except AIPError as error:
+            refusal = error
+            if isinstance(error, ApprovalNeeded):
+                refusal = Denied(
+                    "the policy wants an approval of this purchase, for which the request cannot wait",
+                    hint="buy in a plan, with an `aip.offers:Offer` agent",
+                )
+            self.note_refusal(offer, tenant, by, refusal, id=envelope.id, sender=envelope.sender)
+            raise refusal from None
+
+    def note_refusal(self, offer: str, tenant: str, by: str, refusal: AIPError, **more: str) -> None:
+        detail = {"code": refusal.code, "person": by, "tenant": tenant, **more}
+        self._bank.feed.note("message.refused", _address(offer, tenant), detail)
 
     async def _open(self) -> Guard:
         # The import is late, since only the purchases of clients need the policy engine.
@@ -77,6 +85,22 @@ class BuyerGuard:
         )
         await policy.open()
         bank.task(policy.follow())
-        return Guard(
-            kill_check, again=(PrincipalCheck(policy.credentials, kill_check.credential), policy.check)
-        )
+        policy.rules.memory = RuleMemoryClient(bank.peers)
+        checks = PrincipalCheck(policy.credentials, kill_check.credential), policy.check
+        return Guard(kill_check, checks, again=checks)
+
+
+def _address(offer: str, tenant: str) -> str:
+    return f"{well_known('offer', tenant)}/{offer.replace('/', '.')}"
+
+
+async def _apply_rules(judge: Judge, purchase: Envelope, callee: Callee) -> None:
+    """Raise the refusal of a rule, or else add the purchase to the rules' running totals."""
+    for _ in range(JUDGEMENTS_MAX):
+        recall = await judge.recall(purchase, callee, "") if judge.remembers(purchase) else None
+        judge.judge(purchase, callee._replace(recall=recall))
+        if recall is None or await recall.reserve():
+            return
+    raise BulkheadFull(
+        "other purchases kept changing the running totals that the rules check", hint="try again"
+    )

@@ -1,7 +1,7 @@
 """The bank: a process that keeps the books of `aip.economy.bank` in a journal.
 
-It answers once a payment is on disk; concurrent payments share one fsync. It starts at its first use. It refuses requests from
-cells: only the platform owner's clients and the gateway may move money.
+It answers once a payment and its audit entry are on disk; concurrent payments share their fsyncs. It starts at its first use. It
+refuses requests from cells: only the platform owner's clients and the gateway may move money.
 
 `sales.py` sells to projects, `paid_calls.py` to anonymous clients.
 """
@@ -43,6 +43,7 @@ from .sales import Sales
 from .slot_payments import SlotPayments
 
 UPKEEP_EVERY_S = 5.0
+LOGGED_S_MAX = 1.0  # An answer waits this long for the audit log. After that, its entries follow later.
 LEAVE_AFTER_S = 30.0  # The client cell for sales is closed after this long without a sale.
 
 
@@ -55,8 +56,17 @@ class Bank(Process):
         self._paid_calls = PaidCalls(self, self.books, self._sales)
         self.methods |= handlers_of(self._sales, self._sales.stakes, self._paid_calls)
         for name in self.methods.keys() & vars(BankClient):
-            self.methods[name] = partial(_for_clients, self.methods[name])
+            self.methods[name] = partial(self._for_clients, self.methods[name])
         self.methods |= handlers_of(SlotPayments(self.books, self.clock))
+
+    async def _for_clients(self, handler: Handler, payload: bytes) -> bytes:
+        """Answer a client's request. If it has made audit entries, wait for the log first, so that a crash cannot lose them."""
+        only_clients("use the bank")
+        noted = self.feed.number
+        answer = await handler(payload)
+        if self.feed.number > noted:
+            await asyncio.wait([self.task(self.feed.flush(durable=True))], timeout=LOGGED_S_MAX)
+        return answer
 
     def begin(self) -> None:
         now = self.clock()
@@ -152,11 +162,6 @@ class Bank(Process):
         if read.snapshot() != self.books.snapshot():
             faults.append("the books on disk differ from those in memory")
         return {"accounts": len(read.balances()), "records": journal.last_index, "problems": faults}
-
-
-async def _for_clients(handler: Handler, payload: bytes) -> bytes:
-    only_clients("use the bank")
-    return await handler(payload)
 
 
 def _shown(balance: Balance) -> BalanceView:

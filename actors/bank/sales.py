@@ -99,17 +99,25 @@ class Sales:
         """
         if depth >= DEPTH_MAX:
             raise UsageError(f"too many nested sales: the limit is {DEPTH_MAX}")
+        seller, sold = self.projects.page().offer(offer, buyer)
+        tenant = self.projects.page().project(buyer).tenant
         # The sold call belongs to the seller's project, so the guard does not see an order on the buyer.
         for order in self._bank.kill_check.orders.covering([f"tenant:{buyer}"]):
             if order.level is not Level.THROTTLE:
-                raise refusal(order)
-        seller, sold = self.projects.page().offer(offer, buyer)
+                self._guard.note_refusal(offer, tenant, by, killed := refusal(order))
+                raise killed
         if credential:
-            tenant = self.projects.page().project(buyer).tenant
-            await self._guard.check(offer, tenant, arguments, by, credential, timeout_s)
+            await self._guard.check(offer, tenant, arguments, key, by, credential, timeout_s)
         timeout_s = min(timeout_s, TIMEOUT_S_MAX)
+        alike = await self._of_same_effect(offer, seller, sold)
         name = _name(buyer, offer, key)
         id, is_paid = self._payment(name)
+        for other in () if is_paid else alike:
+            if self._payment(_name(buyer, other, key))[1]:
+                raise UsageError(
+                    f"this idempotency key has paid for {other}, which sells the same effect as {offer}",
+                    hint="use a new key for each call",
+                )
         if not is_paid and price_max is not None and sold.usd_micro > price_max:
             raise PriceTooHigh(f"{offer} costs {dollars(sold.usd_micro)}, more than {dollars(price_max)}")
         call = hashlib.sha256(msgspec.msgpack.encode(arguments, order="deterministic")).digest()[:16]
@@ -121,15 +129,24 @@ class Sales:
         if is_paid and (kept := self._answers.get(id)) is not None:
             await self._books.journal.durable()
             return {"answer": codec.decode(kept), "usd_micro": 0}
+        about = {"buyer": buyer, "tenant": tenant, "by": by, "id": id}
         if is_paid:  # A repeated call only fetches the paid answer again, so no penalty applies.
             sold = msgspec.structs.replace(sold, stake=0)
+            # A crash between the payment and its answer may have lost the entry `bank.sale`.
+            self._bank.feed.note(
+                "bank.sale_repeated", offer, about | {"paid_usd_micro": self._books.paid(id)}
+            )
         books, now, account = self._books, self._bank.clock(), account_of(buyer)
         pays, stake = sold.usd_micro > 0 and not is_paid, None
         if pays:
             until = now + timeout_s + GRACE_S
             price = Entry(id, now, account, account_of(seller.name), sold.usd_micro, offer, until, call)
             stake = self.stakes.back(offer, sold, buyer, id, until) if sold.stake else None
-            books.write([*books.hold(price), *(books.hold(stake) if stake else ())])
+            try:
+                books.write([*books.hold(price), *(books.hold(stake) if stake else ())])
+            except Refused as refused:
+                self._guard.note_refusal(offer, tenant, by, refused)
+                raise
 
         def end(paid: int, lost: int = 0) -> None:
             """Pay or release the held price and the held stake."""
@@ -152,11 +169,23 @@ class Sales:
             kept = codec.encode(answer, self._bank.site.limits)
             self._answers.put(id, kept, len(kept) + ANSWER_OVERHEAD_BYTES)
         if pays:
+            # The entry comes first, since the sale stays paid if the buyer gives up during the wait.
+            self._bank.feed.note("bank.sale", offer, about | {"usd_micro": sold.usd_micro})
             await self._books.journal.durable()
-            self._bank.feed.note(
-                "bank.sale", offer, {"buyer": buyer, "usd_micro": sold.usd_micro, "by": by, "id": id}
-            )
         return {"answer": answer, "usd_micro": 0 if is_paid else sold.usd_micro}
+
+    async def _of_same_effect(self, offer: str, seller: Project, sold: Offer) -> list[str]:
+        """Return the seller's other offers of this capability, if it is an effect and so runs only once under a key."""
+        others = [
+            other
+            for name, terms in seller.offers.items()
+            if (terms.agent, terms.capability) == (sold.agent, sold.capability)
+            and (other := f"{seller.name}/{name}") != offer
+        ]
+        if not others:
+            return []
+        declared = await self.stakes.declared(await self._newest(sold.agent, seller.tenant), sold.capability)
+        return others if declared.is_effect else []
 
     @handles(BankClient.quote)
     async def _quote(self, offer: str, buyer: str) -> int:

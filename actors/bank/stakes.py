@@ -21,7 +21,7 @@ import hashlib
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 from weakref import WeakValueDictionary
 
 import msgspec
@@ -65,14 +65,19 @@ class PromiseBroken(AIPError):
     retryable = True
 
 
+class Declared(NamedTuple):
+    output: UntrustedSchema
+    is_effect: bool
+
+
 class Stakes:
     def __init__(self, bank: Process, books: StoredBooks, projects: ProjectStore) -> None:
         self._bank = bank
         self._books = books
         self._projects = projects
         self._turns: WeakValueDictionary[tuple[str, str], asyncio.Lock] = WeakValueDictionary()
-        # Schemas are cached by type and capability, since a type's declaration never changes.
-        self._schemas: dict[tuple[str, str], UntrustedSchema] = {}
+        # Declarations are cached by type and capability, since they never change.
+        self._declared: dict[tuple[str, str], Declared] = {}
         self._kept: Counter[tuple[str, str]] = Counter()  # (offer, buyer) -> good answers in a row
 
     @handles(BankClient.stake)
@@ -137,7 +142,7 @@ class Stakes:
         except TimeoutError:
             raise DeadlineExceeded(f"earlier calls of {buyer} to {offer} took too long") from None
         try:
-            schema = await self._schema(address.partition("/")[0], sold.capability)
+            schema = (await self.declared(address.partition("/")[0], sold.capability)).output
             began, left_s = time.monotonic(), until - time.monotonic()
             proof = {"agent": address, "arguments_sha256": _sha256(arguments)}
             try:
@@ -178,16 +183,18 @@ class Stakes:
         paid = f", and the seller has paid {dollars(usd_micro)}" if usd_micro else ""
         broken.hint = f"it costs nothing{paid}"
 
-    async def _schema(self, kind: str, capability: str) -> UntrustedSchema:
-        """Return the schema that an agent type declares for a capability's answers."""
-        if (kind, capability) not in self._schemas:
+    async def declared(self, kind: str, capability: str) -> Declared:
+        """Return what an agent type declares about a capability."""
+        if (kind, capability) not in self._declared:
             declared = await RegistryClient(self._bank.peers, timeout_s=ASK_TIMEOUT_S).manifests()
             types = {entry.name: entry.manifest for entry in declared}
             spec = types.get(kind, {}).get("capabilities", {}).get(capability, {})
-            if len(self._schemas) >= KEPT_MAX:
-                self._schemas.clear()
-            self._schemas[kind, capability] = UntrustedSchema(spec.get("output", {}))
-        return self._schemas[kind, capability]
+            if len(self._declared) >= KEPT_MAX:
+                self._declared.clear()
+            self._declared[kind, capability] = Declared(
+                UntrustedSchema(spec.get("output", {})), bool(spec.get("effect"))
+            )
+        return self._declared[kind, capability]
 
 
 def _invalid(offer: str, problem: str, proof: Mapping[str, Any]) -> PromiseBroken:

@@ -38,6 +38,7 @@ PROXY_CALLS = [
     for vendor, capabilities in (("openai", ("chat", "embed")), ("anthropic", ("chat",)))
     for capability in (*capabilities, "count_tokens", "list")
 ]
+PURCHASE = KnownTool(("offer",), "buy", {})  # A client's purchase, which no plan declares either.
 SERVERS = "tools."
 
 
@@ -77,6 +78,8 @@ def unknown_names(book: RuleBook, tools: Sequence[KnownTool], unchecked: Sequenc
     needs = Needs(book)
     for place, pattern in patterns_of(book):
         known = [*tools, *PROXY_CALLS] if pattern.startswith("models.") else tools
+        if pattern.startswith("offer."):
+            known = [*tools, PURCHASE]
         if not pattern.startswith(CONNECTORS) and not _named(known, [pattern]):
             message = f"`{pattern}` of {place} matches no known capability"
             if message in near or pattern not in unchecked:

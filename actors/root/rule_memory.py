@@ -29,6 +29,7 @@ from aip.runtime.journal.state_journal import StateJournal
 from aip.storage import stores
 from aip.storage.settings import Home
 
+from ..clients.bank import BankClient
 from ..clients.rule_memory import RuleMemoryClient
 from ..guard.plan_rules import stored_rules
 from ..ipc.request import handles
@@ -111,5 +112,10 @@ def _is_client() -> bool:
 
 def _check_peer(tenant: str) -> None:
     """Raise `SenderNotAllowed` if the calling cell belongs to a project other than `tenant`."""
-    if not _is_client() and (peer := PEER.get()) and tenant != project_of_pool(pool_of(peer.name)):
+    peer = PEER.get()
+    if (
+        _is_client() or peer is None or peer.name == BankClient.process
+    ):  # The bank judges the purchases of all projects.
+        return
+    if tenant != project_of_pool(pool_of(peer.name)):
         raise SenderNotAllowed(f"{peer} may not use the state that another project's policy rules remember")

@@ -20,7 +20,7 @@ import aip.testing
 from aip import offers
 from aip.actors.bank.process import Bank
 from aip.actors.bank.sales import PriceTooHigh, _name
-from aip.actors.bank.stakes import OfferClosed, PromiseBroken
+from aip.actors.bank.stakes import Declared, OfferClosed, PromiseBroken
 from aip.actors.clients.bank import BankClient
 from aip.actors.clients.client_cell import ClientCell
 from aip.actors.clients.proxy_ledger import ProxyLedger
@@ -305,7 +305,8 @@ async def test_an_answer_that_breaks_its_schema_is_paid_for_by_its_seller(
         page.put(msgspec.structs.replace(page.project("default"), offers=offers))
     await client.ask("stake", offer="default/echo", usd_micro=100, by="user:ada")
     assert await shop("echo", "1") == {"answer": 7, "usd_micro": 4}
-    client.banks[-1]._sales.stakes._schemas[f"echo@{POOL}", "echo"] = UntrustedSchema({"type": "string"})
+    declared = Declared(UntrustedSchema({"type": "string"}), is_effect=False)
+    client.banks[-1]._sales.stakes._declared[f"echo@{POOL}", "echo"] = declared
     with pytest.raises(PromiseBroken, match="breaks its schema") as broken:
         await shop("echo", "2")
     assert (broken.value.details["reason"], broken.value.details["usd_micro"]) == ("schema", 40)
@@ -447,6 +448,52 @@ async def test_the_policy_decides_on_the_buyer(client: Client, order, tmp_path: 
     rollout.activate(client.made.site.home, folder)
     assert await order("k") == ("refused.denied" if "approval" in decision else "refused.policy")
     assert (await client.ask("statement", project="beta"))["usd_micro"] == 100
+
+
+@pytest.mark.parametrize(
+    ("rule", "code"),
+    [
+        ("when: args.n > 5, then: deny", "refused.policy"),
+        ("when: args.n > 5, then: approval", "refused.denied"),
+        ("total: {of: args.n, by: person, per: day}, when: total > 9, then: deny", "refused.policy"),
+    ],
+)
+async def test_the_rules_of_the_policy_bind_a_purchase(client: Client, order, tmp_path, rule, code) -> None:
+    (folder := tmp_path / "rules").mkdir()
+    (folder / "rules.yaml").write_text(f"base: laptop\nrules: [{{name: cap, capability: offer.buy, {rule}}}]")
+    rollout.activate(client.made.site.home, folder)
+    orders = ("a", 4), ("a", 4), ("b", 6), ("c", 5)
+    assert [await order(key, arguments={"n": n}) for key, n in orders] == [4, 0, code, 4]
+    assert (await client.ask("statement", project="beta"))["usd_micro"] == 92
+
+
+@pytest.mark.parametrize("is_effect", [True, False])
+async def test_a_key_pays_for_an_effect_at_only_one_of_its_offers(client: Client, shop, is_effect) -> None:
+    await client.pay(OWNER, "project:beta", 100)
+    with ProjectStore(client.made.site.home).changed(lambda changes: None) as page:
+        offers = {"slow": Offer("echo", "echo", 4), "fast": Offer("echo", "echo", 6)}
+        page.put(msgspec.structs.replace(page.project("default"), offers=offers))
+    declared = Declared(UntrustedSchema({}), is_effect)
+    client.banks[-1]._sales.stakes._declared[f"echo@{POOL}", "echo"] = declared
+    sales = await asyncio.gather(shop("slow", "1"), shop("fast", "1"), return_exceptions=True)
+    assert sum(isinstance(sale, dict) for sale in sales) == (1 if is_effect else 2)
+    repeats = await asyncio.gather(shop("slow", "1"), shop("fast", "1"), return_exceptions=True)
+    assert sum("sells the same effect" in str(repeat) for repeat in repeats) == is_effect
+    assert (await client.ask("statement", project="beta"))["usd_micro"] in ((96, 94) if is_effect else (90,))
+
+
+async def test_the_audit_log_has_a_payment_when_the_bank_answers(client: Client, shop, monkeypatch) -> None:
+    monkeypatch.setattr("aip.actors.bank.process.LOGGED_S_MAX", 60.0)
+    log = next(one for one in client.made._opened if isinstance(one, Log))
+    await client.pay(OWNER, "project:beta", 5)
+    assert log.kinds["bank.transfer"] == 1
+    await shop("echo", "1")
+    await client.start()
+    assert log.kinds["bank.sale"] == 1
+    with pytest.raises(NoFunds):
+        await shop("echo", "2")
+    await shop("echo", "1")
+    assert [log.kinds[kind] for kind in ("bank.sale", "bank.sale_repeated", "message.refused")] == [1, 1, 1]
 
 
 async def test_purchases_count_against_the_quota(client: Client, order) -> None:

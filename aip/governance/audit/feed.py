@@ -83,6 +83,11 @@ class AuditFeed:
         """
         self._producer = producer
 
+    @property
+    def number(self) -> int:
+        """The number of the newest event."""
+        return self._number
+
     def lag_s(self) -> float:
         """Return how many seconds the oldest unsent event has waited."""
         return max(0.0, self._clock() - self._notes[0].at) if self._notes else 0.0
