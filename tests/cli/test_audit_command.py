@@ -139,6 +139,10 @@ def test_an_invalid_time_gets_an_error_with_examples(log: Log, typed: Type, when
     assert "36h" in result.stderr
 
 
+def test_a_query_for_the_default_project_warns_that_its_entries_name_no_tenant(log: Log, typed: Type) -> None:
+    assert "name no tenant" in typed("audit", "query", "--tenant", "default").stderr
+
+
 def test_an_until_before_since_is_a_usage_error(log: Log, typed: Type) -> None:
     assert typed("audit query --since 1h --until 2h").exit_code == 2
 

@@ -74,6 +74,10 @@ def selection_of(options: dict[str, Any]) -> Selection:
     if since is not None and until is not None and since >= until:
         start = datetime.fromtimestamp(since, UTC).isoformat()
         raise UsageError(f"--until is not after --since ({start})", hint="give a later --until")
+    if options.get("tenant") == "default":
+        current_session().say(
+            "warning: the entries of the project `default` name no tenant, so --tenant does not find them"
+        )
     if options.get("run") == LAST:
         session = current_session()
         options = {**options, "run": find_run(LAST, session.client.stored_runs(session.home))}
