@@ -10,7 +10,7 @@ from aip.base.ids import new_id, sender_of, well_known
 from aip.errors import AIPError, ApprovalNeeded, BulkheadFull, Denied
 from aip.runtime import codec
 from aip.runtime.envelope import Envelope, Kind
-from aip.runtime.guard.checks import JUDGEMENTS_MAX, Callee, Guard, Judge
+from aip.runtime.guard.checks import JUDGEMENTS_MAX, Callee, Guard, Judge, Recall
 
 from ..base.process import Process
 from ..clients.rule_memory import RuleMemoryClient
@@ -32,8 +32,11 @@ class BuyerGuard:
         by: str,
         credential: str,
         timeout_s: float,
-    ) -> None:
-        """Raise the guard's refusal of a call of `buy` at `offer/PROJECT.NAME`, which the person `by` makes in `tenant`."""
+    ) -> Recall | None:
+        """Raise the guard's refusal of a call of `buy` at `offer/PROJECT.NAME`, which the person `by` makes in `tenant`.
+
+        Return the purchase's part in the rules' running totals, if it has one.
+        """
         async with self._opening:
             guard = self._guard = self._guard or await self._open()
         bank, now = self._bank, self._bank.clock()
@@ -52,10 +55,10 @@ class BuyerGuard:
         try:
             if (refusal := guard.arrives(envelope, now)) is not None:
                 raise refusal
-            if guard.judge is not None and guard.judge.applies(envelope):
-                await _apply_rules(
-                    guard.judge, envelope, Callee(lambda: arguments, is_call=True, acts_once=True)
-                )
+            if guard.judge is None or not guard.judge.applies(envelope):
+                return None
+            callee = Callee(lambda: arguments, is_call=True, acts_once=True)
+            return await _apply_rules(guard.judge, envelope, callee)
         except AIPError as error:
             refusal = error
             if isinstance(error, ApprovalNeeded):
@@ -94,13 +97,13 @@ def _address(offer: str, tenant: str) -> str:
     return f"{well_known('offer', tenant)}/{offer.replace('/', '.')}"
 
 
-async def _apply_rules(judge: Judge, purchase: Envelope, callee: Callee) -> None:
+async def _apply_rules(judge: Judge, purchase: Envelope, callee: Callee) -> Recall | None:
     """Raise the refusal of a rule, or else add the purchase to the rules' running totals."""
     for _ in range(JUDGEMENTS_MAX):
         recall = await judge.recall(purchase, callee, "") if judge.remembers(purchase) else None
         judge.judge(purchase, callee._replace(recall=recall))
         if recall is None or await recall.reserve():
-            return
+            return recall
     raise BulkheadFull(
         "other purchases kept changing the running totals that the rules check", hint="try again"
     )

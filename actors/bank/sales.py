@@ -106,21 +106,22 @@ class Sales:
             if order.level is not Level.THROTTLE:
                 self._guard.note_refusal(offer, tenant, by, killed := refusal(order))
                 raise killed
+        counted = None
         if credential:
-            await self._guard.check(offer, tenant, arguments, key, by, credential, timeout_s)
+            counted = await self._guard.check(offer, tenant, arguments, key, by, credential, timeout_s)
         timeout_s = min(timeout_s, TIMEOUT_S_MAX)
         alike = await self._of_same_effect(offer, seller, sold)
         name = _name(buyer, offer, key)
         id, is_paid = self._payment(name)
+        call = hashlib.sha256(msgspec.msgpack.encode(arguments, order="deterministic")).digest()[:16]
         for other in () if is_paid else alike:
-            if self._payment(_name(buyer, other, key))[1]:
+            if self._has_used(_name(buyer, other, key), call):
                 raise UsageError(
-                    f"this idempotency key has paid for {other}, which sells the same effect as {offer}",
+                    f"this idempotency key was used for {other}, which sells the same effect as {offer}",
                     hint="use a new key for each call",
                 )
         if not is_paid and price_max is not None and sold.usd_micro > price_max:
             raise PriceTooHigh(f"{offer} costs {dollars(sold.usd_micro)}, more than {dollars(price_max)}")
-        call = hashlib.sha256(msgspec.msgpack.encode(arguments, order="deterministic")).digest()[:16]
         if is_paid and self._books.paid_for_other(id, call):
             raise UsageError(
                 f"this idempotency key has paid for a call of {offer} with other arguments",
@@ -146,6 +147,8 @@ class Sales:
                 books.write([*books.hold(price), *(books.hold(stake) if stake else ())])
             except Refused as refused:
                 self._guard.note_refusal(offer, tenant, by, refused)
+                if counted is not None:
+                    await counted.failed(waits=False, has_acted=False)
                 raise
 
         def end(paid: int, lost: int = 0) -> None:
@@ -173,6 +176,12 @@ class Sales:
             self._bank.feed.note("bank.sale", offer, about | {"usd_micro": sold.usd_micro})
             await self._books.journal.durable()
         return {"answer": answer, "usd_micro": 0 if is_paid else sold.usd_micro}
+
+    def _has_used(self, name: str, call: bytes) -> bool:
+        """Return whether the sale `name` is paid, or has failed for other arguments, whose effect may still have happened."""
+        first = f"{name}.1"
+        has_failed = self._books.paid(first) == 0
+        return self._payment(name)[1] or (has_failed and self._books.paid_for_other(first, call))
 
     async def _of_same_effect(self, offer: str, seller: Project, sold: Offer) -> list[str]:
         """Return the seller's other offers of this capability, if it is an effect and so runs only once under a key."""
@@ -248,7 +257,7 @@ class Sales:
                         tenant=tenant,
                         budget=f"{project_account(tenant)}/{CALLS}" if pays else "",
                         idempotency_key=f"{buyer_name} {key}",
-                        labels=(("person", buyer), (DEPTH, str(depth + 1))),
+                        labels=(("person", buyer), ("offer", offer), (DEPTH, str(depth + 1))),
                     )
 
                 if not sold.stake:

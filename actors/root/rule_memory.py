@@ -112,10 +112,8 @@ def _is_client() -> bool:
 
 def _check_peer(tenant: str) -> None:
     """Raise `SenderNotAllowed` if the calling cell belongs to a project other than `tenant`."""
-    peer = PEER.get()
-    if (
-        _is_client() or peer is None or peer.name == BankClient.process
-    ):  # The bank judges the purchases of all projects.
+    # The bank judges the purchases of all projects.
+    if _is_client() or (peer := PEER.get()) is None or peer.name == BankClient.process:
         return
     if tenant != project_of_pool(pool_of(peer.name)):
         raise SenderNotAllowed(f"{peer} may not use the state that another project's policy rules remember")

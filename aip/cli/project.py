@@ -519,6 +519,8 @@ def offer(
             platform.get(platform.bank.stake(f"{project}/{name}", stake, person()))
     outcome = "is no longer sold" if withdraw else f"costs {text.amount('usd_micro', price)} a call"
     show_value(session, _plain(updated)["offers"], lambda: session.say(f"{project}/{name} {outcome}"))
+    if not withdraw:
+        session.say(f"buyers reach the project's newest agent named {agent}, from whichever plan it comes")
     if "." in capability:
         session.say(
             f"it sells the capability {capability} of the agent {agent}; name a service's agent without its service"

@@ -482,6 +482,35 @@ async def test_a_key_pays_for_an_effect_at_only_one_of_its_offers(client: Client
     assert (await client.ask("statement", project="beta"))["usd_micro"] in ((96, 94) if is_effect else (90,))
 
 
+async def test_a_failed_purchase_of_an_effect_moves_to_another_offer_only_unchanged(
+    client: Client, shop
+) -> None:
+    await client.pay(OWNER, "project:beta", 100)
+    with ProjectStore(client.made.site.home).changed(lambda changes: None) as page:
+        offers = {"slow": Offer("echo", "echo", 4), "fast": Offer("echo", "echo", 6)}
+        page.put(msgspec.structs.replace(page.project("default"), offers=offers))
+    client.banks[-1]._sales.stakes._declared[f"echo@{POOL}", "echo"] = Declared(UntrustedSchema({}), True)
+    with (
+        patch.object(ClientCell, "call", side_effect=AIPError("lost")),
+        pytest.raises(AIPError, match="lost"),
+    ):
+        await shop("slow", "1")
+    with pytest.raises(UsageError, match="sells the same effect"):
+        await shop("fast", "1", arguments={"n": 8})
+    assert await shop("fast", "1") == {"answer": 7, "usd_micro": 6}
+
+
+async def test_a_purchase_without_funds_counts_in_no_total(client: Client, order, tmp_path) -> None:
+    (folder := tmp_path / "rules").mkdir()
+    rule = "{capability: offer.buy, total: {of: args.n, by: person}, when: total > 3, then: deny}"
+    (folder / "rules.yaml").write_text(f"base: laptop\nrules: [{rule}]")
+    rollout.activate(client.made.site.home, folder)
+    await client.pay("project:beta", OWNER, 100)
+    assert await order("a") == "refused.funds"
+    await client.pay(OWNER, "project:beta", 100)
+    assert [await order(key) for key in "bc"] == [4, "refused.policy"]
+
+
 async def test_the_audit_log_has_a_payment_when_the_bank_answers(client: Client, shop, monkeypatch) -> None:
     monkeypatch.setattr("aip.actors.bank.process.LOGGED_S_MAX", 60.0)
     log = next(one for one in client.made._opened if isinstance(one, Log))

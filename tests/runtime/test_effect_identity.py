@@ -634,7 +634,7 @@ async def test_finished_work_returns_its_recorded_answer(p) -> None:
     assert [await attempt(p, nothing_left) for _ in range(2)] == [{"a": "a"}] * 2
 
 
-async def test_a_second_person_does_not_get_the_result_of_other_arguments() -> None:
+async def test_a_second_person_or_offer_does_not_get_the_result_of_other_arguments() -> None:
     paid = []
 
     class Till(aip.Agent):
@@ -645,13 +645,13 @@ async def test_a_second_person_does_not_get_the_result_of_other_arguments() -> N
 
     async with aip.testing.platform(Till, api_version="aip/v2") as p:
 
-        def refund(person, order):
-            return p.as_user(person, app="shop").call(
-                "till/a", "refund", order=order, fields={"idempotency_key": "1"}
-            )
+        def refund(person, order, offer="default/slow"):
+            fields = {"idempotency_key": "1", "labels": (("offer", offer),)}
+            return p.as_user(person, app="shop").call("till/a", "refund", order=order, fields=fields)
 
         for person, order in (("ada", "A"), ("ada", "with a new time"), ("bob", "A")):
             assert await refund(person, order) == "A"
-        with pytest.raises(StepsDiverged, match="other arguments"):
-            await refund("bob", "B")
+        for other in (("bob", "B"), ("ada", "B", "default/fast")):
+            with pytest.raises(StepsDiverged, match="other arguments"):
+                await refund(*other)
     assert paid == ["A"]

@@ -108,7 +108,7 @@ class Callee(NamedTuple):
     is_call: bool = False  # Whether the recipient itself is making this check, while it handles the call.
     # Whether the sender is checking the rules in advance. A condition that cannot be evaluated is then left to the recipient.
     is_preview: bool = False
-    # Whether the rules have passed a call of this name. Only untrusted text and rules that read `effect.args` remain to check.
+    # Whether the rules have passed a call of this name. Untrusted text and rules that read `effect.args` remain to check.
     has_passed_rules: bool = False
     # Whether that call had these `arguments`. Its denying rules then apply again, since the policy may have changed meanwhile.
     is_part_of_call: bool = False

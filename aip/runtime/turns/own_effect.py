@@ -150,7 +150,9 @@ async def _perform(
     task = turn.labels.get("attempt", "").rpartition("/")[0] if len(arguments) > DIGEST_BYTES else ""
     if len(arguments) > DIGEST_BYTES and not task and (person := person_of(turn.envelope.credential)):
         # The callers of a project count as the tasks of a run without a name. The record keeps no person's name.
-        task = "/" + hashlib.sha256(f"{own_key} {folded(person)}".encode()).hexdigest()[:16]
+        # A buyer counts as another caller at each offer.
+        caller_id = f"{own_key} {folded(person)} {turn.labels.get('offer', '')}"
+        task = "/" + hashlib.sha256(caller_id.encode()).hexdigest()[:16]
     if grant.status == "done":
         if review:
             await review.note_done_before()
