@@ -14,6 +14,7 @@ from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
+from counted_steps import steps_of
 
 from aip.actors.clients.ledger import LedgerClient, PlatformLedgerClient
 from aip.actors.ipc.request import handlers_of
@@ -214,7 +215,7 @@ def test_a_call_costs_the_same_with_ten_times_the_people_and_days():
     )
 
     def lines(size):
-        ledger, counted = core.PlatformLedger(), []
+        ledger = core.PlatformLedger()
 
         def call(person, now):
             hold = core.Hold("c+1", account, {"tokens": 1}, person)
@@ -226,18 +227,10 @@ def test_a_call_costs_the_same_with_ten_times_the_people_and_days():
             ):
                 ledger.change(change, now)
 
-        def trace(*_):
-            counted.append(1)
-            return trace
-
         for day in range(-size, 1):
             for person in range(size):
                 call(str(person), T0 + day * DAY_S)
-        before = sys.gettrace()
-        sys.settrace(trace)
-        call("0", T0)
-        sys.settrace(before)
-        return len(counted)
+        return steps_of(lambda: call("0", T0))
 
     assert lines(50) == lines(5)
 

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import random
-import sys
 from typing import Any
 
 import msgspec
 import pytest
+from counted_steps import steps_of
 
 from aip.errors import ApprovalNeeded, InputNeeded, Sleeping, UsageError, to_record
 from aip.messaging import Message, Messages, approvals, timers, views
@@ -141,20 +141,16 @@ def test_ended_waits_leave_the_index_and_a_snapshot_keeps_open_ones() -> None:
 @pytest.mark.parametrize("person", PEOPLE)
 @pytest.mark.parametrize("sees", ["all", "shared", "none"])
 def test_a_page_costs_the_same_with_ten_times_as_many(person: str, sees: Any) -> None:
-    def calls(count: int) -> int:
-        inbox, made = Inbox(), []
+    def steps(count: int) -> int:
+        inbox = Inbox()
         for number in range(count):
             by = f"user:customer-{number}"
             inbox.wait(number, approval("role:operator", excluded=by), by, in_chat=number % 2 == 0)
         query = WaitQuery(True, after=f"{int(person != 'user:ada')}~{count // 4}.0~", limit=10)
-        sys.setprofile(lambda *_: made.append(None))
-        try:
-            inbox.page(Reader(person, sees=sees), query)
-        finally:
-            sys.setprofile(None)
-        return len(made)
+        return steps_of(lambda: inbox.page(Reader(person, sees=sees), query))
 
-    assert calls(1_000) <= 1.1 * calls(100)
+    steps(100)  # The first page of a process also resolves the decoders' type hints.
+    assert steps(1_000) <= 1.1 * steps(100)
 
 
 def test_waits_take_no_room_from_other_messages(monkeypatch: pytest.MonkeyPatch) -> None:
