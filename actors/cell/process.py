@@ -128,6 +128,7 @@ class CellProcess(Process):
         self.peers.where = self.placement.node
         self.ledger = LedgerClient(self.peers, f"{self.name}#{self.generation}")
         self.steps = ShardSteps(self.peers)
+        self.steps.has_database = self.site.has_database
         self.policy = LocalPolicy(
             self.site.home,
             self.feed.note,

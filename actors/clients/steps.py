@@ -58,6 +58,7 @@ class ShardSteps(ShardClient):
     """Implements `Steps` through the checkpoint shard's process. A cell's requests are sent in ordered batches."""
 
     gather_s = 0.0  # The batching delay. A busy cell on a worker node sets it.
+    has_database = False  # With a database, a takeover loses the entries that are not committed yet.
 
     @idempotent
     async def steps(self, requests: list[Request], /) -> list[Answer]:
@@ -66,6 +67,14 @@ class ShardSteps(ShardClient):
     @idempotent
     async def first_begun(self, ids: list[str]) -> str:
         """Return the first of these ids whose work has begun, or ""."""
+
+    @idempotent
+    async def commit_steps(self) -> None:
+        """Return once the database has all entries that the shard has acknowledged."""
+
+    async def committed(self) -> None:
+        if self.has_database:
+            await self.commit_steps()
 
     async def open(self, work: Work, first: bytes = b"") -> tuple[int, Sequence[bytes]]:
         opened = await self._submit(Open(work, first if len(first) <= FIRST_BYTES_MAX else b""))

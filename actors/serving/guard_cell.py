@@ -160,7 +160,9 @@ class GuardCell:
         return self._peers
 
     def steps(self) -> ShardSteps:
-        return ShardSteps(self.peers())
+        steps = ShardSteps(self.peers())
+        steps.has_database = self._home.has_database
+        return steps
 
     @property
     def owner(self) -> str:

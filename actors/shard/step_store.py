@@ -172,6 +172,7 @@ class StepStore:
                 self._runs.add(record.work.run)
             self.table.apply(record)
 
+    @handles(ShardSteps.commit_steps)
     async def durable(self) -> None:
         if self._journal is not None:
             await self._journal.durable()

@@ -280,3 +280,28 @@ def test_kill_at_any_step_repeats_at_most_that_step_with_a_database(in_database,
     """C8: the application's death also deletes its disk."""
     target, agent = in_database
     prove(target, server, target.application.plan.parent, agent, {step: victim})
+
+
+def test_a_tool_that_is_no_effect_keeps_its_key_when_its_machine_is_lost(server, tmp_path_factory):
+    """W2, C8: the holder commits nothing unasked here, and dies before a client's request could cause a commit."""
+    with embedded_target("database", "LLMAgent", server, tmp_path_factory) as (target, agent):
+        application, outside = target.application, Outside({})
+        application.evaluate("setattr(sys.modules['aip.consensus.replicator'], 'SEND_EVERY_S', 600.0)")
+        holder, submitted = application.process, threading.Event()
+
+        def answer(request):
+            submitted.wait(120)
+            if request.get("tool") == "order":
+                holder.kill()
+            return outside(request)
+
+        server.script[:] = [answer]
+        target.platform.submit(written_plan(server, application.plan.parent, agent), {})
+        submitted.set()
+        holder.wait(120)
+        target.kill("ray", "")
+        until(lambda: any(step == "ticket" for step, _ in outside.steps))
+
+    steps = [step for step, _ in outside.steps]
+    assert steps[:5] == ["model 0", "order", "order", "model 1", "ticket"]
+    assert outside.steps[1] == outside.steps[2]

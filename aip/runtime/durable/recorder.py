@@ -694,6 +694,9 @@ class Recorder:
             if asked.kind in ACTS and not self._writer.is_closed:
                 note_act(slot)
                 await asyncio.shield(self._writer.write_begun(slot, asked))
+                # An effect's intent and an update's checkpoint commit the earlier records anyway.
+                if asked.kind in ("call", "tell"):
+                    await self._steps.committed()
             elif asked.event and not slot.is_written and not self._writer.is_closed:
                 await asyncio.shield(self._writer.write_begun(slot, asked))
             elif slot.asked.family == "step aip.checkpoint" and self._noted is not None:

@@ -231,3 +231,6 @@ class MemorySteps:
         else:
             done.set_result(None)
         return done
+
+    async def committed(self) -> None:
+        """Return at once, since no other machine takes this store over."""

@@ -229,6 +229,9 @@ class Steps(Protocol):
     def append(self, id: str, attempt: int, number: int, entry: bytes, state: State) -> asyncio.Future[Any]:
         """Append an entry, in call order. The future completes once it survives `kill -9`, or fails with `Superseded`."""
 
+    async def committed(self) -> None:
+        """Wait until a machine that takes the platform over would find the entries whose appends have completed."""
+
 
 class PlatformSteps(Steps, Protocol):
     """The store of a real platform, where a service's agent may continue its twin's work (`state/twins.py`)."""

@@ -189,6 +189,9 @@ class ShardSteps(ShardCheckpoints):
     def append(self, id: str, attempt: int, number: int, entry: bytes, state: State) -> asyncio.Future[Any]:
         return self._requests.submit((id, attempt, number, entry, state))
 
+    async def committed(self) -> None:
+        """Return at once, since the simulated platform has no database."""
+
     async def _send(self, requests: list[Any]) -> list[Any]:
         return await self._ask(lambda shard: cast(StepShard, shard).serve(self._owner.name, requests))
 
