@@ -92,6 +92,9 @@ class Link:
 
         return request
 
+    async def committed(self) -> None:
+        """Return at once, since the simulated platform has no database."""
+
     def append(self, *entry: Any) -> asyncio.Future[None]:
         async def write(before: asyncio.Future[None] | None) -> None:
             if before is not None and not before.done():
