@@ -280,6 +280,7 @@ class Broker(Process):
             return await self._opened_turns.attempt(message)
         async with self._places.acquire(message.recipient), self.store.joined() as cell:
             await cell.gate.until_open()  # Wait first, because a refusal would count as a failed attempt.
+            message = msgspec.structs.replace(message, recipient=await cell.current(message.recipient))
             approved = self.store.approved(message)
             try:
                 credential = self.store.guard.renewed(message, approved)

@@ -11,6 +11,8 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
+from msgspec.structs import replace
+
 from aip.base.ids import PROJECT, plain_type, sender_of
 from aip.base.system.listing import folders_in
 from aip.errors import (
@@ -113,7 +115,13 @@ class MessageStore:
         if self.guard.placement.membership.is_closed and PEER.get() == VISITOR:
             async with self.joined() as cell:
                 await cell.gate.admit(self._broker.site.limits.call_timeout_s)
-        await self.types.read({message.recipient for message in given})
+        recipients = {message.recipient for message in given}
+        if outdated := [*filter(self.guard.placement.addresses.may_be_outdated, recipients)]:
+            async with self.joined() as cell:
+                moved = dict(zip(outdated, await asyncio.gather(*map(cell.current, outdated)), strict=True))
+            given = [replace(new, recipient=moved.get(new.recipient, new.recipient)) for new in given]
+            recipients = {message.recipient for message in given}
+        await self.types.read(recipients)
         return self.guard.admit(given)
 
     async def keep(self, checked: Sequence[Message | AIPError]) -> list[str | AIPError]:

@@ -181,6 +181,7 @@ class CellProcess(Process):
             holds=_holds,
             quota=self.quota,
             wake=OrchestratorClient(self.peers).wake,
+            successors=ShardClient(self.peers).successors,
             extension=ModelCalls(partial(OrchestratorClient(self.peers).vendor_shares.once, self.name)),
             limits=limits,
         )

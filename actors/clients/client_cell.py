@@ -186,9 +186,10 @@ class ClientCell:
             rng=random.Random(os.urandom(16)),
             credentials=self._credentials,
             wake=self._wake,
+            successors=self._successors,
             limits=self._limits,
         )
-        self.live_text = self._cell.live_text
+        self.live_text, self.current = self._cell.live_text, self._cell.current
         self._cell.start()
         self._endpoint = Endpoint(handlers_of(self) | CellClient.deliver.by(self._cell.receive))
         if not self._is_of_program:
@@ -430,6 +431,11 @@ class ClientCell:
     @handles(CellClient.membership)
     async def _membership(self, membership: bytes) -> None:
         adopt(self.placement, self._cell, membership)
+
+    async def _successors(self, agents: list[str]) -> list[str]:
+        from .shard import ShardClient  # Most clients never use an address of replaced code.
+
+        return await ShardClient(self.peers).successors(agents)
 
     async def _wake(self, address: str) -> None:
         """Ask the orchestrator to start the processes that the agent needs."""

@@ -231,7 +231,8 @@ class ShardClient(Client):
     async def upgrades(self) -> dict[str, Upgrade]: ...
 
     @idempotent
-    async def successor(self, agent: str) -> str: ...
+    async def successors(self, agents: list[str], /) -> list[str]:
+        """Return each agent's address under the version of the code that has replaced it, or "" if none has."""
 
     @idempotent
     async def staying(self, types: Sequence[str]) -> int: ...

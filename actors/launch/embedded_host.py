@@ -168,6 +168,8 @@ class EmbeddedHost(ProcessHost):
         self.is_deploying = True
         self._deployed = asyncio.Event()  # Set once the plan is deployed. Only the cells' loop may use it.
         self.earlier_bundles: set[str] = set()  # Earlier code versions that runs and schedules still use.
+        # All stored versions of the application. A timer or a message may still be addressed to an agent of any of them.
+        self.own_bundles: set[str] = set()
         self.has_failed = False  # Whether the platform has to be closed and reopened.
         # The holder calls this periodically. It sets `has_failed` if a file that clients need is gone.
         self.check_files: Callable[[], None] = lambda: None
@@ -332,7 +334,7 @@ class EmbeddedHost(ProcessHost):
         return imported
 
     def _load(self, pool: PoolSpec, kind: AgentType) -> None:
-        if Path(pool.code_root).name not in self.earlier_bundles:
+        if Path(pool.code_root).name not in self.own_bundles:
             self.check_pool(pool)  # This refuses foreign code, whose class names may clash with ours.
         kind.cls = self._code.load(kind.entry)
 

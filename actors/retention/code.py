@@ -155,7 +155,7 @@ class CodeRemover:
         records, upgrades = await registry.manifests(), await shard.upgrades()
         alone = sorted((kind for kind in records if not kind.in_plans_only), key=lambda kind: kind.at)
         standing = list(await shard.standing())
-        successors = [await shard.successor(f"{kind}/any") for kind in standing]
+        successors = await shard.successors([f"{kind}/any" for kind in standing])
         return {
             *(record.name for record in records if record.at >= before_s),
             *{(project_of(record.name), base_type(record.name)): record.name for record in alone}.values(),

@@ -187,10 +187,9 @@ class Runs:
         The new service takes those agents back, as an update to its code would. They stay with a version that is a canary,
         that is deployed without a plan, or that another service uses.
         """
-        shard, found = ShardClient(self.process.peers), {}
-        for kind in {new.types[name] for name in keyed_agents(new)}:
-            if later := type_of(await shard.successor(f"{kind}/any")):
-                found[kind] = later
+        shard, kinds = ShardClient(self.process.peers), [new.types[name] for name in keyed_agents(new)]
+        successors = await shard.successors([f"{kind}/any" for kind in kinds]) if kinds else []
+        found = {kind: type_of(later) for kind, later in zip(kinds, successors, strict=True) if later}
         if not found:
             return {}
         records = await RegistryClient(self.process.peers).manifests()

@@ -356,9 +356,9 @@ class CheckpointShard(Process):
     async def _upgrades(self) -> dict[str, Upgrade]:
         return self._table.upgrades()
 
-    @handles(ShardClient.successor)
-    async def _successor(self, agent: str) -> str:
-        return self._table.successor(agent)
+    @handles(ShardClient.successors)
+    async def _successors(self, agents: list[str], /) -> list[str]:
+        return [self._table.successor(agent) for agent in agents]
 
     @handles(ShardClient.staying)
     async def _staying(self, types: Sequence[str]) -> int:

@@ -95,7 +95,7 @@ class Monitor:
         with suppress(NotFound):  # An agent that a client process hosts has no deployed version to look up.
             full = self._platform._full(address)
         # An upgrade may have moved the agent to a newer version, which changes its address.
-        full = self._get(self._platform.shard.successor(full)) or full
+        full = self._get(self._platform.shard.successors([full]))[0] or full
         for view in self._each_cell(lambda cell: cell.agent(full)):
             if view is not None:
                 return view

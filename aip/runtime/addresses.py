@@ -17,6 +17,9 @@ answers outside senders again, unless the service's agent has stored something.
 
 A plan with tasks is no service. Its short addresses mean agents that belong to no run, and that keep their state across runs.
 
+An own address names a version of the code, and may be stored for longer than that code exists. `Cell.current` turns it into the
+address under the version that runs the agent now.
+
 This module is pure. The orchestrator publishes the running services with the list of cells.
 """
 
@@ -31,11 +34,13 @@ import msgspec
 from ..base.ids import (
     WELL_KNOWN,
     is_standing,
+    is_well_known,
     name_in_plan,
     plain_type,
     project_of,
     served_key,
     served_parts,
+    type_of,
     well_known,
 )
 from ..errors import UsageError
@@ -147,6 +152,17 @@ class AddressBook:
                 plain_type(kind), names, f"outside a service they are one: write {plain_type(kind)}/KEY"
             )
         return f"{kind}/{key}"
+
+    def may_be_outdated(self, address: str) -> bool:
+        """Return whether an address names code that was replaced or removed. Only the shard knows its agent's successor."""
+        kind = type_of(address)
+        is_removed = kind not in self._membership.types and "@" in kind and not is_well_known(kind)
+        return is_removed or kind in self._replaced
+
+    @cached_property
+    def _replaced(self) -> frozenset[str]:
+        served = {kind for service in self.services for kind in service.types.values()}
+        return frozenset().union(*self._membership.predecessors.values()) - served
 
     # Twins
 

@@ -90,6 +90,7 @@ class Application:
         self.release.selection.mark(code.bundle)  # The mark names the folder of the latest holder.
         host = host_type(site, code)
         host.earlier_bundles = bundles
+        host.own_bundles = bundles | {mark.stem for mark in self.home.code.glob(self._mark("*").name)}
         return host
 
     def warnings(self) -> Iterator[str]:

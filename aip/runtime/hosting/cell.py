@@ -42,6 +42,7 @@ from ...errors import (
 )
 from ...storage.settings import DEFAULT_LIMITS, Limits
 from .. import codec
+from ..batcher import Batcher
 from ..delivery.calls import Durations, Listener, PendingCall, receipt_check
 from ..delivery.frames import FrameReceiver
 from ..delivery.live_text import LiveText
@@ -127,12 +128,17 @@ class Cell:
         labels: DataLabels | None = None,
         quota: AgentQuota | None = None,
         wake: Callable[[str], Awaitable[None]] | None = None,
+        successors: Callable[[list[str]], Awaitable[list[str]]] | None = None,
         steps: Steps | None = None,
         holds: Callable[[str, Any], bool] | None = None,
         extension: Extension | None = None,
         limits: Limits = DEFAULT_LIMITS,
     ) -> None:
-        """Create the cell. It awaits `wake(address)` when messages wait for an agent whose pool has no running cell."""
+        """Create the cell. It awaits `wake(address)` when messages wait for an agent whose pool has no running cell.
+
+        `successors` returns the addresses under which agents of replaced code run now, with "" for the others.
+        """
+        self._successors = Batcher[str, str](successors) if successors else None
         self.name = name
         self.generation = generation
         self.locator = locator
@@ -213,12 +219,32 @@ class Cell:
         self._count += 1
         return f"{self._ids}{self._count:x}"
 
+    async def successor(self, address: str) -> str:
+        """Return an agent's address under the code that has replaced the code in `address`, or "" if none has."""
+        if self._successors is None or not self.locator.addresses.may_be_outdated(address):
+            return ""
+        return await self._successors.submit(address)
+
+    def needs_successor(self, address: str) -> bool:
+        """Return whether `current` may change an address. While the older code has a cell, that cell passes messages on."""
+        return self.locator.locate(address) is None and self.locator.addresses.may_be_outdated(address)
+
+    async def current(self, address: str) -> str:
+        """Return the address under which an agent runs now, so that a stored address needs none of its old code (A6)."""
+        return (await self.successor(address) if self.needs_successor(address) else "") or address
+
+    async def _readdressed(self, envelope: Envelope) -> Envelope:
+        recipient = await self.current(envelope.recipient)
+        return msgspec.structs.replace(envelope, recipient=recipient, sequence=PASSED_ON)
+
     # Dispatching ----------------------------------------------------------------------------------------------------
 
     async def dispatch(
         self, envelope: Envelope, listener: Listener | None = None, log: LogReader | None = None
     ) -> bytes | None:
         """Pass a call through the guard, route it, and return the answer's payload or raise its typed error."""
+        if self.needs_successor(envelope.recipient):
+            envelope = await self._readdressed(envelope)
         now = self.clock()
         if (refusal := self._check(envelope, now)) is not None:
             envelope = await self._draw_budget(envelope, refusal)
@@ -292,6 +318,8 @@ class Cell:
 
     async def dispatch_tell(self, envelope: Envelope) -> None:
         """Send a one-way message. If the receiver's mailbox is full, wait until it has room (O3)."""
+        if self.needs_successor(envelope.recipient):
+            envelope = await self._readdressed(envelope)
         started = self.clock()
         if (refusal := self._check(envelope, started)) is not None:
             envelope = await self._draw_budget(envelope, refusal)
@@ -312,6 +340,8 @@ class Cell:
 
     async def dispatch_stream(self, envelope: Envelope) -> AsyncGenerator[bytes, None]:
         """Yield the parts of a stream as they arrive. Ending the iteration early cancels the stream at its source."""
+        if self.needs_successor(envelope.recipient):
+            envelope = await self._readdressed(envelope)
         now = self.clock()
         if (refusal := self._check(envelope, now)) is not None:
             envelope = await self._draw_budget(envelope, refusal)

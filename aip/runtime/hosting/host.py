@@ -477,6 +477,10 @@ class Host:
         cell, address = self._cell, activation.address
         kind = activation.kind
         if kind.cls is None:
+            if successor := await cell.successor(
+                address
+            ):  # Code that was replaced may no longer be importable.
+                raise _upgraded(address, successor)
             if (loading := self._imports.get(kind.name)) is None:
                 loading = self._imports[kind.name] = asyncio.ensure_future(self._import(activation))
                 loading.add_done_callback(lambda _: self._imports.pop(kind.name))
@@ -500,9 +504,7 @@ class Host:
                 raise Fenced(f"cannot start {address} here: it has moved to {owner}")
             force = True
         if granted.successor:
-            raise Upgraded(
-                f"{address} was upgraded, and now runs as {granted.successor}", address=granted.successor
-            )
+            raise _upgraded(address, granted.successor)
         if granted.refusal:
             raise from_record(granted.refusal)
         activation.incarnation, activation.logging = granted.incarnation, granted.logging
@@ -870,6 +872,10 @@ def _failure(raised: BaseException, error: AIPError) -> Exception | None:
     ):
         return None
     return raised if isinstance(raised, Exception) else error
+
+
+def _upgraded(address: str, successor: str) -> Upgraded:
+    return Upgraded(f"{address} was upgraded, and now runs as {successor}", address=successor)
 
 
 def _release(future: asyncio.Future[None] | None) -> None:
