@@ -48,7 +48,17 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from ...base.formats.spelling import identity, normal_name, shortened
-from ...base.ids import KEY, RUN, TYPE, base_type, check_address, name_in_plan, plain_type, served_parts
+from ...base.ids import (
+    CALLER,
+    KEY,
+    RUN,
+    TYPE,
+    base_type,
+    check_address,
+    name_in_plan,
+    plain_type,
+    served_parts,
+)
 from ...errors import Denied, UsageError
 
 if TYPE_CHECKING:
@@ -194,6 +204,8 @@ def names(envelope: Envelope) -> list[str]:
     targets = [PLATFORM]
     if envelope.run:
         targets.append(f"run/{envelope.run}")
+        # A service forwards a call in its own run's name, but the work is still done for the calling run.
+        targets += (f"run/{value.partition(' ')[0]}" for name, value in envelope.labels if name == CALLER)
     for address in dict.fromkeys((envelope.recipient, envelope.sender, *envelope.chain)):
         targets += names_of(address)
     targets.append(f"tenant:{envelope.tenant or OWNER}")
