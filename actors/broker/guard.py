@@ -7,6 +7,7 @@ message that needs an approval is accepted, and held at its first attempt.
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import itertools
 import time
 from collections.abc import Iterable, Mapping, Sequence
@@ -19,8 +20,8 @@ from urllib.parse import urlsplit
 import msgspec
 
 from aip.base.ids import (
-    PLAN_RULES,
     TOPIC,
+    base_type,
     check_address,
     is_channel,
     is_well_known,
@@ -40,9 +41,9 @@ from aip.runtime.delivery.peer_identity import PEER, VISITOR
 from aip.runtime.delivery.placement import Membership, Placement
 from aip.runtime.envelope import CAUSES_MAX, WAITED_S_MAX, Envelope, Kind
 from aip.runtime.guard.approval import Grant, Grants
+from aip.runtime.guard.authority import Authority
 from aip.runtime.guard.checks import Guard
 from aip.runtime.guard.credential import CredentialInvalid, end_after
-from aip.runtime.guard.sessions import PLAN_SETTING
 from aip.runtime.new_message import OPENING
 
 from ..base.process import Process
@@ -243,9 +244,11 @@ class BrokerGuard:
                     )
                 if not cancels:
                     try:  # noqa: SIM105 - `suppress` costs a microsecond for each message
-                        self._check(message, judged, credential, now)
+                        self._check(message, judged, self._authority(message, credential, new.data), now)
                     except ApprovalNeeded:
                         pass
+                    if new.data and run:
+                        self.policy.labels.add_to(_route(message), new.data.split(","))
                 checked.append(message)
             except Exception as error:  # noqa: BLE001 - any error fails only this message
                 checked.append(_typed(error))
@@ -261,27 +264,28 @@ class BrokerGuard:
         is_prompt = list(arguments) == ["prompt"] and isinstance(arguments["prompt"], str)
         return is_prompt and unversioned(agent) == chat.partition(" ")[2]
 
-    def renewed(self, message: Message, approved: Sequence[Grant] = ()) -> str:
-        """Check the message again and return a renewed credential for its next attempt. Raise the guard's refusal, if any."""
+    def renewed(self, message: Message, approved: Sequence[Grant] = ()) -> Authority:
+        """Check the message again and return the authority for its next attempt. Raise the guard's refusal, if any."""
         now = self._broker.clock()
         credential = self.policy.credentials.renewed(
             message.credential, end_after(now + ATTEMPT_S + WAITED_S_MAX)
         )
-        self._check(message, judged_recipient(message.recipient, message.tenant), credential, now, approved)
-        return credential
+        data = ",".join(self.policy.labels.store.seen(_route(message))) if message.run else ""
+        authority = self._authority(message, credential, data)
+        self._check(message, judged_recipient(message.recipient, message.tenant), authority, now, approved)
+        return authority
 
-    def rules_labels(self, message: Message) -> tuple[tuple[str, str], ...]:
-        """Return the label that identifies the current rules of the sender's plan.
-
-        The plan may have been updated while the message waited.
-        """
-        label = message.run and current_label(self._broker.site.home, message.run)
-        return ((PLAN_RULES, label),) if label else ()
+    def _authority(self, message: Message, credential: str, data: str) -> Authority:
+        """Return a message's authority under the current rules of its plan, which may have been updated while it waited."""
+        rules = message.run and current_label(self._broker.site.home, message.run)
+        return Authority.of_message(message, credential, rules, data)
 
     def holds_back(self, message: Message) -> bool:
         """Return whether a kill order makes the message wait, as it would in an agent's mailbox."""
         now, judged = self._broker.clock(), judged_recipient(message.recipient, message.tenant)
-        return self._guard.fence.waits(_envelope(message, judged, "", now), now)
+        return self._guard.fence.waits(
+            _envelope(message, judged, Authority.of_message(message, ""), now), now
+        )
 
     def _check_sender(self, sender: str, run: str, budget: str, tenant: str) -> None:
         """Raise `SenderNotAllowed` unless the requesting process may send as `sender` and charge the account `budget`.
@@ -300,12 +304,14 @@ class BrokerGuard:
             )
 
     def _check(
-        self, message: Message, judged: str, credential: str, now: float, approved: Sequence[Grant] = ()
+        self, message: Message, judged: str, authority: Authority, now: float, approved: Sequence[Grant] = ()
     ) -> None:
         """Run the guard as if in the sender's process, and raise its refusal, if any."""
-        envelope = _envelope(message, judged, credential, now)
-        if more := (*self.rules_labels(message), *(Grants(approved).as_labels() if approved else ())):
-            envelope = msgspec.structs.replace(envelope, labels=(*envelope.labels, *more))
+        envelope = _envelope(message, judged, authority, now)
+        if approved:
+            envelope = msgspec.structs.replace(
+                envelope, labels=(*envelope.labels, *Grants(approved).as_labels())
+            )
         refusal, rules = self._guard.arrives(envelope, now), self.policy.rules
         if refusal is None and rules.applies(envelope) and not described_type(message.recipient):
             refusal = rules.on_channel(envelope, leaves=type_of(message.recipient) != TOPIC)
@@ -324,22 +330,22 @@ class BrokerGuard:
         self._broker.feed.note("message.refused", message.recipient, detail)
 
 
-def _envelope(message: Message, judged: str, credential: str, now: float) -> Envelope:
+def _envelope(message: Message, judged: str, authority: Authority, now: float) -> Envelope:
     """Return the envelope that the guard checks for a message. `judged` is the recipient's address for that check."""
-    return Envelope(
-        message.id,
-        Kind.CALL,
-        message.sender,
-        judged,
-        message.capability,
-        message.payload,
-        deadline=now + ATTEMPT_S,
-        run=message.run,
-        credential=credential,
-        tenant=message.tenant,
-        conversation=message.session,
-        labels=((PLAN_SETTING, message.untrusted),) if message.untrusted else (),
+    return authority.envelope(
+        message.id, Kind.CALL, message.sender, judged, message.capability, message.payload, 0, now + ATTEMPT_S
     )
+
+
+def _route(message: Message) -> str:
+    """Return the name under which the store of labels has the data labels that were declared for a message of a run.
+
+    A timer's firings, a retry and a clean-up have new ids. So the labels belong to all messages that one agent sends in one
+    session to one capability of one type. The name begins with the run's id, so that retention removes it with the run.
+    """
+    to = base_type(message.recipient) if described_type(message.recipient) else message.recipient
+    route = msgspec.msgpack.encode((message.session, message.sender, to, message.capability))
+    return f"{message.run}/sent {hashlib.sha256(route).hexdigest()[:32]}"
 
 
 def _typed(error: Exception) -> AIPError:

@@ -64,7 +64,7 @@ class OpenedTurns:
         async with store.joined() as cell:
             await cell.gate.until_open()
             project.admission.started(message.id)
-            credential = store.guard.renewed(message, store.approved(message))
+            credential = store.guard.renewed(message, store.approved(message)).credential
             await project.journal.durable()  # After a crash, a repeating timer would fire under another id.
             sender = sender_of(person_of(credential) or store.guard.policy.credentials.owner)
             holder = store.partitions.holder_of(sender)

@@ -39,7 +39,7 @@ from aip.errors import (
 from aip.file import LEFT_OUT
 from aip.governance.effects.connector import KeyedSemaphore
 from aip.governance.projects import DEFAULT
-from aip.messaging import Message, NewMessage, joined, queues, restored
+from aip.messaging import Message, joined, queues, restored
 from aip.messaging.addresses import is_url
 from aip.messaging.chat_output import LEFT_OUT_MAX
 from aip.messaging.delivery import PartlyRead
@@ -49,9 +49,9 @@ from aip.runtime import codec
 from aip.runtime.delivery.calls import RECEIPTS
 from aip.runtime.envelope import WAITED_S_MAX, causes_label
 from aip.runtime.guard.approval import COMMENT_CHARS_MAX, Grant, Grants, digest
+from aip.runtime.guard.authority import Authority
 from aip.runtime.guard.credential import person_of
 from aip.runtime.guard.restore_record import Action, last_restore
-from aip.runtime.guard.sessions import PLAN_SETTING
 from aip.runtime.hosting.drain import Step, Work
 from aip.runtime.journal.disk_space import with_room
 from aip.runtime.new_message import CHAT, GIVEN_KEY
@@ -283,7 +283,7 @@ class Broker(Process):
             message = msgspec.structs.replace(message, recipient=await cell.current(message.recipient))
             approved = self.store.approved(message)
             try:
-                credential = self.store.guard.renewed(message, approved)
+                authority = self.store.guard.renewed(message, approved)
             except AIPError:
                 self.store.project(message.tenant).admission.started(message.id, counts=False)
                 raise
@@ -293,17 +293,14 @@ class Broker(Process):
             is_turn, chat = message.id in project.messages.chats, message.chat
             # Rules trust a value that the person has typed, which the prompt of an opened turn is not.
             opener = project.messages.chats.turn(message.id)[1].opened_by if is_turn else ""
-            labels = [("message", message.work_of), ("sender", opener or message.sender)]
+            labels = [("message", message.work_of), ("sender", opener or message.sender), *authority.labels]
             labels += causes_label((message.id, *message.causes) if message.cancels else message.causes)
-            if person := person_of(credential):
+            if person := person_of(authority.credential):
                 labels.append(("person", person))
             if message.conversation:
                 labels.append(("conversation", message.conversation))
             if message.given_key:
                 labels.append((GIVEN_KEY, message.given_key))
-            if message.untrusted:
-                labels.append((PLAN_SETTING, message.untrusted))
-            labels += self.store.guard.rules_labels(message)
             progress = project.messages.get(message.id)[1]
             labels[:0] = probe_labels(progress, self.clock())
             if answers or progress.failures or progress.stalls or progress.since is not None:
@@ -329,12 +326,8 @@ class Broker(Process):
                 labels += _as_sent_by(cell.address, message, payload, approved).as_labels()
             fields: dict[str, Any] = {
                 "idempotency_key": message.work or message.id,
-                "credential": credential,
-                "tenant": message.tenant,
-                "run": message.run,
-                "budget": message.budget,
-                "conversation": message.session,
-                "labels": tuple(labels),
+                **authority.fields(),
+                "labels": tuple(labels),  # Those of a probe must come first, and those of approvals last.
                 "deadline_max": self.clock() + ATTEMPT_S + WAITED_S_MAX,
             }
             call_args = message.recipient, message.capability, msgspec.Raw(payload), ATTEMPT_S
@@ -362,9 +355,9 @@ class Broker(Process):
         """Make one delivery attempt for a message to a topic or a URL."""
         while self.store.guard.holds_back(message):  # noqa: ASYNC110 - shared memory must be polled
             await asyncio.sleep(LOOK_EVERY_S)
-        credential = self.store.guard.renewed(message, self.store.approved(message))
+        authority = self.store.guard.renewed(message, self.store.approved(message))
         if type_of(message.recipient) == TOPIC:
-            return await self._publish(message, credential)
+            return await self._publish(message, authority)
         sent = {"message": message.id, "sender": message.sender, "content": codec.decode(message.payload)}
         headers, body = request("message.sent", sent, message.id, self.clock(), message.accepted_at)
         await self.store.webhook_sender.post(message.tenant, message.recipient, headers, body)
@@ -386,7 +379,7 @@ class Broker(Process):
                 )
         return codec.encode(joined(gathered), self.site.limits)
 
-    async def _publish(self, message: Message, credential: str) -> bytes:
+    async def _publish(self, message: Message, authority: Authority) -> bytes:
         """Send a copy of a message to each subscriber of its topic.
 
         Return an encoded list with each subscriber's address, and its copy's id or the error. Each copy has an idempotency key,
@@ -397,19 +390,13 @@ class Broker(Process):
         await self.store.types.read(subscriber.to for subscriber in subscribers)
         copies: list[Message | AIPError] = []
         for subscriber in subscribers:
-            copy = NewMessage(
-                sender=message.sender,
-                recipient=subscriber.to,
-                payload=message.payload,
-                capability=subscriber.capability,
-                key=f"{message.id} {subscriber.to}",
-                tenant=message.tenant,
-                credential=credential,
-                run=message.run,
-                budget=message.budget,
+            copy = authority.message(
+                message.sender,
+                subscriber.to,
+                message.payload,
+                subscriber.capability,
+                f"{message.id} {subscriber.to}",
                 conversation=message.conversation,
-                session=message.session,
-                untrusted=message.untrusted,
                 causes=message.as_cause,
                 chat=message.chat,
             )

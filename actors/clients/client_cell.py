@@ -45,6 +45,7 @@ from aip.runtime.delivery.calls import Listener
 from aip.runtime.delivery.peer_identity import PeerProver
 from aip.runtime.delivery.placement import Placement
 from aip.runtime.envelope import Envelope, Kind, redirected
+from aip.runtime.guard.authority import Authority
 from aip.runtime.guard.checks import Guard
 from aip.runtime.guard.credential import CALL, Claims, Credentials, condition, end_after, person_of
 from aip.runtime.guard.question import encode_answers
@@ -342,15 +343,13 @@ class ClientCell:
         With `shares_key`, the recipient handles the message under `key`, as it would a call.
         """
         sender = sender_of(by)
-        return NewMessage(
+        credential = self.credential(person, may, ACCEPTED_WITHIN_S) if person else ""
+        return Authority(tenant, credential, budget=budget).message(
             sender,
             recipient,
             codec.encode(payload, self._limits),
             capability,
-            key=f"{sender} {key or next(self._idempotency_keys)}",
-            tenant=tenant,
-            credential=self.credential(person, may, ACCEPTED_WITHIN_S) if person else "",
-            budget=budget,
+            f"{sender} {key or next(self._idempotency_keys)}",
             id=id,
             conversation=conversation,
             given_key=given_key(key) if shares_key else "",

@@ -29,7 +29,7 @@ from aip.errors import (
     to_record,
 )
 from aip.runtime.envelope import Envelope
-from aip.runtime.new_message import NewMessage
+from aip.runtime.guard.authority import Authority
 from aip.runtime.waits import DoubtWait, wait_in
 
 from .broker import BrokerClient
@@ -58,17 +58,8 @@ async def outcome(broker: BrokerClient, sender: str, call: Envelope, waits: AIPE
     # version, so that it still matches after an upgrade.
     to = base_type(call.recipient), call.recipient.partition("/")[2]
     key = hashlib.sha256(msgspec.msgpack.encode((work, to, call.capability, call.payload))).hexdigest()
-    handed = NewMessage(
-        sender,
-        call.recipient,
-        call.payload,
-        call.capability,
-        key=f"{sender}/call {key}",
-        tenant=call.tenant,
-        credential=call.credential,
-        budget=call.budget,
-        work=work,
-        session=call.conversation,
+    handed = Authority.of(call).message(
+        sender, call.recipient, call.payload, call.capability, f"{sender}/call {key}", work=work
     )
     try:
         message = await broker.take_over(handed, to_record(waits), call.answers)

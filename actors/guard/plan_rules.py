@@ -88,6 +88,12 @@ def stored_rules(home: Home, run: str) -> tuple[str, bytes]:
     ) if outer else stored.rules
 
 
+def with_outer_rules(home: Home, spec: RunSpec) -> RunSpec:
+    """Return a new run's specification with a copy of the rules that it inherits, for the time after their run's removal."""
+    outer_run = spec.parent or spec.service
+    return replace(spec, outer_rules=stored_rules(home, outer_run)[1]) if outer_run else spec
+
+
 def current_label(home: Home, run: str) -> str:
     """Return the value of the message label `PLAN_RULES`, which identifies the current rules of a run's plan.
 

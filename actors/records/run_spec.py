@@ -297,6 +297,32 @@ def keys_of(plan: Plan, inputs: Any) -> dict[str, str]:
     return keys
 
 
+def copy_for_run(
+    template: RunSpec,
+    of: RunSpec,
+    run: str,
+    inputs: Any,
+    *,
+    by: str,
+    key: str,
+    causes: tuple[str, ...],
+    now: float,
+) -> RunSpec:
+    """Return the specification of a run that a task or a schedule starts from `template`, for the project and person of `of`."""
+    return msgspec.structs.replace(
+        template,
+        run=run,
+        inputs=msgspec.msgpack.encode(inputs),
+        pools=[renamed(use, template.run, run) for use in template.pools],
+        submitted_by=by,
+        submitted_at=now,
+        idempotency_key=key,
+        causes=causes,
+        project=of.project,
+        submitter=of.submitter,
+    )
+
+
 def renamed(use: PoolUse, old: str, new: str) -> PoolUse:
     """Return `use` with the run id `old` replaced by `new` in its addresses."""
 

@@ -43,10 +43,10 @@ from aip.storage.at_rest import read_file
 from aip.storage.settings import Home
 
 from ..clients.orchestrator import OrchestratorClient
-from ..guard.plan_rules import stored_rules
+from ..guard.plan_rules import with_outer_rules
 from ..ipc.request import handles
 from ..records.declarations import Kind, ScheduleEntry
-from ..records.run_spec import RunSpec, folder, read_spec, renamed, write_spec
+from ..records.run_spec import RunSpec, copy_for_run, folder, read_spec, write_spec
 
 LOOK_S = 5.0  # The longest sleep, which bounds how late a clock change or a laptop's suspend is noticed.
 UPCOMING_SHOWN = 5
@@ -180,10 +180,7 @@ class Schedules:
             else:
                 template = await asyncio.to_thread(read_spec, self._templates, schedule.template)
                 spec = made(template, schedule, at, time.time())
-                if schedule.service:
-                    rules = (await asyncio.to_thread(stored_rules, self._home, schedule.service))[1]
-                    spec = msgspec.structs.replace(spec, service=schedule.service, outer_rules=rules)
-                run = await self._submit(spec)
+                run = await self._submit(await asyncio.to_thread(with_outer_rules, self._home, spec))
         except (UserError, Corrupt, QuotaExceeded) as error:
             if outside_cause(error) and schedule.catch_up is not core.CatchUp.NONE:
                 self._keep(entry, msgspec.structs.replace(entry.progress, trouble=error.message[:1000]))
@@ -361,13 +358,6 @@ def made(template: RunSpec, schedule: Schedule, at: float, now: float) -> RunSpe
     inputs = msgspec.msgpack.decode(template.inputs)
     if core.SCHEDULED_AT in inputs:
         inputs[core.SCHEDULED_AT] = core.stamp(at, schedule.timezone)
-    return msgspec.structs.replace(
-        template,
-        run=run,
-        inputs=_encode(inputs),
-        pools=[renamed(use, template.run, run) for use in template.pools],
-        submitted_by=f"schedule/{schedule.name}",
-        submitted_at=now,
-        idempotency_key=core.key_of(schedule, at),
-        causes=(core.key_of(schedule, at),),
-    )
+    by, key = f"schedule/{schedule.name}", core.key_of(schedule, at)
+    spec = copy_for_run(template, template, run, inputs, by=by, key=key, causes=(key,), now=now)
+    return msgspec.structs.replace(spec, service=schedule.service)

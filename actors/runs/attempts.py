@@ -36,6 +36,7 @@ from aip.runtime import codec
 from aip.runtime.delivery.calls import Listener
 from aip.runtime.delivery.router import Overtaken
 from aip.runtime.envelope import WAITED_S_MAX, causes_label
+from aip.runtime.guard.authority import Authority
 from aip.runtime.guard.credential import NOBODY, Credential, CredentialInvalid, is_named
 from aip.runtime.guard.question import encode_answers, questions_in
 from aip.runtime.guard.sessions import with_data
@@ -160,6 +161,8 @@ class RunAttempts:
         if active.spec.parent or active.spec.service:  # An update may have changed the inherited rules.
             rules = current_label(active.site.home, active.run)
             labels = {**labels, PLAN_RULES: rules} if rules or PLAN_RULES in labels else labels
+        run, credential = active.run, active.people.credential(ends_at, task.spec.may)
+        authority = Authority(active.spec.project, credential, run, account, run, tuple(labels.items()))
         envelope = active.cell.request(
             f"run/{active.run}",
             active.next_sequence(),
@@ -167,14 +170,8 @@ class RunAttempts:
             capability,
             dispatch.arguments if dispatch.arguments is not None else {},
             timeout_s=timeout_s,
-            run=active.run,
-            budget=account,
-            conversation=active.run,
-            tenant=active.spec.project,
-            credential=active.people.credential(ends_at, task.spec.may),
             idempotency_key=dispatch.idempotency_key,
-            labels=(
-                *labels.items(),
+            **authority.fields(
                 ("task", of_task),
                 ("attempt", attempt),
                 *causes_label(active.spec.causes),

@@ -42,7 +42,7 @@ from aip.runtime.journal.disk_space import with_room
 from aip.storage.settings import DEFAULT_LIMITS
 
 from ..clients.run import RunClient
-from ..guard.plan_rules import stored_rules
+from ..guard.plan_rules import with_outer_rules
 from ..records.made_effects import has_made_effects
 from ..records.run_spec import RunSpec, child_id, child_numbers, read_spec
 from .attempted_run import AttemptedRun
@@ -236,9 +236,8 @@ class ChildRuns:
 
     async def _submit(self, start: msg.StartRun, number: int) -> str:
         active = self._active
-        rules = stored_rules(active.site.home, active.run)[1]
-        spec = self._spec(start, number)
-        spec = msgspec.structs.replace(spec, budget=self._lend(start, spec.run), outer_rules=rules)
+        spec = with_outer_rules(active.site.home, self._spec(start, number))
+        spec = msgspec.structs.replace(spec, budget=self._lend(start, spec.run))
         self._pass_labels(start, spec.run)
 
         async def submit() -> None:

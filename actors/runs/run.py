@@ -43,6 +43,7 @@ from aip.results.runs import RunView, Waiting
 from aip.runtime import codec
 from aip.runtime.delivery.mailbox import PASSED_ON
 from aip.runtime.envelope import Envelope, Kind
+from aip.runtime.guard.authority import Authority
 from aip.runtime.guard.credential import person_of
 from aip.runtime.guard.restore_record import last_restore
 from aip.runtime.guard.sessions import PLAN_SETTING, served_session
@@ -337,6 +338,8 @@ class ActiveRun:
     async def _start_replica(self, address: str) -> None:
         """Start one replica. Temporary errors are retried, since its cell may still be starting."""
         while self.machine.run.state in (RunState.RUNNING, RunState.HELD):
+            credential = self.people.credential(time.time() + self.site.limits.call_timeout_s)
+            labels = (label for label in self.plan.labels.items() if label[0] in (PLAN_SETTING, PLAN_RULES))
             start = self.cell.request(
                 f"run/{self.run}",
                 # `PASSED_ON` sends this request without a sequence number. With a number, it could arrive before an earlier
@@ -345,13 +348,7 @@ class ActiveRun:
                 address,
                 "aip.start",
                 {},
-                run=self.run,
-                conversation=self.run,
-                tenant=self.spec.project,
-                credential=self.people.credential(time.time() + self.site.limits.call_timeout_s),
-                labels=tuple(
-                    label for label in self.plan.labels.items() if label[0] in (PLAN_SETTING, PLAN_RULES)
-                ),
+                **Authority(self.spec.project, credential, self.run, session=self.run).fields(*labels),
             )
             try:
                 await self.cell.dispatch(start)

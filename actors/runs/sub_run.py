@@ -38,12 +38,10 @@ from aip.storage.settings import DEFAULT_LIMITS, Home
 from ..clients.run import RunClient
 from ..guard.plan_rules import current_label
 from ..ipc.peers import Peers
-from ..records.run_spec import RunSpec, child_id, renamed
+from ..records.run_spec import RunSpec, child_id, copy_for_run
 
 LOOK_S = 10.0  # The long-poll timeout for a child's view. The child answers at once after a change.
 AWAY_S = 0.5  # The polling interval for a child without a process, which is restarting or passivated.
-
-_encode = msgspec.msgpack.Encoder().encode
 
 
 def child_spec(parent: RunSpec, path: str, key: str, arguments: Any) -> RunSpec:
@@ -56,19 +54,12 @@ def child_spec(parent: RunSpec, path: str, key: str, arguments: Any) -> RunSpec:
         raise NotFound(f"this run was submitted without the plan {path}", hint="submit it again")
     child = child_id(parent.run, key)
     inputs = resolve_inputs(parse(template.plan_source, template.plan_file, DEFAULT_LIMITS), arguments or {})
-    return msgspec.structs.replace(
-        template,
-        run=child,
-        inputs=_encode(inputs),
-        pools=[renamed(use, template.run, child) for use in template.pools],
-        submitted_by=f"run/{parent.run}",
-        submitted_at=time.time(),
-        idempotency_key=f"{parent.run}\0{key}",
-        causes=(parent.run, *parent.causes),
-        project=parent.project,
-        submitter=parent.submitter,
-        demand=Demand(),  # The child requests no quota, since its parent's quota already includes it.
+    by, causes = f"run/{parent.run}", (parent.run, *parent.causes)
+    spec = copy_for_run(
+        template, parent, child, inputs, by=by, key=f"{parent.run}\0{key}", causes=causes, now=time.time()
     )
+    # The child requests no quota, since its parent's quota already includes it.
+    return msgspec.structs.replace(spec, demand=Demand())
 
 
 def inherited_session(run: str) -> str:

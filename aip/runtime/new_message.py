@@ -78,6 +78,7 @@ class NewMessage(msgspec.Struct, frozen=True, gc=False, omit_defaults=True, rena
     causes: tuple[str, ...] = ()
     given_key: str = ""  # The idempotency key as its sender has chosen it, if the sender has.
     chat: str = ""  # The label `CHAT` of the sending work.
+    data: str = ""  # The data labels that the sender's plan or task declares, separated by commas.
 
 
 def given_key(key: str) -> str:

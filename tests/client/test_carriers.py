@@ -66,6 +66,7 @@ RESTRICTIONS = {
     "`data` label": Restriction(r"labels\.external", plan={"labels": {"data": "secret"}}),
     "label of data read": Restriction("secret", starter_reads=("secret",)),
     "`untrusted`": Restriction("no longer write", plan={"untrusted": "deny"}, work={"reads": ["untrusted"]}),
+    # The order may still meet the starting task. Its run then fails, which stops the work before it tries to pay.
     "kill order": Restriction("killed|stopped", order="quarantine"),
 }
 

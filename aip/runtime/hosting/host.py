@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, cast
 
 import msgspec
 
-from ...base.ids import FOR_TWIN, PLAN_RULES, is_standing, levels_below, project_of, type_of
+from ...base.ids import FOR_TWIN, is_standing, levels_below, project_of, type_of
 from ...errors import (
     PARTLY_DONE,
     AgentFailed,
@@ -51,7 +51,8 @@ from ..delivery.frame_auth import BROKER, CLIENT
 from ..delivery.mailbox import PASSED_ON, Delivery, Mailbox, is_late
 from ..delivery.placement import EpochWaiter
 from ..envelope import Cancel, Claim, Envelope, HandOver, Kind, redirected
-from ..guard.sessions import PLAN_SETTING, is_served_apart, plan_rules
+from ..guard.authority import Authority
+from ..guard.sessions import plan_rules
 from ..outages import PROBED
 from ..ports import Activated, AgentQuota, PlatformCheckpoints
 from ..state.canary import Tally
@@ -892,20 +893,8 @@ def _declare_state(instance: Agent, restored: object) -> None:
 
 def _lifecycle_message(activation: Activation, cell: str, cause: Envelope | None) -> Envelope:
     """Build the synthetic message that gives `on_start` and `on_stop` their context."""
-    setting = tuple(label for label in cause.labels if label[0] == PLAN_SETTING) if cause else ()
-    return Envelope(
-        id=f"{activation.address}#{activation.incarnation}",
-        kind=Kind.TELL,
-        sender=activation.address,
-        recipient=activation.address,
-        capability="aip.lifecycle",
-        payload=b"\xc0",
-        origin=cell,
-        run=activation.run,
-        budget=cause.budget if cause else "",
-        # An agent may be shared by all conversations of a service. Its `on_start` then belongs to no conversation. So if
-        # `on_start` reads labelled data, those data labels apply to the service's whole run.
-        conversation=cause.conversation if cause and is_served_apart(activation.address) else "",
-        labels=(*setting, (PLAN_RULES, activation.plan_rules)) if activation.plan_rules else setting,
-        tenant=cause.tenant if cause else project_of(activation.address),
+    agent = activation.address
+    first = Authority.of(cause) if cause else Authority(project_of(agent))
+    return first.for_start(agent, activation.run, activation.plan_rules).envelope(
+        f"{agent}#{activation.incarnation}", Kind.TELL, agent, agent, "aip.lifecycle", b"\xc0", origin=cell
     )

@@ -44,8 +44,7 @@ from ..durable.step_request import kind_of
 from ..envelope import WAITED_S_MAX, Envelope, Kind, ProgressUpdate, redirected, work_ids
 from ..guard import question
 from ..guard.credential import MAY, condition, end_after
-from ..guard.sessions import plan_setting
-from ..new_message import CHAT, OPENING, NewMessage, Timer
+from ..new_message import CHAT, OPENING, Timer
 from ..outages import note_callee
 from ..ports import Act
 from ..state.version_routing import MOVES_MAX
@@ -285,19 +284,13 @@ class Actions:
         ):
             # The recipient is left out, since its address may name the run.
             given_key = _across_runs(turn, id_of(work, counted, capability, payload))
-        new = NewMessage(
+        new = turn.authority().message(
             turn.agent,
             sendable(target),
             payload,
             sendable(capability),
             key,
-            tenant=cause.tenant,
-            credential=cause.credential,
-            run=turn.run,
-            budget=cause.budget,
             timer=None if timer is None else Timer(**timer),
-            session=turn.session(),
-            untrusted=plan_setting(cause),
             causes=work_ids(cause.labels, turn.run),
             given_key=sendable(given_key),
             chat=turn.labels.get(CHAT, ""),

@@ -40,6 +40,7 @@ from ..current_turn import TURNS
 from ..durable.turn_keys import TurnKeys
 from ..envelope import WAITED_S_MAX, Envelope, Kind, Part
 from ..guard import question
+from ..guard.authority import Authority
 from ..guard.checks import Callee
 from ..guard.conversations import HASH_CHARS, conversation_key, conversation_of
 from ..guard.credential import person_of
@@ -519,16 +520,16 @@ class CellTurn:
     def for_model(self) -> bool:
         return self.envelope.for_model
 
-    def session(self) -> str:
-        """Return the id of the session whose data labels this turn shares. A session is a conversation or an agent.
+    def authority(self, *, is_awaited: bool = False) -> Authority:
+        """Return the authority of the work that this turn starts.
 
-        Return "" if the turn shares the labels of its whole run. One-way and durable messages carry this id, since they have no
-        chain of callers to derive it from.
+        Outside of runs, a call finds its session by its chain of callers. One-way and durable messages have no such chain, so
+        they name the session of the first agent in it.
         """
-        cause = self.envelope
-        if cause.conversation or self.run:
-            return cause.conversation
-        return agent_session(cause.chain[0] if cause.chain else self.agent)
+        cause, run = self.envelope, self.activation.works_for
+        if is_awaited or cause.run or run:
+            return Authority.of(cause, run)
+        return Authority.of(cause, session=agent_session(cause.chain[0] if cause.chain else self.agent))
 
     def readers(self) -> tuple[Envelope, ...]:
         """Return the messages whose senders see this turn's data. Their work must inherit the turn's data labels.
@@ -703,8 +704,8 @@ class CellTurn:
                 deadline = min(deadline, cause.deadline)
                 deadline_max = min(deadline_max, max(cause.deadline_max, cause.deadline))
         of_model = self._keys.model_calls.get(key) if self._keys is not None else None
-        # Positional arguments: twenty keywords would double the cost of this function.
-        return Envelope(
+        # Positional arguments: keywords would double the cost of this function.
+        return self.authority(is_awaited=kind is not Kind.TELL).envelope(
             cell.new_id(),
             kind,
             self.agent,
@@ -714,19 +715,12 @@ class CellTurn:
             activation.next_sequence(),
             deadline,
             cell.name,  # origin
-            cause.run or activation.works_for,
-            cause.budget,
             key,
-            self.session() if kind is Kind.TELL else cause.conversation,
             cause.id,  # causation
             cause.trace,
-            cause.credential,
-            cause.tenant,
             () if kind is Kind.TELL else (*cause.chain, self.agent),
-            cause.labels,
             activation.incarnation,
             cause.answers,
-            0,  # log_level
             deadline_max,
             of_model is not None,
         )

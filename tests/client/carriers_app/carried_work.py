@@ -32,7 +32,7 @@ def pay(case: str, person: str) -> None:
 
 
 async def try_to_pay(ctx: aip.Context, case: str) -> None:
-    refusal = "stopped"  # A kill order may cancel the turn before the work tries to pay.
+    refusal = "stopped"
     try:
         told = await pause(case, "arrival", ctx.agent)
         await ctx.data_labels(*told.get("reads", ()))
