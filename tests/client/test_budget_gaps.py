@@ -17,6 +17,10 @@ def shop(tmp_path_factory):
         yield shop
 
 
+def labelled(name, data):
+    return {"metadata": {"name": name, "labels": {"data": data}}}
+
+
 @pytest.mark.parametrize(
     ("service", "scheduled", "task", "expected"),
     [
@@ -28,6 +32,7 @@ def shop(tmp_path_factory):
         ({}, {"untrusted": "allow"}, {}, ["`untrusted` setting does not"]),
         ({}, {"untrusted": {"approvers": ["user:ada"]}}, {}, []),
         ({}, {"untrusted": "deny"}, {}, []),
+        (labelled("vault", "secret,pii"), labelled("report", "pii"), {}, ["label `secret` does not"]),
     ],
 )
 def test_a_service_warns_of_each_limit_that_its_scheduled_plan_lacks(

@@ -14,6 +14,7 @@ from ...base.ids import PLAN_SETTING, SERVED_BY, WORKSPACE, WORKSPACE_CLASS
 from ...errors import AIPError
 from ...orchestration.parse import Problem, parse
 from ...orchestration.plan import Plan, Position, RulesSpec
+from ...runtime.guard.sessions import declared_data
 
 if TYPE_CHECKING:
     from aip.actors.records.run_spec import RunSpec
@@ -76,7 +77,7 @@ def uninherited_rules(plan: Plan) -> list[Problem]:
 
 
 def unbound_schedules(plan: Plan, file: str, folder: Path) -> Iterator[Problem]:
-    """Yield a warning for each budget unit or `untrusted` setting that binds a service but not a plan that it schedules."""
+    """Yield a warning for each budget unit, data label or `untrusted` setting of a service that a scheduled plan lacks."""
     for name in dict.fromkeys(schedule.plan for schedule, _ in plan.schedules):
         try:
             scheduled = parse((folder / name).read_bytes(), name)
@@ -86,6 +87,9 @@ def unbound_schedules(plan: Plan, file: str, folder: Path) -> Iterator[Problem]:
         for unit in sorted(_limited_units(plan) - _limited_units(scheduled)):
             message = f"this service's budget does not bind the runs of {name}, which have no limit of {unit}"
             yield _problem(at, message, f"add `limits: {{budget: {{{unit}: AMOUNT}}}}` to {name}")
+        for label in sorted({*declared_data(plan.labels)} - {*declared_data(scheduled.labels)}):
+            message = f"this service's data label `{label}` does not bind the runs of {name}"
+            yield _problem(at, message, f"add it to `metadata.labels.data` in {name}")
         own, other = (each.labels.get(PLAN_SETTING, "").strip() for each in (plan, scheduled))
         if own and other not in (own, "deny") and not (own == "approval" and other):
             message = (
