@@ -88,6 +88,11 @@ def stored_rules(home: Home, run: str) -> tuple[str, bytes]:
     ) if outer else stored.rules
 
 
+def binds_inner_runs(home: Home, run: str) -> bool:
+    """Return whether a run has rules that the runs of its tasks and schedules inherit. Raises `NotFound`."""
+    return bool((rules := stored_rules(home, run)[1]) and decode_rules(rules).inherited(""))
+
+
 def with_outer_rules(home: Home, spec: RunSpec) -> RunSpec:
     """Return a new run's specification with a copy of the rules that it inherits, for the time after their run's removal."""
     outer_run = spec.parent or spec.service

@@ -171,6 +171,7 @@ class Runs:
             await self.pools.declare_service(service)
         await self.durable()
         self.warn(run.run, warning)
+        self.warn(run.run, await self.schedules.warning_for(run))
         await self.queue.begin(run.run)
         return run.run
 

@@ -43,7 +43,7 @@ from aip.storage.at_rest import read_file
 from aip.storage.settings import Home
 
 from ..clients.orchestrator import OrchestratorClient
-from ..guard.plan_rules import with_outer_rules
+from ..guard.plan_rules import binds_inner_runs, with_outer_rules
 from ..ipc.request import handles
 from ..records.declarations import Kind, ScheduleEntry
 from ..records.run_spec import RunSpec, copy_for_run, folder, read_spec, write_spec
@@ -208,6 +208,23 @@ class Schedules:
             raise UsageError(f"there is a schedule {name!r} already", hint="choose another name")
         if len(others) + len(wanted) > core.SCHEDULES_MAX:
             raise UsageError(f"limit of {core.SCHEDULES_MAX} schedules reached", hint="remove some")
+
+    async def warning_for(self, spec: RunSpec) -> str:
+        """Return a warning if a service with rules schedules the plan of a run that was started in another way, or else ""."""
+        if spec.service or spec.parent or spec.rehearsal or spec.serves:
+            return ""
+        for schedule in [entry.schedule for entry in self._entries.values()]:
+            is_same_plan = (schedule.project, schedule.plan) == (spec.project, spec.plan)
+            if is_same_plan and schedule.service and not schedule.trigger:
+                with contextlib.suppress(
+                    NotFound, Corrupt
+                ):  # A service's lost files must not refuse this run.
+                    if await asyncio.to_thread(binds_inner_runs, self._home, schedule.service):
+                        return (
+                            f"a service schedules {spec.plan}, but its rules do not bind this run, and their sums "
+                            f"do not count it; for a run under those rules, use `aip schedule run {schedule.name}`"
+                        )
+        return ""
 
     async def follow(self, run: str, *, has_ended: bool = False) -> None:
         """Sync a service's schedules with its stored spec. A schedule that still exists keeps its paused state and its runs."""

@@ -1,0 +1,88 @@
+"""A scheduled plan that is submitted by hand is not under its service's rules, and each way to submit says so (G9)."""
+
+import json
+
+import pytest
+from children_kit import ORDER, call, opened, until
+from click.testing import CliRunner
+from starlette.testclient import TestClient
+
+from aip.cli.framework.session import Session
+from aip.cli.main import aip as command_line
+from aip.gateway.on_demand import OnDemand
+
+DAILY = {
+    "name": "daily",
+    "capability": "charge",
+    "total": {"of": "args.usd", "by": "project", "per": "day"},
+    "when": "total > 5000",
+    "then": "deny",
+}
+WARNING = "its rules do not bind this run"
+
+
+@pytest.fixture(scope="module")
+def shop(tmp_path_factory):
+    with opened(tmp_path_factory.mktemp("by-hand")) as shop:
+        yield shop
+
+
+def typed(shop, *words):
+    done = CliRunner().invoke(command_line, [*map(str, words)], obj=Session(home=shop.platform.home))
+    assert done.exit_code == 0, done.output
+    return done
+
+
+def scheduled(shop, **keys):
+    """Start a service that schedules a batch of 9,000 USD. Return its run, its schedule, the batch's plan and its order."""
+    batch = shop.plan({"charge": call("charge", **{"with": {**ORDER, "usd": 9000}})})
+    nightly = {"plan": batch.name, "with": {"order": (order := shop.order())}, "cron": "0 2 29 2 *"}
+    service = shop.plan(schedules={"nightly": nightly}, **keys)
+    return shop.platform.submit(service, {}), f"{service.stem}.nightly", batch, order
+
+
+def test_the_scheduled_batch_is_denied_and_the_one_by_hand_is_warned_of(shop, caplog):
+    _, schedule, batch, order = scheduled(shop, rules=[DAILY])
+    denied = shop.platform.run_schedule(schedule)
+    assert "plan.rules.daily" in shop.ended(denied)["error"]["message"]
+    assert (shop.ledger(order), WARNING in caplog.text) == ([], False)
+    assert not any(WARNING in line["text"] for line in shop.platform.logs(denied))
+
+    shop.ended(shop.submit(batch, order))
+    [record] = (record for record in caplog.records if WARNING in record.getMessage())
+    assert (record.name, record.levelname) == ("aip.submit", "WARNING")
+    assert f"`aip schedule run {schedule}`" in record.getMessage()
+    assert shop.ledger(order) == ["charge"]
+
+
+def test_the_command_prints_the_warning(shop):
+    _, schedule, batch, order = scheduled(shop, rules=[DAILY])
+    said = typed(shop, "submit", batch, "-i", f"order={order}", "--detach").stderr
+    assert said.count(f"`aip schedule run {schedule}`") == 1
+
+
+def test_the_gateway_answers_with_the_warning(shop):
+    _, schedule, batch, _ = scheduled(shop, rules=[DAILY])
+    # An embedded platform takes no uploaded code, so this version of the plan has no agents.
+    plan = {"apiVersion": "aip/v2", "kind": "Plan", "metadata": {"name": batch.stem}}
+    plan["tasks"] = {"ask": {"gate": {"question": "Pay?"}}}
+    key = json.loads(typed(shop, "project", "key", "default", "-o", "json").stdout)["key"]
+    with TestClient(OnDemand(shop.platform.home), headers={"Authorization": f"Bearer {key}"}) as gateway:
+        answer = gateway.post("/v1/runs", json={"plan": json.dumps(plan), "file": batch.name, "inputs": {}})
+    assert answer.status_code == 201, answer.text
+    assert [f"`aip schedule run {schedule}`" in text for text in answer.json()["warnings"]] == [True]
+
+
+@pytest.mark.parametrize("case", ["no rules", "aip/v1", "ended", "another plan"])
+def test_there_is_no_warning_where_no_rules_are_escaped(shop, caplog, case):
+    keys = {} if case == "no rules" else {"rules": [DAILY]}
+    service, schedule, batch, order = scheduled(
+        shop, **keys, apiVersion="aip/v1" if case == "aip/v1" else "aip/v2"
+    )
+    if case == "ended":
+        shop.platform.cancel(service)
+        until(lambda: schedule not in {row["name"] for row in shop.platform.schedules()})
+    if case == "another plan":
+        batch = shop.plan({"look": call("look")})
+    assert shop.ended(shop.submit(batch, order))["state"] == "succeeded"
+    assert WARNING not in caplog.text
