@@ -11,7 +11,7 @@ import re
 import shutil
 import sys
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from itertools import count, product
 from pathlib import Path
@@ -27,6 +27,7 @@ from aip.actors.records.run_spec import Submitter
 from aip.base.system import user_name
 from aip.cli.framework.session import Session
 from aip.cli.main import aip as command_line
+from aip.errors import UsageError
 
 SEMANTICS = Path(__file__).parents[2] / "docs" / "reference" / "semantics.md"
 AGENTS = {name: {"use": f"carried_work:{name.title()}"} for name in ("starter", "worker")}
@@ -154,6 +155,12 @@ class Case:
         refusal, ledger = self.read("end")["refusal"], self.root / "data" / f"{self.name}.ledger"
         return refusal, ledger.read_text().split() if ledger.exists() else []
 
+    def end(self):
+        for run in self.runs:
+            if not self.platform.run(run).get("finished_at_s"):
+                with suppress(UsageError):  # The run is ending by itself.
+                    self.platform.cancel(run)
+
     def spent(self):
         return self.platform.run(self.runs[-1])["spend"]["spent"].get("tokens", 0)
 
@@ -273,6 +280,33 @@ def test_a_restriction_binds_the_work_of_a_carrier_as_the_table_says(office, car
         if "spends" in restriction.work:
             assert until(lambda: [case.spent()] if case.spent() or not binds else None) == [FEE * binds]
     finally:
-        for run in case.runs:
-            if not case.platform.run(run).get("finished_at_s"):
-                case.platform.cancel(run)
+        case.end()
+
+
+@pytest.mark.parametrize("office", [False], indirect=True)
+def test_a_tasks_data_label_binds_each_firing_of_its_timer_but_not_the_messages_of_other_work(office):
+    secret, plain = Case(*office, NONE), Case(*office, NONE)
+
+    def start(case, carrier, **more):
+        return {
+            "agent": "starter",
+            "capability": "start",
+            "with": {"case": case.name, "carrier": carrier},
+            **more,
+        }
+
+    tasks = {
+        "secret": start(secret, "repeating timer", labels={"data": "secret"}),
+        "plain": start(plain, "message", agent="other", needs=["secret"]),
+        "stay": {"gate": {"question": "End?"}},
+    }
+    for case, moment in product((secret, plain), ("start", "arrival")):
+        case.answer(moment, {})
+    secret.submit(secret.write_plan(secret.name, tasks=tasks, agents=AGENTS | {"other": AGENTS["starter"]}))
+    try:
+        for _ in range(2):
+            assert "labels.external" in secret.read("end")["refusal"]
+            (secret.root / "data" / f"{secret.name}.end").unlink()
+        assert plain.read("end") == {"refusal": ""}
+    finally:
+        secret.end()

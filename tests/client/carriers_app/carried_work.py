@@ -21,7 +21,7 @@ def write(case: str, name: str, content: object) -> None:
 async def pause(case: str, name: str, content: object) -> dict:
     """Tell the test how far the work has come, and return the test's instructions."""
     write(case, name, content)
-    while not path(case, f"after-{name}").exists():  # noqa: ASYNC110 - the test answers with a file
+    while not path(case, f"after-{name}").exists():
         await asyncio.sleep(0.01)
     return json.loads(path(case, f"after-{name}").read_text())
 
@@ -89,6 +89,8 @@ class Starter(aip.Agent):
                 await ctx.send(f"topic/{case}", arguments)
             case "timer":
                 await ctx.send(worker, arguments, "work", after=0.05)
+            case "repeating timer":
+                await ctx.send(worker, arguments, "work", every=1)
             case "added task":
                 await ctx.add_tasks({"added": {"agent": "worker", "capability": "work", "with": arguments}})
             case "spawn":
