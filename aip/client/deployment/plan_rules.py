@@ -14,7 +14,6 @@ from ...base.ids import PLAN_SETTING, SERVED_BY, WORKSPACE, WORKSPACE_CLASS
 from ...errors import AIPError
 from ...orchestration.parse import Problem, parse
 from ...orchestration.plan import Plan, Position, RulesSpec
-from ...runtime.guard.sessions import declared_data
 
 if TYPE_CHECKING:
     from aip.actors.records.run_spec import RunSpec
@@ -79,6 +78,8 @@ def uninherited_rules(plan: Plan) -> list[Problem]:
 def unbound_schedules(plan: Plan, file: str, folder: Path) -> Iterator[Problem]:
     """Yield a warning for each budget unit, data label or `untrusted` setting of a service that a scheduled plan lacks."""
     for name in dict.fromkeys(schedule.plan for schedule, _ in plan.schedules):
+        from ...runtime.guard.sessions import declared_data  # Imported late: few plans have schedules.
+
         try:
             scheduled = parse((folder / name).read_bytes(), name)
         except (AIPError, OSError):
