@@ -21,11 +21,11 @@ import msgspec
 
 from aip.base.ids import (
     TOPIC,
-    base_type,
     check_address,
     is_channel,
     is_well_known,
     new_id,
+    plain_type,
     project_account,
     type_of,
     unversioned,
@@ -341,9 +341,9 @@ def _route(message: Message) -> str:
     """Return the name under which the store of labels has the data labels that were declared for a message of a run.
 
     A timer's firings, a retry and a clean-up have new ids. So the labels belong to all messages that one agent sends in one
-    session to one capability of one type. The name begins with the run's id, so that retention removes it with the run.
+    session to one capability of one class, in any version. The name begins with the run's id, so it is removed with the run.
     """
-    to = base_type(message.recipient) if described_type(message.recipient) else message.recipient
+    to = plain_type(message.recipient) if described_type(message.recipient) else message.recipient
     route = msgspec.msgpack.encode((message.session, message.sender, to, message.capability))
     return f"{message.run}/sent {hashlib.sha256(route).hexdigest()[:32]}"
 

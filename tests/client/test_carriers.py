@@ -310,3 +310,27 @@ def test_a_tasks_data_label_binds_each_firing_of_its_timer_but_not_the_messages_
         assert plain.read("end") == {"refusal": ""}
     finally:
         secret.end()
+
+
+@pytest.mark.parametrize("office", [False], indirect=True)
+def test_a_timer_keeps_its_data_label_when_an_update_moves_its_recipient(office):
+    case = Case(*office, NONE)
+
+    def release(edition):
+        agents = AGENTS | {"worker": AGENTS["worker"] | {"config": {"edition": edition}}}
+        return case.write_plan(case.name, {"data": "secret"}, agents=agents)
+
+    for moment in "start", "arrival":
+        case.answer(moment, {})
+    case.submit(release(1))
+    try:
+        case.platform.call(
+            f"{case.name}.starter/a", "start", {"case": case.name, "carrier": "timer in the service"}
+        )
+        first = case.read("arrival")
+        case.platform.submit(release(2), {}, update=True)
+        until(lambda: case.read("arrival") != first)
+        (case.root / "data" / f"{case.name}.end").unlink(missing_ok=True)
+        assert "labels.external" in case.read("end")["refusal"]
+    finally:
+        case.end()

@@ -91,6 +91,8 @@ class Starter(aip.Agent):
                 await ctx.send(worker, arguments, "work", after=0.05)
             case "repeating timer":
                 await ctx.send(worker, arguments, "work", every=1)
+            case "timer in the service":
+                await ctx.send(f"worker/{case}", arguments, "work", every=1)
             case "added task":
                 await ctx.add_tasks({"added": {"agent": "worker", "capability": "work", "with": arguments}})
             case "spawn":
