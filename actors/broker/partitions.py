@@ -31,7 +31,7 @@ from typing import Any
 import msgspec
 
 from aip.base.system.private_file import try_lock
-from aip.messaging import views
+from aip.messaging import listing, views
 from aip.messaging.backlog import by_service
 from aip.runtime.delivery.peer_identity import PEER
 from aip.runtime.guard.waiting import WaitQuery, page
@@ -59,8 +59,7 @@ def _sum(parts: list[Any], arguments: Arguments) -> int:
 
 
 def _newest(parts: list[Any], arguments: Arguments) -> list[Any]:
-    rows = sorted(chain(*parts), key=lambda row: row["accepted_at"], reverse=True)
-    return rows[: arguments.get("limit", LISTED_MAX)]
+    return listing.page(chain(*parts), min(arguments.get("limit", LISTED_MAX), LISTED_MAX))
 
 
 def _sent(parts: list[Any], arguments: Arguments) -> Arguments:

@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-import itertools
 import time
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 from aip.base.ids import QUEUE, TOPIC, base_type, check_address, new_id, type_of
 from aip.errors import AIPError, NotFound, UsageError
-from aip.messaging import NewMessage, Webhook, queues, views
+from aip.messaging import NewMessage, Webhook, listing, queues, views
 from aip.messaging.addresses import is_url
-from aip.messaging.states import Message, MessageProgress, State
 from aip.messaging.topics import Public, Subscription
+from aip.orchestration.stored_runs.named_agents import agent_pattern
 from aip.results.messages import (
     MessagePage,
     MessageRow,
@@ -26,6 +25,7 @@ from aip.results.messages import (
 )
 from aip.runtime import codec
 from aip.runtime.guard.question import decode_answers, encode_answers
+from aip.runtime.work_filter import AgentPattern, WorkFilter
 
 from ..base.process import Process
 from ..clients.broker import BrokerClient
@@ -39,6 +39,7 @@ from .store import MessageStore
 LOGGED_S_MAX = 1.0  # The maximum time for which a cancellation waits for the audit log.
 # The long-poll timeout. It is shorter than the time for which a client retries a restarting broker.
 WAIT_S = 5.0
+TESTED_AT_ONCE = 500  # A list lets the broker's other work run after testing this many messages.
 
 
 class BrokerRequests:
@@ -62,16 +63,38 @@ class BrokerRequests:
 
     @handles(BrokerClient.messages)
     async def _list(
-        self, tenant: str | None = None, state: str = "", limit: int = LISTED_MAX
+        self,
+        tenant: str | None = None,
+        state: str = "",
+        limit: int = LISTED_MAX,
+        before: str = "",
+        member: str = "",
+        agent: str = "",
+        person: str = "",
+        since_s: float = 0.0,
+        until_s: float = 0.0,
     ) -> list[MessageRow]:
-        rows = [
-            views.listed(message, progress)
-            for project in self._store.projects_of(tenant)
-            for message, progress in itertools.islice(
-                filter(_is_listed, project.messages.listed(state)), min(limit, LISTED_MAX)
-            )
-        ]
-        return sorted(rows, key=lambda row: row["accepted_at"], reverse=True)[:limit]
+        if limit < 0:
+            raise UsageError(f"the limit must not be negative: {limit}")
+        wanted, limit = WorkFilter(agent, person, state, since_s, until_s), min(limit, LISTED_MAX)
+        fits = listing.selector(wanted, *await self._named(agent), member)
+        rows: list[MessageRow] = []
+        for messages in [project.messages for project in self._store.projects_of(tenant)]:
+            enough = len(rows) + limit + 1  # One more row shows that the page is not the last.
+            for number, message in enumerate(listing.candidates(messages.accepted(), before), 1):
+                if message.id in messages and fits(*(entry := messages.get(message.id))):
+                    rows.append(views.listed(*entry))
+                    if len(rows) == enough:
+                        break
+                if number % TESTED_AT_ONCE == 0:
+                    await asyncio.sleep(0)
+        return listing.page(rows, limit)
+
+    async def _named(self, agent: str) -> tuple[AgentPattern, Public]:
+        """Resolve the `agent` of a filter. Also return the function that finds the service behind a twin's address."""
+        if not agent:
+            return AgentPattern(), str
+        return await asyncio.to_thread(agent_pattern, self._broker.site.home, agent), await self._public()
 
     @handles(BrokerClient.message)
     async def _show(self, id: str, tenant: str | None = None, sender: str = "") -> MessageView:
@@ -286,8 +309,3 @@ class BrokerRequests:
             raise NotFound(f"message {id} has no webhook {webhook[:80]!r}")
         await project.commit(project.messages.webhooks.remove(hook))
         return views.webhook(hook)
-
-
-def _is_listed(entry: tuple[Message, MessageProgress]) -> bool:
-    """Return False for a completed clean-up, which needs no attention."""
-    return not (entry[0].cancels and entry[1].state is State.DONE)

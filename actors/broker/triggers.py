@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from aip.base.ids import event_queue
+from aip.base.ids import escaped, event_queue
 from aip.base.principals import trigger_id
 from aip.errors import AIPError, NotFound
 from aip.governance.projects import Role
@@ -50,7 +50,7 @@ class BrokerTriggers:
 
             to, capability, arguments = event_queue(name_of(trigger.delivers, event)), "", {"data": event}
         else:
-            to = f"{record.name}/{trigger.key or f'event-{id}'}"
+            to = escaped(f"{record.name}/{trigger.key or f'event-{id}'}")
             capability, arguments = call_of(trigger, record.manifest, event)
         async with store.joined() as cell:
             claims = Claims(person, Role.named(trigger.role).included, (), tenant)

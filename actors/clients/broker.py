@@ -231,9 +231,21 @@ class BrokerClient(OnDemandClient):
 
     @idempotent
     async def messages(
-        self, tenant: str | None = ..., state: str = ..., limit: int = ...
+        self,
+        tenant: str | None = ...,
+        state: str = ...,
+        limit: int = ...,
+        before: str = ...,
+        member: str = ...,
+        agent: str = ...,
+        person: str = ...,
+        since_s: float = ...,
+        until_s: float = ...,
     ) -> list[MessageRow]:
-        """List messages, newest first."""
+        """Return a page of the messages that fit a `WorkFilter`, newest first.
+
+        With `member`, the conversations of all other people are hidden.
+        """
 
     @idempotent
     async def message(self, id: str, tenant: str | None = ..., sender: str = ...) -> MessageView: ...

@@ -16,7 +16,7 @@ from typing import Any
 
 import msgspec
 
-from aip.base.ids import is_channel, project_of, unversioned
+from aip.base.ids import escaped, is_channel, project_of, unversioned
 from aip.base.system import user_name
 from aip.consensus.postgres import inbox
 from aip.errors import AIPError, Killed, PlatformUnavailable
@@ -117,7 +117,7 @@ class SentRows:
             sent = msgspec.msgpack.decode(content, type=inbox.Sent)
             kind, _, key = sent.target.partition("/")
             is_whole = is_channel(sent.target) or "@" in kind or not key
-            address = sent.target if is_whole else resolve(sent.target, types)
+            address = escaped(sent.target if is_whole else resolve(sent.target, types))
             tenant = project_of(address)
             if sent.key:
                 warn_of_other_account(sent.by, f"user:{user_name()}")

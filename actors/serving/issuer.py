@@ -30,7 +30,7 @@ from typing import Any, NamedTuple
 import msgspec
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from aip.base.ids import base_type, check_address, project_of, record_name
+from aip.base.ids import base_type, check_address, escaped, project_of, record_name
 from aip.base.system.private_file import unforwarded
 from aip.errors import NotFound
 from aip.governance.kill import Fence
@@ -157,7 +157,7 @@ class Issuer:
     def _agent(self, address: str) -> tuple[str, TypeRecord]:
         """Return an agent's fully qualified address and its deployed type."""
         types = deployed_types(stores.REGISTRY.at(self._home))
-        full = resolve(check_address(address), [{"type": name} for name in types])
+        full = resolve(check_address(escaped(address)), [{"type": name} for name in types])
         kind = full.partition("/")[0]
         if kind not in types:
             raise unknown(kind)
@@ -170,7 +170,7 @@ class Issuer:
         """
         revoked, now, did = self.revoked(), self._clock(), self.did
         for issued in self._issued():
-            is_wanted = not address or agent_name(issued.address) == agent_name(address)
+            is_wanted = not address or agent_name(issued.address) == agent_name(escaped(address))
             if is_wanted and issued.until > now and issued.place not in revoked:
                 document = json.loads(issued.document)
                 if document["issuer"] == did:
@@ -225,7 +225,7 @@ class Issuer:
         marks = records.marks(record_name(address), now)
         if not marks:
             raise NotFound(
-                f"no reputation to report: nothing is known yet of the work of {agent_name(address)}",
+                f"no reputation to report: nothing is known yet of the work of {agent_name(escaped(address))}",
                 hint="see `aip reputation`",
             )
         scores: Json = msgspec.to_builtins(summary(marks))

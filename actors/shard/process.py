@@ -33,7 +33,7 @@ from aip.runtime.journal.state_journal import StateJournal
 from aip.runtime.ports import Act, Activated, Attempted, CellLost, NotSent
 from aip.runtime.state.checkpoint import ShardState
 from aip.runtime.state.checkpoint_records import FORM, Record, encode_record
-from aip.runtime.state.twins import decide_heir, may_have_twins
+from aip.runtime.state.twins import decide_heir, decide_respelling, may_have_twins
 from aip.runtime.state.version_routing import ALL, Upgrade
 from aip.storage import stores
 
@@ -115,6 +115,7 @@ class CheckpointShard(Process):
         answers: list[Activated] = []
         for agent, cell, epoch, force in activations:
             _only(agent, cell)
+            self._keep(decide_respelling(self._table, agent))
             if may_have_twins(self._table, agent) and (
                 hindrance := await self._twins.before_start(agent, cell, epoch, force)
             ):

@@ -19,7 +19,7 @@ from typing import (
     overload,
 )
 
-from ..base.ids import ACROSS_RUNS, event_queue, is_channel, memory_address, type_name
+from ..base import ids
 from ..errors import AIPError, EventTimeout, InvalidPayload, UsageError
 from ..runtime.codec import has_objects
 from ..runtime.terms import seconds_of, timer_of
@@ -60,6 +60,11 @@ class Context:
         return (self._turn.is_durable and self._turn.keys.twin) or self._turn.agent
 
     @property
+    def agent_key(self) -> str:
+        """This agent's key as its callers write it: `A17` for `order/A17`. A replica, a sub-agent and `order/any` have ""."""
+        return "" if (key := ids.key_as_written(self.agent)) == ids.ANY else key
+
+    @property
     def sender(self) -> str:
         """The address of the sender of the message that this turn handles."""
         return self._turn.sender
@@ -92,7 +97,7 @@ class Context:
         """
         from ..runtime.durable.keyless import key_text
 
-        return (ACROSS_RUNS if across_runs else f"{self._turn.idempotency_key}:key:") + key_text(parts)
+        return (ids.ACROSS_RUNS if across_runs else f"{self._turn.idempotency_key}:key:") + key_text(parts)
 
     @property
     def labels(self) -> Mapping[str, str]:
@@ -152,7 +157,7 @@ class Context:
             Refused: A kill order, policy, budget or circuit breaker forbids the call.
             Undelivered: No answer came, as with `DeadlineExceeded` and `AgentLost`. The work may have happened.
         """
-        turn, given = _unbroken(self._turn), sent(arguments or {})
+        turn, given, target = _unbroken(self._turn), sent(arguments or {}), target and ids.escaped(target)
         try:
             if idempotency_key or not turn.is_explicit or _has_no_effects(target, capability):
                 return await turn.call(target, capability, given, timeout_s, idempotency_key)
@@ -183,7 +188,7 @@ class Context:
 
     async def tell(self, target: str, capability: str, arguments: Mapping[str, Any] | None = None) -> None:
         """Send a message without waiting for an answer. It is delivered at most once (docs/reference/semantics.md, D2)."""
-        await _unbroken(self._turn).tell(target, capability, sent(arguments or {}))
+        await _unbroken(self._turn).tell(ids.escaped(target), capability, sent(arguments or {}))
 
     async def send(
         self,
@@ -229,14 +234,15 @@ class Context:
                 `idempotency_key` is given for a queue, a topic or a repeating timer.
             QueueFull: Too many messages or timers are waiting. Nothing was accepted.
         """
-        if idempotency_key and (is_channel(target) or every is not None or cron):
+        if idempotency_key and (ids.is_channel(target) or every is not None or cron):
             raise UsageError(
                 "send: a queue, a topic and a repeating timer take no idempotency_key",
                 hint="put an id into the message, and let its receiver pass that as the key of its effect",
             )
         is_now = at is None and after is None and every is None and not (key or cron or timezone)
         timer = None if is_now else timer_of(at, after, every, key, cron, timezone)
-        return await _unbroken(self._turn).send(target, sent(message), capability, timer, idempotency_key)
+        turn = _unbroken(self._turn)
+        return await turn.send(ids.escaped(target), sent(message), capability, timer, idempotency_key)
 
     async def cancel_timer(self, key: str) -> None:
         """Cancel this agent's timer with this key, if there is one. A message that is already due is still delivered."""
@@ -256,7 +262,7 @@ class Context:
         timeout_s: float | None = None,
     ) -> AsyncIterator[Any]:
         """Like `call`, but iterate over the parts of the answer as they arrive. Close the iterator to cancel the call."""
-        return _unbroken(self._turn).stream(target, capability, sent(arguments or {}), timeout_s)
+        return _unbroken(self._turn).stream(ids.escaped(target), capability, sent(arguments or {}), timeout_s)
 
     @overload
     async def step(
@@ -414,7 +420,7 @@ class Context:
             UsageError: The capability is not durable, or the timeout is not from 0 to 366 days.
         """
         keys, timeout_s = self._turn.keys, seconds_of(timeout, "wait_for_event")
-        event_queue(name)
+        ids.event_queue(name)
         with keys.waiting():
             events = await self._turn.event(keys.numbered("aip.event"), name, timeout_s)
             if not events:
@@ -541,7 +547,8 @@ class Context:
         Raises:
             UsageError: This activation has reached its limit of spawned agents.
         """
-        return await self._turn.spawn(kind if isinstance(kind, str) else type_name(kind), key)
+        key = ids.key_of(key) if key and "@" in key else key
+        return await self._turn.spawn(kind if isinstance(kind, str) else ids.type_name(kind), key)
 
     async def kill(self, target: str, reason: str = "") -> None:
         """Issue a kill order, which is in force and on disk when this returns. Only people can revoke it.
@@ -550,7 +557,7 @@ class Context:
             target: This agent (`ctx.agent`), or the address of one of its descendants. Any other target raises `Denied`.
             reason: A text for the operators, which is kept with the order.
         """
-        await self._turn.kill(target, reason)
+        await self._turn.kill(ids.escaped(target), reason)
 
     async def checkpoint(self, state: Any) -> None:
         """Persist the agent's state for the next activation; returns when it is in the journal.
@@ -839,7 +846,7 @@ class Context:
             name: The memory's name. The default is this agent's key, so `guestbook/ada` uses the memory `ada`. Within a run,
                 the default is the agent's name in the plan, so different runs share that memory.
         """
-        return AgentRef(self, memory_address(self._turn.agent, name))
+        return AgentRef(self, ids.memory_address(self._turn.agent, name))
 
     def tool(self, name: str) -> AgentRef:
         """Return a proxy for a tool server in the plan's `tools:`, as in `await ctx.tool("git").git_log(repo_path=".")`.

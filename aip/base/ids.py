@@ -10,6 +10,9 @@ An agent of a run has the key `RUN.NAME.REPLICA`, where NAME is its name in the 
 `RUN.NAME:KEY`, where KEY is the key that its callers use. Agents of one class that are configured differently have different
 types: `reviewer.1a2b3c4d@…` and `reviewer.5e6f7a8b@…`.
 
+A caller may write an e-mail address as a key. Each entrance to the platform passes addresses through `escaped`, so that an `@`
+in an address always begins the name of a pool. `key_as_written` reverses that.
+
 Ids sort by time: 48 bits of milliseconds, then 40 random bits, in Crockford's base 32 (the alphabet of the ULID spec).
 
 Some built-in agents have well-known addresses, such as `memory/ada`. Their type has no code version (`memory@000000000000`, or
@@ -23,6 +26,7 @@ import random
 import re
 import unicodedata
 from collections.abc import Iterable
+from contextlib import suppress
 from functools import lru_cache
 
 from ..errors import NotFound, UsageError
@@ -70,6 +74,7 @@ _CONFIGURED = re.compile(r"\.[0-9a-f]{8}\Z")
 _VERSIONED = re.compile(r"([^/@]+@(?:[^/.]+\.)?)[0-9a-f]{12}(/.*)")
 _NO_VERSION = "0" * 12
 _UNSAFE = re.compile(r"[^A-Za-z0-9_.:+-]|\A[^A-Za-z0-9]|\Ar(?=-[0-9a-hjkmnp-tv-z]{18}\.)")
+_ILLEGAL = re.compile(r"[^A-Za-z0-9_.:+=-]")
 _ESCAPED = re.compile(r"(?:=[0-9A-F]{2})+")
 ID_RANDOM_BITS = 40
 PERSONS_MAX = 10_000  # The size of the cache of persons' addresses.
@@ -149,6 +154,32 @@ def name_of_key(key: str) -> str:
     )
 
 
+def escaped(address: str) -> str:
+    """Encode a key that has an `@` with `key_of`: `customer/ada@example.org` becomes `customer/ada=40example.org`.
+
+    Any other address, a queue, a topic or a URL is returned unchanged. An `=` in such a key is encoded too, so two e-mail
+    addresses never share an agent. Raises `UsageError` if the key is too long.
+    """
+    kind, _, key = address.partition("/")
+    return f"{kind}/{key_of(key)}" if "@" in key and not (is_channel(kind) or kind.endswith(":")) else address
+
+
+def key_as_written(address: str) -> str:
+    """Return the key by which callers know an agent, under any of its addresses; the inverse of `escaped` and `served_key`.
+
+    Return "" for an agent whose run has made up its key, such as a replica or a sub-agent.
+    """
+    keys = (address.partition("/")[2],) if is_standing(address) else served_parts(address)[2]
+    if not keys or _CHILD.search(address):
+        return ""
+    name = name_of_key(keys[0])
+    # A caller may have written other escapes by hand. They stay, because the decoded key would name another agent.
+    with suppress(UsageError):
+        if "@" in name and key_of(name).replace("=2E", ".") == keys[0].replace("=2E", "."):
+            return name
+    return keys[0]
+
+
 def well_known(name: str, project: str = "") -> str:
     """Return the type of a `WELL_KNOWN` agent in a project."""
     return f"{name}@{project}{'.' if project else ''}{_NO_VERSION}"
@@ -157,17 +188,22 @@ def well_known(name: str, project: str = "") -> str:
 def served_key(run: str, name: str, key: str) -> str:
     """Return the key `RUN.NAME:KEY` for the full address of a service's agent.
 
-    Clients call that agent by the short address `PLAN.NAME/KEY`. Raises `UsageError` if `key` is too long.
+    Clients call that agent by the short address `PLAN.NAME/KEY`. Raises `UsageError` if `key` is invalid or too long.
     """
     # Escape the dots in `key`. `ctx.spawn` names a child agent by appending a dot and a suffix to the parent's key. So a key
     # with a plain dot would look like a child's key.
     served = f"{run}.{name}:{key.replace('.', '=2E')}"
-    if not KEY.match(served):
+    if KEY.match(served):
+        return served
+    if illegal := _ILLEGAL.search(key):
         raise UsageError(
-            f"the key {key[:80]!r} is too long for an address of the agent `{name}`",
-            hint=f"use up to {127 - len(run) - len(name) - 1} characters; a dot is escaped, and counts as three",
+            f"the key {key[:80]!r} of the agent `{name}` has the character {illegal[0]!r}, which no key may have",
+            hint="use letters, digits and _ . : + = -, or an e-mail address",
         )
-    return served
+    raise UsageError(
+        f"the key {key[:80]!r} is too long for an address of the agent `{name}`",
+        hint=f"use up to {127 - len(run) - len(name) - 1} characters; a dot or an @ is escaped, and counts as three",
+    )
 
 
 def served_parts(address: str) -> tuple[str, str, tuple[str, ...]]:

@@ -1,4 +1,4 @@
-"""The commands `aip agents list | find | show | call | choose | erase | announce | withdraw` and `aip upgrade`."""
+"""The commands `aip agents list | find | show | history | call | choose | erase | announce | withdraw` and `aip upgrade`."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from ..errors import NotFound, UnknownCapability, UsageError
+from .agent_history import history
 from .framework import text
 from .framework.arguments import (
     DURATION,
@@ -43,7 +44,10 @@ CALL_TIMEOUT_S = 60.0
     """,
 )
 def agents() -> None:
-    """Find, inspect and call agents: list, find, show, call, erase, announce, withdraw."""
+    """Find, inspect and call agents: list, find, show, history, call, erase, announce, withdraw."""
+
+
+agents.add_command(history)
 
 
 AGENT_COLUMNS = (
@@ -206,6 +210,7 @@ def _type(schema: Mapping[str, Any]) -> str:
     examples="""
     aip agents call agents:Greeter.greet -i name=Ada
     aip agents call greeter/ada greet -i name=Ada --timeout 10s
+    aip agents call shop.customer/ada@example.com.greet
     aip agents call waiter/ada order --answer table=12
     """,
 )
@@ -292,7 +297,7 @@ def _show_parts(session: Session, parts: Iterator[Any]) -> None:
 @click.option("--project", metavar="NAME", default="", help="The service's project, if it is not your own.")
 def choose(session: Session, address: str, keep: str, project: str) -> None:
     """Choose the state of a service's agent whose twin has a state too. The agent keeps the effects of both."""
-    from ..base.ids import project_of
+    from ..base.ids import escaped, project_of
     from ..runtime import codec
     from ..runtime.durable.state_marks import split
     from .twins import stored_conflicts
@@ -301,7 +306,7 @@ def choose(session: Session, address: str, keep: str, project: str) -> None:
     conflicts = [
         conflict
         for conflict in stored_conflicts(session.home)
-        if not address or (conflict.name, project_of(conflict.agent)) == (address, project)
+        if not address or (conflict.name, project_of(conflict.agent)) == (escaped(address), project)
     ]
     if keep and not address:
         raise UsageError("--keep needs the agent's address", hint="list the agents with `aip agents choose`")
@@ -406,13 +411,16 @@ def split_target(target: str, capability: str | None) -> tuple[str, str]:
 
     `target` is then split at the first dot after its `:` or `/`. For example, `agents:Greeter.web.search` gives
     `agents:Greeter` and `web.search`. So if an agent's key contains a dot, the capability must be given as a separate argument.
+    A key that is an e-mail address reaches up to the last dot instead, as in `customer/ada@example.com.greet`.
     """
     if capability:
         return target, capability
     sign = ":" if ":" in target.partition("/")[0] else "/"
     head, separator, tail = target.partition(sign)
-    name, dot, capability = tail.partition(".")
-    if not separator or not dot or not name or not capability:
+    name, dot, capability = tail.rpartition(".") if "@" in tail else tail.partition(".")
+    # In `customer/ada@example.com` the last word belongs to the domain.
+    is_cut = "@" in tail and "." not in name.rpartition("@")[2]
+    if not separator or not dot or not name or not capability or is_cut:
         raise UsageError(
             f"the capability is missing: {target!r}",
             hint="write TARGET.CAPABILITY, such as agents:Greeter.greet or greeter/ada.greet",

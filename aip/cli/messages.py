@@ -15,6 +15,7 @@ from .framework.arguments import DURATION, TIME, collect_inputs, input_option, p
 from .framework.command import CommandGroup
 from .framework.output import Column, Row, show_rows, show_value
 from .framework.session import Json, Session
+from .framework.work_lists import message_rows, noting_more, work_options
 
 if TYPE_CHECKING:
     from ..client.interface import PlatformAPI
@@ -157,15 +158,22 @@ def _arguments(session: Session, platform: PlatformAPI, target: str, capability:
     "list",
     examples="""
     aip messages list
+    aip messages list --agent shop.order/A17
+    aip messages list --person ada --since 2h --limit 20
     aip messages list --state failed -o json
     """,
 )
 @click.option("--state", type=click.Choice(STATES), help="Only messages in this state.")
-def list_messages(session: Session, state: str | None) -> None:
-    """List messages, newest first. `aip messages failed` lists the messages that need attention."""
+@work_options(1_000)
+def list_messages(session: Session, state: str | None, limit: int, **filters: Any) -> None:
+    """List messages and timers, newest first. `aip messages failed` lists the messages that need attention.
+
+    --agent finds the messages to that agent and from it.
+    """
     with session.platform() as platform:
-        rows = platform.messages(state or "")
-    show_rows(session, rows, COLUMNS, nothing="no messages")
+        rows = list(noting_more(session, message_rows(platform, limit, state=state or "", **filters)))
+    nothing = "no message matches" if any(filters.values()) else "no messages"
+    show_rows(session, rows, COLUMNS, nothing=nothing)
 
 
 @messages.command(

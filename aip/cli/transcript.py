@@ -14,6 +14,7 @@ from .framework.command import CommandGroup
 from .framework.output import Column, Row, show_rows, show_value
 from .framework.session import Format, Json, Session
 from .framework.transcripts import find_transcript, transcript_rows, transcripts_of
+from .framework.work_lists import noting_more, work_options
 from .run.replay.turn import replay_turn
 from .transcript_test import save_test
 
@@ -88,26 +89,23 @@ def _columns(session: Session, rows: list[Json]) -> list[Column]:
     aip transcript list
     aip transcript list last/answer
     aip transcript list --search "invoice 4711" --state tool_failed
+    aip transcript list --agent shop.order/A17 --since 2d
     aip transcript list --agent support --limit 200 -o json
     """,
 )
 @click.argument("address", metavar="[RUN[/TASK]]", type=RunAddressType(), required=False)
-@click.option("--agent", metavar="NAME", default="", help="Only those of this agent of a plan, or type.")
-@click.option("--person", metavar="NAME", default="", help="Only those for this person.")
 @click.option("--state", default="", help="running, waiting, interrupted, succeeded, failed or tool_failed.")
 @click.option("--rating", metavar="good|bad", default="", help="Only turns that were rated so.")
 @click.option("--search", metavar="WORDS", default="", help="In prompts, answers, errors or tool calls.")
-@click.option(
-    "--limit", type=click.IntRange(1), default=50, show_default=True, help="The maximum number to list."
-)
-def list_transcripts(session: Session, address: RunAddress | None, limit: int, **filters: str) -> None:
+@work_options(50)
+def list_transcripts(session: Session, address: RunAddress | None, limit: int, **filters: Any) -> None:
     """List transcripts, newest first, optionally of one run, task or agent. This needs no running platform."""
     run, task = "", ""
     if address is not None:
         with session.runs() as runs:
             run, task = address.find(runs), address.task or ""
     with transcripts_of(session) as source:
-        rows = transcript_rows(source, limit, run=run, task=task, **filters)
+        rows = noting_more(session, transcript_rows(source, limit, run=run, task=task, **filters))
         first = list(rows) if session.format is Format.TABLE else []  # Only a table needs all rows up front.
         nothing = "no transcript matches" if any(filters.values()) else "no transcripts"
         show_rows(session, first or rows, _columns(session, first) if first else (), nothing=nothing)

@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, Self, T
 import msgspec
 
 from ..errors import AIPError, InputNeeded, NotFound, UsageError
+from .transcript_source import TranscriptSource as TranscriptSource
 from .typed_results import check_sent, converter, outputs_of
 
 if TYPE_CHECKING:
@@ -54,7 +55,6 @@ if TYPE_CHECKING:
     from ..results.rehearsals import RehearsalCase
     from ..results.runs import LogLine, RetryEffects, RunEvent, RunRow, RunView, TaskDetail
     from ..results.status import Status
-    from ..results.transcripts import TranscriptPage, TranscriptView
     from ..runtime.guard.question import Question
     from ..runtime.guard.transitions import Decision
     from .chat import ChatAPI
@@ -176,45 +176,6 @@ class TaskReader(RunReader, Protocol):
         Args:
             task: The task's name in the plan.
             unit: Selects one item of a `for_each` task, or one vote of a voting task, by number. Default: the first that failed.
-        """
-
-
-class TranscriptSource(Protocol):
-    """Reads the transcripts of durable work (docs/guides/debugging.md)."""
-
-    def transcripts(
-        self,
-        *,
-        run: str = "",
-        task: str = "",
-        agent: str = "",
-        limit: int = 50,
-        before: str = "",
-        search: str = "",
-        rating: str = "",
-        state: str = "",
-        person: str = "",
-    ) -> TranscriptPage:
-        """Return a page of transcript summaries, latest first, under the key `transcripts`.
-
-        Args:
-            run: Only transcripts of the run with this id.
-            task: Only transcripts of the task with this name.
-            agent: Only transcripts of this agent of a plan, or of this type.
-            limit: The maximum number of rows.
-            before: The `next` of the previous page; it is None on the last page.
-            search: Words to find in prompts, answers, errors or tool calls.
-            rating: Only the turns that were rated `good`, or `bad`.
-            state: Only work that is `running`, `waiting`, `interrupted`, `succeeded`, `failed` or `tool_failed`.
-            person: Only the work for this person.
-        """
-
-    def transcript(self, id: str, *, whole: bool = False) -> TranscriptView:
-        """Return the attempts and steps of a piece of work.
-
-        Args:
-            id: The `id` of a row of `transcripts`.
-            whole: Return each model request in full. By default a request shows only what was added since the previous one.
         """
 
 
@@ -697,8 +658,34 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         This is many times faster than sending the messages one by one. They are accepted in order.
         """
 
-    def messages(self, state: str = "") -> list[MessageRow]:
-        """List messages, newest first, optionally only those in one state."""
+    def messages(
+        self,
+        state: str = "",
+        *,
+        agent: str = "",
+        person: str = "",
+        since_s: float = 0.0,
+        until_s: float = 0.0,
+        limit: int = 1_000,
+        before: str = "",
+    ) -> list[MessageRow]:
+        """Return a page of messages, newest first. If more follow, the last row has the key `next`.
+
+        Args:
+            state: Only messages in this state.
+            agent: Only messages to or from `SERVICE.AGENT`, `AGENT` or `SERVICE`. A key selects one agent: `shop.order/A17`.
+            person: Only messages that this person has sent, or that agents have sent for them.
+            since_s: Only messages that last changed at or after this Unix time.
+            until_s: Only messages that were accepted up to this time.
+            limit: The maximum number of rows. A page has at most 1,000.
+            before: The `next` of the previous page's last row.
+        """
+        wanted = {"state": state, "agent": agent, "person": person, "since_s": since_s, "until_s": until_s}
+        # Empty filters are left out, because a platform that still runs an earlier release knows only `state`.
+        given = {name: value for name, value in (wanted | {"before": before}).items() if value}
+        return self._messages(limit, given)
+
+    def _messages(self, limit: int, filters: Mapping[str, Any]) -> list[MessageRow]: ...
 
     def message(self, id: str) -> MessageView:
         """Return one message, with its arguments and the agent's answer, question or error."""

@@ -27,7 +27,7 @@ from aip.actors.ipc.request import TIMEOUT_S
 from aip.actors.records.platform import PlatformRecord, check_client_version
 from aip.actors.records.running import find
 
-from ..base.ids import is_channel
+from ..base.ids import escaped, is_channel
 from ..errors import AIPError, PlatformUnavailable, UsageError
 from ..runtime.failure_selection import Selection
 from ..runtime.new_message import MADE_UP
@@ -345,14 +345,14 @@ class Platform(LocalConnection, PlatformAPI):
         """Qualify a type or an address with the code digest of its newest version, unless it already has a digest."""
         from aip.actors.records.name_resolution import resolve
 
-        return name if "@" in name else resolve(name, self.types())
+        return escaped(name if "@" in name.partition("/")[0] else resolve(name, self.types()))
 
     def _full(self, address: str) -> str:
         """Turn the address `TYPE/KEY` into `TYPE@DIGEST/KEY`, using the code digest of the type's newest version.
 
-        An address is returned unchanged if it has no KEY, or if its TYPE already has a digest. An `@` inside KEY is ignored.
+        An address keeps its TYPE if it has no KEY, or if the TYPE already has a digest. An e-mail address as KEY is escaped.
         """
-        kind, _, key = address.partition("/")
+        kind, _, key = (address := escaped(address)).partition("/")
         if "@" in kind or not key:
             return address
         from aip.actors.records.name_resolution import resolve
@@ -679,8 +679,8 @@ class Platform(LocalConnection, PlatformAPI):
     def send_all(self, messages: Iterable[Mapping[str, Any]]) -> list[str | AIPError]:
         return self._calls.send([Sent(**fields) for fields in messages])
 
-    def messages(self, state: str = "") -> list[MessageRow]:
-        return self.get(self.broker.messages(state=state))
+    def _messages(self, limit: int, filters: Mapping[str, Any]) -> list[MessageRow]:
+        return self.get(self.broker.messages(limit=limit, **filters))
 
     def message(self, id: str) -> MessageView:
         return self.get(self.broker.message(id))

@@ -26,7 +26,7 @@ from aip.actors.launch.detached import start_detached
 from aip.actors.records.deployed_types import TypeRecord, current_types, deployed_types
 from aip.actors.records.platform import PlatformRecord, check_client_version
 
-from ..base.ids import base_type, check_address
+from ..base.ids import base_type, check_address, escaped
 from ..compute.inspection import find_entries
 from ..errors import AIPError, PlatformUnavailable, UsageError
 from ..runtime.delivery.calls import Listener
@@ -111,7 +111,7 @@ class LocalAgents:
         log: LogReader | None,
     ) -> Any:
         cell = self._joined() or await self._reach()
-        name, _, key = address.partition("/")
+        name, _, key = escaped(address).partition("/")
         target = check_address(f"{self._types[name]}/{key}")
         return await cell.call(
             target,

@@ -20,7 +20,7 @@ from aip.actors.ipc.platform_keys import credentials_of
 from aip.actors.records.platform import PlatformRecord
 from aip.actors.records.running import sockets_of
 
-from ..base.ids import is_channel, project_of
+from ..base.ids import escaped, is_channel, project_of
 from ..errors import AIPError, NotFound
 from ..governance.kill import Fence
 from ..runtime.guard.credential import OWNER_ROLE, Claims
@@ -148,8 +148,8 @@ class Caller:
 
         `types` remembers the full name of each type, since resolving one takes a request to the registry.
         """
-        kind, _, key = target.partition("/")
         try:
+            kind, _, key = (target := escaped(target)).partition("/")
             if key and kind in types:
                 address = f"{types[kind]}/{key}"
             else:

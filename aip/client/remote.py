@@ -386,8 +386,8 @@ class RemotePlatform(PlatformAPI):
         sent = iter(answers)
         return [next(sent) if isinstance(item, bytes) else item for item in encoded]
 
-    def messages(self, state: str = "") -> list[MessageRow]:
-        return self._get("/messages", state=state)
+    def _messages(self, limit: int, filters: Mapping[str, Any]) -> list[MessageRow]:
+        return self._get("/messages", limit=str(limit), **filters)
 
     def message(self, id: str) -> MessageView:
         return self._get(f"/messages/{_part(id)}")
@@ -524,6 +524,8 @@ class RemotePlatform(PlatformAPI):
         rating: str = "",
         state: str = "",
         person: str = "",
+        since_s: float = 0.0,
+        until_s: float = 0.0,
     ) -> TranscriptPage:
         wanted = {
             "run": run,
@@ -533,6 +535,7 @@ class RemotePlatform(PlatformAPI):
             "rating": rating,
             "state": state,
             "person": person,
+            **_given(since_s=since_s, until_s=until_s),
         }
         return self._get("/transcripts", **wanted, limit=str(limit), before=before)
 

@@ -80,9 +80,9 @@ class CallersMessages:
     def _rights(self) -> Rights:
         return rights_of(self._caller)
 
-    async def listed(self, state: str, limit: int) -> list[MessageRow]:
-        rows = await self._broker.messages(self._tenant, state)
-        return [row for row in rows if privacy.sees_message(self._caller, row)][:limit]
+    async def listed(self, limit: int, **filters: Any) -> list[MessageRow]:
+        member = privacy.confined_to(self._caller)
+        return await self._broker.messages(self._tenant, limit=limit, member=member, **filters)
 
     async def conversation(self, name: str) -> list[MessageView]:
         """Return the caller's own messages in a conversation, oldest first."""

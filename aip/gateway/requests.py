@@ -166,6 +166,12 @@ def float_parameter(request: Request, name: str) -> float | None:
         raise UsageError(f"the query parameter {name} is not a number: {text[:50]!r}") from None
 
 
+def work_parameters(request: Request) -> dict[str, Any]:
+    """Return the filters and the cursor that the lists of messages and transcripts share (`WORK_PARAMETERS`)."""
+    words = {name: request.query_params.get(name, "") for name in ("agent", "person", "state", "before")}
+    return words | {name: float_parameter(request, name) or 0.0 for name in ("since_s", "until_s")}
+
+
 def bool_parameter(request: Request, name: str) -> bool:
     return request.query_params.get(name, "") in ("true", "1")
 
@@ -284,6 +290,15 @@ async def read_arguments(request: Request) -> dict[str, Any]:
     return arguments
 
 
+WORK_PARAMETERS = (
+    Parameter(
+        "agent", "Only those of SERVICE.AGENT, AGENT or SERVICE; with /KEY, only those of that one agent"
+    ),
+    Parameter("person", "Only those for this person"),
+    Parameter("since_s", "Only those that were under way at this Unix time, or later", "number"),
+    Parameter("until_s", "Only those that began up to this Unix time", "number"),
+    Parameter("before", "`next` of the page before"),
+)
 LIMIT = Parameter("limit", f"The most entries to return; {LISTED_MAX} without it", "integer")
 
 IDEMPOTENCY_KEY = Parameter(

@@ -39,7 +39,7 @@ from aip.actors.records.run_spec import RunSpec, ownership
 from aip.actors.records.running import sockets_of
 from aip.actors.serving.issuer import Issuer
 
-from ..base.ids import ANY, check_address, project_of, type_of
+from ..base.ids import ANY, check_address, escaped, project_of, type_of
 from ..base.system import forwarding
 from ..base.system.extras import version_of
 from ..client import Platform, approvals, connect
@@ -287,7 +287,7 @@ class Service:
         return address
 
     async def resolved(self, tenant: str, target: str) -> str:
-        kind, _, key = check_address(target).partition("/")
+        kind, _, key = check_address(target := escaped(target)).partition("/")
         if "@" not in kind:
             return f"{await self._resolve(tenant, kind)}/{key}"
         if project_of(target) != tenant:

@@ -200,6 +200,9 @@ class Messages:
         """Yield the messages in this state, or all messages, newest first."""
         return (self.get(id) for id in reversed(self._messages) if state in ("", self._progress[id].state))
 
+    def accepted(self) -> Iterable[Message]:
+        return self._messages.values()
+
     def of_sender(self, sender: str) -> Iterator[tuple[Message, MessageProgress]]:
         return (self.get(id) for id in self._by_sender.get(sender, ()))
 

@@ -22,6 +22,9 @@ class MessageRow(TypedDict):
     timer: str
     every_s: float | None
     clean_up_of: NotRequired[str]  # The id of the message whose work this message cancels.
+    next: NotRequired[
+        str
+    ]  # The last row of a page has it if more rows follow. Pass it as `before` to get them.
 
 
 class FailureRow(TypedDict):

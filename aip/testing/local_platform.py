@@ -14,7 +14,7 @@ import msgspec
 from aip.actors.guard.principal import PrincipalCheck
 
 from ..agent.context import sent
-from ..base.ids import project_of
+from ..base.ids import escaped, project_of
 from ..errors import AIPError, ApprovalDenied, Cancelled, NotFound, Sleeping, UsageError
 from ..file import File
 from ..governance.kill import KillOrder, Level, check_target
@@ -163,6 +163,7 @@ class LocalPlatform:
         self.placement.addresses = AddressBook(self.membership)
 
     def _resolved(self, target: str) -> str:
+        target = escaped(target)
         return ("/" in target and self.placement.addresses.resolve(target, CLIENT)) or target
 
     def _known(self, address: str) -> AgentFacts:

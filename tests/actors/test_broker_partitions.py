@@ -25,6 +25,8 @@ from aip.base.ids import event_queue, sender_of
 from aip.errors import Denied, NotFound, PlatformUnavailable
 from aip.gateway.access.auth import Caller
 from aip.gateway.chat import CallersChat
+from aip.gateway.messages import CallersMessages
+from aip.governance.projects import Project, Role
 from aip.messaging import Webhook
 from aip.runtime.delivery.frame_auth import SenderNotAllowed
 from aip.runtime.failure_selection import Selection
@@ -144,6 +146,27 @@ async def test_a_partition_refuses_requests_meant_for_another_partition(scene: S
         await PartitionClient(peers).erase_of_chat("", "0" * 32)
     with pytest.raises(SenderNotAllowed):
         await BrokerClient(peers).open_messages()
+
+
+async def test_messages_are_found_in_all_partitions_and_a_member_finds_only_their_own(scene: Scene) -> None:
+    broker = await divide(scene, 3)
+    turns = {person: (await of(scene, person).talk("Hello", "Hi"))["turn"] for person in PEOPLE}
+    listed = await broker.messages(agent="desk", limit=1)
+    while "next" in listed[-1]:
+        listed += await broker.messages(agent="desk", limit=1, before=listed[-1]["next"])
+    assert [row["message"] for row in listed] == [*turns.values()][::-1]
+    (bobs,) = await broker.messages(person="Bob")
+    assert bobs["message"] == turns["user:bob"]
+
+    async def found(role: Role, tenant: str = "", **filters: Any) -> list[tuple[str, bool]]:
+        caller = Caller("user:ada", Project(tenant) if tenant else ADA.project, role)
+        rows = await CallersMessages(scene.service, caller).listed(1, **filters)
+        return [(row["message"], "next" in row) for row in rows]
+
+    assert await found(Role.OPERATOR) == [(turns["user:ada"], False)]
+    for filters in ({"person": "bob"}, {"agent": bobs["recipient"]}, {"since_s": bobs["accepted_at"]}):
+        assert await found(Role.OPERATOR, **filters) == await found(Role.ADMIN, "acme", **filters) == []
+        assert await found(Role.ADMIN, **filters) == [(bobs["message"], False)]
 
 
 async def test_approvers_see_and_decide_the_waits_of_all_partitions(scene: Scene) -> None:

@@ -117,3 +117,36 @@ async def test_files_read_per_page_are_bounded(
     while page["next"]:
         page = shard.reader().transcripts(search="needle", before=page["next"])
     assert [row["preview"] for row in page["transcripts"]] == ["needle"]
+
+
+async def test_a_period_and_a_key_read_no_transcripts_of_earlier_times_or_other_agents(
+    shard: Shard, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("os.fsync", lambda _: None)
+    orders = [work(str(number), agent=f"order@p/A{number % 2}") for number in range(20)]
+    times = []
+    for number, order in enumerate(orders):
+        times.append(shard.now)
+        await shard.attempt(order)
+        await shard.attempt(work(f"other {number}"))
+        await shard.after(1)
+    read, reads = TranscriptFiles.read, []
+    monkeypatch.setattr(TranscriptFiles, "read", lambda files, id: reads.append(id) or read(files, id))
+    assert shard.listed(agent="order/A1", since_s=times[16]) == [orders[19].id, orders[17].id]
+    assert set(reads) == {order.id for order in orders[16:]}
+
+
+async def test_a_filter_and_its_cursor_show_nothing_of_other_people_and_projects(shard: Shard) -> None:
+    people = [("user:ada", ""), ("user:bob", ""), ("user:ada", "acme"), ("user:ada", "")]
+    works = [
+        work(str(number), run=RUN, agent="order@p/A17", person=person, tenant=tenant, is_private=True)
+        for number, (person, tenant) in enumerate(people)
+    ]
+    for each in works:
+        await shard.attempt(each)
+        await shard.after(1)
+    ada = Viewer("", "user:ada")
+    assert shard.listed(ada, agent="order/A17") == [works[3].id, works[0].id]
+    assert shard.listed(Viewer("acme", "user:eve", is_admin=True), agent="order/A17") == [works[2].id]
+    page = shard.reader(Viewer("", "user:eve", is_admin=True)).transcripts(agent="order/A17", limit=1)
+    assert page["next"].endswith(works[3].id.removeprefix("w-"))

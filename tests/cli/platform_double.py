@@ -390,7 +390,7 @@ class Double:
     def send_all(self, messages: Iterable[Mapping[str, Any]]) -> list[str | AIPError]:
         return [self.send(**message) for message in messages]
 
-    def messages(self, state: str = "") -> list[Json]:
+    def messages(self, state: str = "", **filters: Any) -> list[Json]:
         return [one for one in self.sent.values() if state in ("", one["state"])]
 
     def message(self, id: str) -> Json:

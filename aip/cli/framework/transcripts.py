@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from ...base.ids import LAST
 from ...errors import NotFound
@@ -52,13 +52,18 @@ def views_of_run(source: TranscriptSource, run: str) -> Iterator[Json]:
                 yield source.transcript(row["id"])
 
 
-def transcript_rows(source: TranscriptSource, most: int, **filters: str) -> Iterator[Json]:
+def transcript_rows(
+    source: TranscriptSource, most: int, before: str | None = "", **filters: Any
+) -> Iterator[Json]:
+    """Yield up to `most` transcripts from any number of pages. If more may exist, the last row has their cursor `next`."""
     from ...orchestration.stored_runs.transcript_reader import LISTED_MAX
 
-    before: str | None = ""
     while before is not None and most > 0:
         page = source.transcripts(limit=min(most, LISTED_MAX), before=before, **filters)
         for id in page["damaged"]:
             current_session().say(f"{id} is damaged, and is not listed")
-        yield from page["transcripts"]
-        before, most = page["next"], most - len(page["transcripts"])
+        rows: list[Json] = [*page["transcripts"]]
+        before, most = page["next"], most - len(rows)
+        if before and not most:
+            rows[-1] = {**rows[-1], "next": before}
+        yield from rows

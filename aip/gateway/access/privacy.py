@@ -35,6 +35,11 @@ def reads_message(caller: Caller, message: Mapping[str, Any]) -> bool:
     return not any(is_of_another(message[end], caller.person) for end in ("sender", "recipient"))
 
 
+def confined_to(caller: Caller) -> str:
+    """Return the person whose conversations alone the caller may find in a list of messages, or "" for an admin."""
+    return "" if caller.role is Role.ADMIN else caller.person
+
+
 def own_failures(caller: Caller, chosen: Selection) -> Selection:
     """Narrow `chosen`, a filter for failed messages, so that it selects only what the caller may list and retry."""
     return msgspec.structs.replace(chosen, person=caller.person, is_admin=caller.role is Role.ADMIN)

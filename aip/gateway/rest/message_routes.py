@@ -20,8 +20,8 @@ from ..mounts import acp
 from ..requests import (
     IDEMPOTENCY_KEY,
     KEY_CHARS_MAX,
-    LIMIT,
     LISTED_MAX,
+    WORK_PARAMETERS,
     NoDetails,
     RequestBody,
     caller_of,
@@ -31,6 +31,7 @@ from ..requests import (
     json_response,
     read_body,
     service_of,
+    work_parameters,
 )
 from ..transport.openapi import Operation, Parameter
 
@@ -106,8 +107,8 @@ async def _accepted(found: CallersMessages, draft: Draft) -> Response:
 
 
 async def messages(request: Request) -> Response:
-    broker, state = _messages(request, Role.VIEWER), request.query_params.get("state", "")
-    return json_response(await broker.listed(state, int_parameter(request, "limit", LISTED_MAX)))
+    broker, limit = _messages(request, Role.VIEWER), int_parameter(request, "limit", LISTED_MAX)
+    return json_response(await broker.listed(limit, **work_parameters(request)))
 
 
 async def message(request: Request) -> Response:
@@ -216,8 +217,12 @@ MESSAGE_ROUTES = [
     Operation(
         "/messages",
         messages,
-        "Messages of the project, newest first",
-        parameters=[Parameter("state", "Only messages in this state"), LIMIT],
+        "A page of the project's messages, newest first. If more follow, the last row has `next`",
+        parameters=[
+            *WORK_PARAMETERS,
+            Parameter("state", "Only messages in this state"),
+            Parameter("limit", "The most to return; a page has at most 1,000", "integer"),
+        ],
     ),
     Operation(
         "/messages/failed",

@@ -24,7 +24,16 @@ from ...orchestration.stored_runs.transcript_tree import tree
 from ...orchestration.stored_runs.transcripts import transcript_reader
 from ...results.rehearsals import RehearsalCase
 from ..access.auth import Caller
-from ..requests import bool_parameter, caller_of, int_parameter, json_response, read_body, service_of
+from ..requests import (
+    WORK_PARAMETERS,
+    bool_parameter,
+    caller_of,
+    int_parameter,
+    json_response,
+    read_body,
+    service_of,
+    work_parameters,
+)
 from ..transport.openapi import Operation, Parameter
 from .run_routes import SUBMISSION_BYTES_MAX, PlanBody
 
@@ -70,8 +79,8 @@ def _reader(request: Request) -> TranscriptReader:
 
 async def transcripts(request: Request) -> Response:
     reader, limit = _reader(request), int_parameter(request, "limit", LISTED)
-    names = "run", "task", "agent", "message", "person", "state", "search", "rating", "before"
-    named = {name: request.query_params.get(name, "") for name in names}
+    names = "run", "task", "message", "search", "rating"
+    named = work_parameters(request) | {name: request.query_params.get(name, "") for name in names}
     return json_response(await asyncio.to_thread(lambda: reader.transcripts(limit=limit, **named)))
 
 
@@ -150,14 +159,12 @@ TRANSCRIPT_ROUTES = [
         parameters=[
             Parameter("run", "Only those of this run"),
             Parameter("task", "With `run`: only those of this task"),
-            Parameter("agent", "Only those of this agent: its name in its plan, or its type"),
             Parameter("message", "Only your own for this message, or this turn of a conversation"),
-            Parameter("person", "Only those for this person"),
             Parameter("state", f"Only those in this state: {', '.join(STATES)}"),
             Parameter("rating", "Only turns that were rated so: good or bad"),
             Parameter("search", "Only those that you may read and that have all these words, in any case"),
             Parameter("limit", f"The most to return, up to {LISTED_MAX}; {LISTED} without it", "integer"),
-            Parameter("before", "`next` of the page before"),
+            *WORK_PARAMETERS,
         ],
     ),
     Operation(

@@ -11,6 +11,7 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 from ...runtime.turns.audit_note import PREFIX
+from ...runtime.work_filter import AgentPattern
 
 Entry = Mapping[str, Any]
 
@@ -68,7 +69,10 @@ def names_agent(address: str, wanted: str) -> bool:
     kind, _, key = address.partition("/")
     wanted_kind, slash, wanted_key = wanted.partition("/")
     same_kind = kind == wanted_kind or kind.partition("@")[0] == wanted_kind
-    return same_kind and (not slash or key == wanted_key)
+    if same_kind and (not slash or key == wanted_key):
+        return True
+    # A short address also means the agent under the address that it has within its service.
+    return "@" not in wanted_kind and bool((short := AgentPattern.of(wanted)).key) and short.fits(address)
 
 
 def tenant_of(entry: Entry) -> str:

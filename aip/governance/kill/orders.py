@@ -55,6 +55,7 @@ from ...base.ids import (
     TYPE,
     base_type,
     check_address,
+    escaped,
     name_in_plan,
     plain_type,
     served_parts,
@@ -180,7 +181,7 @@ def check_target(target: str) -> str:
     if slash and kind == "run" and KEY.match(key):
         return target
     if slash:
-        return check_address(target)
+        return check_address(escaped(target))
     raise UsageError(f"not a kill target: {target!r}", hint=TARGET_HINT)
 
 

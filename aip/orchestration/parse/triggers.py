@@ -257,9 +257,9 @@ TRIGGER = map_of(
         ),
         "with": Key(CONSTANTS, "The capability gets these further arguments with each event."),
         "key": Key(
-            text(v.PART_FORM, "use a-z, digits, - and _"),
-            "All events go in order to the one instance of the agent that has this key. Without a key, each "
-            "event gets a new instance.",
+            text(v.KEY_FORM, "use letters, digits and _ . + -, or an e-mail address"),
+            "All events go in order to the one instance of the agent that has this key, which may be an e-mail "
+            "address. Without a key, each event gets a new instance.",
         ),
         "cron": Key(
             TEXT,

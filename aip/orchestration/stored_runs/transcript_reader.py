@@ -28,9 +28,10 @@ from ...runtime.journal.log import open_copy
 from ...runtime.journal.state_journal import replay
 from ...runtime.transcripts import lifetime
 from ...runtime.transcripts.files import WORK, TranscriptFiles
-from ...runtime.transcripts.index import Key, Row, agent_name, person_key, row_of, tag
+from ...runtime.transcripts.index import Key, Row, person_key, row_of, tag
 from ...runtime.transcripts.step_log import FORM, Log, StepTable
 from ...runtime.transcripts.transcript import REHEARSAL, State, Transcript, Work, decode_entry, encode_entry
+from ...runtime.work_filter import AgentPattern, WorkFilter
 from .transcript_view import result_of, summary, view
 
 if TYPE_CHECKING:
@@ -95,7 +96,9 @@ class TranscriptReader:
         now: float | None = None,
         history_of: Callable[[Work], History | None] = lambda work: None,
         rating_of: Callable[[Work], tuple[str, str]] = lambda work: ("", ""),
+        pattern_of: Callable[[str], AgentPattern] = AgentPattern.of,
     ) -> None:
+        self._pattern_of = pattern_of
         self.rating_of = rating_of
         self._history_of = history_of
         self._state = state
@@ -175,13 +178,15 @@ class TranscriptReader:
         state: str = "",
         search: str = "",
         rating: str = "",
+        since_s: float = 0.0,
+        until_s: float = 0.0,
         limit: int = LISTED,
         before: str = "",
     ) -> TranscriptPage:
         """Return a page of transcript summaries, newest first. For the following page, pass this page's `next` as `before`.
 
-        `message` is the id of a durable message, such as a chat turn. It selects the transcripts that were recorded for that
-        message.
+        `aip/runtime/work_filter.py` explains `agent`, `person` and the period. `message` is the id of a durable message, such
+        as a chat turn. It selects the transcripts that were recorded for that message.
 
         If the viewer is a project member, `message` matches only that member's own transcripts. `search` and `rating` match
         only transcripts whose content the member may read.
@@ -194,15 +199,26 @@ class TranscriptReader:
             raise UsageError(f"no transcript has the state {state[:40]!r}", hint=f"use {', '.join(STATES)}")
         if rating not in ("", "good", "bad"):
             raise UsageError(f"{rating[:40]!r} is not a rating", hint="use good or bad")
-        agent, viewer, words = agent_name(agent), self._viewer, words_of(search)
-        tags = tag(run), tag(task), tag(agent)
+        chosen, viewer, words = (
+            WorkFilter(agent, person, state, since_s, until_s),
+            self._viewer,
+            words_of(search),
+        )
+        pattern = self._pattern_of(agent) if agent else AgentPattern()
+        # These are the agents' names in the index. "" stands for all agents of the runs in `pattern.runs`.
+        names = {pattern.name, *pattern.runs.values()}
+        tags, agent_tags = (tag(run), tag(task)), set(map(tag, names))
+        run_tags = {tag(id) for id, name in pattern.runs.items() if not name}
 
         def may_fit(row: Row) -> bool:
-            pairs = zip((run, task, agent), tags, (row.run, row.task, row.agent), strict=True)
-            return all(not name or wanted == actual for name, wanted, actual in pairs)
+            pairs = zip((run, task), tags, (row.run, row.task), strict=True)
+            is_named = not pattern.name or row.agent in agent_tags or row.run in run_tags
+            return is_named and all(not name or wanted == actual for name, wanted, actual in pairs)
 
         def fits(work: Work) -> bool:
-            pairs = (run, work.run), (task, work.labels.get("task")), (agent, agent_name(work.agent))
+            pairs = (run, work.run), (task, work.labels.get("task"))
+            if not pattern.fits(work.agent):
+                return False
             if message and (
                 work.labels.get("message") != message or (viewer and viewer.person != work.person)
             ):
@@ -223,27 +239,32 @@ class TranscriptReader:
         in_journal = [
             row_of(log.work, round(log.touched_s * 1e6))
             for log in self._table.logs.values()
-            if fits(log.work)
+            if fits(log.work) and may_fit(row_of(log.work, 0))
         ]
         sources: list[Iterator[tuple[Row, bool]]] = [
             ((row, True) for row in sorted(in_journal, reverse=True))
         ]
-        sources += [self._filed(key, wanted, until[0]) for key, wanted in self._keys(run, agent, message)]
+        sources += [self._filed(key, wanted, until[0]) for key, wanted in self._keys(run, names, message)]
         # A dict by id removes duplicates: after the clock was set back, the index can list one transcript twice.
         listed: dict[str, TranscriptRow] = {}
         unreadable: list[str] = []
-        rows, reads, read_bytes, last, more = 0, 0, 0, None, None
+        rows, reads, read_bytes, last, last_read, more = 0, 0, 0, None, None, None
         for row, is_wanted in heapq.merge(*sources, reverse=True):
+            if row.filed_us < since_s * 1e6 - 1:  # A transcript is filed after its last change.
+                break
             if row[:2] >= until or row == last:
                 continue
             is_read = is_wanted and may_fit(row)
             is_spent = reads >= READ_MAX or read_bytes >= READ_BYTES_MAX or rows >= ROWS_MAX
             if last and ((is_read and len(listed) >= limit) or is_spent):
-                more = f"{last.filed_us}-{last.raw_id.hex()}"
+                # The rows after the last one that was read may be other people's, which a cursor should not name.
+                end = last if is_spent else last_read or last
+                more = f"{end.filed_us}-{end.raw_id.hex()}"
                 break
-            rows, reads, last = rows + 1, reads + is_read, row
+            rows, reads, last, last_read = rows + 1, reads + is_read, row, row if is_read else last_read
             try:
-                if is_read and (log := self._latest(row)) and fits(log.work):
+                log = self._latest(row) if is_read else None
+                if log and fits(log.work) and chosen.overlaps(log.started_s, log.touched_s):
                     log = self._with_parts(log)
                     read_bytes += sum(map(len, log.entries))
                     if state in ("", TOOL_FAILED, log.state) and (entry := self._row(log, state, words)):
@@ -262,7 +283,7 @@ class TranscriptReader:
             return None
         return {**fields, "readable": reads_it, "preview": preview(transcript) if reads_it else ""}
 
-    def _keys(self, run: str, agent: str, message: str) -> list[tuple[Key, Callable[[Row], bool]]]:
+    def _keys(self, run: str, agents: set[str], message: str) -> list[tuple[Key, Callable[[Row], bool]]]:
         """Choose the index lookups that narrow a query the most.
 
         Return (index key, row filter) pairs. Each filter drops rows that the viewer may not see.
@@ -271,8 +292,10 @@ class TranscriptReader:
         if viewer is not None and (message or not viewer.is_admin):
             personal: tuple[Key, Callable[[Row], bool]] = person_key(viewer.person), _any
             return [personal, (("run", run), lambda row: row.is_of_task)] if run else [personal]
-        if run or agent:
-            return [(("run", run) if run else ("agent", agent), _any)]
+        if run:
+            return [(("run", run), _any)]
+        if all(agents):
+            return [(("agent", name), _any) for name in agents]
         return [(("project", viewer.tenant) if viewer else ("all",), _any)]
 
     def _filed(self, key: Key, is_wanted: Callable[[Row], bool], until_us: int) -> Iterator[tuple[Row, bool]]:

@@ -16,11 +16,18 @@ from .transcript_reader import TranscriptReader, Viewer
 if TYPE_CHECKING:
     from ...messaging.chat_log import Chat
     from ...messaging.chats import Chats
+    from ...runtime.work_filter import AgentPattern
 
 
 def transcript_reader(home: Home, viewer: Viewer | None = None, now: float | None = None) -> TranscriptReader:
     turns = _StoredTurns(home)
-    return TranscriptReader(home.state, viewer, now, turns.history, turns.rating)
+
+    def pattern_of(agent: str) -> AgentPattern:
+        from .named_agents import agent_pattern  # Imported late because it loads the catalog of runs.
+
+        return agent_pattern(home, agent)
+
+    return TranscriptReader(home.state, viewer, now, turns.history, turns.rating, pattern_of)
 
 
 class _StoredTurns:

@@ -24,7 +24,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from ...base.ids import base_type, is_standing, project_of, served_parts, type_of
+from ...base.ids import base_type, is_standing, key_as_written, project_of, served_parts, type_of
 from ...errors import NotFound, PlatformUnavailable, UsageError, to_record
 from ..addresses import AddressBook
 from ..ports import Activated
@@ -60,6 +60,22 @@ class Conflict(NamedTuple):
         if len(self.states) > 2:
             return f"the twins of {self.name} have different states: {twins}"
         return f"{self.name} shares its twin {twins} with another service"
+
+
+def decide_respelling(table: CheckpointTable, agent: str) -> TakeOverRecord | None:
+    """Return the record that moves what is stored under an unescaped e-mail address to a starting agent, or to its twin.
+
+    Earlier releases let a program on the platform's machine call `customer/ada@example.org`, and stored the key as it came.
+    """
+    if "=40" not in agent:
+        return None
+    for address in [agent] if is_standing(agent) else _possible_twins(table, agent):
+        written = f"{type_of(address)}/{key_as_written(address)}"
+        records = _records(table, written) if written != address else []
+        if records and table.starting_state(address) is None:
+            kept = next((record for record in records if table.state(record) is not None), "")
+            return TakeOverRecord(address, records, kept)
+    return None
 
 
 def may_have_twins(table: CheckpointTable, agent: str) -> bool:

@@ -1,0 +1,84 @@
+"""`aip agents history`: the messages and the transcripts of one agent, in one list (docs/guides/debugging.md)."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import click
+
+from ..errors import UsageError
+from .framework import text
+from .framework.command import Command
+from .framework.output import Column, show_rows
+from .framework.session import Json, Session
+from .framework.transcripts import transcript_rows
+from .framework.work_lists import message_rows, short_address, work_options
+
+COLUMNS = (
+    Column("AT", lambda row: text.moment(row["at_s"])),
+    Column("KIND", lambda row: row["kind"]),
+    Column("ID", lambda row: row["id"]),
+    Column("STATE", lambda row: row["state"]),
+    Column("TO", lambda row: short_address(row["to"]) + (row["capability"] and f".{row['capability']}")),
+    Column("FROM", lambda row: short_address(row["from"]) if row["kind"] != "transcript" else row["from"]),
+    Column("DETAIL", lambda row: row["detail"]),
+)
+
+
+@click.command(
+    "history",
+    cls=Command,
+    examples="""
+    aip agents history shop.order/A17
+    aip agents history customer/ada@example.com --since 2d -o json
+    """,
+)
+@click.argument("address")
+@work_options(100, is_list=False)
+def history(session: Session, address: str, limit: int, **filters: Any) -> None:
+    """Show what happened to an agent, oldest first: its durable work, and the messages and timers to and from it.
+
+    ADDRESS is SERVICE.AGENT/KEY or AGENT/KEY, and covers all versions of the agent's code. `aip messages show` and
+    `aip transcript show` open a row. A call that is not durable has no transcript: `aip audit query --agent AGENT/KEY` lists it.
+    """
+    if not address:
+        raise UsageError("the address is empty", hint="write one such as shop.order/A17")
+    with session.platform() as platform:
+        rows = [
+            *map(_of_message, message_rows(platform, limit + 1, agent=address, **filters)),
+            *map(_of_transcript, transcript_rows(platform, limit + 1, agent=address, **filters)),
+        ]
+    rows.sort(key=lambda row: row["at_s"])
+    if is_cut := len(rows) > limit:
+        rows[-limit]["has_earlier"] = True
+    show_rows(session, rows[-limit:], COLUMNS, nothing=f"no messages or transcripts of {text.line(address)}")
+    if is_cut and not session.machine:
+        session.say(f"\nThese are the latest {limit}. For earlier ones, use --limit or --until.")
+
+
+def _of_message(row: Json) -> Json:
+    return {
+        "at_s": row["accepted_at"],
+        "kind": "timer" if row["timer"] or row["every_s"] else "message",
+        "id": row["message"],
+        "state": row["state"],
+        "to": row["recipient"],
+        "capability": row["capability"],
+        "from": row["sender"],
+        "detail": f"due {text.moment(row['due_at'])}" if row["due_at"] else "",
+    }
+
+
+def _of_transcript(row: Json) -> Json:
+    return {
+        "at_s": row["started_at_s"],
+        "kind": "transcript",
+        "id": row["id"],
+        "state": row["state"],
+        "to": row["address"],
+        "capability": row["capability"],
+        "from": row["person"],
+        "detail": " ".join(
+            filter(None, (row["error_code"], row["preview"] if row["readable"] else "(private)"))
+        ),
+    }
