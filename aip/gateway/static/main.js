@@ -11,6 +11,7 @@ import {runPage} from './run.js'
 import {runsPage} from './runs.js'
 import {servicesPage} from './services.js'
 import {spendingPage} from './spending.js'
+import {workPage} from './work.js'
 
 const DRAW_MS = 250 // Live updates are rendered at most four times a second. User actions are rendered at once.
 const ROLES = ['approver', 'user', 'viewer', 'operator', 'admin']
@@ -20,6 +21,7 @@ const PAGES = {
   services: {label: 'Services', open: servicesPage, scope: 'runs', roles: ['viewer', 'operator', 'admin']},
   chat: {label: 'Chat', open: chatPage, scope: 'agents', roles: ['user', 'operator', 'admin']},
   inbox: {label: 'Inbox', open: inboxPage, scope: ['runs', 'agents'], roles: ROLES},
+  work: {label: 'Work', open: workPage, scope: 'agents', roles: ['viewer', 'operator', 'admin']},
   spending: {label: 'Spending', open: spendingPage, scope: 'status', roles: ['viewer', 'operator', 'admin']},
   memory: {label: 'Memory', open: memoryPage, scope: 'agents', roles: ['user', 'operator', 'admin']},
   logins: {label: 'Logins', open: loginsPage, scope: 'agents', roles: ['user', 'operator', 'admin']},

@@ -8,7 +8,8 @@ import {
 } from './parts.js'
 import {rehearsalView} from './rehearsal.js'
 import {LINES, taskView} from './task.js'
-import {callsView, callView, filters, watchTranscripts} from './transcript.js'
+import {filters} from './filters.js'
+import {callsView, callView, watchTranscripts} from './transcript.js'
 
 const PAGE = 100
 const BUDGETS_EVERY_MS = 5_000

@@ -1,11 +1,12 @@
 // Shows transcripts of durable work: a list of transcripts, and a single transcript as a tree of its steps.
 import {html, nothing, svg} from './lit-html-3.3.3.js'
 import {download, get, keep} from './api.js'
+import {filterFields, filters, pager, setting} from './filters.js'
 import {address, command, cost, count, duration, icon, joined, moment, money, now, number, person, text, tone} from './parts.js'
 
 const LISTED = 50
 const EVERY_MS = 3_000
-const FILTERED_EVERY_MS = 15_000 // Filtering by text, state or person may read thousands of files, so such lists are polled less often.
+const FILTERED_EVERY_MS = 15_000 // Most filters may read thousands of files, so such lists are polled less often.
 const SEARCH_CHARS_MAX = 200
 const STEPS = 200 // The number of steps shown from the start of a transcript. Up to as many later steps are added if they failed.
 const CHARS = 4_000 // The most characters shown of one text. The Save button downloads the full transcript.
@@ -15,10 +16,6 @@ const STATES = {
   '': 'All states', tool_failed: 'A tool failed', failed: 'Failed', waiting: 'Waiting', running: 'Running', interrupted: 'Interrupted',
   succeeded: 'Succeeded',
 }
-
-/** Return the transcript filters that the page's URL sets. */
-export const filters = () => Object.fromEntries([...new URLSearchParams(location.search)]
-  .filter(([name, value]) => value && ['search', 'state', 'agent', 'person'].includes(name)))
 
 /**
  * Poll a list of transcripts, and the transcript that is open.
@@ -49,7 +46,8 @@ export function watchTranscripts(app, wanted) {
     })
     Object.assign(state, {key, rows, next: page.next, open, refusal: page.refusal})
     app.later()
-    return !asked.isLive ? Infinity : asked.filter.search || asked.filter.state || asked.filter.person ? FILTERED_EVERY_MS : EVERY_MS
+    const isCostly = ['search', 'state', 'person', 'until_s'].some(name => asked.filter[name]) || asked.filter.agent?.includes('/')
+    return !asked.isLive ? Infinity : isCostly ? FILTERED_EVERY_MS : EVERY_MS
   }, EVERY_MS)
   return {...kept, found: () => (wanted() && state.key === keyOf(wanted()) ? state : null)}
 }
@@ -88,21 +86,15 @@ function callRow(row, open) {
 const failures = row => (row.failed_tools ? html`<span class="state bad">${count(row.failed_tools, 'tool')} failed</span>` : nothing)
 
 function filterBar(app, asked) {
-  const change = name => event => app.go(address({[name]: event.target.value, before: '', transcript: ''}), {replace: true})
   return html`<div class="tools"><h2>Transcripts</h2>
     <input type="search" id="search" aria-label="Search transcripts" placeholder="Search  /" maxlength=${SEARCH_CHARS_MAX}
-      .value=${asked.search ?? ''} @input=${change('search')}>
-    <select aria-label="State" @change=${change('state')}>${Object.entries(STATES).map(([value, name]) =>
-      html`<option value=${value} .selected=${(asked.state ?? '') === value}>${name}</option>`)}</select>
-    <input class="short" aria-label="Agent" placeholder="Any agent" .value=${asked.agent ?? ''} @change=${change('agent')}>
-    <input class="short" aria-label="Person" placeholder="Anybody" .value=${asked.person ?? ''} @change=${change('person')}></div>`
+      .value=${asked.search ?? ''} @input=${setting(app, 'search')}>${filterFields(app, STATES)}</div>`
 }
 
 /** Render the list of calls to a service. `found` is null until their transcripts have loaded. */
 export function callsView(app, found) {
   const {rows = [], next, open, refusal} = found ?? {}
   const asked = filters()
-  const isLater = new URLSearchParams(location.search).has('before')
   const none = !found ? 'Reading the transcripts…' : next ? 'None so far. Earlier ones were not read yet.'
     : Object.keys(asked).length ? 'No transcript matches.'
     : 'No transcripts for you. Calls of durable capabilities have one, unless the plan turns them off.'
@@ -111,9 +103,7 @@ export function callsView(app, found) {
       <th class="num widest">Steps</th><th class="num widest">Tokens</th><th class="num wide">Own cost</th></tr></thead>
       <tbody>${rows.map(row => callRow(row, open))}</tbody></table>`
     : html`<p class="empty">${text(refusal ?? none)}</p>`}
-    ${next || isLater ? html`<nav class="pages" aria-label="Pages">
-      ${isLater ? html`<a href=${address({before: ''})}>Latest</a>` : nothing}
-      ${next ? html`<a href=${address({before: next})}>Earlier</a>` : nothing}</nav>` : nothing}</section>`
+    ${pager(next)}</section>`
 }
 
 /** Render the arguments of a call. A chat turn's `history` is omitted, because the turn's first model request shows it. */
