@@ -51,7 +51,8 @@ def history(session: Session, address: str, limit: int, **filters: Any) -> None:
     rows.sort(key=lambda row: row["at_s"])
     if is_cut := len(rows) > limit:
         rows[-limit]["has_earlier"] = True
-    show_rows(session, rows[-limit:], COLUMNS, nothing=f"no messages or transcripts of {text.line(address)}")
+    nothing = f"no messages or transcripts of {text.line(address)}"
+    show_rows(session, rows[-limit:], COLUMNS, nothing=nothing, truncates=False)
     if is_cut and not session.machine:
         session.say(f"\nThese are the latest {limit}. For earlier ones, use --limit or --until.")
 

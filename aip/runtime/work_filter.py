@@ -35,7 +35,7 @@ class WorkFilter(msgspec.Struct, frozen=True, omit_defaults=True):
     def __post_init__(self) -> None:
         if not 0 <= self.since_s <= (self.until_s or float("inf")):
             raise UsageError(
-                f"not a period: since {self.since_s}, until {self.until_s or 'now'}",
+                "not a period: it ends before it begins, or one of its ends is not a time since 1970",
                 hint="give the earlier time as `since`, and the later one as `until`",
             )
         name, slash, key = escaped(self.agent).partition("/")

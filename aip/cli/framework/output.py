@@ -38,8 +38,13 @@ class Column:
     right: bool = False
 
 
-def show_rows(session: Session, rows: Iterable[Row], columns: Sequence[Column], *, nothing: str) -> None:
-    """Print rows as a JSON array, NDJSON or a table. The message `nothing` is printed instead of an empty table."""
+def show_rows(
+    session: Session, rows: Iterable[Row], columns: Sequence[Column], *, nothing: str, truncates: bool = True
+) -> None:
+    """Print rows as a JSON array, NDJSON or a table. The message `nothing` is printed instead of an empty table.
+
+    Without `truncates`, a terminal gets complete cells too.
+    """
     if session.format is Format.NDJSON:
         for row in rows:
             session.write(text.compact_json(row))
@@ -51,7 +56,7 @@ def show_rows(session: Session, rows: Iterable[Row], columns: Sequence[Column], 
         session.say(nothing)
     else:
         cells = [[text.line(column.cell(row)) for column in columns] for row in records]
-        if sys.stdout.isatty():
+        if truncates and sys.stdout.isatty():
             session.out.print(rich_table(cells, columns, overflow="ellipsis"))
         else:
             _plain_table(session, cells, columns)
