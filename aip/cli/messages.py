@@ -261,7 +261,11 @@ def failed(session: Session, **chosen: Any) -> None:
     """List the dead letters by cause and agent, and the messages that have stalled for ten minutes."""
     with session.platform() as platform:
         rows = platform.failed_messages(**chosen)
-    show_rows(session, rows, FAILED, nothing="no message has failed")
+    has_key = "/" in chosen["agent"] and not is_channel(chosen["agent"])
+    of_key = (
+        "dead letters are grouped without keys; for one agent, use `aip messages list --state failed --agent`"
+    )
+    show_rows(session, rows, FAILED, nothing=of_key if has_key else "no message has failed")
 
 
 @messages.command(

@@ -25,7 +25,7 @@ from typing import Any, ClassVar, Literal
 import msgspec
 from pydantic import Field, field_validator
 
-from ...base.ids import base_type, check_address, check_capability
+from ...base.ids import base_type, check_address, check_capability, escaped
 from ...errors import UsageError
 from ...runtime.backoff import retry_after_s
 from ...runtime.guard.credential import CAPABILITIES_FORM, is_named
@@ -76,7 +76,9 @@ class PlatformRequest(Request):
     capability: str
     arguments: dict[str, Any] = Field(default_factory=dict)
 
-    _target = field_validator("target")(lambda value: _valid(check_address, value))
+    _target = field_validator("target")(
+        lambda value: _valid(lambda target: check_address(escaped(target)), value)
+    )
     _capability = field_validator("capability")(lambda value: _valid(check_capability, value))
 
     @property
