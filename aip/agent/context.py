@@ -262,7 +262,8 @@ class Context:
         timeout_s: float | None = None,
     ) -> AsyncIterator[Any]:
         """Like `call`, but iterate over the parts of the answer as they arrive. Close the iterator to cancel the call."""
-        return _unbroken(self._turn).stream(ids.escaped(target), capability, sent(arguments or {}), timeout_s)
+        target = target and ids.escaped(target)
+        return _unbroken(self._turn).stream(target, capability, sent(arguments or {}), timeout_s)
 
     @overload
     async def step(

@@ -11,7 +11,7 @@ from .framework import text
 from .framework.command import Command
 from .framework.output import Column, show_rows
 from .framework.session import Json, Session
-from .framework.transcripts import transcript_rows
+from .framework.transcripts import transcript_rows, transcripts_of
 from .framework.work_lists import message_rows, short_address, work_options
 
 COLUMNS = (
@@ -43,14 +43,14 @@ def history(session: Session, address: str, limit: int, **filters: Any) -> None:
     """
     if not address:
         raise UsageError("the address is empty", hint="write one such as shop.order/A17")
-    with session.platform() as platform:
+    with session.platform() as platform, transcripts_of(session) as source:
         rows = [
             *map(_of_message, message_rows(platform, limit + 1, agent=address, **filters)),
-            *map(_of_transcript, transcript_rows(platform, limit + 1, agent=address, **filters)),
+            *map(_of_transcript, transcript_rows(source, limit + 1, agent=address, **filters)),
         ]
     rows.sort(key=lambda row: row["at_s"])
     if is_cut := len(rows) > limit:
-        rows[-limit]["has_earlier"] = True
+        rows[-limit] = {**rows[-limit], "has_earlier": True}
     nothing = f"no messages or transcripts of {text.line(address)}"
     show_rows(session, rows[-limit:], COLUMNS, nothing=nothing, truncates=False)
     if is_cut and not session.machine:

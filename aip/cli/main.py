@@ -106,7 +106,7 @@ SECTIONS = {
         ),
         "agents": Listed(
             "agents:agents",
-            "Find, inspect and call agents: list, find, show, call, erase, announce, withdraw.",
+            "Find, inspect and call agents: list, find, show, history, call, erase, announce, withdraw.",
         ),
         "messages": Listed(
             "messages:messages",
