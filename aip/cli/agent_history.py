@@ -2,17 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Any
-
-import click
-
 from ..errors import UsageError
 from .framework import text
-from .framework.command import Command
 from .framework.output import Column, show_rows
 from .framework.session import Json, Session
 from .framework.transcripts import transcript_rows, transcripts_of
-from .framework.work_lists import message_rows, short_address, work_options
+from .framework.work_lists import message_rows, short_address
 
 COLUMNS = (
     Column("AT", lambda row: text.moment(row["at_s"])),
@@ -25,22 +20,7 @@ COLUMNS = (
 )
 
 
-@click.command(
-    "history",
-    cls=Command,
-    examples="""
-    aip agents history shop.order/A17
-    aip agents history customer/ada@example.com --since 2d -o json
-    """,
-)
-@click.argument("address")
-@work_options(100, is_list=False)
-def history(session: Session, address: str, limit: int, **filters: Any) -> None:
-    """Show what happened to an agent, oldest first: its durable work, and the messages and timers to and from it.
-
-    ADDRESS is SERVICE.AGENT/KEY or AGENT/KEY, and covers all versions of the agent's code. `aip messages show` and
-    `aip transcript show` open a row. A call that is not durable has no transcript: `aip audit query --agent AGENT/KEY` lists it.
-    """
+def show_history(session: Session, address: str, limit: int, filters: Json) -> None:
     if not address:
         raise UsageError("the address is empty", hint="write one such as shop.order/A17")
     with session.platform() as platform, transcripts_of(session) as source:

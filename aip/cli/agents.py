@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from ..errors import NotFound, UnknownCapability, UsageError
-from .agent_history import history
 from .framework import text
 from .framework.arguments import (
     DURATION,
@@ -22,6 +21,7 @@ from .framework.arguments import (
     collect_inputs,
     input_option,
     parse_arguments,
+    work_options,
 )
 from .framework.command import Command, CommandGroup
 from .framework.output import Column, show_rows, show_value
@@ -45,9 +45,6 @@ CALL_TIMEOUT_S = 60.0
 )
 def agents() -> None:
     """Find, inspect and call agents: list, find, show, history, call, erase, announce, withdraw."""
-
-
-agents.add_command(history)
 
 
 AGENT_COLUMNS = (
@@ -175,6 +172,26 @@ def show(session: Session, address: str) -> None:
         agent = platform.agent(address)
         agent_type = type_of(platform, str(agent.get("address", address)))
     show_value(session, agent, lambda: _show_agent(session, agent, agent_type))
+
+
+@agents.command(
+    "history",
+    examples="""
+    aip agents history shop.order/A17
+    aip agents history customer/ada@example.com --since 2d -o json
+    """,
+)
+@click.argument("address")
+@work_options(100, is_list=False)
+def history(session: Session, address: str, limit: int, **filters: Any) -> None:
+    """Show what happened to an agent, oldest first: its durable work, and the messages and timers to and from it.
+
+    ADDRESS is SERVICE.AGENT/KEY or AGENT/KEY, and covers all versions of the agent's code. `aip messages show` and
+    `aip transcript show` open a row. A call that is not durable has no transcript: `aip audit query --agent AGENT/KEY` lists it.
+    """
+    from .agent_history import show_history
+
+    show_history(session, address, limit, filters)
 
 
 def _show_agent(session: Session, agent: Mapping[str, Any], known: Mapping[str, Any]) -> None:

@@ -11,11 +11,11 @@ from ..base.ids import is_channel
 from ..errors import AIPError, UsageError
 from ..runtime.waits import how_to_resolve
 from .framework import text
-from .framework.arguments import DURATION, TIME, collect_inputs, input_option, parse_arguments
+from .framework.arguments import DURATION, TIME, collect_inputs, input_option, parse_arguments, work_options
 from .framework.command import CommandGroup
 from .framework.output import Column, Row, show_rows, show_value
 from .framework.session import Json, Session
-from .framework.work_lists import message_rows, noting_more, work_options
+from .framework.work_lists import message_rows, noting_more
 
 if TYPE_CHECKING:
     from ..client.interface import PlatformAPI

@@ -9,12 +9,12 @@ from typing import Any
 import click
 
 from .framework import text
-from .framework.arguments import RunAddress, RunAddressType
+from .framework.arguments import RunAddress, RunAddressType, work_options
 from .framework.command import CommandGroup
 from .framework.output import Column, Row, show_rows, show_value
 from .framework.session import Format, Json, Session
 from .framework.transcripts import find_transcript, transcript_rows, transcripts_of
-from .framework.work_lists import noting_more, work_options
+from .framework.work_lists import noting_more
 from .run.replay.turn import replay_turn
 from .transcript_test import save_test
 

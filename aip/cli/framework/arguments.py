@@ -160,6 +160,39 @@ def input_option(
     return click.option("-i", "--input", "inputs", type=KEY_VALUE, multiple=True, help=help)
 
 
+def work_options(limit: int, *, is_list: bool = True) -> Callable[[F], F]:
+    """Add the filters of messages and transcripts, and `--limit`. Only a command that `is_list` gets `--agent` and `--before`."""
+    period: dict[str, Any] = {"type": TIME, "default": 0.0, "metavar": "TIME"}
+    options = [
+        click.option(
+            "--agent",
+            default="",
+            metavar="NAME[/KEY]",
+            help="Only those of SERVICE.AGENT, AGENT or SERVICE. A key selects one agent: shop.order/A17.",
+        ),
+        click.option("--person", metavar="NAME", default="", help="Only those for this person."),
+        click.option("--since", "since_s", **period, help="Only those under way since then: 2h, or a date."),
+        click.option("--until", "until_s", **period, help="Only those that began up to then."),
+        click.option(
+            "--limit",
+            type=click.IntRange(1),
+            default=limit,
+            show_default=True,
+            help="The maximum number to list.",
+        ),
+        click.option(
+            "--before", metavar="CURSOR", default="", help="Continue a list that ended at its limit."
+        ),
+    ]
+
+    def add(command: F) -> F:
+        for option in reversed(options if is_list else options[1:-1]):
+            command = option(command)
+        return command
+
+    return add
+
+
 def side_effects_option(command: F) -> F:
     help = "Use no sandbox: all that your code does outside of recorded tools and effects really happens, payments too."
     return click.option("--allow-side-effects", is_flag=True, help=help)(command)

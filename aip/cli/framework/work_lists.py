@@ -1,53 +1,17 @@
-"""The options and the paging that the lists of messages and transcripts share (`aip/runtime/work_filter.py`)."""
+"""The paging that the lists of messages and transcripts share (`aip/runtime/work_filter.py`)."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from ...base.ids import key_as_written, name_in_plan, plain_type
-from .arguments import TIME
 from .session import Json, Session
 
 if TYPE_CHECKING:
     from ...client.interface import PlatformAPI
-
-Decorator = Callable[[Callable[..., None]], Callable[..., None]]
-
-
-def work_options(limit: int, *, is_list: bool = True) -> Decorator:
-    """Add the filters, and `--limit` with this default. Only a command that `is_list` gets `--agent` and `--before`."""
-    period: dict[str, Any] = {"type": TIME, "default": 0.0, "metavar": "TIME"}
-    options = [
-        click.option(
-            "--agent",
-            default="",
-            metavar="NAME[/KEY]",
-            help="Only those of SERVICE.AGENT, AGENT or SERVICE. A key selects one agent: shop.order/A17.",
-        ),
-        click.option("--person", metavar="NAME", default="", help="Only those for this person."),
-        click.option("--since", "since_s", **period, help="Only those under way since then: 2h, or a date."),
-        click.option("--until", "until_s", **period, help="Only those that began up to then."),
-        click.option(
-            "--limit",
-            type=click.IntRange(1),
-            default=limit,
-            show_default=True,
-            help="The maximum number to list.",
-        ),
-        click.option(
-            "--before", metavar="CURSOR", default="", help="Continue a list that ended at its limit."
-        ),
-    ]
-
-    def add(command: Callable[..., None]) -> Callable[..., None]:
-        for option in reversed(options if is_list else options[1:-1]):
-            command = option(command)
-        return command
-
-    return add
 
 
 def message_rows(platform: PlatformAPI, most: int, before: str = "", **filters: Any) -> Iterator[Json]:
