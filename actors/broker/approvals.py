@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any
 
 from aip.base.ids import sender_of
@@ -29,10 +30,12 @@ from aip.runtime.guard.question import decode_answers, encode_answers
 from aip.runtime.guard.restore_record import warned
 from aip.runtime.guard.transitions import Decider, Decision
 from aip.runtime.guard.waiting import Reader, WaitQuery, cursor, page
+from aip.runtime.transcripts.client_calls import call_id
 from aip.runtime.waits import ApprovalWait, approval_in
 
 from ..base.process import Process, only_clients
 from ..clients.broker import BrokerClient
+from ..clients.shard import ShardClient
 from ..guard.plan_rules import current_label
 from ..ipc.request import handles
 from ..runs.people import roles_of
@@ -72,6 +75,11 @@ class BrokerApprovals:
                 note_answers(self._broker, self._store, before, merged, person_of(message.credential))
         await project.journal.durable()
         delivery.serve(message.line)
+        public = self._store.guard.placement.addresses.public(message.recipient)
+        with suppress(
+            AIPError
+        ):  # The call is then listed as abandoned too, and continuing it repeats nothing.
+            await ShardClient(self._broker.peers).forget_call(call_id(call, public))
         return views.whole(*messages.get(id))
 
     @handles(BrokerClient.waiting)

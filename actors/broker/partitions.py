@@ -114,7 +114,18 @@ MERGED: Mapping[Request[..., Any], Merge] = {
     B.expire_chats: lambda parts, _: sorted(set(parts[0]).intersection(*parts)),
 }
 OF_FIRST: tuple[Request[..., Any], ...] = (
-    *(B.send, B.exchange, B.take_over, B.kept, B.keep, B.take, B.settle, B.trigger),
+    *(
+        B.send,
+        B.exchange,
+        B.take_over,
+        B.kept,
+        B.keep,
+        B.take,
+        B.settle,
+        B.trigger,
+        B.stranded,
+        B.end_stranded,
+    ),
     *(B.subscribe, B.unsubscribe, B.subscriptions, B.claim_event, B.release_events, B.ready_events),
 )
 

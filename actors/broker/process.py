@@ -54,7 +54,7 @@ from aip.runtime.guard.credential import person_of
 from aip.runtime.guard.restore_record import Action, last_restore
 from aip.runtime.hosting.drain import Step, Work
 from aip.runtime.journal.disk_space import with_room
-from aip.runtime.new_message import CHAT, GIVEN_KEY
+from aip.runtime.new_message import CHAT, GIVEN_KEY, SCHEDULED_AT
 from aip.runtime.ports import CellLost, NotSent
 from aip.runtime.service_limits import NOT_STARTED, REPORT_START, STARTED
 from aip.runtime.terms import V2
@@ -88,6 +88,7 @@ from .project import ProjectMessages, has_ended
 from .rebalance import rebalance, until_balanced
 from .requests import BrokerRequests
 from .store import MessageStore
+from .stranded_work import StrandedWork
 from .triggers import BrokerTriggers
 from .webhooks import request
 from .workspaces import BrokerWorkspaces
@@ -116,7 +117,7 @@ class Broker(Process):
         self._places = KeyedSemaphore(AT_ONCE)
         approvals, self._kept_effects = BrokerApprovals(self, store), KeptEffects(self, store)
         self._failed_work, self._backlog = FailedWork(self, store), BrokerBacklog(self, store)
-        requests = BrokerRequests(self, store)
+        requests, self._stranded = BrokerRequests(self, store), StrandedWork(self, store)
         self._events = OutsideEvents(self, store, requests.hand_out)
         self._opened_turns = OpenedTurns(self, store)
         parts = requests, self._events, BrokerChat(self, store, approvals), BrokerExpiry(store)
@@ -130,6 +131,7 @@ class Broker(Process):
             BrokerHistory(store),
             self._failed_work,
             self._backlog,
+            self._stranded,
             BrokerTriggers(store, self._failed_work),
             EndedServices(store, self.site.home),
             RestoredMessages(self, store),
@@ -145,7 +147,8 @@ class Broker(Process):
         return handler(payload)
 
     def measures(self) -> Iterable[Measure]:
-        return *self._kept_effects.measures(), *self._failed_work.measures(), *self._backlog.measures()
+        parts = self._kept_effects, self._failed_work, self._backlog, self._stranded
+        return [measure for part in parts for measure in part.measures()]
 
     def begin(self) -> None:
         self.task(with_room(self._upkeep))
@@ -299,6 +302,8 @@ class Broker(Process):
                 labels.append(("person", person))
             if message.conversation:
                 labels.append(("conversation", message.conversation))
+            if planned := message.planned:
+                labels.append((SCHEDULED_AT, planned))
             if message.given_key:
                 labels.append((GIVEN_KEY, message.given_key))
             progress = project.messages.get(message.id)[1]
@@ -400,7 +405,10 @@ class Broker(Process):
                 causes=message.as_cause,
                 chat=message.chat,
             )
-            copies += self.store.guard.checked([copy])
+            (checked,) = self.store.guard.checked([copy])
+            if message.planned and isinstance(checked, Message):
+                checked = msgspec.structs.replace(checked, scheduled_at=message.planned)
+            copies.append(checked)
         answer, left = list[dict[str, str]](), None
         for subscriber, result in zip(subscribers, await self.store.keep(copies), strict=True):
             if isinstance(result, str):

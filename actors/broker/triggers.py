@@ -64,7 +64,11 @@ class BrokerTriggers:
         if isinstance(message, AIPError):
             raise message
         limited = msgspec.structs.replace(
-            message, attempts=trigger.attempts, within_s=trigger.within_s, causes=(cause,) if cause else ()
+            message,
+            attempts=trigger.attempts,
+            within_s=trigger.within_s,
+            causes=(cause,) if cause else (),
+            scheduled_at=event["id"] if trigger.schedule() else "",
         )
         (result,) = await store.keep([limited])
         if isinstance(result, AIPError):

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, NamedTuple, TypedDict
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypedDict
 
 import msgspec
 
@@ -24,7 +24,7 @@ from aip.runtime.guard.waiting import Reader, WaitQuery
 from aip.runtime.new_message import NewMessage
 from aip.runtime.partitions import BROKER, OtherPartition, partition_of, process_of
 
-from ..ipc.request import Request, idempotent
+from ..ipc.request import Request, at_most_once, idempotent
 from .orchestrator import OnDemandClient, OrchestratorClient
 
 if TYPE_CHECKING:
@@ -44,6 +44,7 @@ if TYPE_CHECKING:
         WatchedMessage,
         WebhookView,
     )
+    from aip.runtime.stranded import Stranded
 
 
 class Offer(msgspec.Struct, frozen=True, array_like=True):
@@ -121,6 +122,7 @@ class BrokerClient(OnDemandClient):
     """The client of the broker. An instance belongs to one event loop."""
 
     process = BROKER
+    late_types = {"Stranded": "aip.runtime.stranded"}
     _count = 1  # The number of partitions, as last reported by the broker (`actors/broker/partitions.py`).
 
     @cached_property
@@ -246,6 +248,14 @@ class BrokerClient(OnDemandClient):
 
         With `member`, the conversations of all other people are hidden.
         """
+
+    @idempotent
+    async def stranded(self, project: str | None = ..., id: str = ..., after: str = ...) -> list[Stranded]:
+        """Return a page of the dropped times of timers (`aip/runtime/stranded.py`)."""
+
+    @at_most_once
+    async def end_stranded(self, id: str, action: Literal["continue", "dismiss"], by: str) -> list[str]:
+        """Dismiss or send a timer's dropped times, or continue an abandoned call. Return the ids of the new messages."""
 
     @idempotent
     async def message(self, id: str, tenant: str | None = ..., sender: str = ...) -> MessageView: ...

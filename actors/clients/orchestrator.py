@@ -11,7 +11,7 @@ import msgspec
 
 from aip.errors import ErrorRecord, PlatformUnavailable
 
-from ..ipc.request import Client, Request, idempotent
+from ..ipc.request import Client, Request, at_most_once, idempotent
 
 if TYPE_CHECKING:
     from aip.consensus.council.agenda import Question, Vote
@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from aip.results.runs import Waiting
     from aip.runtime.delivery.placement import Membership
     from aip.runtime.hosting.drain import Drained
+    from aip.runtime.stranded import Stranded
 
     from ..records.pool import PoolSpec
     from ..records.run_spec import RunSpec
@@ -76,6 +77,7 @@ class OrchestratorClient(Client):
         "RunSpec": "aip.actors.records.run_spec",
         "Schedule": "aip.orchestration.schedules",
         "Share": "aip.models.routing.vendor_gate",
+        "Stranded": "aip.runtime.stranded",
         "Use": "aip.governance.projects.quota",
         "Vote": "aip.consensus.council.agenda",
     }
@@ -264,6 +266,14 @@ class OrchestratorClient(Client):
         """
 
     @idempotent
+    async def stranded(self, project: str | None = ..., id: str = ..., after: str = ...) -> list[Stranded]:
+        """Return a page of the failed runs, and the dropped times of schedules and triggers (`aip/runtime/stranded.py`)."""
+
+    @at_most_once
+    async def end_stranded(self, id: str, action: Literal["continue", "dismiss"], by: str) -> list[str]:
+        """Dismiss such work, or start its dropped times. Return the ids of the runs that will start."""
+
+    @idempotent
     async def rollbacks(self) -> list[dict[str, Any]]:
         """Return the last day's rollbacks, one per service, with `run`, `plan`, `project` and the fields of `Rollback`."""
 
@@ -287,8 +297,10 @@ class OrchestratorClient(Client):
         """Continue a run with the code in `spec`. The run's process is stopped first, since it caches the old specification."""
 
     @idempotent
-    async def run_ended(self, run: str, state: str, wake_at: float = ...) -> None:
-        """Record that a run has ended, or is passivated until `wake_at` or until a person acts."""
+    async def run_ended(
+        self, run: str, state: str, wake_at: float = ..., failure: Stranded | None = ...
+    ) -> None:
+        """Record that a run has ended, or is passivated until `wake_at` or until a person acts. `failure` lists it as failed."""
 
     @idempotent
     async def service_paused(self, run: str, is_paused: bool) -> None:

@@ -15,6 +15,8 @@ if TYPE_CHECKING:
     from aip.runtime.state.canary import Tally
     from aip.runtime.state.doubt import Doubt
     from aip.runtime.state.version_routing import Upgrade
+    from aip.runtime.stranded import Stranded
+    from aip.runtime.transcripts.client_calls import ClientCall
 
 DOUBTS_PAGE_MAX = 1_000  # This many effects in doubt fit in one response.
 
@@ -40,6 +42,8 @@ class Forgotten(TypedDict):
 class ShardClient(Client):
     process = "checkpoint-0"
     late_types = {
+        "ClientCall": "aip.runtime.transcripts.client_calls",
+        "Stranded": "aip.runtime.stranded",
         "Doubt": "aip.runtime.state.doubt",
         "Tally": "aip.runtime.state.canary",
         "Upgrade": "aip.runtime.state.version_routing",
@@ -229,6 +233,21 @@ class ShardClient(Client):
 
     @idempotent
     async def upgrades(self) -> dict[str, Upgrade]: ...
+
+    @idempotent
+    async def stranded(self, project: str | None = ..., id: str = ..., after: str = ...) -> list[Stranded]:
+        """Return a page of the abandoned calls (`aip/runtime/stranded.py`)."""
+
+    @at_most_once
+    async def dismiss_stranded(self, id: str, by: str) -> None: ...
+
+    @idempotent
+    async def abandoned_call(self, id: str) -> ClientCall:
+        """Return the record of a listed call, for the broker to continue it."""
+
+    @idempotent
+    async def forget_call(self, id: str) -> None:
+        """Delete the record of a call, if there is one, since the broker has taken the call over."""
 
     @idempotent
     async def successors(self, agents: list[str], /) -> list[str]:

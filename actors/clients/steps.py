@@ -11,6 +11,7 @@ import msgspec
 
 from aip.errors import AIPError, ErrorRecord, from_record
 from aip.runtime.batcher import Batcher
+from aip.runtime.transcripts.client_calls import CallActed, CallRecord, ClientCall
 from aip.runtime.transcripts.transcript import State, Work
 
 from ..ipc.request import idempotent
@@ -19,6 +20,7 @@ from .shard import ShardClient
 # The size limit for sending a transcript's first entry along with the `Open` request. A larger entry is left out, because the
 # reply would send it back.
 FIRST_BYTES_MAX = 32 * 2**10
+MARKS_MAX = 1_000  # For how many calls of clients a cell remembers that it has marked them.
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -51,7 +53,7 @@ class Answer(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     error: ErrorRecord | None = None
 
 
-Request = Open | Append | Read
+Request = Open | Append | Read | CallRecord
 
 
 class ShardSteps(ShardClient):
@@ -85,6 +87,21 @@ class ShardSteps(ShardClient):
 
     def append(self, id: str, attempt: int, number: int, entry: bytes, state: State) -> asyncio.Future[Any]:
         return self._submit(Append(id, attempt, number, entry, state))
+
+    def record_call(self, record: CallRecord) -> asyncio.Future[Any]:
+        if not (isinstance(record, CallActed) or (isinstance(record, ClientCall) and record.has_acted)):
+            return self._submit(record)
+        # A call may have thousands of callees in this cell, and one mark serves them all.
+        marks, mark = self._marks, self._marks.get(record.attempt)
+        if mark is None or (mark.done() and (mark.cancelled() or mark.exception())):
+            if len(marks) >= MARKS_MAX:
+                marks.clear()
+            mark = marks[record.attempt] = self._submit(record)
+        return mark
+
+    @cached_property
+    def _marks(self) -> dict[str, asyncio.Future[Answer]]:
+        return {}
 
     def _submit(self, request: Request) -> asyncio.Future[Answer]:
         # Encode it now, so that the batcher knows its size.

@@ -26,6 +26,7 @@ from ..base.process import Process
 from ..clients.broker import BrokerClient
 from ..clients.orchestrator import OrchestratorClient
 from ..clients.shard import ShardClient, all_doubts
+from ..clients.stranded import all_stranded
 
 FAILED_AGAIN_S = 3_600.0  # Repeated failures with one cause are announced once per period of this length.
 PAGE = 1_000
@@ -58,7 +59,7 @@ class WaitingWork:
         is_whole, self._held = not (self._after or self._spoken_since_s), list(filter(is_due, self._held))
         waits, problem = list[Waiting](), ""
         # The effects in doubt are read first, since the notification of an approval mentions them.
-        for source in (self._doubts, self._of_runs, self._of_messages, self._rollbacks):
+        for source in (self._doubts, self._of_runs, self._of_messages, self._rollbacks, self._stranded):
             try:
                 waits += [wait async for wait in source()]
             except Exception as error:  # noqa: BLE001 - the error is audited, and must not end the kill switch's process
@@ -122,6 +123,12 @@ class WaitingWork:
                 None,
                 rollback["at_s"],
             )
+
+    async def _stranded(self) -> AsyncIterator[Waiting]:
+        shard = ShardClient(self._peers, timeout_s=ASK_S)
+        for work in await all_stranded(self._home, self._orchestrator, shard, self._broker):
+            facts = {"cause": work.cause, "run": work.run, "count": work.dropped and work.dropped.count}
+            yield Waiting(work.kind, work.id, work.project or DEFAULT, work.about, facts, None, work.occasion)
 
     async def _doubts(self) -> AsyncIterator[Waiting]:
         self._in_doubt = await all_doubts(ShardClient(self._peers, timeout_s=ASK_S), with_closed=True)

@@ -9,6 +9,7 @@ import msgspec
 
 from aip.orchestration.schedules import Schedule, ScheduleState
 from aip.runtime.journal.records import Form, Lift, Record
+from aip.runtime.stranded import Stranded
 
 from .pool import PoolSpec
 
@@ -32,6 +33,8 @@ class Kind(IntEnum):
     FORGOTTEN = 12
     CODE_REMOVED = 13  # Agent types and pools were removed.
     PLAIN_RESULTS = 14  # Lists the pools whose old code expects step results as dicts. It is written once.
+    RUN_FAILED = 15  # A run is listed for a person.
+    RUN_UNLISTED = 16
     SCHEDULE = 21
     SCHEDULE_PROGRESS = 22
     SCHEDULE_REMOVED = 23
@@ -76,6 +79,7 @@ class _Snapshot(msgspec.Struct, frozen=True):
     removal: Removal | None = None
     to_forget: list[str] = []
     knows_plain_results: bool = False
+    failed: list[Stranded] = []
 
 
 _snapshots = msgspec.msgpack.Decoder(_Snapshot)
@@ -95,6 +99,7 @@ class Declarations:
         self.predecessors: dict[str, tuple[str, ...]] = {}  # Type -> the older versions that it succeeds.
         self.nodes: dict[str, str] = {}  # Group of colocated pools -> their last node.
         self.schedules: dict[str, ScheduleEntry] = {}
+        self.failed: dict[str, Stranded] = {}  # The failed runs that wait for a person.
 
     def apply(self, record: Record) -> None:
         payload = record.payload
@@ -121,6 +126,11 @@ class Declarations:
                 name, at = msgspec.msgpack.decode(payload)
                 self.active.pop(name, None)
                 self.alarms[name] = at
+            case Kind.RUN_FAILED:
+                failure = msgspec.msgpack.decode(payload, type=Stranded)
+                self.failed[failure.run] = failure
+            case Kind.RUN_UNLISTED:
+                self.failed.pop(payload.decode(), None)
             case Kind.SUCCESSOR:
                 successor, older = msgspec.msgpack.decode(payload)
                 self.predecessors[successor] = tuple(older)
@@ -151,6 +161,7 @@ class Declarations:
                 runs = set(self.removal.runs)
                 for run in runs:
                     self.alarms.pop(run, None)
+                    self.failed.pop(run, None)
                 self.to_forget -= runs
                 for key in [key for key, run in self.keys.items() if run in runs]:
                     del self.keys[key]
@@ -187,7 +198,7 @@ class Declarations:
         pools, active = list(self.pools.values()), list(self.active.values())
         declared = self.term, pools, active, self.alarms, self.keys, self.predecessors, self.nodes, schedules
         retention = self.has_filed_keys, self.removal, sorted(self.to_forget)
-        return _encode(_Snapshot(*declared, *retention, self.knows_plain_results))
+        return _encode(_Snapshot(*declared, *retention, self.knows_plain_results, list(self.failed.values())))
 
     def restore(self, snapshot: bytes) -> None:
         state = _snapshots.decode(snapshot)
@@ -201,6 +212,7 @@ class Declarations:
         self.has_filed_keys, self.removal = state.has_filed_keys, state.removal
         self.to_forget.update(state.to_forget)
         self.knows_plain_results = state.knows_plain_results
+        self.failed.update({failure.run: failure for failure in state.failed})
         self.schedules.update(
             {plan.name: ScheduleEntry(plan, progress) for plan, progress in state.schedules}
         )
@@ -221,4 +233,5 @@ def _schedules_above_20(kind: int, payload: bytes) -> tuple[int, bytes]:
 # Each format version keeps an older AIP from misreading the journal. Version 3 adds snapshots: an older AIP would mistake the
 # records after a snapshot for the full state. Version 4 omits the idempotency keys of ended runs: an older AIP would repeat
 # those runs. Version 5 adds pools of `aip/v2` plans: an older AIP would run their agents under the rules of `aip/v1`.
-FORM = Form((Lift(record=_schedules_above_20), Lift(), Lift(), Lift()))
+# Version 6 adds failed runs and the dropped times of schedules, which an older AIP would forget.
+FORM = Form((Lift(record=_schedules_above_20), *(Lift(),) * 4))

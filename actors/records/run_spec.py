@@ -124,6 +124,9 @@ class RunSpec(msgspec.Struct, frozen=True):
     # The encoded rules of the parent or of `service` when this run began. They apply once that run has been removed.
     outer_rules: bytes = b""
     message_limits: dict[str, MessageLimits] = {}  # By the name of each agent of a service that has some.
+    scheduled_at: str = (
+        ""  # The planned time as RFC 3339, if a schedule has started this run or its ancestor.
+    )
 
     @property
     def parent(self) -> str:
@@ -320,6 +323,7 @@ def copy_for_run(
         causes=causes,
         project=of.project,
         submitter=of.submitter,
+        scheduled_at=of.scheduled_at,
     )
 
 

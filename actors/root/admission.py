@@ -22,6 +22,7 @@ from aip.orchestration.machine.run_lifecycle import BY_KILL_ORDER, ENDED
 from aip.orchestration.stored_runs import ADMISSION, last_view
 from aip.runtime.journal.disk_space import is_no_room, with_room
 from aip.runtime.state.version_routing import ALL
+from aip.runtime.stranded import Stranded, announce
 from aip.storage.settings import Home
 
 from ..base.host import SLOTS
@@ -337,7 +338,9 @@ class Runs:
             await self._start(run)
 
     @handles(OrchestratorClient.run_ended)
-    async def _ended(self, run: str, state: str, wake_at: float = 0.0) -> None:
+    async def _ended(
+        self, run: str, state: str, wake_at: float = 0.0, failure: Stranded | None = None
+    ) -> None:
         self.mark_used()
         task = self.process.task
         if state in ENDED and self.pools.served_by(run):
@@ -345,6 +348,12 @@ class Runs:
         if run in self._active:
             if state in ENDED and self.pools.served_by(run):
                 self.retention.service_ended(run)
+            # A run that had failed earlier reports that again each time it is woken, such as to remove expired results.
+            if failure and failure.since_s >= self._active[run].at:
+                self.write(Kind.RUN_FAILED, _encode(failure))
+                announce(failure)
+            elif not failure and run in self.declarations.failed:
+                self.write(Kind.RUN_UNLISTED, run.encode())
             if wake_at:
                 self.write(Kind.RUN_RESTS, _encode((run, wake_at)))
             else:

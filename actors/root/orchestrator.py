@@ -96,6 +96,7 @@ from .run_supervisors import RunSupervisors
 from .scheduled_backups import ScheduledBackups
 from .schedules import Schedules
 from .service_updates import ServiceUpdates
+from .stranded_work import StrandedWork
 from .vendors import Vendors
 
 if TYPE_CHECKING:
@@ -174,7 +175,9 @@ class Orchestrator(Process):
             is_active=declarations.active.__contains__,
             note=note,
             trigger=BrokerClient(self.peers).trigger,
+            message=BrokerClient(self.peers).message,
         )
+        self._stranded = StrandedWork(self, declarations, self.schedules, self._write, self._journal.durable)
         self.generation = declarations.term + 1  # Ray starts every orchestrator as generation 0.
         self.feed.set_producer(f"{self.name}#{self.generation}")
         self._write(Kind.TERM, self.generation.to_bytes(8, "big"))
@@ -250,7 +253,7 @@ class Orchestrator(Process):
         kill_fallback = RayKillFallback(self._supervisors, self.feed.note)
         self.methods |= {
             **handlers_of(self.pools, self.runs, self.updates, self.schedules, self.vendors),
-            **handlers_of(self.readiness, self.membership, self.quotas, self.retention),
+            **handlers_of(self.readiness, self.membership, self.quotas, self.retention, self._stranded),
             **handlers_of(self.quotas.ledger, self.quotas.ledger.rules, self.updates.watch),
             **OrchestratorClient.want_effects.by(partial(self._on_demand, EFFECTS)),
             **OrchestratorClient.want_broker.by(partial(self._on_demand, BROKER)),
@@ -602,6 +605,7 @@ class Orchestrator(Process):
         yield Measure("aip_root_started_seconds", self.started_at)
         yield from self.vendors.measures()
         yield from self.backups.measures()
+        yield from self._stranded.measures()
         yield from self.quotas.ledger.measures()
         if self.consensus is not None:
             yield from self.consensus.measures()

@@ -24,7 +24,7 @@ import shutil
 import time
 from collections.abc import Awaitable, Callable
 from math import inf
-from typing import Any
+from typing import Any, Literal
 
 import msgspec
 
@@ -34,10 +34,12 @@ from aip.orchestration import schedules as core
 from aip.orchestration.machine.run_lifecycle import ENDED
 from aip.orchestration.schedules import Schedule, ScheduleState
 from aip.orchestration.stored_runs import VIEW_FILE, last_view
+from aip.results.messages import MessageView
 from aip.results.platform import ScheduleView
 from aip.runtime.guard.approval import COMMENT_CHARS_MAX
 from aip.runtime.guard.restore_record import Action, last_restore
 from aip.runtime.outages import outside_cause
+from aip.runtime.stranded import Stranded, announce
 from aip.storage import stores
 from aip.storage.at_rest import read_file
 from aip.storage.settings import Home
@@ -69,6 +71,7 @@ class Schedules:
         is_active: Callable[[str], bool],
         note: Note,
         trigger: Callable[[str, str, str, dict[str, Any], str], Awaitable[str]] | None = None,
+        message: Callable[[str], Awaitable[MessageView]] | None = None,
     ) -> None:
         """`write` journals a record and applies it to `entries`; `durable` returns when all records survive a power cut."""
         self._home = home
@@ -79,7 +82,7 @@ class Schedules:
         self._submit = submit
         self._is_active = is_active
         self._note = note
-        self._trigger = trigger
+        self._trigger, self._message = trigger, message
         self._held_before_s = last_restore(home).held_before_s
         self._resting: set[str] = set()  # Passivated runs, which wait for a person without a process.
         # Each schedule's last error, so that a persistent error is written to the audit log only once.
@@ -149,7 +152,12 @@ class Schedules:
         """Return the runs that have ended. A run without a process may just be passivated, so its last view decides."""
         ended = set()
         for run in progress.running:
-            if self._is_active(run):
+            if self._message and run.startswith("m-"):  # A trigger has sent this message.
+                with contextlib.suppress(NotFound):
+                    if (await self._message(run))["ended_at"] is None:
+                        continue
+                ended.add(run)
+            elif self._is_active(run):
                 self._resting.discard(run)
             elif run not in self._resting:
                 if await asyncio.to_thread(self._has_ended, run):
@@ -185,18 +193,47 @@ class Schedules:
             if outside_cause(error) and schedule.catch_up is not core.CatchUp.NONE:
                 self._keep(entry, msgspec.structs.replace(entry.progress, trouble=error.message[:1000]))
                 raise
-            self._keep(entry, core.refused(entry.progress, at, error.message))
+            self._keep(entry, core.refused(entry.progress, at, error, time.time()))
             self._note(
                 "schedule.not_started", schedule.name, {"at": core.stamp(at), "error": error.message[:1000]}
             )
             return ""
-        self._keep(entry, core.ended(core.begun(entry.progress, at, run), [run] if schedule.trigger else []))
+        self._keep(
+            entry, core.ended(core.begun(entry.progress, at, run), [] if schedule.follows_work else [run])
+        )
         self._note("schedule.started", schedule.name, {"at": core.stamp(at), "run": run})
         return run
 
     def _keep(self, entry: ScheduleEntry, progress: ScheduleState) -> None:
-        if progress != entry.progress:
+        if progress != (before := entry.progress):
             self._write(Kind.SCHEDULE_PROGRESS, _encode((entry.schedule.name, progress)))
+            if progress.dropped and progress.dropped != before.dropped:
+                announce(core.stranded(entry.schedule, progress.dropped), before.dropped)
+
+    # Dropped times
+
+    def stranded(self) -> list[Stranded]:
+        entries = self._entries.values()
+        return [
+            core.stranded(entry.schedule, dropped) for entry in entries if (dropped := entry.progress.dropped)
+        ]
+
+    async def end_dropped(
+        self, name: str, action: Literal["continue", "dismiss"], audit: Callable[[], Awaitable[object]]
+    ) -> list[str]:
+        """Dismiss a schedule's dropped times, or let them start like owed ones. Return the ids of their runs."""
+        async with self._lock:
+            entry = self._entry(name)
+            dropped = entry.progress.dropped
+            times = dropped.times if dropped and action == "continue" else ()
+            if times and entry.progress.paused:
+                raise UsageError(
+                    f"the schedule {name} is paused", hint=f"run `aip schedule resume {name}` first"
+                )
+            await audit()
+            owed = tuple(sorted({*entry.progress.owed, *times}))
+            await self._change(entry, msgspec.structs.replace(entry.progress, owed=owed, dropped=None))
+        return [] if entry.schedule.trigger else [core.run_of(entry.schedule, at) for at in times]
 
     # Schedules of services
 
@@ -377,4 +414,6 @@ def made(template: RunSpec, schedule: Schedule, at: float, now: float) -> RunSpe
         inputs[core.SCHEDULED_AT] = core.stamp(at, schedule.timezone)
     by, key = f"schedule/{schedule.name}", core.key_of(schedule, at)
     spec = copy_for_run(template, template, run, inputs, by=by, key=key, causes=(key,), now=now)
-    return msgspec.structs.replace(spec, service=schedule.service)
+    return msgspec.structs.replace(
+        spec, service=schedule.service, scheduled_at=core.stamp(at, schedule.timezone)
+    )

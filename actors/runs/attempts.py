@@ -40,6 +40,7 @@ from aip.runtime.guard.authority import Authority
 from aip.runtime.guard.credential import NOBODY, Credential, CredentialInvalid, is_named
 from aip.runtime.guard.question import encode_answers, questions_in
 from aip.runtime.guard.sessions import with_data
+from aip.runtime.new_message import SCHEDULED_AT
 from aip.runtime.waits import CANCEL
 
 from ..clients.resolver import RegistryResolver
@@ -175,6 +176,7 @@ class RunAttempts:
                 ("task", of_task),
                 ("attempt", attempt),
                 *causes_label(active.spec.causes),
+                *(((SCHEDULED_AT, active.spec.scheduled_at),) if active.spec.scheduled_at else ()),
                 *(((CANCEL, "1"),) if dispatch.cancels else ()),
                 *dispatch.approved.as_labels(),
             ),

@@ -90,7 +90,7 @@ from .service_update import successions
 from .shared import Shared
 from .spending import SpendReporter
 from .sub_run import plan_of
-from .values import RunValues, whole_view
+from .values import RunValues, failure_of, whole_view
 
 LINGER_S = 1.0  # How long an ended run stays in its process, so that clients can read its final status.
 COMMAND_S = 30.0  # How long an ended run that was brought back waits for the command that has asked for it.
@@ -534,7 +534,8 @@ class ActiveRun:
     async def _report_end(self, state: str, wake_at: float) -> None:
         self._is_leaving = True
         try:
-            await with_room(lambda: self._orchestrator.run_ended(self.run, state, wake_at))
+            failure = failure_of(self.spec, self.machine.run)
+            await with_room(lambda: self._orchestrator.run_ended(self.run, state, wake_at, failure))
         except AIPError:
             self._is_leaving = False
             raise

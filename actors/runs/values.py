@@ -1,4 +1,4 @@
-"""Stores a run's inputs and results, and adds the results to its view.
+"""Stores a run's inputs and results, and describes its outcome: the results in its view, or its failure.
 
 Small values go into the run's journal, and large ones into the artifact store.
 """
@@ -11,9 +11,12 @@ from aip.orchestration.artifact import ArtifactRef
 from aip.orchestration.machine import run_events as ev
 from aip.orchestration.machine.run import RunMachine
 from aip.orchestration.machine.run_lifecycle import RunState
+from aip.orchestration.machine.run_retries import unfinished_tasks
+from aip.orchestration.machine.run_state import Run
 from aip.orchestration.views.run_view import view
 from aip.results.runs import RunView
 from aip.runtime import codec
+from aip.runtime.stranded import Stranded
 from aip.storage.settings import DEFAULT_LIMITS
 
 from ..records.run_spec import RunSpec
@@ -64,3 +67,28 @@ def whole_view(machine: RunMachine, spec: RunSpec, version: int) -> RunView:
     if spec.rehearsal:
         result["rehearsal"] = spec.rehearsal.view
     return result
+
+
+def failure_of(spec: RunSpec, run: Run) -> Stranded | None:
+    """Describe a run that has failed, or has not undone all its work. A child run's failure is its parent's to handle."""
+    not_undone = tuple(run.error.details.get("not_undone", ())) if run.error else ()
+    if (
+        not (run.state is RunState.FAILED or not_undone)
+        or run.finished_at_s is None
+        or spec.parent
+        or spec.rehearsal
+    ):
+        return None
+    return Stranded(
+        run.id,
+        "failed_run",
+        spec.project,
+        run.plan.name,
+        run.error.code if run.error else "",
+        run.finished_at_s,
+        person=spec.submitted_by,
+        run=run.id,
+        plan=run.plan.name,
+        tasks=tuple(unfinished_tasks(run)),
+        not_undone=not_undone,
+    )

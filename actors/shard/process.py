@@ -18,7 +18,7 @@ so a crash loses no progress.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from operator import methodcaller
 
 from aip.base.ids import is_guarded, project_of, served_parts
@@ -36,6 +36,7 @@ from aip.runtime.state.checkpoint_records import FORM, Record, encode_record
 from aip.runtime.state.twins import decide_heir, decide_respelling, may_have_twins
 from aip.runtime.state.version_routing import ALL, Upgrade
 from aip.storage import stores
+from aip.telemetry.metrics import Measure
 
 from ..base.process import Process
 from ..clients.broker import BrokerClient
@@ -45,6 +46,7 @@ from ..clients.orchestrator import OrchestratorClient
 from ..clients.run import run_process
 from ..clients.shard import Activation, Forgotten, Granted, Intent, Outcome, ShardClient
 from ..ipc.request import handlers_of, handles
+from .abandoned_calls import AbandonedCalls
 from .canary_watch import TrialWatch
 from .doubts import ShardDoubts
 from .step_store import StepStore
@@ -92,12 +94,17 @@ class CheckpointShard(Process):
         self._twins = ShardTwins(
             self, self._table, self._keep, self._journal.durable, self._members, self._retire_each
         )
-        self.methods |= handlers_of(self._steps, self._trials, self._doubts, self._twins)
+        self._calls = AbandonedCalls(self, self._steps, self._members)
+        self.methods |= handlers_of(self._steps, self._trials, self._doubts, self._twins, self._calls)
+        self.task(self._calls.keep_reviewing())
         self.task(self._doubts.keep_reviewing())
         self.task(self._trials.keep())
 
     def counts(self) -> tuple[int, int, int, int]:
         return len(self._table), 0, 0, 0
+
+    def measures(self) -> Iterable[Measure]:
+        return self._calls.measures()
 
     @handles(ShardClient.writable)
     async def _writable(self) -> None:

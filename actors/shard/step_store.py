@@ -39,6 +39,7 @@ from aip.runtime.journal.state_journal import StateJournal
 from aip.runtime.ports import Clock
 from aip.runtime.tick import next_tick
 from aip.runtime.transcripts import lifetime
+from aip.runtime.transcripts.client_calls import CallEnded, CallRecord, ClientCall
 from aip.runtime.transcripts.files import (
     INLINE_BYTES_MAX,
     RUN,
@@ -139,6 +140,7 @@ class StepStore:
         self._services: deque[str] = deque(maxlen=PLANS_MAX)
         self._plan_labels: dict[tuple[str, tuple[int, int]], Mapping[str, str]] = {}
         self._is_closed = False
+        self.has_new_call = asyncio.Event()
         if self._folder.is_dir():
             self._opened()
             self._runs = {log.work.run for log in self.table.logs.values() if lifetime.is_in_run(log.work)}
@@ -171,6 +173,14 @@ class StepStore:
             elif isinstance(record, OpenRecord) and lifetime.is_in_run(record.work):
                 self._runs.add(record.work.run)
             self.table.apply(record)
+
+    def keep_calls(self, records: Sequence[CallRecord]) -> None:
+        """Journal records of clients' calls. They need no sync of their own, since one precedes each effect."""
+        self._keep(records, can_wait=True)
+        self.has_new_call.set()
+        self._compact_at = (
+            self._compact_at or self._clock() + COMPACT_AFTER_S
+        )  # They hold the calls' arguments.
 
     @handles(ShardSteps.commit_steps)
     async def durable(self) -> None:
@@ -240,6 +250,12 @@ class StepStore:
     async def _answer(self, request: Request, room_bytes: int) -> Answer:
         if isinstance(request, Append):
             await self._append(request)
+            return _DONE
+        if not isinstance(request, Open | Read):
+            if isinstance(request, ClientCall):
+                self._check(request.agent)
+            if isinstance(request, ClientCall) or self.table.calls.of_attempt(request.attempt):
+                self.keep_calls([request])
             return _DONE
         # Files are small, and are read on the event loop so that no file write can come between the read and the decision.
         id = request.work.id if isinstance(request, Open) else request.id
@@ -446,11 +462,12 @@ class StepStore:
 
     async def _sweep(self, due_s: int, open_messages: Collection[str]) -> None:
         lasts: dict[str, bool] = {}
+        of_calls = {call.transcript for call in self.table.calls.by_id.values()}
 
         def after(log: Log) -> Log | None:
             if log.due_s != due_s:  # Keep a transcript whose expiry time has changed meanwhile.
                 return log
-            if log.work.labels.get("message") in open_messages:
+            if log.work.labels.get("message") in open_messages or log.work.id in of_calls:
                 return msgspec.structs.replace(log)
             run = log.work.run
             if lifetime.is_of_task(log.work) and RUN.match(run):
@@ -546,6 +563,12 @@ class StepStore:
             in_memory = {id for id, log in logs.items() if is_meant(log)}
             with _needing_room("the marks of erased work"):
                 await self._change([*filed, *in_memory, *filter(WORK.match, unindexed)], after)
+                for call in [*self.table.calls.by_id.values()] if messages is None else ():
+                    work = Work(
+                        id="", agent="", capability="", tenant=call.message.tenant, person=call.person
+                    )
+                    if lifetime.is_of_person(work, person, tenant):
+                        self._keep([CallEnded(call.attempt)])
                 if messages is None and self.table.spending.knows(person, tenant):
                     self._keep([UnnamedRecord(person, tenant)])
                 await self._compact()

@@ -6,10 +6,12 @@ import logging
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Mapping, Sequence
 from contextlib import AbstractContextManager
+from datetime import UTC, date, datetime, timedelta
 from typing import (
     TYPE_CHECKING,
     Any,
     Concatenate,
+    Literal,
     ParamSpec,
     Self,
     TypeVar,
@@ -22,6 +24,7 @@ from typing import (
 from ..base import ids
 from ..errors import AIPError, EventTimeout, InvalidPayload, UsageError
 from ..runtime.codec import has_objects
+from ..runtime.new_message import SCHEDULED_AT
 from ..runtime.terms import seconds_of, timer_of
 from .effects import EffectOptions, bound_function, check_name, performer
 from .references import AgentRef as AgentRef
@@ -32,7 +35,6 @@ from .turn import Principal as Principal
 from .turn import Turn as Turn
 
 if TYPE_CHECKING:
-    from datetime import date, datetime, timedelta
     from enum import Enum
     from pathlib import Path
     from random import Random
@@ -103,6 +105,15 @@ class Context:
     def labels(self) -> Mapping[str, str]:
         """The message's labels, which are not verified."""
         return self._turn.labels
+
+    @property
+    def scheduled_at(self) -> datetime | None:
+        """The time for which a timer, a cron trigger or a schedule has planned this work, in that one's time zone; else None.
+
+        It is the same in each attempt and retry, however late. Calls and child plans inherit it, and messages do not.
+        """
+        planned = self._turn.labels.get(SCHEDULED_AT)
+        return datetime.fromisoformat(planned) if planned else None
 
     @property
     def principal(self) -> Principal:
@@ -202,6 +213,8 @@ class Context:
         key: str = "",
         cron: str = "",
         timezone: str = "",
+        overlap: Literal["", "skip", "queue", "allow"] = "",
+        catch_up: Literal["", "none", "one", "all"] = "",
         idempotency_key: str = "",
     ) -> str:
         """Send a durable message, and return its id once it is on disk (docs/reference/semantics.md, Q1).
@@ -227,6 +240,10 @@ class Context:
             key: Names the timer for `cancel_timer`. The new timer replaces any timer of this agent with the same key.
             cron: A schedule in place of `at`, `after` and `every`, such as `0 9 * * 1-5`.
             timezone: The time zone of `cron`, such as `Europe/Zurich`; by default UTC.
+            overlap: What a repeating timer does while its last message is unfinished: `skip` the time, `queue` it, or `allow`
+                it at once. By default the time is skipped, and listed for a person.
+            catch_up: How many of the times that a repeating timer has missed are made up for: `none`, the latest `one`, or
+                `all` of the latest ten. By default the latest is sent, and the others are listed for a person.
             idempotency_key: Becomes the receiver's `ctx.idempotency_key`, as for `call`.
 
         Raises:
@@ -239,8 +256,13 @@ class Context:
                 "send: a queue, a topic and a repeating timer take no idempotency_key",
                 hint="put an id into the message, and let its receiver pass that as the key of its effect",
             )
-        is_now = at is None and after is None and every is None and not (key or cron or timezone)
-        timer = None if is_now else timer_of(at, after, every, key, cron, timezone)
+        is_now = (
+            at is None
+            and after is None
+            and every is None
+            and not (key or cron or timezone or overlap or catch_up)
+        )
+        timer = None if is_now else timer_of(at, after, every, key, cron, timezone, overlap, catch_up)
         turn = _unbroken(self._turn)
         return await turn.send(ids.escaped(target), sent(message), capability, timer, idempotency_key)
 
@@ -361,7 +383,6 @@ class Context:
 
     async def now(self) -> datetime:
         """Return the current time in UTC. This is a recorded step of durable work, so a replay gets the same time."""
-        from datetime import UTC, datetime
 
         async def read() -> float:
             return self._turn.now_s()

@@ -91,6 +91,10 @@ SECTIONS = {
             "Read agents' recorded model and tool calls: list, show, test, replay.",
         ),
         "approve": Listed("run.approve:approve", "List your pending approvals, or approve or deny one."),
+        "stranded": Listed(
+            "stranded:stranded",
+            "Handle failed runs, abandoned calls and dropped times: list, continue, dismiss.",
+        ),
         "event": Listed("event:event", "Deliver an event to work that waits for it."),
         "console": Listed(
             "console:console",

@@ -65,16 +65,12 @@ def schedule() -> None:
 @click.option(
     "--overlap",
     type=click.Choice(["skip", "queue", "allow"]),
-    default="skip",
-    show_default=True,
-    help="What to do if an earlier run has not ended.",
+    help="What to do if an earlier run has not ended (default: skip, and list the time for a person).",
 )
 @click.option(
     "--catch-up",
     type=click.Choice(["none", "one", "all"]),
-    default="one",
-    show_default=True,
-    help="How many missed times to run after the platform was down; all means up to ten.",
+    help="How many missed times to run after the platform was down; all means up to ten (default: one, and list the others).",
 )
 @click.option("--starts", metavar="TIME", help="Start no run before this date, or date and time.")
 @click.option("--ends", metavar="TIME", help="Start no run after this date, or date and time.")
@@ -86,8 +82,8 @@ def create(
     timezone: str,
     name: str,
     inputs: tuple[tuple[str, str], ...],
-    overlap: str,
-    catch_up: str,
+    overlap: str | None,
+    catch_up: str | None,
     starts: str | None,
     ends: str | None,
     jitter: float | None,
@@ -106,8 +102,9 @@ def create(
             " ".join(cron.split()),
             session.clock(),
             timezone=timezone,
-            overlap=schedules.Overlap(overlap),
-            catch_up=schedules.CatchUp(catch_up),
+            overlap=schedules.Overlap(overlap or "skip"),
+            catch_up=schedules.CatchUp(catch_up or "one"),
+            chosen=("overlap",) * bool(overlap) + ("catch_up",) * bool(catch_up),
             starts_at=None if starts is None else schedules.moment(starts, timezone, "starts"),
             ends_at=None if ends is None else schedules.moment(ends, timezone, "ends"),
             jitter_s=jitter or 0.0,

@@ -57,7 +57,7 @@ if TYPE_CHECKING:
         WaitPage,
     )
     from ..results.messages import FailureRow
-    from ..results.runs import RunRow
+    from ..results.runs import RetryEffects, RunRow
     from ..runtime.state.doubt import Doubt
     from .local_runs import LiveRuns
 
@@ -93,6 +93,10 @@ class WaitSource(Protocol):
     def _run_list(self) -> RunList: ...
 
     def runs(self) -> list[RunRow]: ...
+
+    def retry_effects(self, run_id: str, task: str) -> RetryEffects: ...
+
+    def retry(self, run_id: str, task: str, by: str = "", *, keep: bool = False) -> RetryEffects: ...
 
     def get(self, request: Coroutine[Any, Any, T]) -> T: ...
 
@@ -146,6 +150,10 @@ def waiting(platform: WaitSource, reader: Reader, query: WaitQuery) -> WaitPage:
             else Selection(person=reader.person, is_admin=reader.role == "admin")
         )
         rows += map(of_failure, platform._failures(selection, reader.project))
+    if kinds & {"failed_run", "abandoned", "dropped"}:
+        from . import stranded_work
+
+        rows += stranded_work.rows(platform, reader, "" if is_of_message(query.id) else query.id)
     result = page(query, rows if reader.may_decide else ({**row, "mine": False} for row in rows), *pages)
     rows = _with_current_totals(platform, reader.project, result["rows"])
     if any(row["kind"] == "approval" for row in rows):
@@ -299,6 +307,8 @@ def decide(
         check_decidable(id, RESTORED)
     if id.startswith(("failed:", "stalled:")):
         check_decidable(id, id.partition(":")[0])
+    if id.startswith(("c-", "t-")):
+        check_decidable(id, "abandoned")
     if not name:
         raise UsageError(
             f"{id[:80]!r} is not the id of an approval", hint="take its whole id from `aip approve`"

@@ -211,6 +211,9 @@ class AsyncPlatform:
     approvals = _awaited(PlatformAPI.approvals)
     decide_restored = _awaited(PlatformAPI.decide_restored)
     resolve_effect = _awaited(PlatformAPI.resolve_effect)
+    stranded_work = _awaited(PlatformAPI.stranded_work)
+    continue_work = _awaited(PlatformAPI.continue_work)
+    dismiss_work = _awaited(PlatformAPI.dismiss_work)
     decide_approval = _awaited(PlatformAPI.decide_approval)
     retry = _awaited(PlatformAPI.retry)
     retry_effects = _awaited(PlatformAPI.retry_effects)
@@ -270,6 +273,9 @@ class AsyncUserClient:
     decide_approval = _awaited(UserClient.decide_approval)
     effects_in_doubt = _awaited(UserClient.effects_in_doubt)
     resolve_effect = _awaited(UserClient.resolve_effect)
+    stranded_work = _awaited(UserClient.stranded_work)
+    continue_work = _awaited(UserClient.continue_work)
+    dismiss_work = _awaited(UserClient.dismiss_work)
     approval_file = _awaited(UserClient.approval_file)
 
 

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
     from ..governance.kill.reset import SignedReset
     from ..results.agents import AgentView
-    from ..results.approvals import ApprovalRow, Decided, HoldsEnded, Resolved
+    from ..results.approvals import ApprovalRow, Decided, HoldsEnded, Resolved, StrandedEnded, StrandedRow
     from ..results.bank import Statement
     from ..results.identity import CouncilRow, SignedCard
     from ..results.kill import KillReport, KillStatus, OrderView, ResetView
@@ -412,12 +412,33 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
 
         Args:
             all: Also list the rows that other people have to decide.
-            failed: Also list a row for each entry of `failed_messages`.
+            failed: Also list a row for each entry of `failed_messages` and of `stranded_work`.
             kinds: Only rows of these kinds, such as `approval` or `login`. Name `event` to see work that waits for an event.
             agent: Only the rows of this agent.
             id: Only the row with this id, or all rows of the message with this id.
             limit: The maximum number of rows.
         """
+
+    def stranded_work(self, *, kinds: Sequence[str] = (), agent: str = "") -> list[StrandedRow]:
+        """List the work that has stopped unfinished and waits for a person, the oldest first (docs/guides/messages.md).
+
+        Args:
+            kinds: Only rows of these kinds: `failed_run`, `abandoned` for calls, or `dropped` for planned times.
+            agent: Only the rows of this agent.
+        """
+        from ..runtime.stranded import kinds_of
+
+        return cast("list[StrandedRow]", self.approvals(all=True, kinds=kinds_of(kinds), agent=agent))
+
+    def continue_work(self, id: str) -> StrandedEnded:
+        """Continue a row of `stranded_work`, without repeating its effects. Raises `UsageError` if it would repeat one.
+
+        A run goes on from its failed tasks. A call goes on as a message, under its idempotency key and for its person. Each
+        dropped time runs with its own `ctx.scheduled_at`.
+        """
+
+    def dismiss_work(self, id: str) -> StrandedEnded:
+        """Give up a row of `stranded_work`. Nothing runs, and nothing is undone."""
 
     def resolve_effect(self, id: str, happened: bool, result: Any = None, *, comment: str = "") -> Resolved:
         """Record whether an effect in doubt `happened`, and with which `result`. Work that waits for the effect continues."""

@@ -56,7 +56,15 @@ if TYPE_CHECKING:
     from ..orchestration.schedules import Schedule
     from ..orchestration.stored_runs.listing import RunList
     from ..results.agents import AgentView, BreakerView
-    from ..results.approvals import ApprovalRow, BudgetStatus, Decided, HoldsEnded, Resolved, WaitPage
+    from ..results.approvals import (
+        ApprovalRow,
+        BudgetStatus,
+        Decided,
+        HoldsEnded,
+        Resolved,
+        StrandedEnded,
+        WaitPage,
+    )
     from ..results.bank import Receipt, Statement
     from ..results.deployment import PublishedRow, UpgradeRow
     from ..results.identity import CouncilRow, SignedCard
@@ -536,6 +544,19 @@ class Platform(LocalConnection, PlatformAPI):
 
         decided, rows = restored.checked(action, ids, all), self.approvals(all=True, kinds=["restored"])
         return restored.end_holds(self, restored.chosen(rows, ids), decided, whoami(), comment)
+
+    def continue_work(self, id: str) -> StrandedEnded:
+        return self._end_stranded(id, "continue")
+
+    def dismiss_work(self, id: str) -> StrandedEnded:
+        return self._end_stranded(id, "dismiss")
+
+    def _end_stranded(self, id: str, action: Literal["continue", "dismiss"]) -> StrandedEnded:
+        from ..runtime.guard.waiting import Reader
+        from . import stranded_work
+
+        self._await_takeover(of_draining=True)  # A decision cannot be sent again.
+        return stranded_work.decide(self, Reader(whoami()), id, action)
 
     def resolve_effect(self, id: str, happened: bool, result: Any = None, *, comment: str = "") -> Resolved:
         from . import approvals

@@ -14,14 +14,14 @@ from ..governance.projects import DEFAULT, ProjectStore, Role
 from ..runtime.guard.credential import Claims
 from ..runtime.guard.transitions import Decision
 from ..runtime.guard.waiting import Reader, WaitQuery
-from . import approval_files, approvals
+from . import approval_files, approvals, stranded_work
 from .chat_client import ChatClient
 from .connection import Connection
 from .end_user_view import for_end_user
 from .local_chat import LocalChat
 
 if TYPE_CHECKING:
-    from ..results.approvals import ApprovalRow, Decided, Resolved
+    from ..results.approvals import ApprovalRow, Decided, Resolved, StrandedEnded
     from .local_calls import Caller
     from .users import NamedUser
 
@@ -81,6 +81,14 @@ class LocalUser:
             role=self._role,
             project="",
         )
+
+    def continue_work(self, id: str) -> StrandedEnded:
+        self._platform._await_takeover(of_draining=True)
+        return stranded_work.decide(self._platform, self._reader, id, "continue")
+
+    def dismiss_work(self, id: str) -> StrandedEnded:
+        self._platform._await_takeover(of_draining=True)
+        return stranded_work.decide(self._platform, self._reader, id, "dismiss")
 
     def _approval_file(self, id: str, link: str) -> File:
         platform, wait = self._platform, self._wait(id, all=False)

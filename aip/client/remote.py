@@ -53,7 +53,7 @@ from .typed_results import check_sent
 
 if TYPE_CHECKING:
     from ..results.agents import AgentView
-    from ..results.approvals import ApprovalRow, Decided, HoldsEnded, Resolved, WaitPage
+    from ..results.approvals import ApprovalRow, Decided, HoldsEnded, Resolved, StrandedEnded, WaitPage
     from ..results.bank import Statement
     from ..results.identity import CouncilRow, IssuedKey, SignedCard
     from ..results.kill import KillReport, KillStatus, OrderView, ResetView
@@ -587,6 +587,12 @@ class RemotePlatform(PlatformAPI):
         self, action: str, ids: Sequence[str] = (), *, all: bool = False, comment: str = ""
     ) -> HoldsEnded:
         return self._post("/restored", {"action": action, "ids": ids, "all": all, "comment": comment})
+
+    def continue_work(self, id: str) -> StrandedEnded:
+        return self._post(f"/stranded/{_part(id)}", {"action": "continue"})
+
+    def dismiss_work(self, id: str) -> StrandedEnded:
+        return self._post(f"/stranded/{_part(id)}", {"action": "dismiss"})
 
     def resolve_effect(self, id: str, happened: bool, result: Any = None, *, comment: str = "") -> Resolved:
         return self._post(

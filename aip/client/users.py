@@ -24,7 +24,7 @@ from .lifetime import time_limit
 
 if TYPE_CHECKING:
     from ..file import File
-    from ..results.approvals import ApprovalRow, Decided, DoubtRow, Resolved
+    from ..results.approvals import ApprovalRow, Decided, DoubtRow, Resolved, StrandedEnded, StrandedRow
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -181,6 +181,34 @@ class UserClient:
         with time_limit(self._timeout_s):
             resolved: Resolved = self._requests.resolve_effect(id, happened, result, comment=comment)
         return resolved
+
+    def stranded_work(self, *, kinds: Sequence[str] = (), agent: str = "") -> list[StrandedRow]:
+        """List failed runs, abandoned calls and dropped times for a member of staff, as `Platform.stranded_work` does.
+
+        The role `approver` sees all but the work of conversations, and of another application's users. For the role `user`,
+        the list is empty.
+
+        Args:
+            kinds: Only rows of these kinds: `failed_run`, `abandoned` or `dropped`.
+            agent: Only the rows of this agent.
+        """
+        from ..runtime.stranded import kinds_of
+
+        with time_limit(self._timeout_s):
+            rows: list[StrandedRow] = self._requests.approvals(all=True, kinds=kinds_of(kinds), agent=agent)
+        return rows
+
+    def continue_work(self, id: str) -> StrandedEnded:
+        """Continue a row of `stranded_work`, in this user's name. Raises `Denied` for work that was done for this user."""
+        with time_limit(self._timeout_s):
+            ended: StrandedEnded = self._requests.continue_work(id)
+        return ended
+
+    def dismiss_work(self, id: str) -> StrandedEnded:
+        """Give up a row of `stranded_work`, in this user's name. Raises `Denied` for work that was done for this user."""
+        with time_limit(self._timeout_s):
+            ended: StrandedEnded = self._requests.dismiss_work(id)
+        return ended
 
     def approval_file(self, id: str, link: str) -> File:
         """Download a file in the arguments of an approval that this user may decide. Raises `NotFound`.

@@ -489,10 +489,12 @@ class Service:
 
     async def waits(self, caller: Caller, query: WaitQuery) -> WaitPage:
         """Return a page of the project's pending approvals, questions and similar requests, as far as the caller may see them."""
+        return await self._in_thread(approvals.waiting, self.platform, self.reader(caller), query)
+
+    def reader(self, caller: Caller) -> Reader:
         sees: Any = {Role.USER: "conversations", Role.APPROVER: "none"}.get(caller.role, "shared")
         scopes, may_decide = tuple(caller.scopes or ("runs", "agents")), caller.role is not Role.VIEWER
-        reader = Reader(caller.person, str(caller.role), caller.project.tenant, sees, may_decide, scopes)
-        return await self._in_thread(approvals.waiting, self.platform, reader, query)
+        return Reader(caller.person, str(caller.role), caller.project.tenant, sees, may_decide, scopes)
 
     async def approvals(self, caller: Caller, **wanted: Any) -> Sequence[ApprovalRow]:
         """Return the pending approvals and questions, including other people's. `wanted` holds filters for `WaitQuery.of`."""

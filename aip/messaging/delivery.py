@@ -11,7 +11,7 @@ import asyncio
 import heapq
 import logging
 import random
-from collections.abc import Awaitable, Callable, Container, Coroutine, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Container, Coroutine, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple, TypeVar
 
 from msgspec.structs import replace
@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from ..errors import AIPError, Cancelled, DeadlineExceeded, PlatformUnavailable, to_record
 from ..runtime.backoff import asked_in
 from ..runtime.journal.records import Record
+from ..runtime.stranded import announce
 from . import approvals, poison_messages, retries, timers, views
 from .admission import Admission, Ticket
 from .message_limits import Written
@@ -96,6 +97,7 @@ class Delivery:
         # Each message's running attempt, by id.
         self._pending: dict[str, asyncio.Future[Any]] = {}
         messages.on_clean_up = self._note_clean_up
+        messages.on_drop = lambda timer, dropped, before: announce(timers.stranded(timer, dropped), before)
         self._admission = admission
         if admission:
             admission.on_ticket = self._start
@@ -132,6 +134,8 @@ class Delivery:
     def _end_attempt(self, id: str, outcome: Written) -> None:
         message, progress = self._messages.get(id)
         self.write(outcome)
+        if self._messages.owing:
+            self._send_owed(message.causes[:1])
         if progress.stalls and progress.error and progress.state is State.WORKING:
             self._wake_others(id, retries.cause_of(message, progress.error))
         if progress.waits or id in self._messages.pending:
@@ -256,6 +260,16 @@ class Delivery:
             self.write(*timers.go_off(self._messages, id, now, self._rng))
         self.serve(message.line)
 
+    def _send_owed(self, ids: Iterable[str]) -> None:
+        """Let those of these timers that owe times send the next ones, if their earlier messages have ended."""
+        for id in [id for id in ids if id in self._messages.owing and not self._is_held]:
+            message, progress = self._messages.get(id)
+            if progress.state is not State.SCHEDULED or (message.run and self._has_ended(message.run)):
+                continue
+            if written := timers.go_off(self._messages, id, self._clock(), self._rng):
+                self.write(*written)
+                self.serve(message.line)
+
     def cancel(self, id: str, *, cuts: bool = True, cleans_up: bool = True) -> None:
         """Cancel the message `id`, and abort its running attempt if `cuts` is true.
 
@@ -310,6 +324,7 @@ class Delivery:
 
     def serve_all(self) -> None:
         """Start delivering the queues that a restart or a full disk has interrupted."""
+        self._send_owed(self._messages.owing)
         waiting = self._admission.waiting if self._admission else ()
         lines = self._messages.lines()
         self.serve(*(line for line in lines if line not in waiting and line not in self._resting))

@@ -41,6 +41,7 @@ from ..runtime.guard.transitions import check_in_time
 from ..runtime.journal.pages import Pages
 from ..runtime.journal.records import Form, Lift, Record
 from ..runtime.outages import outside_cause
+from ..runtime.planned_times import Dropped, with_dropped
 from ..storage import stores
 from ..storage.settings import Home
 from . import start_times, topics, webhooks
@@ -89,12 +90,13 @@ from .states import (
 from .topics import Subscription, Topics
 from .webhooks import Webhooks
 
-# The journal format, now at version 13. The versions added: (2) webhooks, subscriptions and conversations; (3) approvals and
+# The journal format, now at version 14. The versions added: (2) webhooks, subscriptions and conversations; (3) approvals and
 # timers; (4) chats; (5) several waits per message; (6) paged conversations with branches; (7) clean-up messages; (8) outside
 # events, the effects of turns, and decided requests; (9) returning a claimed event to its queue, and chat turns that overtake
 # waiting turns; (10) holding and releasing messages restored from a backup; (11) the idempotency keys that senders have chosen;
-# (12) the times at which limited messages have started; (13) turns that an agent opens.
-FORM = Form((Lift(),) * 12)
+# (12) the times at which limited messages have started; (13) turns that an agent opens; (14) planned times, and those that
+# timers owe or have dropped.
+FORM = Form((Lift(),) * 13)
 
 _MESSAGE, _PROGRESS, _FORGOTTEN, _SAID, _CLEAN_UP, _RELEASED = 1, 2, 3, 4, 5, 6
 
@@ -176,6 +178,10 @@ class Messages:
         self._set: dict[str, set[str]] = {}
         # The latest timer, by the sender's address without its version and the timer's key.
         self._timers: dict[tuple[str, str], str] = {}
+        # The repeating timers that owe times, and those that have dropped some (`timers.py`).
+        self.owing: dict[str, None] = {}
+        self.dropping: dict[str, None] = {}
+        self.on_drop: Callable[[Message, Dropped, Dropped | None], None] = lambda timer, dropped, before: None
         self.size_bytes = 0
         self.on_change: Callable[[str, MessageProgress], None] = lambda id, progress: None
         self._clean_ups: dict[str, str] = {}  # The id of each message's latest clean-up.
@@ -534,6 +540,7 @@ class Messages:
             work=message.work or id,
             budget=budget,
             timer=None,
+            scheduled_at=message.planned,
             causes=message.as_cause,
             held_s=0.0,
         )
@@ -591,6 +598,8 @@ class Messages:
         if progress.before:
             assert state in ENDED, f"{id} is held after a restore"
             changes = {"before": b"", "error": None, **changes}
+        if progress.owed and state in ENDED:
+            changes |= {"owed": (), "dropped": with_dropped(progress.dropped, progress.owed, str(state), now)}
         if progress.is_stalled:
             changes.setdefault("is_stalled", False)
         if "due_at" in changes:
@@ -735,7 +744,13 @@ class Messages:
             message, id=own_id, accepted_at=now, key="", work=work, said=(), timer=None, cancels=cancels
         )
         clean_up = msgspec.structs.replace(
-            clean_up, attempts=0, within_s=0.0, event="", causes=message.as_cause, held_s=0.0
+            clean_up,
+            attempts=0,
+            within_s=0.0,
+            event="",
+            causes=message.as_cause,
+            held_s=0.0,
+            scheduled_at=message.planned,
         )
         progress = MessageProgress(
             State.ACCEPTED, now, answers=ended.answers, approved=ended.approved, since=now
@@ -761,6 +776,9 @@ class Messages:
         self.backlog.count(message, progress, 1)
         self.backlog.count(message, before, -1)
         self._place(message, progress)
+        # A timer that replaces an equal one takes over times that were dropped before it was set.
+        if (dropped := progress.dropped) and dropped != before.dropped and dropped.at_s > message.accepted_at:
+            self.on_drop(message, dropped, before.dropped)
         if progress.state in ENDED or before.state in ENDED:
             self.trail.add(message, progress, is_changed=True)
         # An ended message changes in only two cases. A person may dismiss a failed message. Or the message is an event, and the
@@ -789,6 +807,12 @@ class Messages:
     def _place(self, message: Message, progress: MessageProgress) -> None:
         """Update the indexes for a message. Only accepted, working and stalled messages are in their delivery queue."""
         id, line = message.id, message.line
+        if message.timer is not None:
+            for ids, is_member in ((self.owing, progress.owed), (self.dropping, progress.dropped)):
+                if is_member:
+                    ids[id] = None
+                else:
+                    ids.pop(id, None)
         if progress.stalls or id in self.delayed:
             self.stalled.place(message, progress)
             if progress.state not in ENDED and progress.error and (cause := outside_cause(progress.error)):
@@ -887,6 +911,7 @@ class Messages:
             self.events.add(event, id, progress.at + KEPT_S)
         self._answered_bytes -= self._answered.pop(id, 0)
         self.spoken.pop(id, None)
+        self.dropping.pop(id, None)
         if progress.lease:
             self.claims.pop((message.recipient, progress.lease), None)
         self.chats.forget(id)

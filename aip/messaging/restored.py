@@ -64,8 +64,9 @@ def release(messages: Messages, id: str, now: float, skipped_until_s: float = 0.
         due_at += held_s
     if message.timer and message.timer.repeats and due_at <= skipped_until_s:
         due_at = message.timer.next_due_at(due_at, skipped_until_s)
+    owed = tuple(at for at in progress.owed if at > skipped_until_s)
     return messages.released(
-        id, msgspec.structs.replace(progress, at=now, due_at=due_at, waits=waits), held_s
+        id, msgspec.structs.replace(progress, at=now, due_at=due_at, waits=waits, owed=owed), held_s
     )
 
 

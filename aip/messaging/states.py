@@ -49,6 +49,7 @@ from ..runtime.envelope import CAUSES_MAX
 from ..runtime.guard.approval import ARGUMENTS_CHARS_MAX, Grant
 from ..runtime.guard.question import questions_in
 from ..runtime.new_message import Timer
+from ..runtime.planned_times import Dropped
 from ..runtime.waits import LOGIN_FIELD, ApprovalWait, WaitRequest, approval_in
 from .addresses import unversioned
 from .event_ids import is_trigger
@@ -141,6 +142,12 @@ class Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
     given_key: str = ""  # The idempotency key that the sender has chosen, which calls may have too.
     chat: str = ""  # The conversation whose work has sent this message (`new_message.CHAT`).
     opens_turn: bool = False  # The message is delivered as a turn of that conversation.
+    scheduled_at: str = ""  # The planned time, if a repeating timer or a cron trigger has sent the message.
+
+    @property
+    def planned(self) -> str:
+        """The planned time as RFC 3339, for `ctx.scheduled_at`; "" for a message that has none."""
+        return self.timer.stamp(self.first_due_at) if self.timer else self.scheduled_at
 
     @property
     def event_key(self) -> str:
@@ -255,6 +262,10 @@ class MessageProgress(msgspec.Struct, frozen=True, array_like=True, gc=False):
     decided: tuple[Decided, ...] = ()
     left_out: tuple[str, ...] = ()  # The parts of the message's files that the model did not receive.
     before: bytes = b""  # While a restored message is on hold: its encoded `MessageProgress` from the backup.
+    # For a repeating timer: its unfinished messages before `last`, the times that wait for them, and its dropped times.
+    earlier: tuple[str, ...] = ()
+    owed: tuple[float, ...] = ()
+    dropped: Dropped | None = None
 
 
 def unheld(progress: MessageProgress) -> MessageProgress:

@@ -1,7 +1,11 @@
 """Scheduled messages: timers and sleeping work. They wait outside their delivery queues until they are due.
 
 A timer is *set* until it is due, and is an ordinary message from then on. A repeating timer stays set, and sends a new message
-each time it fires. It skips a firing if its previous message is unfinished. Missed firings are not made up later.
+each time it fires. `aip/runtime/planned_times.py` decides which of its times get a message. Unlike a schedule, a timer without
+`catch_up` treats the latest missed time as punctual, so `overlap` may skip that too.
+
+A time's message is journaled before the timer's progress, and has a key of the timer and the time. So a crash in between sends
+no second one.
 
 An agent names each timer with a key. The keys are private to the agent, and are shared by all versions of its code. A request
 to set or cancel a timer is itself a message with an idempotency key. So a retried turn does not repeat the request, even if
@@ -13,17 +17,23 @@ from __future__ import annotations
 import math
 import random
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from functools import partial
+from typing import Any
 
 import msgspec
 
 from ..base.formats.cron import check_cron
-from ..base.ids import new_id, unversioned
+from ..base.ids import new_id, served_parts, unversioned
 from ..errors import ErrorRecord, Sleeping, UsageError
+from ..runtime import planned_times
 from ..runtime.new_message import Timer
-from .message_limits import RETRY_AFTER_S, QueueFull, Written
+from ..runtime.planned_times import CatchUp, Dropped, Overlap, Rule, with_dropped
+from ..runtime.stranded import Action, Stranded, id_of_times
+from .failures import group_of
+from .message_limits import RETRY_AFTER_S, Ahead, QueueFull, Written
 from .messages import Messages
-from .states import ENDED, Message, MessageProgress, State
+from .states import ENDED, Message, MessageProgress, State, setter
 
 # The maximum number of timers per agent. Timers also count towards the project's `SIZE_BYTES_MAX`.
 TIMERS_MAX = 10_000
@@ -97,7 +107,14 @@ def _replace(
         return message.id, messages.accept(message)
     old, progress = last
     assert old.timer is not None
-    is_alike = msgspec.structs.replace(old.timer, key=timer.key) == timer and messages.is_alike(old, message)
+    has_same_times = timer == msgspec.structs.replace(
+        old.timer,
+        key=timer.key,
+        overlap=timer.overlap,
+        catch_up=timer.catch_up,
+        utc_offset_s=timer.utc_offset_s,
+    )
+    is_alike = has_same_times and messages.is_alike(old, message)
     if not messages.is_set(old.id):
         if is_alike and timer.at and not timer.every_s:
             # An identical one-time timer has already fired. Agents set their timers again at every start, so ignore this
@@ -107,38 +124,118 @@ def _replace(
         return message.id, messages.accept(message)
     if is_alike and progress.before and (timer.repeats or timer.at):
         return old.id, []  # A restore from backup put this timer on hold; do not restart it.
-    written = [*messages.cancel(old.id, now), *messages.accept(message)]
-    # Keep the old timer's due time. An agent may set the same timer at every start. If the agent restarts often, a new due time
+    if not (is_alike and timer.repeats):
+        return message.id, [*messages.cancel(old.id, now), *messages.accept(message)]
+    # Keep the old timer's progress. An agent may set the same timer at every start. If the agent restarts often, a new due time
     # would never be reached.
-    if is_alike and timer.repeats:
-        written.append(messages.continued(message.id, progress))
-    return message.id, written
+    ended = messages.continued(old.id, MessageProgress(State.CANCELLED, now, due_at=progress.due_at))
+    return message.id, [ended, *messages.accept(message), messages.continued(message.id, progress)]
 
 
 def go_off(messages: Messages, id: str, now: float, rng: random.Random) -> list[Written]:
-    """Return the records that fire a scheduled message which is due."""
-    message, progress = messages.get(id)
-    if not (message.timer and message.timer.repeats):
+    """Return the records that fire a scheduled message which is due, or the owed times of a repeating timer that may start."""
+    (message, progress), ahead = messages.get(id), Ahead()
+    if not ((timer := message.timer) and timer.repeats):
         return [messages.resume(id, now)]
-    written, last = list[Written](), progress.last
-    if last not in messages or messages.get(last)[1].state in ENDED:
-        firing = msgspec.structs.replace(
-            message,
-            id=new_id("m", now, rng),
-            accepted_at=now,
-            key=f"{id}/{progress.due_at!r}",
-            timer=None,
-            causes=message.as_cause,
-            held_s=0.0,
-        )
-        try:
-            # This firing's message already exists if the broker crashed after storing it but before rescheduling the timer.
-            if not (last := messages.known(firing)):
-                written, last = messages.accept(firing), firing.id
-        except QueueFull:
-            last = ""  # This firing is skipped.
-    due_at = message.timer.next_due_at(progress.due_at, now)
-    return [*written, messages.move(id, State.SCHEDULED, now, due_at=due_at, last=last)]
+    planned, has_more = planned_times.passed(partial(_times, timer, progress.due_at), -math.inf, now)
+    due_at = timer.next_due_at(planned[-1], planned[-1]) if planned else progress.due_at
+    sent = {at: firing for at in (*progress.owed, *planned) if (firing := messages.with_key(f"{id}/{at!r}"))}
+    running = _unfinished(messages, (*progress.earlier, progress.last, *sent.values()))
+    late, punctual = [at for at in planned if at not in sent], list[float]()
+    if late and late[-1] == planned[-1] and (now - late[-1] <= planned_times.LATE_S or not timer.catch_up):
+        punctual = [late.pop()]
+    chosen = [name for name in ("overlap", "catch_up") if getattr(timer, name)]
+    rule = Rule(Overlap(timer.overlap or Overlap.SKIP), CatchUp(timer.catch_up or CatchUp.ONE), chosen)
+    owed = tuple(at for at in progress.owed if at not in sent)
+    owed, _, _, dropped = planned_times.decide(
+        rule,
+        late,
+        punctual,
+        has_more=has_more,
+        owed=owed,
+        running=len(running),
+        dropped=progress.dropped,
+        now=now,
+    )
+    starting = planned_times.startable(rule.overlap, owed, len(running))
+    firings = [_firing(message, at, now, rng) for at in starting]
+    for at, accepted in zip(starting, messages.accept_all(firings, ahead), strict=True):
+        if isinstance(accepted, str):
+            running.append(accepted)
+        else:
+            dropped = with_dropped(dropped, [at], accepted.code, now)
+    if not (planned or starting or sent):
+        return []
+    changes = {"due_at": due_at, "owed": owed[len(starting) :], "dropped": dropped, **_tracking(running)}
+    return [*ahead.written, messages.move(id, State.SCHEDULED, now, **changes)]
+
+
+def _times(timer: Timer, due_at: float, after: float) -> Iterator[float]:
+    at = due_at if after < due_at else timer.next_due_at(due_at, after)
+    while math.isfinite(at):
+        yield at
+        at = timer.next_due_at(at, at)
+
+
+def _unfinished(messages: Messages, ids: Iterable[str]) -> list[str]:
+    return [id for id in dict.fromkeys(ids) if id in messages and messages.get(id)[1].state not in ENDED]
+
+
+def _tracking(running: list[str]) -> dict[str, Any]:
+    return {"earlier": tuple(running[:-1]), "last": running[-1] if running else ""}
+
+
+def _firing(message: Message, at: float, now: float, rng: random.Random) -> Message:
+    assert message.timer is not None
+    return msgspec.structs.replace(
+        message,
+        id=new_id("m", now, rng),
+        accepted_at=now,
+        key=f"{message.id}/{at!r}",
+        timer=None,
+        scheduled_at=message.timer.stamp(at),
+        causes=message.as_cause,
+        held_s=0.0,
+    )
+
+
+def stranded(message: Message, dropped: Dropped) -> Stranded:
+    """Describe the dropped times of a timer. The id stays the same if the agent sets the timer again."""
+    assert message.timer is not None
+    group, (_, name, keys) = group_of(message, dropped.cause), served_parts(message.recipient)
+    return Stranded(
+        id_of_times(message.tenant, setter(message.sender), message.timer.key, dropped.since_s),
+        "dropped",
+        message.tenant,
+        f"a timer for {'.'.join(filter(None, (name or group.agent, message.capability)))}",
+        dropped.cause,
+        dropped.since_s,
+        person=group.person,
+        run=message.run,
+        message=message.id,
+        name="" if _DEFAULT_KEY.match(message.timer.key) else message.timer.key,
+        agent=f"{name}/{keys[0]}" if name else unversioned(message.recipient),
+        capability=message.capability,
+        owners=group.owners,
+        dropped=dropped,
+    )
+
+
+def end_dropped(
+    messages: Messages, id: str, action: Action, now: float, rng: random.Random
+) -> tuple[list[str], list[Written]]:
+    """Dismiss a timer's dropped times, or send a message for each. Return their ids and the records. Raises `QueueFull`."""
+    (message, progress), ahead, ids = messages.get(id), Ahead(), list[str]()
+    assert progress.dropped is not None
+    times = progress.dropped.times if action == "continue" else ()
+    for accepted in messages.accept_all([_firing(message, at, now, rng) for at in times], ahead):
+        if not isinstance(accepted, str):
+            raise accepted
+        ids.append(accepted)
+    running = [*_unfinished(messages, (*progress.earlier, progress.last)), *ids]
+    cleared = msgspec.structs.replace(progress, dropped=None, **_tracking(running))
+    # An ended timer may have been evicted to make room for its own messages.
+    return ids, [*ahead.written, *([] if id in ahead.forgotten else [messages.continued(id, cleared)])]
 
 
 def _check(timer: Timer, now: float) -> None:
@@ -156,6 +253,13 @@ def _check(timer: Timer, now: float) -> None:
             raise UsageError(f"cron: {timer.cron!r} never matches a future time")
     if 0 < timer.every_s < EVERY_S_MIN:
         raise UsageError(f"a timer repeats every {timer.every_s:g} s, but the minimum is {EVERY_S_MIN:g} s")
+    for setting, kind, value in (("overlap", Overlap, timer.overlap), ("catch_up", CatchUp, timer.catch_up)):
+        if value and planned_times.choice(setting, kind, value) and not timer.repeats:
+            raise UsageError(
+                f"`{setting}` is only for a timer that repeats", hint="add `every` or `cron`, or leave it out"
+            )
+    if not abs(timer.utc_offset_s) < 86_400:
+        raise UsageError("a timer's offset from UTC is a day or more")
     if len(timer.key) > KEY_CHARS_MAX:
         raise UsageError(f"the key of a timer has {len(timer.key)} characters, the limit is {KEY_CHARS_MAX}")
 

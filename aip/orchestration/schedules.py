@@ -7,20 +7,7 @@ restarts and retries.
 This module reads no clock and starts no runs. `decide` determines the outcome of the planned times after `ScheduleState.upto`.
 Its caller journals the result, starts the runs that `startable` returns, and records each start with `begun`.
 
-Every planned time has exactly one outcome:
-
-    when the time is noticed       outcome
-    on time                        its run is added to `ScheduleState.owed` and will start, unless `overlap` skips it
-    more than LATE_S late          it is missed, unless `catch_up` selects it (none, the newest, or the newest ten)
-    while the schedule is paused   it is ignored; after `resumed`, the schedule continues with the next time
-
-    `overlap`   if a run is due while an earlier run has not ended                pending runs start
-    skip        the new run is skipped                                            one after the other
-    queue       it waits, or is skipped if WAITING_MAX runs already wait          one after the other
-    allow       it starts, or is skipped if RUNNING_MAX runs are already active   at once
-
-A missed time that `catch_up` selects is never skipped. Even with `overlap: skip`, its run waits for the earlier run to end.
-
+`aip/runtime/planned_times.py` has the rules for `overlap` and `catch_up`. Times that fall into a pause are ignored.
 `aip/base/formats/cron.py` has the rules for daylight saving.
 
 `jitter` delays the start of a run. The delay is derived from the schedule's name and the planned time, so it is the same after
@@ -34,8 +21,8 @@ import random
 import re
 from collections.abc import Collection, Iterator
 from datetime import datetime
-from enum import StrEnum
-from itertools import islice, takewhile
+from functools import partial
+from itertools import islice
 from math import inf
 from typing import TYPE_CHECKING
 
@@ -45,7 +32,16 @@ from ..base.formats.cron import CRON_CHARS_MAX as CRON_CHARS_MAX
 from ..base.formats.cron import check_cron, cron_times
 from ..base.formats.cron import zone as zone
 from ..base.ids import new_id
-from ..errors import UsageError
+from ..errors import AIPError, UsageError
+from ..runtime import planned_times
+from ..runtime.planned_times import CATCH_UP_MAX as CATCH_UP_MAX
+from ..runtime.planned_times import LATE_S, Dropped, Rule, choice, with_dropped
+from ..runtime.planned_times import RUNNING_MAX as RUNNING_MAX
+from ..runtime.planned_times import WAITING_MAX as WAITING_MAX
+from ..runtime.planned_times import CatchUp as CatchUp
+from ..runtime.planned_times import Overlap as Overlap
+from ..runtime.planned_times import stamp as stamp
+from ..runtime.stranded import Stranded, id_of_times
 
 if TYPE_CHECKING:
     from ..results.platform import ScheduleView
@@ -53,36 +49,9 @@ if TYPE_CHECKING:
 # The maximum number of schedules, since the orchestrator handles them alongside its other work.
 SCHEDULES_MAX = 1_000
 NAME = re.compile(r"[a-z0-9][a-z0-9._-]{0,62}\Z")
-# A planned time counts as missed if it is noticed later than this. Planned times are at least a minute apart.
-LATE_S = 60.0
-# The maximum number of missed times to run, since a week of downtime could cause thousands.
-CATCH_UP_MAX = 10
-# The maximum number of queued runs. Without it, the queue would grow forever if runs outlast the interval.
-WAITING_MAX = 10
-# The maximum number of concurrent runs. Each is a process, and runs that never end must not fill the machine.
-RUNNING_MAX = 20
 JITTER_MAX_S = 3_600.0
 AHEAD_MAX_S = 10 * 366 * 86_400.0  # A start or end further away is most likely a mistake.
-# The maximum number of missed times that are counted. After a long outage, only the newest are.
-LOOK_BACK_MAX = 100
-WINDOW_S = 3_600.0
 SCHEDULED_AT = "scheduled_at"  # The name of the input through which a plan receives its planned time.
-
-
-class Overlap(StrEnum):
-    """What to do when a run is due while the schedule's previous run has not ended."""
-
-    SKIP = "skip"
-    QUEUE = "queue"
-    ALLOW = "allow"
-
-
-class CatchUp(StrEnum):
-    """How many missed runs a schedule makes up for after the platform was down. `ALL` is limited to the latest ten."""
-
-    NONE = "none"
-    ONE = "one"
-    ALL = "all"
 
 
 class Schedule(msgspec.Struct, frozen=True):
@@ -106,6 +75,8 @@ class Schedule(msgspec.Struct, frozen=True):
         service: Set by AIP: the run of the service that declares the schedule.
         project: Set by AIP: the project of that service.
         trigger: Set by AIP: the name of that service's trigger. If set, the schedule sends messages instead of starting runs.
+        chosen: `overlap` and `catch_up`, if their values are your choice. The times that they drop are then not listed for a
+            person.
     """
 
     name: str
@@ -123,6 +94,12 @@ class Schedule(msgspec.Struct, frozen=True):
     service: str = ""
     project: str = ""
     trigger: str = ""
+    chosen: tuple[str, ...] = ()
+
+    @property
+    def follows_work(self) -> bool:
+        """Whether `overlap` looks at earlier work. A trigger without that setting sends each message, whatever the earlier do."""
+        return not self.trigger or "overlap" in self.chosen
 
 
 class ScheduleState(msgspec.Struct, frozen=True):
@@ -140,6 +117,7 @@ class ScheduleState(msgspec.Struct, frozen=True):
     trouble: str = ""  # Why the last run could not be started.
     # The planned times that were due when a backup was restored. They are on hold: the original platform may have run them.
     held: tuple[float, ...] = ()
+    dropped: Dropped | None = None
 
 
 # Declarations
@@ -147,13 +125,11 @@ class ScheduleState(msgspec.Struct, frozen=True):
 
 def checked(schedule: Schedule) -> Schedule:
     """Validate a schedule, and return it with `overlap` and `catch_up` converted to enum members. Raises `UsageError`."""
-    for field, kind in (("overlap", Overlap), ("catch_up", CatchUp)):
-        value = getattr(schedule, field)
-        if value not in list(kind):
-            raise UsageError(
-                f"{field}: {value!r} is not a valid choice", hint=f"write one of {', '.join(kind)}"
-            )
-        schedule = msgspec.structs.replace(schedule, **{field: kind(value)})
+    overlap, catch_up = (
+        choice("overlap", Overlap, schedule.overlap),
+        choice("catch_up", CatchUp, schedule.catch_up),
+    )
+    schedule = msgspec.structs.replace(schedule, overlap=overlap, catch_up=catch_up)
     if not NAME.match(schedule.name):
         raise UsageError(
             f"name: {schedule.name[:80]!r} is not a valid name",
@@ -201,19 +177,7 @@ def times(schedule: Schedule, after: float) -> Iterator[int]:
 
 def passed(schedule: Schedule, after: float, now: float) -> list[int]:
     """Return the planned times in (after, now]. After a long outage, return only the newest, at most LOOK_BACK_MAX."""
-    planned = list(islice(_until(schedule, after, now), LOOK_BACK_MAX + 1))
-    window_s = WINDOW_S
-    while len(planned) > LOOK_BACK_MAX:
-        # Too many planned times have passed. Find the newest by searching backwards from now, in a growing window.
-        newest = list(_until(schedule, max(after, now - window_s), now))
-        if len(newest) >= CATCH_UP_MAX:
-            return newest[-LOOK_BACK_MAX:]
-        window_s *= 2
-    return planned
-
-
-def _until(schedule: Schedule, after: float, now: float) -> Iterator[int]:
-    return takewhile(lambda at: at <= now, times(schedule, after))
+    return planned_times.passed(partial(times, schedule), after, now)[0]
 
 
 def due_at(schedule: Schedule, at: float) -> float:
@@ -240,7 +204,8 @@ def decide(schedule: Schedule, progress: ScheduleState, now: float) -> ScheduleS
     late: list[int] = []
     punctual: list[int] = []
     ready_at = 0.0
-    for at in passed(schedule, progress.upto, now):
+    planned, has_more = planned_times.passed(partial(times, schedule), progress.upto, now)
+    for at in planned:
         # Runs start in order, so one run's jitter can also delay the next run. Do not count that delay as lateness.
         ready_at = max(ready_at, due_at(schedule, at))
         if ready_at > now:
@@ -248,20 +213,25 @@ def decide(schedule: Schedule, progress: ScheduleState, now: float) -> ScheduleS
         (late if now - ready_at > LATE_S else punctual).append(at)
     if not late and not punctual:
         return progress
-    room = WAITING_MAX + CATCH_UP_MAX - len(progress.owed)
-    caught_up = _caught_up(schedule.catch_up, late, bool(punctual))[-room:] if room > 0 else []
-    progress = msgspec.structs.replace(
+    rule, running = Rule(schedule.overlap, schedule.catch_up, schedule.chosen), len(progress.running)
+    owed, missed, skipped, dropped = planned_times.decide(
+        rule,
+        late,
+        punctual,
+        has_more=has_more,
+        owed=progress.owed,
+        running=running,
+        dropped=progress.dropped,
+        now=now,
+    )
+    return msgspec.structs.replace(
         progress,
         upto=[*late, *punctual][-1],
-        owed=(*progress.owed, *caught_up),
-        missed=progress.missed + len(late) - len(caught_up),
+        owed=owed,
+        missed=progress.missed + missed,
+        skipped=progress.skipped + skipped,
+        dropped=dropped,
     )
-    for at in punctual:
-        if _fits(schedule.overlap, progress):
-            progress = msgspec.structs.replace(progress, owed=(*progress.owed, at))
-        else:
-            progress = msgspec.structs.replace(progress, skipped=progress.skipped + 1)
-    return progress
 
 
 def restored(schedule: Schedule, progress: ScheduleState, held_before_s: float) -> ScheduleState:
@@ -273,7 +243,9 @@ def restored(schedule: Schedule, progress: ScheduleState, held_before_s: float) 
         return progress
     decided = decide(schedule, progress, held_before_s + schedule.jitter_s)
     upto = max(decided.upto, held_before_s)
-    return msgspec.structs.replace(decided, upto=upto, owed=(), held=(*decided.held, *decided.owed))
+    held = (*decided.held, *decided.owed)
+    # The times in between are not listed as dropped, since the original platform has probably run them.
+    return msgspec.structs.replace(decided, upto=upto, owed=(), held=held, dropped=progress.dropped)
 
 
 def hold_ended(progress: ScheduleState, at: float, *, is_released: bool) -> ScheduleState:
@@ -287,31 +259,10 @@ def hold_ended(progress: ScheduleState, at: float, *, is_released: bool) -> Sche
     return msgspec.structs.replace(progress, skipped=progress.skipped + 1)
 
 
-def _caught_up(rule: CatchUp, late: list[int], followed: bool) -> list[int]:
-    """Return the missed times in `late` that `rule` says to run. `followed` means that a later run is due on time."""
-    match rule:
-        case CatchUp.NONE:
-            return []
-        case CatchUp.ONE:
-            return [] if followed else late[-1:]
-        case CatchUp.ALL:
-            return late[-CATCH_UP_MAX:]
-
-
-def _fits(overlap: Overlap, progress: ScheduleState) -> bool:
-    match overlap:
-        case Overlap.SKIP:
-            return not progress.running and not progress.owed
-        case Overlap.QUEUE:
-            return len(progress.owed) < WAITING_MAX
-        case Overlap.ALLOW:
-            return len(progress.running) + len(progress.owed) < RUNNING_MAX
-
-
 def startable(schedule: Schedule, progress: ScheduleState) -> tuple[float, ...]:
     """Return the pending planned times whose runs may start now."""
-    at_once = RUNNING_MAX if schedule.overlap is Overlap.ALLOW else 1
-    return () if progress.paused else progress.owed[: max(0, at_once - len(progress.running))]
+    overlap = schedule.overlap if schedule.follows_work else Overlap.ALLOW
+    return () if progress.paused else planned_times.startable(overlap, progress.owed, len(progress.running))
 
 
 def begun(progress: ScheduleState, at: float, run: str) -> ScheduleState:
@@ -328,10 +279,31 @@ def begun(progress: ScheduleState, at: float, run: str) -> ScheduleState:
     )
 
 
-def refused(progress: ScheduleState, at: float, why: str) -> ScheduleState:
-    """Record that no run can be started for the planned time `at`, now or later. `why` is the reason."""
+def refused(progress: ScheduleState, at: float, error: AIPError, now: float) -> ScheduleState:
+    """Record that `error` keeps the run for the planned time `at` from starting."""
     return msgspec.structs.replace(
-        progress, owed=_without(progress.owed, at), missed=progress.missed + 1, trouble=why[:1_000]
+        progress,
+        owed=_without(progress.owed, at),
+        missed=progress.missed + 1,
+        trouble=error.message[:1_000],
+        dropped=with_dropped(progress.dropped, [at] if at in progress.owed else [], error.code, now),
+    )
+
+
+def stranded(schedule: Schedule, dropped: Dropped) -> Stranded:
+    """Describe the dropped times of a schedule or a cron trigger."""
+    about = f"the {'trigger' if schedule.trigger else 'schedule'} {schedule.name}"
+    return Stranded(
+        id_of_times(schedule.name, dropped.since_s),
+        "dropped",
+        schedule.project,
+        about,
+        dropped.cause,
+        dropped.since_s,
+        run=schedule.service,
+        plan=schedule.plan,
+        name=schedule.name,
+        dropped=dropped,
     )
 
 
@@ -361,14 +333,6 @@ def _without(owed: tuple[float, ...], at: float) -> tuple[float, ...]:
 # Timestamps, run ids and idempotency keys
 
 
-def stamp(at: float, timezone: str = "UTC") -> str:
-    """Format a time as RFC 3339: `2026-11-23T09:00:00+01:00`, with `Z` for UTC."""
-    text = datetime.fromtimestamp(at, zone(timezone)).isoformat(
-        timespec="milliseconds" if at % 1 else "seconds"
-    )
-    return text.removesuffix("+00:00") + "Z" if timezone == "UTC" else text
-
-
 def key_of(schedule: Schedule, at: float) -> str:
     """Return the idempotency key of the run for this planned time."""
     return f"schedule/{schedule.name}/{stamp(at)}"
@@ -389,7 +353,7 @@ def view(schedule: Schedule, progress: ScheduleState, now: float, upcoming: int 
         "state": state,
         "cron": schedule.cron,
         "timezone": schedule.timezone,
-        "overlap": str(schedule.overlap),
+        "overlap": str(schedule.overlap if schedule.follows_work else Overlap.ALLOW),
         "catch_up": str(schedule.catch_up),
         "jitter_s": schedule.jitter_s,
         "created_at_s": schedule.created_at,

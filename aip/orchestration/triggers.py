@@ -12,7 +12,7 @@ from typing import Any, ClassVar, Self
 
 import msgspec
 
-from .schedules import Schedule
+from .schedules import CatchUp, Overlap, Schedule
 from .signature_scheme import Scheme
 from .webhook_senders import SENDERS, UNLISTED, Described, Filter, Sender
 
@@ -56,13 +56,24 @@ class CronTrigger(Trigger, frozen=True):
     """Fires at set times."""
 
     kind = "cron"
-    keys = ("cron", "timezone")
+    keys = ("cron", "timezone", "overlap", "catch_up")
 
     cron: str = ""
     timezone: str = "UTC"
+    overlap: Overlap = Overlap.SKIP  # This default is not in force: see `Schedule.follows_work`.
+    catch_up: CatchUp = CatchUp.ONE
 
     def schedule(self) -> Schedule:
-        return Schedule(self.name, self.cron, 0.0, timezone=self.timezone)
+        chosen = tuple(key for key in ("overlap", "catch_up") if key in self.stored)
+        return Schedule(
+            self.name,
+            self.cron,
+            0.0,
+            timezone=self.timezone,
+            overlap=self.overlap,
+            catch_up=self.catch_up,
+            chosen=chosen,
+        )
 
 
 class WebhookTrigger(Trigger, frozen=True):

@@ -10,8 +10,8 @@ from .messages import FailureRow
 class Asked(TypedDict):
     """The common fields of anything that waits for a person.
 
-    `kind` is `approval`, `question` (with the `schema` of its answer), `event`, `budget`, `doubt`, `failed`, `stalled` or
-    `restored`.
+    `kind` is `approval`, `question` (with the `schema` of its answer), `event`, `budget`, `doubt`, `failed`, `stalled`,
+    `restored`, `failed_run`, `abandoned` or `dropped`.
     """
 
     id: str
@@ -154,6 +154,29 @@ class FailedRow(ApprovalRow):
     """A group of messages that have failed permanently, or have been stalled for a long time."""
 
     failure: FailureRow
+
+
+class StrandedRow(ApprovalRow):
+    """Work that has stopped unfinished: a `failed_run`, an `abandoned` call, or the `dropped` times of a timer or schedule.
+
+    `cause` is an error's code, `overlap` or `downtime`. `key` is a call's idempotency key. `not_undone` has the tasks of a run
+    whose compensations have failed. `count` is the number of dropped times, and `times` has the latest hundred, in seconds since
+    the Unix epoch. `name` is the timer's key or the schedule's name.
+    """
+
+    cause: str
+    key: str
+    not_undone: list[str]
+    count: int
+    times: list[float]
+
+
+class StrandedEnded(TypedDict):
+    """The result of continuing or dismissing (`action`) stranded work. `continues` lists the runs and messages that go on."""
+
+    id: str
+    action: str
+    continues: list[str]
 
 
 class Resolved(TypedDict):

@@ -6,6 +6,8 @@ Public methods and routes take `target`, `message` and `idempotency_key`. They c
 
 from __future__ import annotations
 
+from datetime import timedelta, timezone
+
 import msgspec
 
 # Stands among the effects of a chat turn for all calls whose effects AIP cannot know, such as those to a remote agent.
@@ -16,6 +18,8 @@ GIVEN_KEY = "aip:key"
 # The label of all work that a chat turn starts, however late: the conversation's id, a space, and its agent's address without a
 # version. Only an agent under `aip/v2` has it (`actors/broker/opened_turns.py`).
 CHAT = "aip.chat"
+# The label of the work of a timer, a cron trigger or a schedule: its planned time, as RFC 3339.
+SCHEDULED_AT = "aip.scheduled_at"
 # A message to these capabilities of a conversation's agent opens a turn.
 OPENING = ("ask", "ask_stream")
 # The beginning of the keys that a client makes up, only so that it can repeat its request.
@@ -32,6 +36,9 @@ class Timer(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     cancels: bool = False
     cron: str = ""
     timezone: str = ""  # The time zone of `cron`, or of `at` if `every_s` is a whole number of days.
+    overlap: str = ""  # This and `catch_up` are empty unless the author has chosen them (`planned_times.py`).
+    catch_up: str = ""
+    utc_offset_s: float = 0.0  # The offset with which `at` was written, if there is no `timezone`.
 
     @property
     def repeats(self) -> bool:
@@ -50,6 +57,12 @@ class Timer(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
         if self.cron:
             return float(next(cron_times(self.cron, self.timezone, now), "inf"))
         return float(next_day(self.at, self.every_s, self.timezone, now))
+
+    def stamp(self, at: float) -> str:
+        """Format one of the timer's times as the author reads it, so that midnight on the first stays in its month."""
+        from .planned_times import stamp
+
+        return stamp(at, self.timezone or timezone(timedelta(seconds=self.utc_offset_s)))
 
 
 class NewMessage(msgspec.Struct, frozen=True, gc=False, omit_defaults=True, rename={"payload": "content"}):

@@ -105,6 +105,8 @@ def timer_of(
     key: str,
     cron: str = "",
     timezone: str = "",
+    overlap: str = "",
+    catch_up: str = "",
 ) -> dict[str, Any]:
     """Validate the timing arguments of `ctx.send`, and return the fields of a `Timer`. Raises `UsageError`."""
     from datetime import datetime
@@ -144,8 +146,13 @@ def timer_of(
             check_cron(timer["cron"])
     if not timer:
         raise UsageError(
-            "send: the time is missing for the timer that `key` names", hint="add `at`, `after` or `every`"
+            f"send: the time is missing for the timer that {'`key` names' if key else 'these settings describe'}",
+            hint="add `at`, `after` or `every`",
         )
+    if isinstance(at, datetime) and "timezone" not in timer and (offset := at.utcoffset()):
+        timer["utc_offset_s"] = offset.total_seconds()
+    # The broker checks these two. They are left out if empty, since recorded steps may hold a digest of the timer.
+    timer |= {name: str(value) for name, value in (("overlap", overlap), ("catch_up", catch_up)) if value}
     return {**timer, "key": key}
 
 

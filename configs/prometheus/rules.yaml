@@ -37,6 +37,10 @@ groups:
         expr: sum(aip_messages_failed) > 0
         labels: {severity: ticket}
         annotations: {summary: "{{ $value }} accepted messages have failed for good; see aip messages failed."}
+      - alert: AipWorkStranded
+        expr: sum by (kind) (aip_work_stranded) > 0
+        labels: {severity: ticket}
+        annotations: {summary: "{{ $value }} pieces of work are stranded as {{ $labels.kind }}; see aip stranded list."}
       - alert: AipMessagesStalled
         expr: sum(aip_messages_stalled) > 0
         for: 30m

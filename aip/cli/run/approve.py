@@ -132,12 +132,12 @@ def _list(session: Session, rows: Sequence[Json]) -> None:
     if session.format is not Format.TABLE or not rows:
         show_rows(session, rows, (), nothing="you have no pending approvals")
         return
-    session.write("\n\n".join("\n".join(_lines(row)) for row in rows))
+    session.write("\n\n".join("\n".join(row_lines(row)) for row in rows))
     if any(row["kind"] in ("approval", "question") for row in rows):
         session.say("\nnext  aip approve ID   or   aip approve ID --deny --comment TEXT")
 
 
-def _lines(row: Json) -> Iterator[str]:
+def row_lines(row: Json) -> Iterator[str]:
     call = f"{row['agent']}.{row['capability']}" if row["agent"] else ""
     yield text.line(row["id"])
     fields = (
@@ -162,6 +162,7 @@ def _lines(row: Json) -> Iterator[str]:
         ("latest", " ".join(row["failure"]["messages"][:IDS_SHOWN]) if "failure" in row else ""),
         ("next", text.line(how_to_retry(row["failure"])) if row["kind"] == "failed" else ""),
         ("next", text.line(f"aip event {shlex.quote(row['name'])}") if row["kind"] == "event" else ""),
+        ("next", f"aip stranded continue {row['id']}   or   dismiss" if "times" in row else ""),
         ("next", "aip restored --help" if row["kind"] == "restored" else ""),
         ("next", how_to_resolve(row["id"]) if row["kind"] == "doubt" else ""),
     )
@@ -284,7 +285,7 @@ def _find(session: Session, platform: PlatformAPI, address: RunAddress) -> Json:
 def _only(session: Session, work: str, rows: Sequence[Json]) -> Json:
     if len(rows) > 1:
         if session.format is Format.TABLE:
-            session.write("\n\n".join("\n".join(_lines(row)) for row in rows[:ROWS_SHOWN]))
+            session.write("\n\n".join("\n".join(row_lines(row)) for row in rows[:ROWS_SHOWN]))
         raise UsageError(
             f"the id {work} is ambiguous: it has {len(rows)} pending approvals or questions",
             hint=f"name one: aip approve {rows[0]['id']}",
@@ -298,7 +299,7 @@ def _confirm(session: Session, row: Json, deny: bool) -> None:
     from ..framework.question import can_ask
 
     if session.format is Format.TABLE:
-        click.echo("\n".join(_lines(row)), err=True)
+        click.echo("\n".join(row_lines(row)), err=True)
     if can_ask(session):
         click.confirm("Deny this?" if deny else "Approve this?", abort=True, err=True)
 

@@ -9,7 +9,8 @@ from pydantic import Field, StrictBool
 from starlette.requests import Request
 from starlette.responses import Response
 
-from ...client import restored
+from ...base.ids import RUN
+from ...client import restored, stranded_work
 from ...client.approvals import is_of_message, not_waiting, resolve
 from ...governance.projects import Role
 from ...results.approvals import ApprovalRow
@@ -51,6 +52,10 @@ class HoldDecision(RequestBody):
     ids: tuple[str, ...] = ()
     all: StrictBool = False
     comment: Annotated[str, Field(max_length=10_000)] = ""
+
+
+class StrandedDecision(RequestBody):
+    action: Literal["continue", "dismiss"]
 
 
 async def approvals(request: Request) -> Response:
@@ -103,6 +108,16 @@ async def resolve_effect(request: Request) -> Response:
     return json_response(done)
 
 
+async def decide_stranded(request: Request) -> Response:
+    service, id = service_of(request), request.path_params["work"]
+    needed = Role.APPROVER if request.state.caller.role is Role.APPROVER else Role.OPERATOR
+    reader = service.reader(caller_of(request, "runs" if RUN.match(id) else "agents", needed))
+    body = await read_body(request, StrandedDecision)
+    return json_response(
+        await asyncio.to_thread(stranded_work.decide, service.platform, reader, id, body.action)
+    )
+
+
 async def decide_restored(request: Request) -> Response:
     service, caller = service_of(request), caller_of(request, "agents", Role.OPERATOR)
     body = await read_body(request, HoldDecision)
@@ -124,14 +139,15 @@ APPROVAL_ROUTES = [
         parameters=[
             Parameter(
                 "failed",
-                "`true`: at the end, a row for each cause of failed and stalled messages",
+                "`true`: at the end, a row for each cause of failed and stalled messages, and the stranded work",
                 "boolean",
             ),
             Parameter("all", "`true`: after them those of others that you may read", "boolean"),
             Parameter("id", "Only the one with this id, or those of this message"),
             Parameter(
                 "kind",
-                "Only these, between commas: approval, question, login, event, doubt, budget, failed, stalled, restored",
+                "Only these, between commas: approval, question, login, event, doubt, budget, failed, stalled, restored, "
+                "failed_run, abandoned, dropped",
             ),
             Parameter("agent", "Only those of this agent"),
             Parameter("after", "The header `AIP-Next` of the page before"),
@@ -150,6 +166,13 @@ APPROVAL_ROUTES = [
         decide_restored,
         "Release, resolve or cancel work that is held after a restore",
         body=HoldDecision,
+        problems=["refused"],
+    ),
+    Operation(
+        "/stranded/{work}",
+        decide_stranded,
+        "Continue or dismiss a failed run, an abandoned call or dropped times",
+        body=StrandedDecision,
         problems=["refused"],
     ),
     Operation(

@@ -3,6 +3,7 @@ import {html, nothing} from './lit-html-3.3.3.js'
 import {failures, fares, watchHealth} from './activity.js'
 import {exactly, get, keep, request} from './api.js'
 import {failure} from './failures.js'
+import {isStranded} from './stranded.js'
 import {address, bar, command, count, duration, figure, icon, moment, money, now, number, person, question, text, tone} from './parts.js'
 import {quotaFigures} from './spending.js'
 
@@ -62,6 +63,10 @@ export function runsPage(app) {
     const link = wait.run ? html`<a href=${address({run: wait.run, task: wait.task}, '')}>${text(wait.plan) || 'its run'}</a> · ` : nothing
     if (wait.kind === 'budget') return app.outOfBudget(wait.run, wait.status ?? {spent: wait.usd_micro, limit: wait.usd_micro_max}, html`${link}${text(wait.question)}`, reading.now)
     if (wait.failure) return failure(app, wait.failure, reading.now)
+    if (isStranded(wait)) {
+      return html`<section class="ask" aria-label="Stranded work ${text(wait.id)}"><div><b>${text(wait.question)}</b>
+        <span class="dim">${link}since ${moment(wait.since_s)} · <a href=${address({approval: wait.id}, 'inbox')}>Details</a></span></div></section>`
+    }
     const facts = [
       text(wait.task), wait.key && `${text(wait.agent)}, key ${text(wait.key)}`, wait.requested_by && `from ${person(wait.requested_by)}`, `since ${moment(wait.since_s)}`,
       wait.expires_at_s && `until ${moment(wait.expires_at_s)}`,

@@ -6,6 +6,7 @@ import {USUAL_QUESTION, capital, facts, pastDecision, receiptOf} from './decisio
 import {contextOf, filesOf} from './evidence.js'
 import {failure} from './failures.js'
 import {holdButtons} from './restored.js'
+import {isStranded, strandedButtons} from './stranded.js'
 import {address, count, icon, loginOf, moment, person, text} from './parts.js'
 
 /**
@@ -21,7 +22,7 @@ const COMMENT_CHARS_MAX = 500
 /** @type {Record<string, string>} */
 const KINDS = {
   approval: 'Approval', question: 'Question', doubt: 'In doubt', budget: 'Budget', failed: 'Failed', stalled: 'Stalled', event: 'Outside event',
-  restored: 'Restored',
+  restored: 'Restored', failed_run: 'Failed run', abandoned: 'Abandoned call', dropped: 'Dropped times',
 }
 
 /** @type {(row: Wait) => string} */
@@ -39,7 +40,7 @@ export function titleOf(row) {
   if (row.kind === 'event') return row.name
   if (row.kind === 'budget') return `Budget of ${row.plan}`
   if (row.kind === 'question') return loginOf(row) ? row.question.split(' Log in at ')[0] : row.question
-  if (row.kind === 'restored') return row.capability || row.plan || row.worker
+  if (row.kind === 'restored' || isStranded(row)) return row.capability || row.plan || row.worker
   return row.capability || row.question
 }
 
@@ -171,6 +172,7 @@ export function waitPane(app, id, then, onward) {
     if (!wait.mine) return html`<p class="note">You may not decide this.</p>`
     if (wait.kind === 'approval') return approving(wait)
     if (wait.kind === 'restored') return holdButtons(app, [wait.id], finish)
+    if (isStranded(wait)) return strandedButtons(app, wait, finish)
     const can = app.answering(wait.run, wait, () => finish(wait.kind === 'doubt' ? 'Recorded' : 'Sent'))
     return html`<div class="decide"><div class="acts">${can.resolve
       ? html`<button @click=${() => can.resolve(true)}>It happened…</button><button @click=${() => can.resolve(false)}>It did not…</button>`
@@ -186,7 +188,7 @@ export function waitPane(app, id, then, onward) {
     const isForm = wait.mine && wait.correctable
     const title = titleOf(wait)
     const isTold = [title, USUAL_QUESTION].includes(wait.question) || wait.failure || ['question', 'event'].includes(wait.kind)
-    return html`<header><span class="state ${wait.failure ? 'bad' : 'wait'}">${kindOf(wait)}</span><h2 id="item" tabindex="-1">${text(title)}</h2>
+    return html`<header><span class="state ${wait.failure || isStranded(wait) ? 'bad' : 'wait'}">${kindOf(wait)}</span><h2 id="item" tabindex="-1">${text(title)}</h2>
         ${wait.description ? html`<p class="description">${text(wait.description)}</p>` : nothing}</header>
       ${isTold ? nothing : html`<p class="value">${text(wait.question)}</p>`}
       ${facts([

@@ -133,7 +133,8 @@ class Receiver(Section):
     ] = Field(
         default=["kill"],
         min_length=1,
-        description="Any of kill, approval, question, login, doubt, budget, failed, stalled, rollback, chat.",
+        description="Any of kill, approval, question, login, doubt, budget, failed, stalled, rollback, chat. "
+        "failed includes failed runs, abandoned calls and dropped times.",
     )
     project: Annotated[str, Field(description="The project whose work it hears of.")] = "default"
     arguments: Annotated[bool, Field(description="Whether it gets unlabelled arguments.")] = True

@@ -19,6 +19,7 @@ from datetime import UTC, datetime
 from typing import Any, NamedTuple
 from urllib.parse import urlencode
 
+from ...runtime import stranded
 from ...runtime.notifications import Failed, NotificationQueue, Record, Settled
 from .events import WAITING, encode
 from .settings import NotifySettings, Receiver
@@ -37,6 +38,9 @@ TITLES = {
     "budget": "Budget spent",
     "failed": "Messages failed",
     "stalled": "Messages stalled",
+    "failed_run": "Run failed",
+    "abandoned": "Call abandoned",
+    "dropped": "Planned times dropped",
     "rollback": "Update rolled back",
     "chat": "New message in a conversation",
 }
@@ -65,10 +69,11 @@ class Waiting(NamedTuple):
         """Return whether the receiver subscribes to this item.
 
         A receiver that subscribes to approvals also gets the questions and login requests that belong to no conversation, since
-        no user would see those in a chat.
+        no user would see those in a chat. One that subscribes to `failed` also gets stranded work.
         """
         is_unattended = self.kind in ("question", "login") and not self.is_private
-        is_wanted = self.kind in receiver.events or (is_unattended and "approval" in receiver.events)
+        event = "failed" if self.kind in stranded.KINDS else self.kind
+        is_wanted = event in receiver.events or (is_unattended and "approval" in receiver.events)
         return is_wanted and self.project == receiver.project
 
     @property

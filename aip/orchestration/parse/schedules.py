@@ -26,6 +26,7 @@ def schedules(plan: Section) -> Iterator[tuple[Schedule, Any]]:
             timezone=section.read("timezone") or _UNSET.timezone,
             overlap=Overlap(section.read("overlap")),
             catch_up=CatchUp(section.read("catch_up")),
+            chosen=tuple(key for key in ("overlap", "catch_up") if key in section),
         )
         try:
             yield checked(declared), inputs
@@ -58,13 +59,14 @@ SCHEDULE = map_of(
         "overlap": Key(
             choice(Overlap),
             "If a run is due while an earlier one has not ended, the schedule leaves it out (`skip`), "
-            "starts it afterwards (`queue`), or starts it at once (`allow`).",
+            "starts it afterwards (`queue`), or starts it at once (`allow`). Without this key, skipped times "
+            "are listed for a person.",
             _UNSET.overlap,
         ),
         "catch_up": Key(
             choice(CatchUp),
             "Of the times that it missed while the platform was down, the schedule runs `none`, the latest "
-            "`one`, or `all` of the latest ten.",
+            "`one`, or `all` of the latest ten. Without this key, the other times are listed for a person.",
             _UNSET.catch_up,
         ),
     }

@@ -12,7 +12,7 @@ from ...base.principals import UNTRUSTED_TRIGGERS
 from ...errors import AIPError, UsageError
 from ..event_names import parts_of
 from ..plan import Plan, Retry
-from ..schedules import checked
+from ..schedules import CatchUp, Overlap, checked
 from ..triggers import KINDS, CronTrigger, Trigger, WebhookTrigger, kind_of
 from ..webhook_senders import SENDERS
 from . import vocabulary as v
@@ -270,6 +270,18 @@ TRIGGER = map_of(
             TEXT,
             "The times of `cron` are in this time zone, such as `Europe/Zurich`.",
             CronTrigger("", {}).timezone,
+        ),
+        "overlap": Key(
+            choice(Overlap),
+            "If a time of `cron` is due while an earlier message has not ended, the trigger leaves it out (`skip`), "
+            "sends it afterwards (`queue`), or sends it at once unless twenty are unfinished (`allow`). Without this "
+            "key, it sends each one at once.",
+        ),
+        "catch_up": Key(
+            choice(CatchUp),
+            "Of the times of `cron` that it missed while the platform was down, the trigger sends `none`, the latest "
+            "`one`, or `all` of the latest ten. Without this key, the other times are listed for a person.",
+            CronTrigger("", {}).catch_up,
         ),
         "webhook": Key(
             either(choice(SENDERS), SCHEME, lambda value: isinstance(value, dict)),

@@ -79,6 +79,9 @@ TRANSITIONS: Mapping[str, Mapping[Verdict, Next]] = {
     "failed": {},
     "stalled": {},
     "restored": {},
+    "failed_run": {},
+    "abandoned": {},
+    "dropped": {},
 }
 _OTHER_ENDS = {
     "restored": (
@@ -88,6 +91,7 @@ _OTHER_ENDS = {
     "event": ("waits for an event, which is", "deliver it: aip event {event}"),
     "budget": ("waits for budget, which is", "raise it: aip resume {id} --budget UNIT=AMOUNT"),
     **dict.fromkeys(("failed", "stalled"), ("is", "see `aip messages retry --help`")),
+    **dict.fromkeys(("failed_run", "abandoned", "dropped"), ("is", "see `aip stranded --help`")),
 }
 
 

@@ -11,6 +11,9 @@
     stalled    the end of an outage or a similar obstacle       stalled:CAUSE:AGENT
     restored   a person to release, cancel or resolve it,       WORK/restored
                after a backup was restored
+    failed_run, abandoned, dropped
+               a person to continue or dismiss it               RUN, c-…, t-…
+               (`aip/runtime/stranded.py`)
 
     kind              if nothing ends the wait
     approval          the call is denied when the approval expires; in a message, by default after seven days
@@ -19,7 +22,8 @@
     budget            the wait ends when the budget's period ends
     failed            the messages are deleted after 30 days
     stalled           the work fails after seven days
-    doubt, restored   the work waits indefinitely
+    doubt, restored   the work waits indefinitely, and so do dropped times
+    failed_run, abandoned   the row is deleted after 30 days
 
 Runs and the broker use `waits_in` to read a wait from an attempt's error, `transitions.py` to end the wait, and `row_of` to
 show it. The inbox, `aip approve` and the receivers of notifications all read these rows.
@@ -50,13 +54,24 @@ from .totals import total_rows
 from .transitions import TRANSITIONS
 
 if TYPE_CHECKING:
-    from ...results.approvals import ApprovalRow, BudgetRow, BudgetStatus, DoubtRow, FailedRow, WaitPage
+    from ...results.approvals import (
+        ApprovalRow,
+        BudgetRow,
+        BudgetStatus,
+        DoubtRow,
+        FailedRow,
+        StrandedRow,
+        WaitPage,
+    )
     from ...results.messages import FailureRow
     from ...results.runs import RunRow
+    from ..stranded import Stranded
 
 KINDS = tuple(TRANSITIONS)
 # The kinds of wait that are listed unless the query names others.
 USUAL = ("approval", "question", "login", "doubt", "budget", "restored")
+# The kinds that `failed` adds to a query. They come last in a list.
+FAILED = ("failed", "stalled", "failed_run", "abandoned", "dropped")
 PAGE_MAX = 10_000
 FILES_MAX = 100  # The maximum number of file links in one row.
 
@@ -96,7 +111,7 @@ class WaitQuery(msgspec.Struct, frozen=True):
         wanted = {*([kinds] if isinstance(kinds, str) else kinds)}
         if unknown := sorted(wanted.difference(KINDS)):
             raise UsageError(f"there is no kind {unknown[0][:40]!r}", hint=f"use one of {', '.join(KINDS)}")
-        wanted = (wanted or {*USUAL}) | ({"failed", "stalled"} if failed else set())
+        wanted = (wanted or {*USUAL}) | ({*FAILED} if failed else set())
         query = cls(kinds=tuple(sorted(wanted | ({"login"} if "question" in wanted else set()))), **more)
         if query.limit < 0:
             raise UsageError(f"the limit must not be negative: {query.limit}")
@@ -137,7 +152,7 @@ def agent_of(row: Mapping[str, Any]) -> str:
 
 
 def place_of(row: ApprovalRow) -> Place:
-    return 2 if "failure" in row else int(not row["mine"]), row["since_s"] or 0.0, row["id"]
+    return 2 if row["kind"] in FAILED else int(not row["mine"]), row["since_s"] or 0.0, row["id"]
 
 
 def cursor(row: ApprovalRow) -> str:
@@ -313,3 +328,27 @@ def of_failure(failure: FailureRow) -> FailedRow:
         "mine": True,
     }
     return {**row_of(failure_id(failure), kind, known), "failure": failure}
+
+
+def of_stranded(work: Stranded, is_mine: bool) -> StrandedRow:
+    from ..stranded import KEPT_S  # Imported here because most commands show no such row.
+
+    arguments: Any = work.says or None
+    with suppress(ValueError, RecursionError):  # The text is no JSON if it was cut.
+        arguments = json.loads(work.says)
+    known = {
+        name: getattr(work, name)
+        for name in ("agent", "capability", "run", "plan", "message", "project", "since_s")
+    }
+    known |= {"arguments": arguments, "requested_by": work.person, "mine": is_mine, "event": work.name}
+    known |= {"task": ", ".join(work.tasks), "is_private": bool(work.owners)}
+    known["expires_at_s"] = None if work.dropped else work.since_s + KEPT_S
+    return {
+        **row_of(work.id, work.kind, known),
+        "question": work.text(),
+        "cause": work.cause,
+        "key": work.key,
+        "not_undone": list(work.not_undone),
+        "count": work.dropped.count if work.dropped else 1,
+        "times": list(work.dropped.times) if work.dropped else [],
+    }

@@ -344,6 +344,10 @@ class Host:
         if self.on_trial:
             self._tally(activation, cell.clock() - turn.started, error)
         await turn.uncancel()
+        if turn.client_call:
+            from ..turns.client_call import report_end  # Imported lazily: a client's cell runs no turns.
+
+            await report_end(turn, error)
         for account in turn.parts:
             if not self._paying[account]:
                 await cell.services.settle_account(account)

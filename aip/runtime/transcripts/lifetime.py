@@ -81,12 +81,12 @@ def due_s(log: Log, now: float) -> int:
 
     The time is rounded up, so that many transcripts are removed together.
 
-    If that time has already passed for a task or a durable message, the result is a day after `now`.
+    If that time has already passed for a task, a durable message or an abandoned call, the result is a day after `now`.
     """
     until_s = max(
         shown_until_s(log), log.touched_s + (ANSWERED_S if log.state == "succeeded" else UNFINISHED_S)
     )
-    if until_s <= now and (is_of_task(log.work) or "message" in log.work.labels):
+    if until_s <= now and (is_of_task(log.work) or "message" in log.work.labels or log.state != "succeeded"):
         until_s = now + DAY_S
     left_s = until_s - now
     step_s = MINUTE_S if left_s <= HOUR_S else HOUR_S if left_s <= 2 * DAY_S else DAY_S

@@ -10,6 +10,8 @@ to journal.
     filed     The work's file has all entries, and the work leaves memory.
     unnamed   A person's name is erased from old spending totals. Earlier versions stored those here; the ledger imports them.
 
+The same journal has the records of `client_calls.py`.
+
 After a piece of work is written to its file, a new attempt or entry brings it back into memory. The entries in the file are not
 loaded; `Log.first` is their count.
 """
@@ -25,6 +27,7 @@ from ...errors import AIPError, BulkheadFull, Corrupt
 from ..journal.records import Form, Lift
 from ..journal.records import Record as JournalRecord
 from ..spending import Charge, Days, Spending
+from .client_calls import CallRecord, ClientCall, ClientCalls
 from .transcript import State, Work
 from .transcript import StepsLost as StepsLost
 from .transcript import Superseded as Superseded
@@ -94,20 +97,21 @@ class UnnamedRecord(msgspec.Struct, frozen=True, array_like=True, tag="u"):
     tenant: str | None
 
 
-Record = OpenRecord | EntryRecord | FiledRecord | PartRecord | UnnamedRecord
+Record = OpenRecord | EntryRecord | FiledRecord | PartRecord | UnnamedRecord | CallRecord
 RECORD_KIND = 1
 _encode = msgspec.msgpack.Encoder().encode
 encode_record: Callable[[Record], bytes] = _encode
 decode_record: Callable[[bytes], Record] = msgspec.msgpack.Decoder(Record).decode
-_snapshot = msgspec.msgpack.Decoder(tuple[dict[str, Log], Days])
+_snapshot = msgspec.msgpack.Decoder(tuple[dict[str, Log], Days, dict[str, ClientCall]])
 
 # The format versions of the journal. Version 2 adds spending totals, and version 3 entries for timers and cancellations.
 # Version 4 adds entries for agent state and for the variables of step functions. Version 5 adds steps for frameworks' nodes,
 # callbacks and handoffs, with their context changes, and entries for ungoverned requests. Version 6 adds work under `aip/v2`,
 # steps that update an agent's state, and digests of the data that a framework's context held before a call. Version 7 adds the
 # deadlines of time-outs, the answers of `ctx.patched`, and the changes to LangGraph's `configurable`. Version 8 adds the lengths
-# of time-outs that have expired.
-FORM = Form((Lift(state=lambda logs: _encode((msgspec.Raw(logs), {}))), *(Lift(),) * 6))
+# of time-outs that have expired. Version 9 adds the calls of clients.
+_WITH_CALLS = Lift(state=lambda state: _encode((*msgspec.msgpack.decode(state, type=list[msgspec.Raw]), {})))
+FORM = Form((Lift(state=lambda logs: _encode((msgspec.Raw(logs), {}))), *(Lift(),) * 6, _WITH_CALLS))
 
 
 def joined(filed: Log | None, known: Log) -> Log:
@@ -125,6 +129,7 @@ class StepTable:
     def __init__(self) -> None:
         self.logs: dict[str, Log] = {}
         self.spending = Spending()
+        self.calls = ClientCalls()
 
     def decide_open(self, work: Work, filed: Log | None, now: float) -> OpenRecord:
         """Return the record that opens a new attempt. `filed` is the log from the work's file, if there is one."""
@@ -195,6 +200,8 @@ class StepTable:
                 self.logs[record.id].parts.append(record.digest)
             case FiledRecord():
                 self.logs.pop(record.id, None)
+            case _:
+                self.calls.apply(record)
 
     def whole(self, id: str, filed: Log | None) -> Log | None:
         """Return the complete log of the work `id`: the entries of `filed`, which comes from disk, plus those in memory."""
@@ -202,11 +209,11 @@ class StepTable:
         return filed if log is None else joined(filed, log)
 
     def snapshot(self) -> bytes:
-        return _encode((self.logs, self.spending.days))
+        return _encode((self.logs, self.spending.days, self.calls.by_id))
 
     def restore(self, snapshot: bytes) -> None:
-        self.logs, days = _snapshot.decode(snapshot)
-        self.spending = Spending(days)
+        self.logs, days, calls = _snapshot.decode(snapshot)
+        self.spending, self.calls = Spending(days), ClientCalls(calls)
 
 
 class MemorySteps:

@@ -55,6 +55,7 @@ from .acts import acting, acts_of, id_of, plain_acts_of
 from .audit_note import PREFIX, audit_note
 from .call_order import in_order
 from .chat_charges import note_charge
+from .client_call import before_call
 from .effect_keys import keyed_effect, sharing
 from .recorded_costs import durable_acts_of, refused_as_before
 from .rules import judge_tell, label_untrusted
@@ -143,6 +144,8 @@ class Actions:
         turn = self.turn
         if not is_placed(target):
             target = await turn.find(target, capability, key)
+        if turn.may_record_call and kind_of(target, capability) == "call":
+            await before_call(turn)
         envelope = turn.new_envelope(Kind.CALL, target, capability, arguments, timeout_s, key)
         try:
             if key and (acts := plain_acts_of(turn)):
@@ -169,6 +172,7 @@ class Actions:
     ) -> Any:
         turn = self.turn
         timeout_s = WAITED_S_MAX + turn.remaining_s() if turn.envelope.deadline else OWN_CALL_S_MAX
+        await before_call(turn)
         envelope = turn.new_envelope(Kind.CALL, turn.agent, capability, arguments, timeout_s, key)
 
         def call(act: Callable[[], Awaitable[Any]] | None) -> Awaitable[bytes]:
@@ -332,6 +336,8 @@ class Actions:
             asked, key = acts.ask(id, f"call {capability}"), f"{turn.idempotency_key}:aip.stream.{id}"
         if not is_placed(target):
             target = await turn.find(target, capability, key)
+        if turn.may_record_call and kind_of(target, capability) == "call":
+            await before_call(turn)
         last_move = None
         for move in range(MOVES_MAX + 1):
             envelope = turn.new_envelope(Kind.STREAM, target, capability, arguments, timeout_s, key)

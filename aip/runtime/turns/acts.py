@@ -51,6 +51,7 @@ from ..state.act_log import log_key
 from ..transcripts import typed_values
 from ..transcripts.transcript import ENDS_THE_ATTEMPT, StepsDiverged, id_of_work, party
 from ..waits import OF_DURABLE_WORK, WAITS, each
+from .client_call import before_act
 from .turn import DIVERGED, CellTurn, PartTurn
 
 # The beginning of the label by which a call names its entry in its caller's log. The length of the call's chain follows.
@@ -368,6 +369,7 @@ async def acting(
     """
     acts = plain_acts_of(turn) if id else None
     asked = acts.ask(id, what, data) if acts else None
+    await before_act(turn)
     if acts and asked and (is_logged or acts.earlier.has_answered(id)):
         await acts.admit(asked)
         if id in acts.earlier.results:

@@ -41,6 +41,7 @@ from ..waits import CANCEL, OF_DURABLE_WORK, WAITS, cancelled, combined, stop_of
 from .actions import SENT, Actions
 from .acts import id_of, ids_as_twin
 from .clean_up import cancel_recorded_calls
+from .client_call import before_act, before_call
 from .declared_kind import key_for_caller, leave_kind
 from .recorded_costs import RecordedHold, durable_acts_of
 from .repeated_tools import hold, result_on_record, unlisted
@@ -98,6 +99,10 @@ async def attempt(
             elif cancels and not recorder.has_records:
                 raise cancelled(turn.agent)
             else:
+                if (
+                    recorder.has_records
+                ):  # An earlier attempt may be listed as abandoned, and a replay makes no call.
+                    await before_call(turn)
                 code.follow_state(
                     recorder.state, envelope.capability, recorder.note_state, lambda: stop_of(turn.stopped)
                 )
@@ -285,6 +290,9 @@ class DurableTurn:
             unknown = Repeat((capability,), f"{capability}:{key}", False, False)
             if is_effect and asked.follows_cancelled and asked.repeat is None:
                 await hold(turn, asked, unknown)
+
+            if acts and unlisted([capability], turn.repeated_tools):
+                await before_act(turn)
 
             async def run() -> Any:
                 repeat = None if function and function.only_delegates else asked.repeat

@@ -16,7 +16,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequen
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Protocol, TypeGuard, cast
+from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeGuard, cast
 
 import msgspec
 
@@ -160,10 +160,12 @@ class CellTurn:
         "agent",
         "begun",
         "cell",
+        "client_call",
         "credited",
         "envelope",
         "has_failed",
         "has_given_key",
+        "may_record_call",
         "on_thread",
         "parts",
         "questions",
@@ -188,6 +190,9 @@ class CellTurn:
         self.agent = activation.address
         self.running: Terms | None = None  # The terms of the capability, while it runs.
         self.acts: Any = None  # The `Acts` of the work, from their first use on (`acts.py`).
+        # The write that records a client's call (`client_call.py`); False if there is none, and None before the first act.
+        self.client_call: asyncio.Future[Any] | Literal[False] | None = None
+        self.may_record_call = not envelope.chain  # False once `before_call` has nothing left to do.
         self.has_given_key = False  # True if a durable message runs under the key that its sender chose.
         self.has_failed = False  # True once a capability that is not durable has ended in an error or a wait.
         self.restored: Any = None

@@ -98,6 +98,7 @@ DASHBOARDS: dict[str, tuple[str, Sequence[Panel]]] = {
                 "short",
                 [("sum(aip_messages_failed)", "failed"), ("sum(aip_messages_stalled)", "stalled")],
             ),
+            Panel("Stranded work", "short", by("kind", "aip_work_stranded")),
             Panel("Speakers and policies refused", "ops", rate("aip_speakers_refused_total", "aip_policies_refused_total")),
             Panel("How far the audit log is behind", "s", [("max by (node) (aip_audit_lag_seconds)", "{{node}}")]),
             Panel("Age of the last backup", "s", [("max(aip_backup_age_seconds)", "age")]),

@@ -1,0 +1,100 @@
+"""Finds and lists the calls of clients that have acted and were then cut off (`aip/runtime/transcripts/client_calls.py`)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
+
+from aip.errors import AIPError
+from aip.runtime import stranded
+from aip.runtime.delivery.placement import Membership
+from aip.runtime.ports import CellLost, NotSent
+from aip.runtime.stranded import Stranded
+from aip.runtime.transcripts.client_calls import CallEnded, CallListed, ClientCall
+from aip.telemetry.metrics import Measure
+
+from ..base.process import Process, check_sender, only_clients
+from ..clients.broker import BrokerClient
+from ..clients.shard import ShardClient
+from ..ipc.request import handles
+from .step_store import StepStore
+
+REVIEW_EVERY_S = 2.0
+EXPIRE_EVERY_S = 3_600.0  # The interval of reviews while all recorded calls are listed.
+
+
+class AbandonedCalls:
+    def __init__(
+        self, shard: Process, steps: StepStore, members: Callable[[], Awaitable[Membership]]
+    ) -> None:
+        self._shard = shard
+        self._steps = steps
+        self._members = members
+        self._rows: dict[str, Stranded] = {}  # The descriptions of the listed calls, by attempt.
+
+    def _listed(self) -> list[ClientCall]:
+        return [call for call in self._steps.table.calls.by_id.values() if call.is_listed]
+
+    def measures(self) -> Iterable[Measure]:
+        yield Measure("aip_work_stranded", len(self._listed()), "abandoned")
+
+    async def keep_reviewing(self) -> None:
+        while True:
+            self._steps.has_new_call.clear()
+            if all(call.is_listed for call in self._steps.table.calls.by_id.values()):
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(self._steps.has_new_call.wait(), EXPIRE_EVERY_S)
+            running = {call.attempt for call in self._steps.table.calls.by_id.values() if not call.cause}
+            await asyncio.sleep(REVIEW_EVERY_S)
+            with suppress(
+                AIPError, NotSent, CellLost, OSError
+            ):  # The next review follows an outage or a full disk.
+                await self._review(running)
+
+    async def _review(self, running: set[str]) -> None:
+        """List and delete the calls that are due. Only those in `running` are checked for their cell, since most are short."""
+        calls, lost = self._steps.table.calls, set[str]()
+        if slow := list(filter(None, map(calls.of_attempt, running))):
+            living = {f"{cell.cell_id}#{cell.generation}" for cell in (await self._members()).cells()}
+            lost = {call.attempt for call in slow if call.holder not in living}
+        if records := list(calls.review(self._shard.clock(), lost)):
+            self._steps.keep_calls(records)
+        for record in records:
+            if isinstance(record, CallListed) and (call := calls.of_attempt(record.attempt)):
+                stranded.announce(call.stranded())
+
+    @handles(ShardClient.stranded)
+    async def _stranded(self, project: str | None = None, id: str = "", after: str = "") -> list[Stranded]:
+        only_clients("list abandoned calls", besides="kill")
+        self._rows = {
+            call.attempt: self._rows.get(call.attempt) or call.stranded() for call in self._listed()
+        }
+        return stranded.page(self._rows.values(), project, id, after)
+
+    @handles(ShardClient.abandoned_call)
+    async def _abandoned_call(self, id: str) -> ClientCall:
+        check_sender(BrokerClient.process)
+        call = self._steps.table.calls.by_id.get(id)
+        if call is None or not call.is_listed:
+            raise stranded.not_stranded(id)
+        return call
+
+    @handles(ShardClient.forget_call)
+    async def _forget_call(self, id: str) -> None:
+        check_sender(BrokerClient.process)
+        await self._forget(id)
+
+    @handles(ShardClient.dismiss_stranded)
+    async def _dismiss(self, id: str, by: str) -> None:
+        only_clients("dismiss an abandoned call")
+        work = stranded.named((call.stranded() for call in self._listed() if call.id == id), id)
+        await self._shard.feed.record("stranded.decided", id, work.audited("dismiss", by))
+        await self._forget(id)
+
+    async def _forget(self, id: str) -> None:
+        if call := self._steps.table.calls.by_id.get(id):
+            self._steps.keep_calls([CallEnded(call.attempt)])
+            self._rows.pop(call.attempt, None)
+            if call.is_listed:
+                await self._steps.durable()

@@ -1,0 +1,127 @@
+"""Lists stranded work for a person, and continues or dismisses it (`aip/runtime/stranded.py`).
+
+    the person                              sees                                              may decide
+    the platform's owner, or an admin       all of it; an admin none of others' conversations yes
+    an operator                             what was done for nobody, or for this operator    yes
+    a viewer                                the same                                          no
+    an application's user, role `approver`  what is not of a conversation or of another       unless it was done for this user
+                                            application's user
+
+These are the rules of failed messages and of effects in doubt. Other people's failed runs are listed, as all runs are.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Protocol
+
+from aip.actors.clients.stranded import all_stranded
+
+from ..base.principals import APP, is_same, issuer_of
+from ..errors import Denied, UsageError
+from ..runtime.guard.conversations import owner_name
+from ..runtime.guard.restore_record import last_restore
+from ..runtime.guard.waiting import Reader, of_stranded
+from ..runtime.stranded import Action, Stranded, named
+
+if TYPE_CHECKING:
+    from collections.abc import Coroutine
+    from typing import Any, TypeVar
+
+    from aip.actors.clients.broker import BrokerClient
+    from aip.actors.clients.orchestrator import OrchestratorClient
+    from aip.actors.clients.shard import ShardClient
+
+    from ..results.approvals import StrandedEnded, StrandedRow
+    from ..results.runs import RetryEffects
+    from ..storage.settings import Home
+
+    T = TypeVar("T")
+
+
+class StrandedSource(Protocol):
+    """The part of `Platform` (`local.py`) that this module needs."""
+
+    home: Home
+
+    @property
+    def broker(self) -> BrokerClient: ...
+
+    @property
+    def orchestrator(self) -> OrchestratorClient: ...
+
+    @property
+    def shard(self) -> ShardClient: ...
+
+    def get(self, request: Coroutine[Any, Any, T]) -> T: ...
+
+    def retry_effects(self, run_id: str, task: str) -> RetryEffects: ...
+
+    def retry(self, run_id: str, task: str, by: str = "", *, keep: bool = False) -> RetryEffects: ...
+
+
+def _visible(platform: StrandedSource, reader: Reader, id: str) -> Iterator[Stranded]:
+    is_staff = reader.role == "approver" and issuer_of(reader.person).startswith(f"{APP}/")
+    if not is_staff and reader.sees not in ("all", "shared"):
+        return
+    sources = platform.orchestrator, platform.shard, platform.broker
+    for work in platform.get(all_stranded(platform.home, *sources, reader.project, id)):
+        if ("runs" if work.kind == "failed_run" else "agents") not in reader.scopes:
+            continue
+        if reader.sees != "all" and any(owner != owner_name(reader.person) for owner in work.owners):
+            continue
+        if is_staff:
+            issuer = issuer_of(work.person)
+            is_shown = issuer == issuer_of(reader.person) or not issuer.startswith(f"{APP}/")
+        else:
+            is_shown = (
+                reader.role in ("", "admin")
+                or work.kind == "failed_run"
+                or work.person in ("", reader.person)
+            )
+        if is_shown:
+            yield work
+
+
+def _may_decide(reader: Reader, work: Stranded) -> bool:
+    return reader.may_decide and not (reader.role == "approver" and is_same(reader.person, work.person))
+
+
+def rows(platform: StrandedSource, reader: Reader, id: str = "") -> Iterator[StrandedRow]:
+    restore = last_restore(platform.home)
+    for work in _visible(platform, reader, id):
+        row = of_stranded(work, _may_decide(reader, work))
+        row["question"] = restore.warned(work.since_s, row["question"])
+        yield row
+
+
+def decide(platform: StrandedSource, reader: Reader, id: str, action: Action) -> StrandedEnded:
+    """Continue or dismiss the stranded work with this id. Raises `NotFound`, `Denied` and `UsageError`."""
+    work, by = named(_visible(platform, reader, id) if id else (), id), reader.person
+    if not _may_decide(reader, work):
+        raise Denied(f"{by} may not {action} {id}", hint="ask another member of staff, or an operator")
+    continues = list[str]()
+    if work.kind == "abandoned" and action == "dismiss":
+        platform.get(platform.shard.dismiss_stranded(id, by))
+    elif work.kind == "abandoned" or work.message:
+        continues = platform.get(platform.broker.end_stranded(id, action, by))
+    elif work.kind == "failed_run" and action == "continue":
+        _check_continues(platform, work)
+        platform.get(platform.orchestrator.end_stranded(id, action, by))
+        for task in work.tasks:
+            platform.retry(id, task, by, keep=True)
+        continues = [id]
+    else:
+        continues = platform.get(platform.orchestrator.end_stranded(id, action, by))
+    return {"id": id, "action": action, "continues": continues}
+
+
+def _check_continues(platform: StrandedSource, run: Stranded) -> None:
+    """Raise `UsageError` unless the run can go on from all its unfinished tasks without repeating an effect."""
+    reasons = (platform.retry_effects(run.id, task)["why_not_kept"] for task in run.tasks)
+    if reason := next(filter(None, reasons), "") if run.tasks else "none of its tasks has failed":
+        raise UsageError(
+            f"cannot continue {run.id}: {reason}",
+            hint=f"see `aip run show {run.id}`; `aip retry {run.id}/TASK --fresh` starts a task anew and repeats its effects, "
+            f"and `aip stranded dismiss {run.id}` gives the run up",
+        )

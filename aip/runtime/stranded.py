@@ -1,0 +1,134 @@
+"""Describes stranded work, which has stopped unfinished and goes on only if a person continues it (semantics Q28).
+
+    kind         the work                                                 is recorded by     continuing it
+    failed_run   a run without a parent has failed, or a compensation           the orchestrator   retries the run
+    abandoned    a client's call has acted, and was then cut off          the shard          makes it a durable message
+    dropped      planned times have not run (`planned_times.py`), of a
+                 - schedule or cron trigger                               the orchestrator   runs each of those times
+                 - timer                                                  the broker         runs each of those times
+
+Each process records this work beside the work's own records, in the same write. So none of it is lost in a crash, and work that
+had failed under an earlier release is not listed. A person may also dismiss the work. The inbox (`guard/waiting.py`), the
+notifications and the metric `aip_work_stranded` are views of these three lists.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import heapq
+import logging
+from collections.abc import Iterable
+from typing import Any, Literal
+
+import msgspec
+
+from ..errors import NotFound, UsageError
+from .planned_times import Dropped, stamp
+
+Kind = Literal["failed_run", "abandoned", "dropped"]
+Action = Literal["continue", "dismiss"]
+KINDS: tuple[Kind, ...] = ("failed_run", "abandoned", "dropped")
+KEPT_S = 30 * 86_400.0  # How long a failed run or an abandoned call stays listed, as a dead letter does.
+PAGE_MAX = 1_000
+# Further times of one timer or schedule are announced once in a period of this length.
+AGAIN_S = 3_600.0
+
+_CAUSES = {
+    "overlap": "its earlier work had not ended; to choose, write `overlap`",
+    "downtime": "the platform was down; to choose, write `catch_up`",
+}
+_log = logging.getLogger("aip.stranded")
+
+
+class Stranded(msgspec.Struct, frozen=True, omit_defaults=True):
+    """One piece of stranded work. `about` and `cause` are free of users' data, so logs and notifications may have them."""
+
+    id: str
+    kind: Kind
+    project: str
+    about: str  # The name of the plan, the schedule, or the agent and its capability.
+    cause: str  # An error's code, or a cause of `Dropped`.
+    since_s: float
+    person: str = ""
+    run: str = ""
+    plan: str = ""
+    message: str = ""  # The id of the timer.
+    name: str = ""  # The key of the timer, or the name of the schedule.
+    agent: str = ""  # The short address of the agent, with its key.
+    capability: str = ""
+    says: str = ""  # The arguments of the call as JSON, with a mark if they are cut.
+    key: str = ""  # The idempotency key of the call.
+    owners: tuple[str, ...] = ()  # The owners of the conversations that the work belongs to.
+    dropped: Dropped | None = None
+    tasks: tuple[str, ...] = ()  # The tasks from which the run would go on.
+    not_undone: tuple[str, ...] = ()  # The tasks whose compensations or clean-ups have failed.
+
+    @property
+    def occasion(self) -> float:
+        """A number that changes when the work is to be announced again."""
+        return self.dropped.at_s // AGAIN_S if self.dropped else self.since_s
+
+    def text(self) -> str:
+        if self.kind == "failed_run":
+            left = (
+                f" It could not undo {', '.join(self.not_undone)}: undo that by hand."
+                if self.not_undone
+                else ""
+            )
+            return f"A run of {self.about} has failed ({self.cause}).{left}"
+        if self.dropped is None:
+            return f"A call of {self.about} has acted, and was then cut off ({self.cause})."
+        count, times = self.dropped.count, self.dropped.times
+        what = "1 planned time" if count == 1 else f"{count:,} planned times"
+        text = f"{'More than ' * self.dropped.has_more}{what} of {self.about} did not run, the latest at {stamp(times[-1])}"
+        is_cut = count > len(times) or self.dropped.has_more
+        cut = f" Only the latest {len(times)} can be continued." if is_cut else ""
+        return f"{text} ({_CAUSES.get(self.cause, self.cause)}).{cut}"
+
+    def audited(self, action: Action, by: str) -> dict[str, Any]:
+        """Return the detail of the audit entry `stranded.decided`."""
+        detail = {"act": action, "by": by, "kind": self.kind, "about": self.about, "run": self.run}
+        detail |= {"tenant": self.project} if self.project else {}
+        return detail | ({"count": self.dropped.count} if self.dropped else {})
+
+
+def announce(work: Stranded, before: Dropped | None = None) -> None:
+    """Log work that has just been stranded. `before` has the times that its timer or schedule had dropped earlier."""
+    if before is None or before.at_s // AGAIN_S != work.occasion:
+        facts = {"text": work.text(), "id": work.id}
+        _log.warning("%(text)s Run `aip stranded continue %(id)s`, or `aip stranded dismiss %(id)s`.", facts)
+
+
+def id_of_times(*about: object) -> str:
+    return "t-" + hashlib.sha256(repr(about).encode()).hexdigest()[:16]
+
+
+def page(listed: Iterable[Stranded], project: str | None, id: str, after: str) -> list[Stranded]:
+    """Return the first `PAGE_MAX` pieces of work whose ids sort after `after`. A `project` of None means all projects."""
+    fitting = (
+        work for work in listed if project in (None, work.project) and id in ("", work.id) and work.id > after
+    )
+    return heapq.nsmallest(PAGE_MAX, fitting, key=lambda work: work.id)
+
+
+def kinds_of(wanted: Iterable[str]) -> tuple[str, ...]:
+    """Return the kinds that a person asks for, or all if `wanted` is empty. Raises `UsageError`."""
+    kinds = (wanted,) if isinstance(wanted, str) else tuple(wanted)
+    for kind in (kind for kind in kinds if kind not in KINDS):
+        raise UsageError(f"stranded work has no kind {kind!r:.40}", hint=f"use one of {', '.join(KINDS)}")
+    return kinds or KINDS
+
+
+def named(listed: Iterable[Stranded], id: str) -> Stranded:
+    """Return the work with this id. Raises `NotFound`."""
+    for work in listed:
+        if work.id == id:
+            return work
+    raise not_stranded(id)
+
+
+def not_stranded(id: str) -> NotFound:
+    return NotFound(
+        f"there is no stranded work {id[:80]!r}: it was continued or dismissed, or does not exist",
+        hint="see `aip stranded list`",
+    )

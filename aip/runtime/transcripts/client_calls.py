@@ -1,0 +1,157 @@
+"""Keeps account of the calls of clients that act, so that none is left half done in silence (semantics Q28).
+
+A message has the broker to repeat it, and a task has its run. A call has only its client, which may die or give up. So the
+agent's cell records the call before its first act or call (`turns/client_call.py`), and the record is deleted when the call ends.
+
+    the call                                   its record
+    acts, itself or in an agent that it calls  gets `has_acted`
+    returns, or raises an error of its own     is deleted: the client has the outcome
+    is cut off, or its cell dies               gets a `cause` and `lists_at_s`, until which the client may repeat the call
+    has to wait                                the same, but the broker deletes it once it has taken the call over
+    is repeated under its key                  is replaced, and keeps `has_acted`
+    is not repeated by `lists_at_s`            is listed as abandoned (`stranded.py`) if the call has acted, and else deleted
+
+The records lie in the journal of steps, which is synced before any effect begins, and which erasure and compaction cover.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections.abc import Container, Iterator
+from typing import Any, Protocol
+
+import msgspec
+from msgspec.structs import replace
+
+from ...base.ids import base_type, served_parts
+from ...errors import AgentLost, AIPError
+from .. import codec
+from ..guard.conversations import conversation_owner
+from ..new_message import NewMessage
+from ..stranded import KEPT_S, Stranded
+
+GRACE_S = 5.0  # How long a client has to repeat a call that was cut off, or to hand one over that waits.
+QUESTION_GRACE_S = 3_600.0  # The same for a call that has asked its client a question.
+OVERDUE_S = 60.0  # A call that has not reported its end so long after its deadline counts as cut off.
+PAYLOAD_BYTES_MAX = (
+    2**20
+)  # The arguments of a larger call are not recorded, so only its client can repeat it.
+SAYS_CHARS_MAX = 2_000
+
+
+class ClientCall(msgspec.Struct, frozen=True, array_like=True, tag="c"):
+    """The latest attempt at a client's call. `message` is the durable message that would continue it."""
+
+    id: str
+    attempt: str  # The id of the attempt's envelope.
+    message: NewMessage
+    agent: str  # The address under which the agent runs.
+    person: str
+    run: str
+    holder: str  # The cell and its generation, as `NAME#NUMBER`.
+    since_s: float
+    until_s: float
+    answers: bytes = b""
+    transcript: str = ""  # The id of the recorded steps, which are kept as long as this record.
+    refusal: str = ""  # Why no message can continue the call, if none can.
+    has_acted: bool = False
+    cause: str = ""
+    lists_at_s: float = 0.0
+    is_listed: bool = False
+
+    def stranded(self) -> Stranded:
+        message, key = self.message, self.message.recipient.partition("/")[2]
+        keys, name = served_parts(self.agent)[2], base_type(message.recipient)
+        try:
+            says = msgspec.json.encode(codec.decode(message.payload)).decode() if message.payload else ""
+        except (AIPError, TypeError, ValueError, RecursionError):
+            says = ""
+        return Stranded(
+            self.id,
+            "abandoned",
+            message.tenant,
+            f"{name}.{message.capability}",
+            self.cause,
+            self.since_s,
+            person=self.person if message.credential else "",
+            run=self.run,
+            agent=f"{name}/{keys[0] if keys else key}",
+            capability=message.capability,
+            says=says
+            if len(says) <= SAYS_CHARS_MAX
+            else f"{says[:SAYS_CHARS_MAX]}… ({len(says):,} characters)",
+            key=message.work,
+            owners=tuple(filter(None, [conversation_owner(self.agent)])),
+        )
+
+
+class CallActed(msgspec.Struct, frozen=True, array_like=True, tag="k"):
+    attempt: str
+
+
+class CallEnded(msgspec.Struct, frozen=True, array_like=True, tag="x"):
+    """The end of an attempt. With a `cause`, the attempt was cut off, and its client has until `lists_at_s` to repeat it."""
+
+    attempt: str
+    cause: str = ""
+    lists_at_s: float = 0.0
+
+
+class CallListed(msgspec.Struct, frozen=True, array_like=True, tag="l"):
+    attempt: str
+
+
+CallRecord = ClientCall | CallActed | CallEnded | CallListed
+
+
+class CallRecorder(Protocol):
+    def record_call(self, record: CallRecord) -> asyncio.Future[Any]:
+        """Journal a record, in call order. The future completes once it survives `kill -9`."""
+
+
+def call_id(message: NewMessage, public: str) -> str:
+    """Return the id that all attempts at a call share. `public` is its recipient's address as `AddressBook.public` gives it."""
+    to = base_type(public), public.partition("/")[2]
+    about = message.tenant, message.sender, message.work, to, message.capability, message.payload
+    return "c-" + hashlib.sha256(msgspec.msgpack.encode(about)).hexdigest()[:20]
+
+
+class ClientCalls:
+    def __init__(self, calls: dict[str, ClientCall] | None = None) -> None:
+        self.by_id = calls or {}
+        self._ids = {call.attempt: id for id, call in self.by_id.items()}
+
+    def of_attempt(self, attempt: str) -> ClientCall | None:
+        return self.by_id.get(self._ids.get(attempt, ""))
+
+    def apply(self, record: CallRecord) -> None:
+        if isinstance(record, ClientCall):
+            if earlier := self.by_id.get(record.id):
+                del self._ids[earlier.attempt]
+                record = replace(
+                    record, since_s=earlier.since_s, has_acted=record.has_acted or earlier.has_acted
+                )
+            self.by_id[record.id], self._ids[record.attempt] = record, record.id
+        elif (call := self.of_attempt(record.attempt)) is None:
+            return  # A later attempt has replaced this one.
+        elif isinstance(record, CallActed):
+            self.by_id[call.id] = replace(call, has_acted=True)
+        elif isinstance(record, CallListed):
+            self.by_id[call.id] = replace(call, is_listed=True)
+        elif record.cause:
+            self.by_id[call.id] = replace(call, cause=record.cause, lists_at_s=record.lists_at_s)
+        else:
+            del self.by_id[call.id], self._ids[call.attempt]
+
+    def review(self, now: float, lost: Container[str]) -> Iterator[CallRecord]:
+        """Yield the records that are due. `lost` has the attempts whose cells have ended."""
+        for call in self.by_id.values():
+            if call.is_listed:
+                if now >= call.lists_at_s + KEPT_S:
+                    yield CallEnded(call.attempt)
+            elif call.cause:
+                if now >= call.lists_at_s:
+                    yield CallListed(call.attempt) if call.has_acted else CallEnded(call.attempt)
+            elif now > call.until_s + OVERDUE_S or call.attempt in lost:
+                yield CallEnded(call.attempt, AgentLost.code, now + GRACE_S)

@@ -1,0 +1,125 @@
+"""Records a client's call in the shard before it acts, and reports its end (`transcripts/client_calls.py`).
+
+A call that neither acts nor calls another agent records nothing. Nor does the call of an effect, whose doubt is listed instead.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import Any, cast
+
+import msgspec
+
+from ...base.ids import CALLER, pool_of, sender_of
+from ...errors import AIPError, InputNeeded
+from ..durable.attempt_bounds import state_after
+from ..envelope import WAITED_S_MAX, Kind
+from ..guard.authority import Authority
+from ..guard.sessions import RELAYED
+from ..outages import outside_cause
+from ..transcripts.client_calls import (
+    GRACE_S,
+    PAYLOAD_BYTES_MAX,
+    QUESTION_GRACE_S,
+    CallActed,
+    CallEnded,
+    CallRecorder,
+    ClientCall,
+    call_id,
+)
+from .turn import CellTurn, PartTurn
+
+LABEL = "aip:call"  # Names the attempt at a client's call, in the calls that it makes.
+# Work with one of these labels has a message, a task, another agent or a purchase behind it.
+_OF_OTHERS = frozenset(("message", "attempt", "offer", RELAYED, CALLER, LABEL))
+
+
+async def before_call(turn: CellTurn) -> None:
+    """Record the client's call that `turn` handles, if it handles one, so that the agents which it calls can mark it."""
+    if turn.may_record_call and (recorded := _recorded(turn, has_acted=False)) is not None:
+        if LABEL not in turn.labels:
+            # The label of approvals must stay last.
+            labels, label = turn.envelope.labels, (LABEL, _whole(turn).envelope.id)
+            turn.envelope = msgspec.structs.replace(turn.envelope, labels=(*labels[:-1], label, *labels[-1:]))
+        await asyncio.shield(recorded)
+    turn.may_record_call = False
+
+
+async def before_act(turn: CellTurn) -> None:
+    """Mark the client's call that has led to this turn, if one has, as having acted."""
+    if not turn.envelope.chain and (recorded := _recorded(turn, has_acted=True)) is not None:
+        await asyncio.shield(recorded)
+        attempt = _whole(turn).envelope.id
+    else:
+        attempt = turn.labels.get(LABEL, "")
+    if attempt and turn.cell.steps is not None:
+        await asyncio.shield(cast(CallRecorder, turn.cell.steps).record_call(CallActed(attempt)))
+
+
+async def report_end(turn: CellTurn, error: AIPError | None) -> None:
+    """Report how the turn's recorded call has ended. This precedes the answer, after which the client may stop the platform."""
+    ended = CallEnded(turn.envelope.id)
+    if error is not None and (state_after(error) != "failed" or outside_cause(error)):
+        grace_s = QUESTION_GRACE_S if isinstance(error, InputNeeded) else GRACE_S
+        ended = CallEnded(ended.attempt, error.code, turn.cell.clock() + grace_s)
+    turn.client_call = False
+    with suppress(AIPError):  # The call is then listed after its deadline, which loses nothing.
+        await asyncio.shield(cast(CallRecorder, turn.cell.steps).record_call(ended))
+
+
+def _whole(turn: CellTurn) -> CellTurn:
+    return turn.whole if isinstance(turn, PartTurn) else turn
+
+
+def _recorded(part: CellTurn, *, has_acted: bool) -> asyncio.Future[Any] | None:
+    """Return the write of the turn's record, and begin it if necessary. Return None if the turn handles no client's call."""
+    turn = _whole(part)
+    if turn.client_call is None and turn.running is not None:
+        call = _call_of(turn, has_acted)
+        turn.client_call = call is not None and cast(CallRecorder, turn.cell.steps).record_call(call)
+    return turn.client_call or None
+
+
+def _call_of(turn: CellTurn, has_acted: bool) -> ClientCall | None:
+    cell, envelope, labels = turn.cell, turn.envelope, turn.labels
+    is_direct = envelope.sender.startswith("client/")
+    if (
+        not (is_direct or (envelope.sender.startswith("run/") and "task" in labels))
+        or envelope.kind == Kind.TELL
+        or not _OF_OTHERS.isdisjoint(labels)
+        or (turn.running is not None and turn.running.effect)
+        or not (hasattr(cell.steps, "record_call") and pool_of(cell.name))
+    ):
+        return None
+    person, public = cell.services.acting_for(envelope), cell.locator.addresses.public(turn.agent)
+    # A service adds its own run, budget and labels again when it forwards the message.
+    authority = Authority.of(envelope)
+    if not is_direct:
+        authority = Authority(envelope.tenant, envelope.credential, session=envelope.conversation)
+    message = authority.message(
+        sender_of(person), public, turn.sent, envelope.capability, "", work=turn.idempotency_key
+    )
+    id, refusal = call_id(message, public), ""
+    if len(turn.sent) > PAYLOAD_BYTES_MAX:
+        message, refusal = (
+            msgspec.structs.replace(message, payload=b""),
+            "its arguments were too large to record",
+        )
+    elif turn.recorder is None and not (turn.is_explicit and envelope.idempotency_key and turn.is_authors):
+        refusal = "it has no record of what it has done, and would do that again"
+    return ClientCall(
+        id,
+        envelope.id,
+        message,
+        turn.agent,
+        person,
+        turn.run,
+        f"{cell.name}#{cell.locator.generation(cell.name)}",
+        turn.started,
+        max(envelope.deadline, envelope.deadline_max) or turn.started + WAITED_S_MAX,
+        envelope.answers,
+        getattr(turn.recorder, "id", ""),
+        refusal,
+        has_acted,
+    )
