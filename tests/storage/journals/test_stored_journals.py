@@ -190,6 +190,8 @@ def test_stored_orchestrator_declarations_are_read(folder: Path) -> None:
     if told.has_filed_keys:
         assert (told.removal, told.to_forget) == (declarations.Removal("user:ada", None, ("r-0",)), {"r-4"})
     assert told.has_filed_keys == (folder.name >= "root-4")
+    assert list(told.failed) == ["r-1"] * (folder.name >= "root-6")
+    assert bool(told.schedules["daily"].progress.dropped) == (folder.name >= "root-6")
 
 
 @pytest.mark.parametrize("folder", of("registry"))
@@ -251,6 +253,8 @@ def test_stored_step_log_is_read(folder: Path) -> None:
     (log,) = table.logs.values()
     assert (log.work.id, log.work.person, log.attempt, log.started_s) == ("w-2", "user:ada", 2, 1_000.0)
     assert (log.entries, log.parts) == ([b"first", b"second"], ["a" * 64])
+    calls = [(call.message.work, call.has_acted, call.is_listed) for call in table.calls.by_id.values()]
+    assert calls == [("order-1", True, True)] * (folder.name >= "steps-9")
 
 
 @pytest.mark.parametrize("folder", of("memory"))
@@ -336,6 +340,13 @@ def test_stored_message_journal_is_read(folder: Path) -> None:
         assert [states.pop(id) for id in ("m-6", "m-7", "m-8")] == ["held", "accepted", "scheduled"]
         assert [grant.by for grant in held.get("m-7")[1].approved] == ["user:ada", "role:editor"]
         assert held.next_due() == (87_422.0, "m-8")
+    if states.pop("m-16", None):
+        timer = held.get("m-16")[1]
+        assert (list(held.dropping), timer.dropped.times) == (["m-16"], (90_010.0, 90_020.0))
+        assert (states.pop(timer.last), held.get(timer.last)[0].planned) == (
+            "accepted",
+            "1970-01-02T01:00:30+00:00",
+        )
     if states.pop("m-14", None):
         assert held.get("m-14")[0].opens_turn
         assert (states.pop("m-15"), list(held.spoken)) == ("done", ["m-15"])

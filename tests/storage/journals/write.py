@@ -43,7 +43,7 @@ from aip.identity.reputation import Beta, Evidence, Factor
 from aip.memory import contents
 from aip.memory.contents import Contents
 from aip.memory.items import Item, Relation
-from aip.messaging import Message, Messages, Webhook, approvals, messages, restored
+from aip.messaging import Message, Messages, Webhook, approvals, messages, restored, timers
 from aip.messaging.chats import Chat, Output, Turn, given_turns
 from aip.messaging.topics import Subscription
 from aip.messaging.turn_log import Event
@@ -63,12 +63,14 @@ from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.log import Journal
 from aip.runtime.journal.records import Form, Record
 from aip.runtime.journal.state_journal import JournaledState, replay
-from aip.runtime.new_message import Timer
+from aip.runtime.new_message import NewMessage, Timer
+from aip.runtime.planned_times import Dropped
 from aip.runtime.ports import Act, Attempted
 from aip.runtime.spending import Charge
 from aip.runtime.state import checkpoint, checkpoint_records, passivated_agents
 from aip.runtime.state.checkpoint import CheckpointTable
-from aip.runtime.transcripts import step_log
+from aip.runtime.stranded import Stranded
+from aip.runtime.transcripts import client_calls, step_log
 from aip.runtime.waits import WaitRequest
 
 HERE = Path(__file__).parent
@@ -170,14 +172,34 @@ def root(journal: Journal) -> None:
     journal.append(Kind.SUCCESSOR, encode(("clerk@3f2a9c01d2e4", ["clerk@000000000000"])))
     for one in (schedule, msgspec.structs.replace(schedule, name="weekly")):
         journal.append(21, encode(one))
-    journal.append(22, encode(("daily", ScheduleState(1_500.0, last_run="r-2", started=1))))
+    journal.append(
+        22,
+        encode(
+            (
+                "daily",
+                ScheduleState(
+                    1_500.0,
+                    last_run="r-2",
+                    started=1,
+                    dropped=Dropped(1_400.0, 1_400.0, 1, (1_300.0,), "overlap"),
+                ),
+            )
+        ),
+    )
     journal.append(23, b"weekly")
     journal.append(Kind.RUN, encode(RunRecord("r-0", "key of r-0", 900.0)))
     journal.append(Kind.RUN_ENDED, b"r-0")
     journal.append(Kind.KEYS_FILED, encode(["key of r-0"]))
     journal.append(Kind.TO_FORGET, encode(["r-4", "r-5"]))
     journal.append(Kind.REMOVAL, encode(declarations.Removal("user:ada", None, ("r-0",))))
+    journal.append(
+        Kind.RUN_FAILED, encode(Stranded("r-1", "failed_run", "", "letters", "agent", 1_100.0, run="r-1"))
+    )
     take_snapshot(journal, Declarations())
+    journal.append(
+        Kind.RUN_FAILED, encode(Stranded("r-6", "failed_run", "", "letters", "agent", 1_200.0, run="r-6"))
+    )
+    journal.append(Kind.RUN_UNLISTED, b"r-6")
     journal.append(Kind.FORGOTTEN, encode(["r-5"]))
     journal.append(Kind.CODE_REMOVED, encode((["clerk@111111111111"], ["111111111111"])))
     journal.append(Kind.TERM, (2).to_bytes(8, "big"))
@@ -295,7 +317,18 @@ def steps(journal: Journal) -> None:
     for id in ("w-1", "w-2"):
         work = step_log.Work(id=id, agent="clerk@000000000000/ada", capability="pay", person="user:ada")
         keep(table.decide_open(work, None, 1_000.0), step_log.EntryRecord(id, b"first", "running", 1_001.0))
+    message = NewMessage("client/ada", work.agent, b"\x80", "pay", work="order-1")
+    keep(
+        client_calls.ClientCall(
+            "c-1", "a-1", message, work.agent, "user:ada", "", "cell-a-0#1", 1_000.0, 1_060.0
+        )
+    )
     journal.snapshot(table.snapshot())
+    keep(
+        client_calls.CallActed("a-1"),
+        client_calls.CallEnded("a-1", "undelivered", 1_005.0),
+        client_calls.CallListed("a-1"),
+    )
     keep(step_log.FiledRecord("w-1"), table.decide_open(work, None, 1_002.0))
     keep(step_log.PartRecord("w-2", "a" * 64), step_log.EntryRecord("w-2", b"second", "running", 1_003.0))
 
@@ -406,6 +439,10 @@ def letters(journal: Journal) -> None:
     )
     keep(held.begin("m-15", 1_034.0))
     keep(held.done("m-15", b"", 1_035.0))
+    keep(
+        *held.accept(Message("m-16", to, to, "collect", b"\x80", 90_000.0, timer=Timer("rent", every_s=10.0)))
+    )
+    keep(*timers.go_off(held, "m-16", 90_035.0, rng))
 
 
 def strangers(journal: Journal) -> None:
