@@ -13,12 +13,13 @@ import msgspec
 import pytest
 from ray_kit import kill9, pids, until
 
-from aip.actors.records.declarations import FORM, Declarations
+from aip.actors.records.declarations import FORM, Declarations, Kind
 from aip.actors.records.run_spec import RunSpec
 from aip.actors.root.schedules import Schedules
 from aip.errors import NotFound, UsageError
 from aip.governance.projects import QuotaExceeded
 from aip.orchestration.schedules import CatchUp, Overlap, Schedule
+from aip.orchestration.triggers import CronTrigger
 from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.records import Record
 from aip.runtime.journal.state_journal import StateJournal
@@ -204,6 +205,61 @@ async def test_a_root_that_dies_at_any_step_runs_every_time_once(tmp_path, death
     assert shown["missed"] == shown["skipped"] == 0
     assert len(runs) == len(set(runs.values())) == shown["started"] >= 9
     assert sorted(shown["running"]) == sorted(runs.values())
+
+
+@pytest.mark.parametrize(
+    ("written", "at_first", "in_all"),
+    [
+        ({}, 1, 5),
+        ({"catch_up": "all"}, 5, 5),
+        ({"catch_up": "all", "overlap": "queue"}, 1, 5),
+        ({"catch_up": "one"}, 1, 1),
+    ],
+)
+async def test_a_cron_trigger_obeys_overlap_and_catch_up_and_its_dropped_times_run_once(
+    tmp_path, written, at_first, in_all
+):
+    sent, ended, declared = [], set(), Declarations()
+
+    async def trigger(project, plan, name, event, cause):
+        sent.append(event["id"])
+        return f"m-{event['id']}"
+
+    async def message(id):
+        return {"ended_at": 1.0 if id.removeprefix("m-") in ended else None}
+
+    async def nothing():
+        pass
+
+    def write(kind, payload):
+        declared.apply(Record(0, 0, kind, payload))
+
+    handlers = {
+        "submit": None,
+        "is_active": None,
+        "note": lambda *_: None,
+        "trigger": trigger,
+        "message": message,
+    }
+    timetable = Schedules(Home(tmp_path), declared.schedules, write, nothing, **handlers)
+    times = CronTrigger.of({"name": "tick", "cron": "0 0 1 1 *", **written}).schedule()
+    past = {
+        "created_at": datetime(2020, 6, 1, tzinfo=UTC).timestamp(),
+        "ends_at": datetime(2025, 6, 1, tzinfo=UTC).timestamp(),
+    }
+    write(Kind.SCHEDULE, msgspec.msgpack.encode(msgspec.structs.replace(times, trigger="tick", **past)))
+    entry = declared.schedules["tick"]
+    for _ in range(2):
+        await timetable._serve(entry)
+    assert len(sent) == at_first
+    assert [work.dropped.count for work in timetable.stranded()] == ([] if written else [4])
+
+    await timetable.end_dropped("tick", "continue", nothing)
+    for _ in range(5):
+        ended.update(sent)
+        await timetable._serve(entry)
+    assert sorted(sent) == [f"{year}-01-01T00:00:00Z" for year in range(2026 - in_all, 2026)]
+    assert timetable.stranded() == []
 
 
 async def test_only_a_schedule_with_a_time_to_come_keeps_the_platform_up(tmp_path):

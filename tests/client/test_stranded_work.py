@@ -1,0 +1,362 @@
+"""Stranded work in an application: which calls are listed, who learns of them, and what continuing does (Q27, Q28)."""
+
+import itertools
+import json
+import logging
+import runpy
+import shutil
+import sys
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from datetime import datetime
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from pathlib import Path
+
+import pytest
+from children_kit import until
+from click.testing import CliRunner
+from starlette.testclient import TestClient
+
+import aip
+from aip import secret
+from aip.actors.base.host import EMBEDDED
+from aip.actors.records.declarations import Declarations, Kind
+from aip.cli.framework.session import Session
+from aip.cli.main import aip as command_line
+from aip.errors import AIPError, NotFound, Sleeping, UsageError
+from aip.gateway.on_demand import OnDemand
+from aip.storage.settings import Home
+
+APP = Path(__file__).parent / "stranded_app"
+ACTS = list(runpy.run_path(str(APP / "stranded_shop.py"))["ACTS"])
+READS = ("read", "nothing")
+AGENTS = {"clerk": {"use": "stranded_shop:Clerk"}, "bank": {"use": "stranded_shop:Bank"}}
+NEVER = "0 2 29 2 *"
+_numbers = itertools.count()
+
+
+class Receiver(BaseHTTPRequestHandler):
+    def do_POST(self):
+        self.server.heard.append(json.loads(self.rfile.read(int(self.headers["content-length"]))))
+        self.send_response(200)
+        self.end_headers()
+
+    def log_message(self, *_):
+        pass
+
+
+class Shop(logging.Handler):
+    def __init__(self, root):
+        super().__init__(logging.WARNING)
+        self.data, self.folder, self.home = root / "data", root / "app", Home(root / "home")
+        self.warnings, self.heard = [], []
+
+    def emit(self, record):
+        self.warnings.append(record.getMessage())
+
+    def plan(self, name, **keys):
+        plan = {"apiVersion": "aip/v2", "kind": "Plan", "metadata": {"name": name}, "agents": AGENTS}
+        (path := self.folder / f"{name}.yaml").write_text(json.dumps(plan | keys))
+        return path
+
+    def ledger(self, order):
+        path = self.data / order
+        return path.read_text().splitlines() if path.exists() else []
+
+    def open(self, order):
+        (self.data / f"{order}.open").touch()
+
+    def call(self, capability, act="effect", end="outage", order="", **options):
+        order = order or f"order-{next(_numbers)}"
+        with suppress(AIPError):
+            self.platform.call(
+                f"shop.clerk/{order}", capability, {"order": order, "act": act, "end": end}, **options
+            )
+        return order
+
+    def calls(self):
+        return {row["arguments"]["order"]: row for row in self.platform.stranded_work(kinds=["abandoned"])}
+
+    def settled(self):
+        """Return the listed calls once all that were cut off before now have been listed or deleted."""
+        last = self.call("plain")
+        return until(lambda: last in (calls := self.calls()) and calls)
+
+    def done(self, ended):
+        for id in ended["continues"]:
+            until(lambda: self.platform.message(id)["ended_at"])  # noqa: B023 - `until` returns before the next round
+            assert self.platform.message(id)["error"] is None
+
+    def typed(self, *words, exit_code=0):
+        done = CliRunner().invoke(command_line, [*map(str, words)], obj=Session(home=self.home))
+        assert done.exit_code == exit_code, done.output
+        return done.stderr if exit_code else done.stdout
+
+
+@pytest.fixture(scope="module")
+def shop(tmp_path_factory):
+    shop = Shop(tmp_path_factory.mktemp("stranded"))
+    shutil.copytree(APP, shop.folder)
+    shop.data.mkdir()
+    shop.home.make()
+    server = HTTPServer(("127.0.0.1", 0), Receiver)
+    server.heard = shop.heard
+    threading.Thread(target=server.serve_forever, daemon=True).start()
+    secret.keep_in_file("HOOK", "a shared secret of twenty-four bytes", shop.home)
+    hook = {"webhook": {"url": f"http://127.0.0.1:{server.server_port}/", "secret": "secret:HOOK"}}
+    receivers = {"staff": hook | {"events": ["failed"], "per_minute": 1_000}}
+    (shop.home.root / "aip.yaml").write_text(json.dumps({"notify": {"receivers": receivers}}))
+    stamp = {"agent": "clerk", "capability": "stamp", "with": {"order": "scheduled"}}
+    shop.plan("inner", tasks={"stamp": stamp})
+    shop.plan("nightly", tasks={"stamp": stamp, "inner": {"plan": "inner.yaml"}})
+    times = {"cron": NEVER, "timezone": "Asia/Tokyo"}
+    trigger = times | {"agent": "clerk", "capability": "stamp_and_pass_on", "with": {"order": "triggered"}}
+    plan = shop.plan(
+        "shop", schedules={"nightly": times | {"plan": "nightly.yaml"}}, triggers={"tick": trigger}
+    )
+    logging.getLogger("aip.stranded").addHandler(shop)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("STRANDED_DATA", str(shop.data))
+        patch.setattr(sys, "path", [*sys.path])
+        patch.setattr("aip.client.embedded.application.EARLIER_TOOLS", [])
+        with aip.embed(plan, home=shop.home.root) as shop.platform:
+            yield shop
+    logging.getLogger("aip.stranded").removeHandler(shop)
+    sys.modules.pop("stranded_shop", None)
+    server.shutdown()
+    server.server_close()
+
+
+def kill(shop, prefix):
+    host = EMBEDDED[shop.platform.record.platform_id]
+    for name in [name for name in host._hosted if name.startswith(prefix)]:
+        host.kill_unadopted(name)
+
+
+@pytest.mark.parametrize("end", ["crash", "outage", "raises"])
+def test_a_call_is_listed_if_it_has_acted_and_was_cut_off_and_then_goes_on_once(shop, end):
+    cases = {f"{end}-{next(_numbers)}": case for case in itertools.product(("plain", "durable"), ACTS)}
+    with ThreadPoolExecutor(len(cases)) as clients:
+        for order, (capability, act) in cases.items():
+            clients.submit(shop.call, capability, act, end, order, timeout_s=300)
+        # A message or a tell arrives on its own, and must not be cut off too.
+        sent = [order for order, (_, act) in cases.items() if act in ("send", "tell")]
+        until(lambda: all("reached" in shop.ledger(order) for order in cases))
+        until(
+            lambda: (
+                all("first" in shop.ledger(order) for order in sent) and not shop.platform.messages("working")
+            )
+        )
+        if end == "crash":
+            kill(shop, "cell-")
+    expected = {order for order, (_, act) in cases.items() if act not in READS and end != "raises"}
+    until(lambda: expected <= shop.calls().keys())
+    listed = shop.settled()
+    assert {cases[order] for order in listed.keys() & cases.keys()} == {cases[order] for order in expected}
+
+    for order in expected:
+        shop.open(order)
+        shop.done(shop.platform.continue_work(listed[order]["id"]))
+        is_update = cases[order][1] == "update"
+        paid = [line.split()[0] for line in shop.ledger(order) if line != "reached"]
+        assert (cases[order], paid) == (cases[order], ["last"] if is_update else ["first", "last"])
+        assert shop.platform.call(f"shop.clerk/{order}", "entries") == is_update
+    assert not shop.calls().keys() & cases.keys()
+
+
+def test_a_call_that_has_ended_waits_or_is_repeated_is_not_listed(shop):
+    shop.open(ended := "ended")
+    shop.call("durable", order=ended)
+    with pytest.raises(Sleeping):
+        shop.platform.call("shop.clerk/waits", "sleep", {"order": "waits"})
+    repeated = {kind: shop.call(kind, idempotency_key=kind) for kind in ("plain", "durable")}
+    timed_out = shop.call("durable", end="hangs", timeout_s=5)
+    listed = shop.settled()
+    assert {ended, "waits"}.isdisjoint(listed)
+    assert listed[timed_out]["cause"].startswith("undelivered.")
+
+    for kind, order in repeated.items():
+        assert listed[order]["key"] == kind
+        shop.open(order)
+        shop.call(kind, order=order, idempotency_key=kind)
+        assert order not in shop.calls()
+        with pytest.raises(NotFound, match="no stranded work"):
+            shop.platform.continue_work(listed[order]["id"])
+
+
+def test_a_failed_run_is_listed_until_it_goes_on_and_its_child_is_not(shop):
+    task = {"agent": "clerk", "capability": "settle", "with": {"order": "batch"}, "retry": {"attempts": 1}}
+    shop.plan("child", tasks={"settle": task})
+    run = shop.platform.submit(shop.plan("parent", tasks={"child": {"plan": "child.yaml"}}), {})
+    (row,) = until(lambda: shop.platform.stranded_work(kinds=["failed_run"]))
+    assert (row["id"], row["plan"], row["task"]) == (run, "parent", "child")
+    assert run in shop.typed("approve")
+
+    shop.platform.continue_work(run)
+    until(
+        lambda: (
+            (rows := shop.platform.stranded_work(kinds=["failed_run"]))
+            and rows[0]["since_s"] > row["since_s"]
+        )
+    )
+    shop.open("batch")
+    shop.platform.continue_work(run)
+    assert shop.platform.stranded_work(kinds=["failed_run"]) == []
+    shop.platform.result(run)
+    assert shop.ledger("batch") == ["first", "last"]
+
+
+def test_a_run_that_is_dismissed_or_has_failed_under_an_earlier_release_stays_unlisted(shop, monkeypatch):
+    task = {"agent": "clerk", "capability": "settle", "with": {"order": "old"}, "retry": {"attempts": 1}}
+    plan, platform = shop.plan("old", tasks={"settle": task}), shop.platform
+    dismissed = platform.submit(plan, {})
+    until(lambda: platform.stranded_work(kinds=["failed_run"]))
+    assert "is dismissed" in shop.typed("stranded", "dismiss", dismissed)
+    with monkeypatch.context() as earlier_release:
+        apply = Declarations.apply
+        earlier_release.setattr(
+            Declarations, "apply", lambda *both: both[1].kind == Kind.RUN_FAILED or apply(*both)
+        )
+        old = platform.submit(plan, {})
+        until(lambda: any(old in text for text in shop.warnings))
+
+    def is_active(run):
+        return run in platform.get(platform.orchestrator.status())["active_runs"]
+
+    for run in (dismissed, old):
+        until(lambda: not is_active(run))  # noqa: B023 - `until` returns before the next round
+        with pytest.raises(AIPError):
+            platform._act(
+                run, "retry", "ada", task="no-such-task"
+            )  # This wakes the run, which then reports its end again.
+        until(lambda: not is_active(run))  # noqa: B023
+    assert platform.stranded_work(kinds=["failed_run"]) == []
+
+
+def test_a_compensation_that_fails_is_named_and_the_run_is_not_continued(shop):
+    undo = {"agent": "clerk", "capability": "settle", "with": {"order": "undo"}, "retry": {"attempts": 1}}
+    book = {"agent": "bank", "capability": "pay", "with": {"order": "booked"}, "compensate": undo}
+    plan = shop.plan("saga", tasks={"book": book, "ask": {"needs": ["book"], "gate": {"question": "Go on?"}}})
+    run = shop.platform.submit(plan, {})
+    until(lambda: shop.platform.run(run)["gates"])
+    shop.platform.cancel(run)
+    (row,) = until(lambda: shop.platform.stranded_work(kinds=["failed_run"]))
+    assert (row["not_undone"], "undo that by hand" in row["question"]) == (["book"], True)
+    with pytest.raises(UsageError, match="cannot continue"):
+        shop.platform.continue_work(run)
+    shop.platform.dismiss_work(run)
+    assert shop.ledger("booked") == ["first"]
+
+
+def test_each_kind_reaches_the_log_the_receivers_the_metric_and_staff(shop):
+    platform, order = shop.platform, shop.call("durable", order="told")
+    task = {"agent": "clerk", "capability": "settle", "with": {"order": "told-run"}, "retry": {"attempts": 1}}
+    run = platform.submit(shop.plan("told", tasks={"settle": task}), {})
+    timer = platform.call("shop.clerk/tenant", "set_timer", {"order": "told-timer"})
+    (dropped,) = until(lambda: platform.stranded_work(kinds=["dropped"]))
+    platform.cancel_message(timer)
+    assert (dropped["agent"], dropped["name"], dropped["cause"]) == ("clerk/tenant", "told-timer", "overlap")
+    ids = {"abandoned": until(lambda: shop.calls().get(order))["id"], "failed_run": run}
+    ids["dropped"] = dropped["id"]
+
+    def heard():
+        return {event["data"].get("id"): event["type"].rpartition(".")[2] for event in shop.heard}
+
+    until(lambda: all(heard().get(id) == kind for kind, id in ids.items()))
+    assert all(
+        sum(f"aip stranded continue {id}" in text for text in shop.warnings) == 1
+        for id in (run, ids["abandoned"])
+    )
+    assert any(dropped["id"] in text for text in shop.warnings)
+    assert not any(
+        word in json.dumps([shop.heard, shop.warnings]) for word in ("tenant", "told-timer", "outage")
+    )
+    assert {*ids.values()} <= {row["id"] for row in platform.approvals(failed=True)}
+    assert {*ids.values()}.isdisjoint(row["id"] for row in platform.approvals(all=True))
+    processes = EMBEDDED[platform.record.platform_id]._hosted.values()
+    measures = [measure for hosted in [*processes] for measure in hosted.process.measures()]
+    assert {
+        measure.label for measure in measures if measure.name == "aip_work_stranded" and measure.value
+    } == {*ids}
+
+    staff, customer = platform.as_user(1, app="shop", role="approver"), platform.as_user(2, app="shop")
+    assert {*ids.values()} <= {row["id"] for row in staff.stranded_work()}
+    assert customer.stranded_work() == []
+    for id in ids.values():
+        with pytest.raises(NotFound):
+            customer.dismiss_work(id)
+        staff.dismiss_work(id)
+    assert {*ids.values()}.isdisjoint(row["id"] for row in platform.stranded_work())
+    until(
+        lambda: (
+            shop.typed("audit", "query", "--kind", "stranded.decided", "-o", "ndjson").count(staff.person)
+            >= 3
+        )
+    )
+
+
+def test_through_the_gateway_a_call_goes_on_for_its_person_and_others_do_not_see_it(shop):
+    def client(person, role):
+        made = shop.typed(
+            "project", "key", "default", "--for", f"user:{person}", "--role", role, "-o", "json"
+        )
+        return {"Authorization": f"Bearer {json.loads(made)['key']}"}
+
+    ada, bob, admin, viewer = map(
+        client, ("ada", "bob", "cy", "dan"), ("operator", "operator", "admin", "viewer")
+    )
+    with TestClient(OnDemand(shop.home)) as gateway:
+        body = {"order": "of-ada", "act": "effect", "end": "outage"}
+        assert gateway.post("/v1/agents/shop.clerk/of-ada/durable", json=body, headers=ada).status_code >= 500
+        id = until(lambda: shop.calls().get("of-ada"))["id"]
+
+        def sees(headers):
+            return bool(gateway.get(f"/v1/approvals?all=true&failed=true&id={id}", headers=headers).json())
+
+        def continues(headers):
+            return gateway.post(f"/v1/stranded/{id}", json={"action": "continue"}, headers=headers)
+
+        assert [sees(headers) for headers in (ada, bob, admin, viewer)] == [True, False, True, False]
+        assert [continues(headers).status_code for headers in (bob, viewer)] == [404, 403]
+        shop.open("of-ada")
+        shop.done(continues(admin).json())
+    assert shop.ledger("of-ada") == ["first", "reached", "last user:ada"]
+
+
+def test_a_call_whose_service_has_ended_is_not_continued_in_the_next(shop):
+    plan = shop.plan("stall")
+    service = shop.platform.submit(plan, {})
+    with suppress(AIPError):
+        shop.platform.call("stall.clerk/a", "plain", {"order": "stall", "act": "effect", "end": "outage"})
+    id = until(lambda: shop.calls().get("stall"))["id"]
+    shop.platform.cancel(service)
+    until(lambda: shop.platform.run(service)["finished_at_s"])
+    shop.platform.submit(plan, {})
+    assert "has ended" in shop.typed("stranded", "continue", id, exit_code=2)
+    assert shop.ledger("stall") == ["first", "reached"]
+
+
+def test_tasks_child_plans_and_callees_know_the_planned_time_and_messages_do_not(shop):
+    before = time.time()
+    shop.platform.result(shop.platform.run_schedule("shop.nightly"))
+    shop.platform.run_schedule("shop.tick")
+    until(lambda: len(shop.ledger("triggered")) == 2)
+    (task, child), (callee, message) = shop.ledger("scheduled"), shop.ledger("triggered")
+    assert (task, message) == (child, "none")
+    for text in (task, callee):
+        assert text.endswith("+09:00")
+        assert before - 1 <= datetime.fromisoformat(text).timestamp() <= time.time()
+
+
+def test_an_erasure_removes_the_calls_of_its_person(shop):
+    key = json.loads(shop.typed("project", "key", "default", "--for", "user:eve", "-o", "json"))["key"]
+    with TestClient(OnDemand(shop.home), headers={"Authorization": f"Bearer {key}"}) as gateway:
+        gateway.post(
+            "/v1/agents/shop.clerk/a/plain", json={"order": "of-eve", "act": "update", "end": "outage"}
+        )
+    until(lambda: "of-eve" in shop.calls())
+    shop.typed("erase", "user:eve", "--yes", exit_code=4)  # The person's key is kept.
+    assert "of-eve" not in shop.calls()
+    assert not any(b"of-eve" in path.read_bytes() for path in (shop.home.state / "steps").iterdir())
