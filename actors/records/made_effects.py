@@ -17,6 +17,7 @@ from aip.errors import AIPError
 from aip.governance.audit.lookup import about_run
 from aip.governance.audit.segments import log_path
 from aip.orchestration.machine import run_events as ev
+from aip.orchestration.machine.run_lifecycle import RunState
 from aip.orchestration.machine.run_state import Run
 from aip.orchestration.machine.run_tasks import DONE, TaskRun
 from aip.orchestration.machine.run_values import Scopes, default_key, key_after_undoing
@@ -59,6 +60,22 @@ def repeated_effect(home: Home, run_id: str, retry: ev.RunRetried) -> MadeEffect
         if (task.name not in keeping) if is_done else (task.spec.plan is None and is_keyless(effect)):
             return effect
     return None
+
+
+def why_not_gone_on(home: Home, run_id: str) -> Iterator[str]:
+    """Yield what a person must know before a run goes on: work that is half undone, and effects that `finally` would repeat.
+
+    This covers the children that would go on with the run.
+    """
+    run, starts = read_journal(home, run_id)
+    if left := run.error and run.error.details.get("not_undone"):
+        yield f"{run_id} has begun to undo its work, and could not undo {', '.join(left)}"
+    closing = {task.name for task in run.order if task.spec.role is Role.CLOSE}
+    for made in effects_of(home, run, [start for start in starts if start.task in closing]):
+        yield f"the `finally` task {made['task']} would run again, and repeat {made['effect']}"
+    for _, child in _children(home, run, starts, only_current=True):
+        if read_journal(home, child)[0].state is not RunState.SUCCEEDED:
+            yield from why_not_gone_on(home, child)
 
 
 def skipped_effect(home: Home, run_id: str) -> tuple[MadeEffect | None, bool]:

@@ -331,7 +331,7 @@ class Schedules:
     async def _pause(self, name: str) -> ScheduleView:
         async with self._lock:
             entry = self._entry(name)
-            await self._change(entry, core.paused(entry.progress))
+            await self._change(entry, core.paused(entry.progress, time.time()))
         self._note("schedule.paused", name, {})
         return await self._show(name)
 

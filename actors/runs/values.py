@@ -13,6 +13,7 @@ from aip.orchestration.machine.run import RunMachine
 from aip.orchestration.machine.run_lifecycle import RunState
 from aip.orchestration.machine.run_retries import unfinished_tasks
 from aip.orchestration.machine.run_state import Run
+from aip.orchestration.machine.run_tasks import CLEAN_UP_SUFFIX
 from aip.orchestration.views.run_view import view
 from aip.results.runs import RunView
 from aip.runtime import codec
@@ -71,7 +72,8 @@ def whole_view(machine: RunMachine, spec: RunSpec, version: int) -> RunView:
 
 def failure_of(spec: RunSpec, run: Run) -> Stranded | None:
     """Describe a run that has failed, or has not undone all its work. A child run's failure is its parent's to handle."""
-    not_undone = tuple(run.error.details.get("not_undone", ())) if run.error else ()
+    left = run.error.details.get("not_undone", ()) if run.error else ()
+    not_undone = tuple(dict.fromkeys(task.partition(CLEAN_UP_SUFFIX)[0] for task in left))
     if (
         not (run.state is RunState.FAILED or not_undone)
         or run.finished_at_s is None

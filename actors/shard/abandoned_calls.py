@@ -31,7 +31,7 @@ class AbandonedCalls:
         self._shard = shard
         self._steps = steps
         self._members = members
-        self._rows: dict[str, Stranded] = {}  # The descriptions of the listed calls, by attempt.
+        self._rows: dict[str, Stranded] = {}  # The descriptions of the listed calls, by id and attempt.
 
     def _listed(self) -> list[ClientCall]:
         return [call for call in self._steps.table.calls.by_id.values() if call.is_listed]
@@ -68,7 +68,9 @@ class AbandonedCalls:
     async def _stranded(self, project: str | None = None, id: str = "", after: str = "") -> list[Stranded]:
         only_clients("list abandoned calls", besides="kill")
         self._rows = {
-            call.attempt: self._rows.get(call.attempt) or call.stranded() for call in self._listed()
+            key: self._rows.get(key) or call.stranded()
+            for call in self._listed()
+            for key in [call.id + call.attempt]
         }
         return stranded.page(self._rows.values(), project, id, after)
 
@@ -95,6 +97,6 @@ class AbandonedCalls:
     async def _forget(self, id: str) -> None:
         if call := self._steps.table.calls.by_id.get(id):
             self._steps.keep_calls([CallEnded(call.attempt)])
-            self._rows.pop(call.attempt, None)
+            self._rows.pop(id + call.attempt, None)
             if call.is_listed:
                 await self._steps.durable()

@@ -1,8 +1,10 @@
-"""`aip agents history`: the messages and the transcripts of one agent, in one list (docs/guides/debugging.md)."""
+"""`aip agents history`: the messages, transcripts and stranded work of one agent, in one list (docs/guides/debugging.md)."""
 
 from __future__ import annotations
 
+from ..base.ids import person_name
 from ..errors import UsageError
+from ..results.approvals import StrandedRow
 from .framework import text
 from .framework.output import Column, show_rows
 from .framework.session import Json, Session
@@ -15,7 +17,9 @@ COLUMNS = (
     Column("ID", lambda row: row["id"]),
     Column("STATE", lambda row: row["state"]),
     Column("TO", lambda row: short_address(row["to"]) + (row["capability"] and f".{row['capability']}")),
-    Column("FROM", lambda row: short_address(row["from"]) if row["kind"] != "transcript" else row["from"]),
+    Column(
+        "FROM", lambda row: short_address(row["from"]) if row["kind"] in ("message", "timer") else row["from"]
+    ),
     Column("DETAIL", lambda row: row["detail"]),
 )
 
@@ -27,6 +31,7 @@ def show_history(session: Session, address: str, limit: int, filters: Json) -> N
         rows = [
             *map(_of_message, message_rows(platform, limit + 1, agent=address, **filters)),
             *map(_of_transcript, transcript_rows(source, limit + 1, agent=address, **filters)),
+            *(_of_stranded(row) for row in platform.stranded_work(agent=address) if _fits(row, **filters)),
         ]
     rows.sort(key=lambda row: row["at_s"])
     if is_cut := len(rows) > limit:
@@ -35,6 +40,25 @@ def show_history(session: Session, address: str, limit: int, filters: Json) -> N
     show_rows(session, rows[-limit:], COLUMNS, nothing=nothing, truncates=False)
     if is_cut and not session.machine:
         session.say(f"\nThese are the latest {limit}. For earlier ones, use --limit or --until.")
+
+
+def _fits(row: StrandedRow, person: str, since_s: float, until_s: float) -> bool:
+    """Return whether stranded work passes the filters. It still waits, so it is under way after any `since_s`."""
+    is_for_person = not person or person_name(row["requested_by"]) == person_name(person)
+    return is_for_person and (not until_s or (row["since_s"] or 0.0) <= until_s)
+
+
+def _of_stranded(row: StrandedRow) -> Json:
+    return {
+        "at_s": row["since_s"],
+        "kind": "stranded",
+        "id": row["id"],
+        "state": row["kind"],
+        "to": row["agent"] or row["plan"],
+        "capability": row["capability"],
+        "from": row["requested_by"],
+        "detail": "waits for `aip stranded continue` or `dismiss`",
+    }
 
 
 def _of_message(row: Json) -> Json:

@@ -184,7 +184,7 @@ def show(session: Session, address: str) -> None:
 @click.argument("address")
 @work_options(100, is_list=False)
 def history(session: Session, address: str, limit: int, **filters: Any) -> None:
-    """Show what happened to an agent, oldest first: its durable work, and the messages and timers to and from it.
+    """Show what happened to an agent, oldest first: its durable and stranded work, and the messages and timers to and from it.
 
     ADDRESS is SERVICE.AGENT/KEY or AGENT/KEY, and covers all versions of the agent's code. `aip messages show` and
     `aip transcript show` open a row. A call that is not durable has no transcript: `aip audit query --agent AGENT/KEY` lists it.

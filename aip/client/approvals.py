@@ -153,7 +153,10 @@ def waiting(platform: WaitSource, reader: Reader, query: WaitQuery) -> WaitPage:
     if kinds & {"failed_run", "abandoned", "dropped"}:
         from . import stranded_work
 
-        rows += stranded_work.rows(platform, reader, "" if is_of_message(query.id) else query.id)
+        stranded = stranded_work.rows(
+            platform, reader, "" if is_of_message(query.id) else query.id, query.agent
+        )
+        pages.append(page(msgspec.structs.replace(query, agent=""), stranded))
     result = page(query, rows if reader.may_decide else ({**row, "mine": False} for row in rows), *pages)
     rows = _with_current_totals(platform, reader.project, result["rows"])
     if any(row["kind"] == "approval" for row in rows):

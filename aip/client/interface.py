@@ -424,7 +424,7 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
 
         Args:
             kinds: Only rows of these kinds: `failed_run`, `abandoned` for calls, or `dropped` for planned times.
-            agent: Only the rows of this agent.
+            agent: Only the rows of this agent or service, named as for `messages`: `shop.order/A17`, `order` or `shop`.
         """
         from ..runtime.stranded import kinds_of
 

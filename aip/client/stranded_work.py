@@ -13,16 +13,20 @@ These are the rules of failed messages and of effects in doubt. Other people's f
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import chain
 from typing import TYPE_CHECKING, Protocol
 
 from aip.actors.clients.stranded import all_stranded
 
+from ..base.ids import escaped, key_as_written
 from ..base.principals import APP, is_same, issuer_of
 from ..errors import Denied, UsageError
+from ..orchestration.stored_runs.named_agents import agent_pattern
 from ..runtime.guard.conversations import owner_name
 from ..runtime.guard.restore_record import last_restore
 from ..runtime.guard.waiting import Reader, of_stranded
 from ..runtime.stranded import Action, Stranded, named
+from ..runtime.work_filter import AgentPattern, WorkFilter
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine
@@ -87,9 +91,17 @@ def _may_decide(reader: Reader, work: Stranded) -> bool:
     return reader.may_decide and not (reader.role == "approver" and is_same(reader.person, work.person))
 
 
-def rows(platform: StrandedSource, reader: Reader, id: str = "") -> Iterator[StrandedRow]:
-    restore = last_restore(platform.home)
-    for work in _visible(platform, reader, id):
+def _is_of(pattern: AgentPattern, work: Stranded) -> bool:
+    """Return whether the filter names the work's agent. The name of a plan also selects its runs and its schedules."""
+    address = escaped(work.agent)
+    in_run = pattern.runs.get(work.run) in ("", address.partition("/")[0])
+    return pattern.fits(address) or (in_run and pattern.key in ("", key_as_written(address)))
+
+
+def rows(platform: StrandedSource, reader: Reader, id: str, agent: str) -> Iterator[StrandedRow]:
+    """Yield the rows that `reader` sees. `agent` has the meaning that it has in all lists of work (`work_filter.py`)."""
+    restore, pattern = last_restore(platform.home), agent_pattern(platform.home, WorkFilter(agent).agent)
+    for work in (work for work in _visible(platform, reader, id) if _is_of(pattern, work)):
         row = of_stranded(work, _may_decide(reader, work))
         row["question"] = restore.warned(work.since_s, row["question"])
         yield row
@@ -118,10 +130,16 @@ def decide(platform: StrandedSource, reader: Reader, id: str, action: Action) ->
 
 def _check_continues(platform: StrandedSource, run: Stranded) -> None:
     """Raise `UsageError` unless the run can go on from all its unfinished tasks without repeating an effect."""
-    reasons = (platform.retry_effects(run.id, task)["why_not_kept"] for task in run.tasks)
-    if reason := next(filter(None, reasons), "") if run.tasks else "none of its tasks has failed":
+    from aip.actors.records.made_effects import why_not_gone_on
+
+    reasons = chain(
+        why_not_gone_on(platform.home, run.id),
+        (platform.retry_effects(run.id, task)["why_not_kept"] for task in run.tasks),
+        [] if run.tasks else ["none of its tasks has failed"],
+    )
+    if reason := next(filter(None, reasons), ""):
         raise UsageError(
             f"cannot continue {run.id}: {reason}",
-            hint=f"see `aip run show {run.id}`; `aip retry {run.id}/TASK --fresh` starts a task anew and repeats its effects, "
-            f"and `aip stranded dismiss {run.id}` gives the run up",
+            hint=f"see `aip run show {run.id}`; if that may happen, use `aip retry {run.id}/TASK`, with --keep or --fresh; "
+            f"`aip stranded dismiss {run.id}` gives the run up",
         )

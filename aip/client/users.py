@@ -190,7 +190,7 @@ class UserClient:
 
         Args:
             kinds: Only rows of these kinds: `failed_run`, `abandoned` or `dropped`.
-            agent: Only the rows of this agent.
+            agent: Only the rows of this agent or service, named as for `messages`: `shop.order/A17`, `order` or `shop`.
         """
         from ..runtime.stranded import kinds_of
 

@@ -24,7 +24,7 @@ from typing import Any
 import msgspec
 
 from ..base.formats.cron import check_cron
-from ..base.ids import new_id, served_parts, unversioned
+from ..base.ids import key_as_written, new_id, served_parts, unversioned
 from ..errors import ErrorRecord, Sleeping, UsageError
 from ..runtime import planned_times
 from ..runtime.new_message import Timer
@@ -202,7 +202,7 @@ def _firing(message: Message, at: float, now: float, rng: random.Random) -> Mess
 def stranded(message: Message, dropped: Dropped) -> Stranded:
     """Describe the dropped times of a timer. The id stays the same if the agent sets the timer again."""
     assert message.timer is not None
-    group, (_, name, keys) = group_of(message, dropped.cause), served_parts(message.recipient)
+    group, name = group_of(message, dropped.cause), served_parts(message.recipient)[1]
     return Stranded(
         id_of_times(message.tenant, setter(message.sender), message.timer.key, dropped.since_s),
         "dropped",
@@ -214,7 +214,7 @@ def stranded(message: Message, dropped: Dropped) -> Stranded:
         run=message.run,
         message=message.id,
         name="" if _DEFAULT_KEY.match(message.timer.key) else message.timer.key,
-        agent=f"{name}/{keys[0]}" if name else unversioned(message.recipient),
+        agent=f"{name}/{key_as_written(message.recipient)}" if name else unversioned(message.recipient),
         capability=message.capability,
         owners=group.owners,
         dropped=dropped,

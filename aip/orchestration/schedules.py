@@ -313,10 +313,11 @@ def ended(progress: ScheduleState, runs: Collection[str]) -> ScheduleState:
     return progress if left == progress.running else msgspec.structs.replace(progress, running=left)
 
 
-def paused(progress: ScheduleState) -> ScheduleState:
-    """Pause the schedule, and skip the runs that are due but have not started."""
+def paused(progress: ScheduleState, now: float = 0.0) -> ScheduleState:
+    """Pause the schedule, and drop the times that were due before the pause but have not started."""
     skipped = progress.skipped + len(progress.owed)
-    return msgspec.structs.replace(progress, paused=True, owed=(), skipped=skipped)
+    dropped = with_dropped(progress.dropped, progress.owed, "paused", max(now, progress.upto))
+    return msgspec.structs.replace(progress, paused=True, owed=(), skipped=skipped, dropped=dropped)
 
 
 def resumed(progress: ScheduleState, now: float) -> ScheduleState:

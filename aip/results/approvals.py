@@ -159,9 +159,9 @@ class FailedRow(ApprovalRow):
 class StrandedRow(ApprovalRow):
     """Work that has stopped unfinished: a `failed_run`, an `abandoned` call, or the `dropped` times of a timer or schedule.
 
-    `cause` is an error's code, `overlap` or `downtime`. `key` is a call's idempotency key. `not_undone` has the tasks of a run
-    whose compensations have failed. `count` is the number of dropped times, and `times` has the latest hundred, in seconds since
-    the Unix epoch. `name` is the timer's key or the schedule's name.
+    `cause` is an error's code, `overlap`, `downtime`, `paused` or `cancelled`. `key` is a call's idempotency key. `not_undone`
+    has the tasks of a run whose compensations have failed. `count` is the number of dropped times, and `times` has the latest
+    hundred, in seconds since the Unix epoch. `name` is the timer's key or the schedule's name.
     """
 
     cause: str

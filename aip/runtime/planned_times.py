@@ -76,8 +76,9 @@ class Dropped(msgspec.Struct, frozen=True, omit_defaults=True):
     at_s: float  # When the last of them was dropped.
     count: int
     times: tuple[float, ...]
-    cause: str  # Why the last of them was dropped: `overlap`, `downtime`, or the code of an error.
+    cause: str  # Why the last of them was dropped: `overlap`, `downtime`, `paused`, `cancelled`, or the code of an error.
     has_more: bool = False  # Whether an outage has missed further times, which were not counted.
+    other_causes: tuple[str, ...] = ()  # Why earlier ones were dropped, if that differs.
 
 
 class Decided(NamedTuple):
@@ -161,7 +162,9 @@ def with_dropped(
         return before
     before = before or Dropped(now, now, 0, (), cause)
     latest = tuple(sorted((*before.times, *times))[-LOOK_BACK_MAX:])
-    return Dropped(before.since_s, now, before.count + len(times), latest, cause, before.has_more or has_more)
+    others = tuple(sorted({*before.other_causes, before.cause} - {cause}))
+    count, has_more = before.count + len(times), before.has_more or has_more
+    return Dropped(before.since_s, now, count, latest, cause, has_more, others)
 
 
 def stamp(at: float, timezone: str | tzinfo = "UTC") -> str:

@@ -34,8 +34,9 @@ PAGE_MAX = 1_000
 AGAIN_S = 3_600.0
 
 _CAUSES = {
-    "overlap": "its earlier work had not ended; to choose, write `overlap`",
-    "downtime": "the platform was down; to choose, write `catch_up`",
+    "overlap": "its earlier work had not ended, see `overlap`",
+    "downtime": "the platform was down, see `catch_up`",
+    "paused": "it was paused while they waited",
 }
 _log = logging.getLogger("aip.stranded")
 
@@ -70,12 +71,10 @@ class Stranded(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def text(self) -> str:
         if self.kind == "failed_run":
-            left = (
-                f" It could not undo {', '.join(self.not_undone)}: undo that by hand."
-                if self.not_undone
-                else ""
-            )
-            return f"A run of {self.about} has failed ({self.cause}).{left}"
+            if not self.not_undone:
+                return f"A run of {self.about} has failed ({self.cause})."
+            tasks = ", ".join(self.not_undone)
+            return f"A run of {self.about} has stopped ({self.cause}), and could not undo {tasks}: undo that by hand."
         if self.dropped is None:
             return f"A call of {self.about} has acted, and was then cut off ({self.cause})."
         count, times = self.dropped.count, self.dropped.times
@@ -83,7 +82,8 @@ class Stranded(msgspec.Struct, frozen=True, omit_defaults=True):
         text = f"{'More than ' * self.dropped.has_more}{what} of {self.about} did not run, the latest at {stamp(times[-1])}"
         is_cut = count > len(times) or self.dropped.has_more
         cut = f" Only the latest {len(times)} can be continued." if is_cut else ""
-        return f"{text} ({_CAUSES.get(self.cause, self.cause)}).{cut}"
+        causes = "; ".join(_CAUSES.get(cause, cause) for cause in (*self.dropped.other_causes, self.cause))
+        return f"{text} ({causes}).{cut}"
 
     def audited(self, action: Action, by: str) -> dict[str, Any]:
         """Return the detail of the audit entry `stranded.decided`."""

@@ -213,7 +213,7 @@ def test_a_run_that_is_dismissed_or_has_failed_under_an_earlier_release_stays_un
     plan, platform = shop.plan("old", tasks={"settle": task}), shop.platform
     dismissed = platform.submit(plan, {})
     until(lambda: platform.stranded_work(kinds=["failed_run"]))
-    assert "is dismissed" in shop.typed("stranded", "dismiss", dismissed)
+    assert json.loads(shop.typed("stranded", "dismiss", dismissed, "-o", "json"))[0]["action"] == "dismiss"
     with monkeypatch.context() as earlier_release:
         apply = Declarations.apply
         earlier_release.setattr(
@@ -233,6 +233,32 @@ def test_a_run_that_is_dismissed_or_has_failed_under_an_earlier_release_stays_un
             )  # This wakes the run, which then reports its end again.
         until(lambda: not is_active(run))  # noqa: B023
     assert platform.stranded_work(kinds=["failed_run"]) == []
+
+
+@pytest.mark.parametrize("where", ["run", "child"])
+def test_a_run_is_not_continued_if_a_finally_task_would_pay_again(shop, where):
+    task = {"agent": "clerk", "capability": "settle", "with": {"order": where}, "retry": {"attempts": 1}}
+    fee = {"agent": "bank", "capability": "pay", "with": {"order": f"{where} fee"}}
+    plan = shop.plan("closing", tasks={"settle": task}, **{"finally": {"fee": fee}})
+    if where == "child":
+        plan = shop.plan("outer", tasks={"inner": {"plan": "closing.yaml", "retry": {"attempts": 1}}})
+    run = shop.platform.submit(plan, {})
+    until(lambda: shop.platform.approvals(all=True, kinds=["failed_run"], id=run))
+    with pytest.raises(UsageError, match="`finally` task fee would run again"):
+        shop.platform.continue_work(run)
+    shop.platform.dismiss_work(run)
+    assert shop.ledger(f"{where} fee") == ["first"]
+
+
+def test_a_run_is_not_continued_if_its_child_is_half_undone(shop):
+    fails = {"agent": "clerk", "capability": "settle", "with": {"order": "half"}, "retry": {"attempts": 1}}
+    book = {"agent": "bank", "capability": "pay", "with": {"order": "half booked"}, "compensate": fails}
+    shop.plan("half", tasks={"book": book, "pay": fails | {"needs": ["book"]}})
+    run = shop.platform.submit(shop.plan("whole", tasks={"half": {"plan": "half.yaml"}}), {})
+    until(lambda: shop.platform.approvals(all=True, kinds=["failed_run"], id=run))
+    with pytest.raises(UsageError, match="could not undo book"):
+        shop.platform.continue_work(run)
+    shop.platform.dismiss_work(run)
 
 
 def test_a_compensation_that_fails_is_named_and_the_run_is_not_continued(shop):
@@ -328,14 +354,30 @@ def test_through_the_gateway_a_call_goes_on_for_its_person_and_others_do_not_see
 def test_a_call_whose_service_has_ended_is_not_continued_in_the_next(shop):
     plan = shop.plan("stall")
     service = shop.platform.submit(plan, {})
+    arguments = {"order": "stall", "act": "effect", "end": "outage"}
     with suppress(AIPError):
-        shop.platform.call("stall.clerk/a", "plain", {"order": "stall", "act": "effect", "end": "outage"})
+        shop.platform.call("stall.clerk/a", "plain", arguments, idempotency_key="stall")
     id = until(lambda: shop.calls().get("stall"))["id"]
     shop.platform.cancel(service)
     until(lambda: shop.platform.run(service)["finished_at_s"])
     shop.platform.submit(plan, {})
     assert "has ended" in shop.typed("stranded", "continue", id, exit_code=2)
     assert shop.ledger("stall") == ["first", "reached"]
+    shop.open("stall")
+    shop.platform.call("stall.clerk/a", "plain", arguments, idempotency_key="stall")
+    assert "has ended" in shop.typed("stranded", "continue", shop.calls()["stall"]["id"], exit_code=2)
+
+
+@pytest.mark.parametrize("kind", ["plain", "durable"])
+def test_a_call_that_was_repeated_with_other_arguments_stays_listed_and_is_not_continued(shop, kind):
+    order = shop.call(kind, idempotency_key=f"corrected {kind}")
+    id = until(lambda: shop.calls().get(order))["id"]
+    shop.open(order)
+    shop.call(kind, order=order, end="hangs", idempotency_key=f"corrected {kind}")
+    paid = shop.ledger(order)
+    assert "other arguments" in shop.typed("stranded", "continue", id, exit_code=2)
+    assert shop.ledger(order) == paid
+    shop.platform.dismiss_work(id)
 
 
 def test_tasks_child_plans_and_callees_know_the_planned_time_and_messages_do_not(shop):
@@ -348,6 +390,21 @@ def test_tasks_child_plans_and_callees_know_the_planned_time_and_messages_do_not
     for text in (task, callee):
         assert text.endswith("+09:00")
         assert before - 1 <= datetime.fromisoformat(text).timestamp() <= time.time()
+
+
+@pytest.mark.parametrize("key", ["A17", "ada.lovelace@example.com"])
+def test_a_row_is_found_by_each_name_of_its_agent_and_is_in_its_history(shop, key):
+    shop.call("plain", order=key)
+    row = until(lambda: shop.calls().get(key))
+    assert row["agent"] == f"shop.clerk/{key}"
+    for agent in ("shop", "clerk", "shop.clerk", f"clerk/{key}", f"shop/{key}", row["agent"]):
+        assert row["id"] in [found["id"] for found in shop.platform.stranded_work(agent=agent)], agent
+    for agent in ("shop.bank", "other.clerk", "clerk/another", f"bank/{key}"):
+        assert row["id"] not in [found["id"] for found in shop.platform.stranded_work(agent=agent)], agent
+    history = json.loads(shop.typed("agents", "history", row["agent"], "-o", "json"))
+    assert [(found["id"], found["state"]) for found in history] == [(row["id"], "abandoned")]
+    assert json.loads(shop.typed("agents", "history", row["agent"], "--until", "1h", "-o", "json")) == []
+    shop.platform.dismiss_work(row["id"])
 
 
 def test_an_erasure_removes_the_calls_of_its_person(shop):

@@ -15,7 +15,8 @@ from aip.orchestration import schedules
 from aip.orchestration.schedules import CatchUp, Overlap, Schedule, ScheduleState
 from aip.runtime.journal.records import Record
 from aip.runtime.new_message import Timer
-from aip.runtime.planned_times import LOOK_BACK_MAX
+from aip.runtime.planned_times import LOOK_BACK_MAX, with_dropped
+from aip.runtime.stranded import Stranded
 from aip.runtime.terms import timer_of
 
 AGENT, HOUR_S = "lease@000000000000/ada", 3_600.0
@@ -147,6 +148,19 @@ def test_a_timer_without_settings_skips_a_missed_time_behind_unfinished_work_as_
     timer.look(hour(1))
     timer.look(hour(2.5))
     assert (hours(timer.started), timer.progress.owed, listed(timer)) == ([1], (), [2])
+
+
+def test_a_row_names_each_cause_of_its_times():
+    dropped = with_dropped(with_dropped(None, [1.0, 2.0], "downtime", 5.0), [6.0], "overlap", 6.0)
+    text = Stranded("t-1", "dropped", "", "a timer", "overlap", 5.0, dropped=dropped).text()
+    assert text.startswith("3 planned times")
+    assert "the platform was down" in text
+    assert "its earlier work had not ended" in text
+
+
+def test_a_pause_lists_the_times_that_were_already_waiting():
+    progress = schedules.paused(ScheduleState(180.0, owed=(120.0, 180.0)), 200.0)
+    assert (progress.owed, progress.dropped.times, progress.dropped.cause) == ((), (120.0, 180.0), "paused")
 
 
 def test_a_long_outage_is_marked_as_not_wholly_counted():

@@ -9,6 +9,8 @@ agent's cell records the call before its first act or call (`turns/client_call.p
     is cut off, or its cell dies               gets a `cause` and `lists_at_s`, until which the client may repeat the call
     has to wait                                the same, but the broker deletes it once it has taken the call over
     is repeated under its key                  is replaced, and keeps `has_acted`
+    is repeated with other arguments           stays, but gets a `refusal`: the second call may have done the rest
+    is repeated in a later run of its service  stays, under a new id: the second call cannot know what the first has done
     is not repeated by `lists_at_s`            is listed as abandoned (`stranded.py`) if the call has acted, and else deleted
 
 The records lie in the journal of steps, which is synced before any effect begins, and which erasure and compaction cover.
@@ -24,7 +26,7 @@ from typing import Any, Protocol
 import msgspec
 from msgspec.structs import replace
 
-from ...base.ids import base_type, served_parts
+from ...base.ids import base_type, key_as_written
 from ...errors import AgentLost, AIPError
 from .. import codec
 from ..guard.conversations import conversation_owner
@@ -38,6 +40,7 @@ PAYLOAD_BYTES_MAX = (
     2**20
 )  # The arguments of a larger call are not recorded, so only its client can repeat it.
 SAYS_CHARS_MAX = 2_000
+_CALLED_AGAIN = "its client has called again under its key with other arguments, which may have done the rest"
 
 
 class ClientCall(msgspec.Struct, frozen=True, array_like=True, tag="c"):
@@ -60,9 +63,13 @@ class ClientCall(msgspec.Struct, frozen=True, array_like=True, tag="c"):
     lists_at_s: float = 0.0
     is_listed: bool = False
 
+    @property
+    def keyed(self) -> tuple[object, ...]:
+        return _keyed(self.message, self.message.recipient)
+
     def stranded(self) -> Stranded:
         message, key = self.message, self.message.recipient.partition("/")[2]
-        keys, name = served_parts(self.agent)[2], base_type(message.recipient)
+        name = base_type(message.recipient)
         try:
             says = msgspec.json.encode(codec.decode(message.payload)).decode() if message.payload else ""
         except (AIPError, TypeError, ValueError, RecursionError):
@@ -76,7 +83,7 @@ class ClientCall(msgspec.Struct, frozen=True, array_like=True, tag="c"):
             self.since_s,
             person=self.person if message.credential else "",
             run=self.run,
-            agent=f"{name}/{keys[0] if keys else key}",
+            agent=f"{name}/{key_as_written(self.agent) or key}",
             capability=message.capability,
             says=says
             if len(says) <= SAYS_CHARS_MAX
@@ -112,8 +119,16 @@ class CallRecorder(Protocol):
 
 def call_id(message: NewMessage, public: str) -> str:
     """Return the id that all attempts at a call share. `public` is its recipient's address as `AddressBook.public` gives it."""
+    return _id_of(*_keyed(message, public), message.payload)
+
+
+def _keyed(message: NewMessage, public: str) -> tuple[object, ...]:
+    """Return what identifies a call besides its arguments."""
     to = base_type(public), public.partition("/")[2]
-    about = message.tenant, message.sender, message.work, to, message.capability, message.payload
+    return message.tenant, message.sender, message.work, to, message.capability
+
+
+def _id_of(*about: object) -> str:
     return "c-" + hashlib.sha256(msgspec.msgpack.encode(about)).hexdigest()[:20]
 
 
@@ -121,18 +136,15 @@ class ClientCalls:
     def __init__(self, calls: dict[str, ClientCall] | None = None) -> None:
         self.by_id = calls or {}
         self._ids = {call.attempt: id for id, call in self.by_id.items()}
+        # Of the calls that differ only in their arguments, all but the latest have a refusal.
+        self._latest = {call.keyed: id for id, call in self.by_id.items() if not call.refusal}
 
     def of_attempt(self, attempt: str) -> ClientCall | None:
         return self.by_id.get(self._ids.get(attempt, ""))
 
     def apply(self, record: CallRecord) -> None:
         if isinstance(record, ClientCall):
-            if earlier := self.by_id.get(record.id):
-                del self._ids[earlier.attempt]
-                record = replace(
-                    record, since_s=earlier.since_s, has_acted=record.has_acted or earlier.has_acted
-                )
-            self.by_id[record.id], self._ids[record.attempt] = record, record.id
+            self._begin(record)
         elif (call := self.of_attempt(record.attempt)) is None:
             return  # A later attempt has replaced this one.
         elif isinstance(record, CallActed):
@@ -143,6 +155,23 @@ class ClientCalls:
             self.by_id[call.id] = replace(call, cause=record.cause, lists_at_s=record.lists_at_s)
         else:
             del self.by_id[call.id], self._ids[call.attempt]
+            if self._latest.get(call.keyed) == call.id:
+                del self._latest[call.keyed]
+
+    def _begin(self, call: ClientCall) -> None:
+        earlier, other = self.by_id.get(call.id), self.by_id.get(self._latest.get(call.keyed, ""))
+        if other and other.id != call.id:
+            self._keep(replace(other, refusal=other.refusal or _CALLED_AGAIN))
+        if earlier and earlier.has_acted and earlier.run != call.run:
+            self._keep(replace(earlier, id=_id_of(earlier.id, earlier.run)))
+        elif earlier:
+            del self._ids[earlier.attempt]
+            call = replace(call, since_s=earlier.since_s, has_acted=call.has_acted or earlier.has_acted)
+        self._keep(call)
+        self._latest[call.keyed] = call.id
+
+    def _keep(self, call: ClientCall) -> None:
+        self.by_id[call.id], self._ids[call.attempt] = call, call.id
 
     def review(self, now: float, lost: Container[str]) -> Iterator[CallRecord]:
         """Yield the records that are due. `lost` has the attempts whose cells have ended."""
