@@ -2,6 +2,7 @@
 
 `programs` also takes `--family NAME`, `--api-version VERSION`, and `--against COMMIT` for a comparison with a release.
 `plans` takes `--host NAME`, `--keep FOLDER`, `--parallel N`, and `--against COMMIT` to run on that release instead.
+`plans --lives` takes these too, and `--life SEED`.
 """
 
 from __future__ import annotations
@@ -20,6 +21,8 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[3]))
 
 from simulation import consensus, council, replication, simulate
 from simulation.plans import generate, hosts
+from simulation.plans.lives import batches
+from simulation.plans.lives.generate import pieces_of
 from simulation.programs import FAMILIES, releases, spelling, tools
 from simulation.programs import simulate as simulate_program
 
@@ -92,9 +95,19 @@ LISTINGS_MAX = 3  # The files of so many failed jobs are printed. The others get
 )
 @click.option(
     "--host",
-    type=click.Choice(hosts.CHOICES),
+    type=click.Choice([*hosts.CHOICES, "database"]),
     help="plans: where they run. The default, bulk, runs their calls on aip.testing, "
-    "and the rest of each tenth on the embedded host.",
+    "and the rest of each tenth on the embedded host. Lives run on embedded, which is their default, database or ray.",
+)
+@click.option(
+    "--lives",
+    is_flag=True,
+    help="plans: take timers, topics, schedules and called work through releases, rollbacks, restarts and kills.",
+)
+@click.option(
+    "--life",
+    type=click.IntRange(0),
+    help="plans --lives: draw the events from this seed, and not from the first seed of each batch.",
 )
 @click.option(
     "--keep",
@@ -119,6 +132,8 @@ def main(
     against: str | None,
     api_version: str | None,
     host: str | None,
+    lives: bool,
+    life: int | None,
     keep: Path | None,
     parallel: int,
 ) -> None:
@@ -127,11 +142,18 @@ def main(
             raise click.UsageError(
                 "--family, --api-version and --replicas are not for the simulation `plans`"
             )
-        chosen = range(first, first + seeds) if verbose_seed is None else [verbose_seed]
+        chosen = range(first, first + seeds) if verbose_seed is None else range(verbose_seed, verbose_seed + 1)
+        if keep and keep.exists():
+            raise click.UsageError(f"{keep} exists already: give --keep a new folder")
+        if lives:
+            row = whole_lives(host or "embedded", chosen, life, against, keep, verbose_seed, parallel)
+            report(name, row, as_json)
+        if life is not None or host == "database":
+            raise click.UsageError("--life and --host database need --lives")
         row = plans(hosts.shares_of(host or "bulk", chosen), against, keep, verbose_seed, parallel)
         report(name, row, as_json)
-    if host or keep or parallel > 1:
-        raise click.UsageError("--host, --keep and --parallel are for the simulation `plans`")
+    if host or keep or parallel > 1 or lives or life is not None:
+        raise click.UsageError("--host, --keep, --parallel, --lives and --life are for the simulation `plans`")
     run: Callable[..., simulate.Result] = SIMULATIONS[name]
     if family or against:
         if name != "programs":
@@ -170,8 +192,6 @@ def plans(
     shares: list[hosts.Share], against: str | None, keep: Path | None, verbose_seed: int | None, parallel: int
 ) -> dict[str, Any]:
     """Run generated plans, show their faults on stderr, and return their row."""
-    if keep and keep.exists():
-        raise click.UsageError(f"{keep} exists already: give --keep a new folder")
     if verbose_seed is not None:
         shown = hosts.listing(generate.generate(verbose_seed), generate.service_of(verbose_seed))
         click.echo("\n".join(shown), err=True)
@@ -183,6 +203,32 @@ def plans(
     for number, job in enumerate(wrong):
         click.echo("\n".join([*(job.listing() if number < LISTINGS_MAX else ()), *job.summary()]), err=True)
     return row
+
+
+def whole_lives(
+    host: str,
+    seeds: range,
+    life: int | None,
+    against: str | None,
+    keep: Path | None,
+    verbose_seed: int | None,
+    parallel: int,
+) -> dict[str, Any]:
+    """Run generated lives, show the faults of each batch on stderr as it ends, and return their row."""
+    if host not in batches.HOSTS:
+        raise click.UsageError(f"--lives runs on one of the hosts {', '.join(batches.HOSTS)}")
+    outcomes = []
+    try:
+        with releases.checkout_of(against) if against else nullcontext(hosts.ROOT) as checkout:
+            for outcome in batches.simulate(host, seeds, checkout, keep, parallel, life):
+                outcomes.append(outcome)
+                if verbose_seed is not None:
+                    click.echo("\n".join(map(str, [*pieces_of(verbose_seed), *outcome.lines])), err=True)
+                if outcome.wrong:
+                    click.echo("\n".join(outcome.summary(against)), err=True)
+    except (releases.Unavailable, hosts.WorkerFailed) as error:
+        raise click.ClickException(str(error)) from None
+    return batches.row_of(outcomes)
 
 
 def report(name: str, row: dict[str, Any], as_json: bool) -> NoReturn:

@@ -46,6 +46,10 @@ class Ledger:
         self.write(*line)
         return True
 
+    def has_written(self, *line: Any) -> bool:
+        """Return whether any process has passed this line to `write_once`."""
+        return (self._folder / " ".join(map(str, line))).exists()
+
     def plant_death(self, ref: str) -> None:
         """Let the process that first books this payment die right afterwards."""
         (self._folder / f"fatal {ref}").touch()

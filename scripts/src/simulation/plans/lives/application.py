@@ -1,0 +1,122 @@
+"""A batch of seeds as one application: its plans, the code of each release, and the jobs that its agents get."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from dataclasses import asdict, dataclass
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+from .generate import SERVICE, Life, Piece, life_of, pieces_of
+
+# On Ray, time passes for real, so no work sleeps longer and no downtime lasts longer.
+REAL_WAIT_S_MAX = 70
+# Where the clock is moved, a wait ends at most so long after the downtimes that lie ahead of it.
+LAST_WAIT_S = 3
+AGENTS = "lives_shop.lives.agents"
+
+
+@dataclass(frozen=True)
+class Application:
+    """`is_current` is false for a release that lacks `ctx.scheduled_at` and the inbox's rows for runs, calls and times."""
+
+    host: str
+    folder: Path
+    first: int
+    seeds: int
+    life_seed: int
+    is_current: bool = True
+
+    @cached_property
+    def life(self) -> Life:
+        return life_of(self.life_seed)
+
+    @cached_property
+    def pieces(self) -> dict[str, Piece]:
+        seeds = range(self.first, self.first + self.seeds)
+        return {piece.id: piece for seed in seeds for piece in pieces_of(seed)}
+
+    @property
+    def plan(self) -> Path:
+        return self.folder / "code/plan.yaml"
+
+    @property
+    def moves_clock(self) -> bool:
+        """Whether a downtime moves the clock. The clocks of Ray's processes cannot be moved."""
+        return self.host != "ray"
+
+    def wait_s(self, piece: Piece) -> int:
+        """Return the length of a piece's wait, which the rest of the life must be able to outlast."""
+        ahead = self.life.events[self.life.phases_of(piece)[0] :]
+        longest_s = LAST_WAIT_S + sum(event.down_s for event in ahead)
+        return min(piece.wait_s, longest_s if self.moves_clock else REAL_WAIT_S_MAX)
+
+    def job(self, piece: Piece, n: int = 0) -> dict[str, Any]:
+        """Return what an agent is told about the occurrence `n` of a piece. Only the last request has the cut."""
+        fields = {name: value for name, value in asdict(piece).items() if name not in ("moments", "seed")}
+        is_last = piece.kind not in ("topic", "address") or n == len(piece.moments) - 1
+        return fields | {
+            "n": n,
+            "ledger": str(self.folder / "ledger"),
+            "cut": piece.cut if is_last else "",
+            "phase": self.life.phases_of(piece)[-1],
+            "sleep_s": 0 if piece.kind == "timer" else self.wait_s(piece),
+            "is_opened": piece.kind in ("timer", "repeating timer", "topic", "address"),
+            "knows_time": self.is_current,
+        }
+
+    def rules_of(self, piece: Piece) -> dict[str, str]:
+        """Return the `overlap` and `catch_up` that a piece states. An earlier release has them only for schedules."""
+        rules = {"overlap": piece.overlap, "catch_up": piece.catch_up}
+        may_state = self.is_current or piece.kind == "schedule"
+        return {name: value for name, value in rules.items() if value and may_state}
+
+    def write(self, version: int) -> None:
+        """Write the files of a release. Equal versions have equal files, so a rollback restores earlier code."""
+        package, here = self.plan.with_name("lives_shop"), Path(__file__).parent
+        (package / "lives").mkdir(parents=True, exist_ok=True)
+        for folder in (package, package / "lives"):
+            (folder / "__init__.py").touch()
+        shutil.copy(here.with_name("outside.py"), package)
+        # Python's cache of compiled modules tells versions of one second apart only by their sizes.
+        changes = "".join(f"RELEASE = {number}\n" for number in range(1, version + 1))
+        (package / "lives/agents.py").write_text(f"{(here / 'agents.py').read_text()}\n\n{changes}")
+        for name, plan in self._plans().items():
+            header = {"apiVersion": "aip/v2", "kind": "Plan"}
+            self.plan.with_name(name).write_text(json.dumps(header | plan, indent=1))
+
+    def _plans(self) -> dict[str, dict[str, Any]]:
+        plans, triggers, schedules = {}, {}, {}
+        for id, piece in self.pieces.items():
+            times = {"cron": piece.cron, "with": {"job": self.job(piece)}, **self.rules_of(piece)}
+            if piece.kind == "trigger":
+                triggers[id] = {"agent": "account", "key": id, "capability": "triggered", **times}
+            elif piece.kind in ("schedule", "workflow"):
+                schedules[id] = {"plan": f"{id}.yaml", **times}
+                plans[f"{id}.yaml"] = _workflow(piece)
+        service = {
+            "metadata": {"name": SERVICE},
+            "untrusted": "allow",
+            "agents": {"account": {"use": f"{AGENTS}:Account"}},
+            "triggers": triggers,
+            "schedules": schedules,
+        }
+        return plans | {self.plan.name: {key: value for key, value in service.items() if value}}
+
+
+def _workflow(piece: Piece) -> dict[str, Any]:
+    def book(part: str) -> dict[str, Any]:
+        arguments = {"job": "${{ inputs.job }}", "scheduled_at": "${{ inputs.scheduled_at }}", "part": part}
+        return {"agent": "clerk", "capability": "book", "with": arguments}
+
+    undo = {"compensate": book("refund")} if piece.compensates else {}
+    return {
+        "metadata": {"name": piece.id},
+        "untrusted": "allow",
+        "inputs": {"job": {"type": "object"}, "scheduled_at": {"type": "string", "default": ""}},
+        "defaults": {"retry": {"attempts": 3, "backoff": {"initial": "200ms"}}},
+        "agents": {"clerk": {"use": f"{AGENTS}:Clerk"}},
+        "tasks": {"a": book("a") | undo, "b": book("b") | {"needs": ["a"]}},
+    }

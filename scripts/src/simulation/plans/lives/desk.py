@@ -1,0 +1,184 @@
+"""Reads the platform's public lists, checks the invariant on them, and works through the inbox as an operator would."""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from typing import Any, TypeVar
+
+from aip.client import Platform
+from aip.errors import AIPError, NotFound, UsageError
+
+from ..decisions import ATTEMPTS_MAX, OF_DEATH, look_up
+from ..outside import Ledger
+from .accounts import (
+    ABANDONED,
+    DEAD_LETTERS,
+    DROPPED,
+    FAILED_RUN,
+    FINAL,
+    Books,
+    Fault,
+    Listed,
+    Row,
+    books_of,
+    faults_of,
+    piece_in,
+)
+from .application import Application
+from .generate import Piece
+
+T = TypeVar("T")
+
+LOOK_EVERY_S = 0.25
+# A fault that lasts so long is a violation. Only a wrong platform makes the check wait, so the time is generous.
+GRACE_S = 60.0
+# A release without the inbox's newer rows will not list anything later, and goes wrong in most batches.
+EARLIER_GRACE_S = 12.0
+NEVER_LISTED = ("unlisted run", "dropped time")
+RETRIES_MAX = 8
+
+
+def ask(request: Callable[..., T], *arguments: Any, **keywords: Any) -> T:
+    """Make a request that is safe to repeat, until the platform's processes answer."""
+    for _ in range(ATTEMPTS_MAX):
+        try:
+            return request(*arguments, **keywords)
+        except AIPError as error:
+            if not error.code.startswith(OF_DEATH):
+                raise
+        time.sleep(1)
+    return request(*arguments, **keywords)
+
+
+class Desk:
+    """`books` and `listed` hold the latest look, by piece."""
+
+    def __init__(self, platform: Platform, application: Application, ledger: Ledger, phase: int) -> None:
+        self._platform, self._application, self._ledger, self._phase = platform, application, ledger, phase
+        self._errors: dict[str, str] = {}
+        self.books: dict[str, Books] = {}
+        self.listed: dict[str, Listed] = {}
+
+    def report(self, id: str, cause: str, text: str) -> None:
+        """Note a violation, unless the piece already has one of this cause."""
+        if not any(line[:3] == ["wrong", id, cause] for line in self._ledger.lines()):
+            self._ledger.write("wrong", id, cause, f"after event {self._phase}: {text[:500]}")
+
+    def causes(self, id: str) -> set[str]:
+        return {cause for cause, _ in self.books[id].notes["wrong"]}
+
+    def is_given_up(self, id: str) -> bool:
+        """Return whether a piece has gone so wrong that nobody waits for its end."""
+        return bool(self.causes(id) - set(NEVER_LISTED))
+
+    def look(self) -> None:
+        platform, listed = self._platform, defaultdict[str, Listed](Listed)
+        inbox: list[Row] = [*ask(platform.approvals, all=True, failed=True)]
+        messages: list[Row] = [*ask(platform.messages)]
+        for row in messages:
+            id = piece_in(row["recipient"])
+            if row["state"] in DEAD_LETTERS:
+                row = {**row, "error": self._error_of(row["message"])}
+                groups = [group["failure"] for group in inbox if group["kind"] == "failed"]
+                if any(_includes(group, row) for group in groups):
+                    listed[id].inbox.append({"kind": "failed", "message": row["message"], "run": ""})
+            listed[id].messages.append(row)
+        for run in ask(platform.runs):
+            listed[piece_in(run["plan"])].runs.append(run)
+        for view in ask(platform.schedules):
+            listed[piece_in(view["name"])].schedule = view
+        for row in inbox:
+            if row["kind"] not in ("failed", "stalled"):
+                id = piece_in(*(row[key] for key in ("capability", "plan", "worker", "agent", "name")))
+                listed[id].inbox.append(row)
+        self.listed, self.books = listed, books_of(self._ledger.lines())
+
+    def _error_of(self, message: str) -> str:
+        if message not in self._errors:
+            error = ask(self._platform.message, message)["error"] or {}
+            self._errors[message] = f"{error.get('code')}: {error.get('message')}"
+        return self._errors[message]
+
+    def faults(self, piece: Piece, since_s: float) -> Iterator[Fault]:
+        """Yield the faults of the latest look that are not yet reported."""
+        known, is_given_up = self.causes(piece.id), self.is_given_up(piece.id)
+        for cause, text in faults_of(piece, self.books[piece.id], self.listed[piece.id], since_s, time.time()):
+            if cause not in known and (cause in FINAL or not is_given_up):
+                yield cause, text
+
+    def check(self) -> None:
+        """Look until each piece has been accounted for once, and report the others."""
+        is_current, since_s = self._application.is_current, time.time()
+        until_s = time.monotonic() + (GRACE_S if is_current else EARLIER_GRACE_S)
+        pieces = list(self._application.pieces.values())
+        while pieces:
+            self.look()
+            is_late, suspects = time.monotonic() > until_s, []
+            for piece in pieces:
+                for cause, text in self.faults(piece, since_s):
+                    if is_late or cause in FINAL or self._is_certain(piece, cause, since_s):
+                        self.report(piece.id, cause, text)
+                    elif piece not in suspects:
+                        suspects.append(piece)
+            if pieces := suspects:
+                time.sleep(LOOK_EVERY_S)
+
+    def _is_certain(self, piece: Piece, cause: str, since_s: float) -> bool:
+        """Return whether an earlier release has settled a fault that none of its lists could ever show."""
+        if self._application.is_current:
+            return False
+        timers = self.listed[piece.id].timers
+        has_moved_on = bool(timers) and timers[0]["due_at"] > since_s
+        return cause == "unlisted run" or (cause == "dropped time" and has_moved_on)
+
+    def attend(self) -> None:
+        """Act once on each row of the latest look."""
+        for id, piece in self._application.pieces.items():
+            if self.is_given_up(id):
+                continue
+            listed = self.listed[id]
+            rows = [*listed.inbox]
+            if not self._application.is_current:  # An operator who searches the list of runs finds them.
+                rows += [{**run, "kind": FAILED_RUN} for run in listed.runs if run["state"] == "failed"]
+            for row in rows:
+                try:
+                    self._handle(piece, row)
+                except (NotFound, UsageError) as error:
+                    # The work may have gone on since the look. A row that stays makes its piece stuck.
+                    self._ledger.write("declined request", id, error.message)
+                except AIPError as error:
+                    self.report(id, "refused request", f"{row['kind']}: {error.code}: {error.message}")
+
+    def _handle(self, piece: Piece, row: Row) -> None:
+        platform, ledger, books = self._platform, self._ledger, self.books[piece.id]
+
+        def note(act: str, about: str, count: int = 1) -> None:
+            ledger.write("operator", piece.id, act, about, count)
+
+        if row["kind"] == "doubt":
+            _, *found = look_up(ledger, row["capability"], None)
+            ask(platform.resolve_effect, row["id"], *found)
+            note("resolve", row["id"])
+        elif row["kind"] == "failed" and row["message"] not in books.handled("retry message"):
+            ledger.write_once("mended", piece.id)
+            ask(platform.retry_message, row["message"])
+            note("retry message", row["message"])
+        elif row["kind"] == FAILED_RUN and row["run"] not in books.handled("dismiss run"):
+            if piece.compensates:
+                note("dismiss run", row["run"])
+            elif sum(about == row["run"] for _, about, _ in books.notes["operator"]) < RETRIES_MAX:
+                ledger.write_once("mended", piece.id)
+                for name, task in ask(platform.run, row["run"])["tasks"].items():
+                    if task["state"] == "failed":
+                        ask(platform.retry, row["run"], name)
+                        note("retry run", row["run"])
+        elif row["kind"] in (ABANDONED, DROPPED):
+            pass
+
+
+def _includes(group: Row, message: Row) -> bool:
+    """Return whether a group of the inbox has a dead letter. A group names only its latest messages."""
+    is_cut = group["count"] > len(group["messages"])
+    return message["message"] in group["messages"] or (is_cut and message["error"].startswith(group["cause"]))
