@@ -23,11 +23,13 @@ Beside payments, the ledger's file has these notes of clients and operators:
     called ID N       a client has begun a call, and `told ID N OUTCOME` follows if the client lives to see its end
     times ID FIRST    the planned times of a repeating piece begin at FIRST, or after it for a cron expression
     closed ID LO HI   the piece was ended between the times LO and HI
-    operator ID ACT ROW COUNT   the operator has done ACT to a message, a run or a row of the inbox
+    operator ID ACT ROW   the operator has done ACT to a message, a run or a row of the inbox
+    dismissed ID COUNT TIMES   the operator has given up so many dropped times
 """
 
 from __future__ import annotations
 
+import math
 import re
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -45,6 +47,7 @@ OPEN_MESSAGES = ("accepted", "working", "asking", "held", "scheduled")
 DEAD_LETTERS = ("failed", "refused", "expired")
 RUN_ENDS = ("succeeded", "failed", "cancelled", "killed")
 FAILED_RUN, ABANDONED, DROPPED = "failed_run", "abandoned", "dropped"  # These are kinds of the inbox's rows.
+WAITING_TIMES_MAX = 20  # So many times of a timer may wait for an earlier firing: ten that queue, and ten that catch up.
 _PIECE = re.compile(r"s\d+p\d+")
 
 
@@ -84,7 +87,7 @@ class Books:
     notes: dict[str, list[list[Any]]] = field(default_factory=lambda: defaultdict(list))
 
     def handled(self, *acts: str) -> set[str]:
-        return {row for act, row, _ in self.notes["operator"] if act in acts}
+        return {row for act, row in self.notes["operator"] if act in acts}
 
     def unfinished(self, piece: Piece) -> list[str]:
         """Return the occurrences that were accepted or have paid, and still owe a payment."""
@@ -202,20 +205,27 @@ def _of_times(piece: Piece, books: Books, listed: Listed, since_s: float, now_s:
     times = planned(piece, first_s, now_s)
     if unplanned := [n for n in books.paid if n.isdigit() and int(n) not in times]:
         yield "wrong payment", f"{unplanned} are not among the planned times {times}"
+    dropped = [(row["count"], row["times"]) for row in listed.rows(DROPPED)] + books.notes["dismissed"]
+    if both := sorted(books.paid.keys() & {str(round(at_s)) for _, listed_s in dropped for at_s in listed_s}):
+        yield "miscounted time", f"{both} have run, and are listed as dropped"
     finished = len(books.paid) - len(books.unfinished(piece))
     # An undone run that is not yet dismissed has made all its payments, and is still listed.
     unfinished = sum(not (piece.compensates and row.get("state") == "failed") for row in carriers(books, listed))
-    dropped, waiting = counted(books, listed)
-    handled, due = finished + unfinished + waiting + dropped, len(planned(piece, first_s, since_s))
-    text = f"{finished} have run, {unfinished + waiting} are unfinished and {dropped} are counted as dropped"
-    if handled < due:
+    unfinished += len(listed.schedule["waiting"]) if listed.schedule else 0
+    counted = sum(count for count, _ in dropped)
+    handled, due = finished + unfinished + counted, len(planned(piece, first_s, since_s))
+    text = f"{finished} have run, {unfinished} are unfinished and {counted} are listed as dropped"
+    if handled + _unlisted_times_max(piece, listed, unfinished) < due:
         yield "dropped time", f"of {due} planned times, {text}"
     elif handled > len(times):
         yield "miscounted time", f"of {len(times)} planned times, {text}"
 
 
-def counted(books: Books, listed: Listed) -> tuple[int, int]:
-    """Return how many times of a repeating piece the lists count as dropped, and how many as waiting for their start."""
+def _unlisted_times_max(piece: Piece, listed: Listed, unfinished: int) -> float:
+    """Return how many times may be in no list: because the author has chosen to skip them, or they wait for a timer's firing."""
+    skips, misses = piece.overlap == "skip", piece.catch_up in ("none", "one")
     if (view := listed.schedule) is not None:
-        return view["missed"] + view["skipped"], len(view["waiting"])
-    return 0, 0
+        return int(view["skipped"] * skips + view["missed"] * misses)
+    if skips or misses:
+        return math.inf  # Only a schedule counts such times.
+    return WAITING_TIMES_MAX if unfinished and (piece.overlap or piece.catch_up) else 0

@@ -104,7 +104,7 @@ class Account(aip.Agent):
         await ctx.update(Books.open, job["id"])
         if timer:
             capability = "work" if job["kind"] == "timer" else "tick"
-            await ctx.send(ctx.agent, {"job": job}, capability, key="rent", **timer)
+            await ctx.send(ctx.agent, {"job": job}, capability, key=job["id"], **timer)
         if partner:
             await ctx.call(partner, "meet", {"address": ctx.agent})
         return ctx.agent
@@ -123,8 +123,8 @@ class Account(aip.Agent):
             await ctx.send(partner, {"job": job}, "work")
 
     @aip.capability
-    async def close(self, ctx: aip.Context) -> None:
-        await ctx.cancel_timer("rent")
+    async def close(self, id: str, ctx: aip.Context) -> None:
+        await ctx.cancel_timer(id)
 
 
 class Clerk(aip.Agent):

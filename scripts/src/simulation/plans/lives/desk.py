@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from typing import Any, TypeVar
 
 from aip.client import Platform
@@ -35,9 +36,10 @@ LOOK_EVERY_S = 0.25
 # A fault that lasts so long is a violation. Only a wrong platform makes the check wait, so the time is generous.
 GRACE_S = 60.0
 # A release without the inbox's newer rows will not list anything later, and goes wrong in most batches.
-EARLIER_GRACE_S = 12.0
+EARLIER_GRACE_S = 25.0
 NEVER_LISTED = ("unlisted run", "dropped time")
 RETRIES_MAX = 8
+QUIET_S = 25.0  # Dropped times are dismissed only if the next time is further away.
 
 
 def ask(request: Callable[..., T], *arguments: Any, **keywords: Any) -> T:
@@ -104,12 +106,20 @@ class Desk:
     def faults(self, piece: Piece, since_s: float) -> Iterator[Fault]:
         """Yield the faults of the latest look that are not yet reported."""
         known, is_given_up = self.causes(piece.id), self.is_given_up(piece.id)
+        if not self._application.is_current:
+            # There a schedule's counters are the only account of its dropped times, and a timer states no rules.
+            is_counted = piece.kind != "repeating timer"
+            piece = replace(piece, overlap="skip" * is_counted, catch_up="one" * is_counted)
         for cause, text in faults_of(piece, self.books[piece.id], self.listed[piece.id], since_s, time.time()):
             if cause not in known and (cause in FINAL or not is_given_up):
                 yield cause, text
 
-    def check(self) -> None:
-        """Look until each piece has been accounted for once, and report the others."""
+    def check(self, *, awaits_calls: bool = False) -> None:
+        """Look until each piece has been accounted for once, and report the others.
+
+        A call that was cut off counts as running for some seconds. Unless the check `awaits_calls`, it leaves such a call to a
+        later check, so that events also strike before the call is listed.
+        """
         is_current, since_s = self._application.is_current, time.time()
         until_s = time.monotonic() + (GRACE_S if is_current else EARLIER_GRACE_S)
         pieces = list(self._application.pieces.values())
@@ -118,6 +128,8 @@ class Desk:
             is_late, suspects = time.monotonic() > until_s, []
             for piece in pieces:
                 for cause, text in self.faults(piece, since_s):
+                    if cause == "abandoned call" and not awaits_calls:
+                        continue
                     if is_late or cause in FINAL or self._is_certain(piece, cause, since_s):
                         self.report(piece.id, cause, text)
                     elif piece not in suspects:
@@ -153,29 +165,56 @@ class Desk:
 
     def _handle(self, piece: Piece, row: Row) -> None:
         platform, ledger, books = self._platform, self._ledger, self.books[piece.id]
-
-        def note(act: str, about: str, count: int = 1) -> None:
-            ledger.write("operator", piece.id, act, about, count)
-
         if row["kind"] == "doubt":
             _, *found = look_up(ledger, row["capability"], None)
             ask(platform.resolve_effect, row["id"], *found)
-            note("resolve", row["id"])
+            ledger.write("operator", piece.id, "resolve", row["id"])
         elif row["kind"] == "failed" and row["message"] not in books.handled("retry message"):
             ledger.write_once("mended", piece.id)
             ask(platform.retry_message, row["message"])
-            note("retry message", row["message"])
+            ledger.write("operator", piece.id, "retry message", row["message"])
         elif row["kind"] == FAILED_RUN and row["run"] not in books.handled("dismiss run"):
-            if piece.compensates:
-                note("dismiss run", row["run"])
-            elif sum(about == row["run"] for _, about, _ in books.notes["operator"]) < RETRIES_MAX:
-                ledger.write_once("mended", piece.id)
-                for name, task in ask(platform.run, row["run"])["tasks"].items():
+            self._handle_run(piece, row["run"])
+        elif row["kind"] == ABANDONED:
+            ask(platform.continue_work, row["id"])
+            ledger.write("operator", piece.id, "continue call", row["id"])
+        elif row["kind"] == DROPPED:
+            self._handle_times(piece, row)
+
+    def _handle_run(self, piece: Piece, run: str) -> None:
+        """Dismiss a run that is undone, and retry any other."""
+        platform, ledger, is_current = self._platform, self._ledger, self._application.is_current
+        if piece.compensates:
+            if is_current:
+                ask(platform.dismiss_work, run)
+            ledger.write("operator", piece.id, "dismiss run", run)
+        elif self.books[piece.id].notes["operator"].count(["retry run", run]) < RETRIES_MAX:
+            ledger.write_once("mended", piece.id)
+            if is_current and piece.seed % 2:
+                ask(platform.continue_work, run)
+            else:
+                for name, task in ask(platform.run, run)["tasks"].items():
                     if task["state"] == "failed":
-                        ask(platform.retry, row["run"], name)
-                        note("retry run", row["run"])
-        elif row["kind"] in (ABANDONED, DROPPED):
-            pass
+                        ask(platform.retry, run, name)
+            ledger.write("operator", piece.id, "retry run", run)
+
+    def _handle_times(self, piece: Piece, row: Row) -> None:
+        """Run the dropped times of an odd seed, and give up those of an even seed or of a piece that has ended."""
+        platform, listed = self._platform, self.listed[piece.id]
+        is_closed = bool(self.books[piece.id].notes["closed"])
+        if piece.seed % 2 and not is_closed:
+            ask(platform.continue_work, row["id"])
+            self._ledger.write("operator", piece.id, "continue times", row["id"])
+            return
+        # A time that joined the row between the look and the dismissal would be given up unseen.
+        due = [timer["due_at"] for timer in listed.timers]
+        due += [view["at_s"] for view in listed.schedule["next"]] if listed.schedule else []
+        if is_closed or min(due, default=0.0) > time.time() + QUIET_S:
+            for latest in ask(platform.stranded_work):
+                if latest["id"] == row["id"]:
+                    ask(platform.dismiss_work, row["id"])
+                    self._ledger.write("dismissed", piece.id, latest["count"], latest["times"])
+                    self._ledger.write("operator", piece.id, "dismiss times", row["id"])
 
 
 def _includes(group: Row, message: Row) -> bool:

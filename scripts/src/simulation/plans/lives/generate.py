@@ -23,7 +23,8 @@ PIECE_KINDS = {
 REPEATING = ("repeating timer", "trigger", "schedule")
 EVENT_KINDS = {"release": 4, "rollback": 2, "restart": 2, "kill": 3, "downtime": 2}
 FAULTS = ("declined", "lost request", "lost answer", "bug")
-MOMENTS = ("before", "request", "answer")
+# Work is cut before an effect, or within it: before the ledger has got the request, or before its answer has come.
+SPOTS = ("before", "before", "request", "answer")
 NEVER = "0 3 29 2 *"  # Only a person starts the schedule of a `workflow`.
 WAITS_S = (3, 8, 25, 70, 150)
 PERIODS_S = (4, 9, 20, 30, 45, 60)
@@ -36,7 +37,7 @@ class Piece:
     """A piece of work, of which each *occurrence* pays the parts `a` and `b`. Its id is also the key of its agent.
 
     `moments` are shares of the life, at which a client makes its requests: the first begins the piece, and each other one uses
-    it. `fault` strikes the part `fault_at` once. `cut` is the part and the moment at which the next event finds the last request.
+    it. `fault` strikes the part `fault_at` once. `cut` is the part and the spot at which the next event finds the last request.
     """
 
     id: str
@@ -52,6 +53,7 @@ class Piece:
     fault: str = ""
     fault_at: str = ""
     cut: str = ""
+    seeks_kill: bool = False
     compensates: bool = False
 
     @property
@@ -87,8 +89,11 @@ class Life(NamedTuple):
         return self.events[phase - 1].version if phase else 1
 
     def phases_of(self, piece: Piece) -> list[int]:
-        """Return the phase of each request. A request with a cut needs an event behind it."""
+        """Return the phase of each request. A request with a cut needs an event behind it, and may wait for the next kill."""
         phases = [int(moment * (len(self.events) + 1)) for moment in piece.moments]
+        if piece.seeks_kill:
+            ahead = range(phases[-1], len(self.events))
+            phases[-1] = next((phase for phase in ahead if self.events[phase].stop != "clean"), phases[-1])
         return [min(phase, len(self.events) - bool(piece.cut)) for phase in phases]
 
 
@@ -148,7 +153,7 @@ def _piece(rng: random.Random, id: str, seed: int) -> Piece:
         piece = replace(piece, compensates=True)
     if kind in ("call", "send", "workflow", "topic", "address") and rng.random() < 0.6:
         part = "a" if piece.wait_s else rng.choice(("a", piece.parts[1], piece.parts[1]))
-        piece = replace(piece, cut=f"{part} {rng.choice(MOMENTS)}")
+        piece = replace(piece, cut=f"{part} {rng.choice(SPOTS)}", seeks_kill=rng.random() < 0.6)
     # A fault must not keep the work from reaching its cut.
     parts = [
         part for part in piece.parts if not piece.cut or (part != "a" and piece.cut[0] == "a")

@@ -25,7 +25,7 @@ from aip.storage.settings import Home
 
 from ..decisions import OF_DEATH
 from ..outside import PLANTED, Ledger
-from .accounts import carriers, counted
+from .accounts import DROPPED, carriers
 from .application import Application
 from .desk import LOOK_EVERY_S, Desk, ask
 from .generate import REPEATING, SERVICE, Event, Piece
@@ -51,9 +51,6 @@ def live(application: Application, phase: int) -> None:
         opened = aip.embed(application.plan, home=home)
     with opened as platform:
         _Phase(platform, application, ledger, phase).run()
-    events = application.life.events[phase:]
-    if application.host == "ray" and events and events[0].kind in ("restart", "downtime"):
-        launcher.stop(Home(home), drain_s=DRAIN_S)
 
 
 class _Phase:
@@ -71,8 +68,9 @@ class _Phase:
         for piece in self._pieces:
             if not self._number and piece.kind in REPEATING and (view := desk.listed[piece.id].schedule):
                 self._ledger.write("times", piece.id, view["created_at_s"])
-        desk.check()
-        if self._number and events[self._number - 1].is_attended:
+        is_attended = bool(self._number) and events[self._number - 1].is_attended
+        desk.check(awaits_calls=is_attended)
+        if is_attended:
             self._attend()
         self._for_each(self._request_all, self._pieces)
         until_s = time.monotonic() + WORK_S
@@ -222,7 +220,7 @@ class _Phase:
 
         def repeat(piece: Piece) -> None:
             self._ledger.write_once("mended", piece.id)
-            self._ledger.write("operator", piece.id, "repeat call", piece.id, 1)
+            self._ledger.write("operator", piece.id, "repeat call", piece.id)
             self._call(piece)
 
         self._for_each(repeat, filter(is_repeated, self._pieces))
@@ -250,8 +248,12 @@ class _Phase:
         opening.start()
         if is_update:
             self._deploy(self._number + 1)
-        for thread in (opening, *clients):
-            thread.join()
+        opening.join()
+        if self._application.host == "ray" and not is_update:
+            launcher.stop(Home(self._application.folder / "home"), drain_s=DRAIN_S)
+        # An embedded platform closes next, while its callers still wait.
+        for client in clients if is_update else ():
+            client.join()
 
     def _is_before_cut(self, piece: Piece) -> bool:
         """A message may wait behind an earlier one that is held, so such a piece counts as arrived."""
@@ -285,22 +287,33 @@ class _Phase:
             rows = desk.listed[piece.id].messages
             return not any(row["state"] == "done" and row["accepted_at"] > self._began_s for row in rows)
 
+        def is_behind(piece: Piece) -> bool:
+            """The end of a piece would withdraw the times that still wait for their start."""
+            books, listed = desk.books[piece.id], desk.listed[piece.id]
+            is_continued = piece.seed % 2 and listed.rows(DROPPED)
+            return piece.kind in REPEATING and bool(carriers(books, listed) or is_continued)
+
         def is_unfinished(piece: Piece) -> bool:
             books, listed = desk.books[piece.id], desk.listed[piece.id]
-            is_unasked = piece.kind not in REPEATING and not books.paid
-            is_open = books.unfinished(piece) or carriers(books, listed) or listed.inbox
-            return bool(is_unasked or is_open or counted(books, listed)[1])
+            is_unpaid = piece.kind not in REPEATING and not books.paid
+            return bool(is_unpaid or books.unfinished(piece) or carriers(books, listed) or listed.inbox)
 
         self._wait(is_silent, "the timer has not paid since the last event", attends=True)
         since_s = time.time()
         desk.check()
-        self._for_each(lambda piece: self._close(piece, since_s), self._pieces)
-        self._wait(is_unfinished, "it is unfinished", attends=True)
+        self._wait(is_behind, "it does not catch up", attends=True)
         desk.check()
+        self._for_each(lambda piece: self._close(piece, since_s), self._pieces)
+        # A call that waited for a doubt may be found abandoned only once that is resolved.
+        self._wait(lambda piece: bool(desk.listed[piece.id].rows("doubt")), "its doubt stays", attends=True)
+        desk.check(awaits_calls=True)
+        self._wait(is_unfinished, "it is unfinished", attends=True)
+        desk.check(awaits_calls=True)
 
     def _close(self, piece: Piece, since_s: float) -> None:
         if piece.kind == "repeating timer":
-            ask(self._platform.call, f"{SERVICE}.account/{piece.id}", "close", timeout_s=CALL_TIMEOUT_S)
+            address = f"{SERVICE}.account/{piece.id}"
+            ask(self._platform.call, address, "close", {"id": piece.id}, timeout_s=CALL_TIMEOUT_S)
         elif piece.kind in REPEATING:
             ask(self._platform.pause_schedule, f"{SERVICE}.{piece.id}")
         self._ledger.write("closed", piece.id, since_s, time.time())
