@@ -9,6 +9,7 @@ at one instant, so only a fault that stays is a violation, unless its cause is i
     dead letter       a message has failed, and no planted bug explains that
     lost work         an occurrence is unfinished or a timer is gone, and no list has it
     abandoned call    the same, for a call that has acted
+    not undone        the same, for a run that has failed without its compensation
     unlisted wait     a message waits or has failed, and neither a time nor a row of the inbox says so
     unlisted run      a run has failed, and the inbox lacks it
     failed run        a run has failed, and no planted fault explains that
@@ -147,6 +148,7 @@ def faults_of(piece: Piece, books: Books, listed: Listed, since_s: float, now_s:
     if len(owing) > len(carriers(books, listed)):
         paid = {n: [part for part, _ in books.paid.get(n, ())] for n in owing}
         cause = "abandoned call" if unanswered else "lost work"
+        cause = "not undone" if piece.compensates and books.handled("dismiss run") else cause
         yield cause, f"the unfinished occurrences have paid {paid}, and the lists have {_states(listed)}"
     if piece.kind in REPEATING and books.notes["times"]:
         yield from _of_times(piece, books, listed, since_s, now_s)
@@ -209,15 +211,14 @@ def _of_times(piece: Piece, books: Books, listed: Listed, since_s: float, now_s:
     if both := sorted(books.paid.keys() & {str(round(at_s)) for _, listed_s in dropped for at_s in listed_s}):
         yield "miscounted time", f"{both} have run, and are listed as dropped"
     finished = len(books.paid) - len(books.unfinished(piece))
-    # An undone run that is not yet dismissed has made all its payments, and is still listed.
-    unfinished = sum(not (piece.compensates and row.get("state") == "failed") for row in carriers(books, listed))
-    unfinished += len(listed.schedule["waiting"]) if listed.schedule else 0
+    unfinished = len(carriers(books, listed)) + (len(listed.schedule["waiting"]) if listed.schedule else 0)
     counted = sum(count for count, _ in dropped)
     handled, due = finished + unfinished + counted, len(planned(piece, first_s, since_s))
     text = f"{finished} have run, {unfinished} are unfinished and {counted} are listed as dropped"
     if handled + _unlisted_times_max(piece, listed, unfinished) < due:
         yield "dropped time", f"of {due} planned times, {text}"
-    elif handled > len(times):
+    # Work that has made its last payment may still be open, so `handled` can count a time twice.
+    elif len(books.paid) + counted > len(times):
         yield "miscounted time", f"of {len(times)} planned times, {text}"
 
 
