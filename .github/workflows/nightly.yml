@@ -33,6 +33,8 @@ jobs:
           - releases
           - plans
           - plans-hosts
+          - lives
+          - lives-hosts
           - acceptance
           - conformance
           - restores

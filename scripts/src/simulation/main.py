@@ -142,7 +142,9 @@ def main(
             raise click.UsageError(
                 "--family, --api-version and --replicas are not for the simulation `plans`"
             )
-        chosen = range(first, first + seeds) if verbose_seed is None else range(verbose_seed, verbose_seed + 1)
+        chosen = (
+            range(first, first + seeds) if verbose_seed is None else range(verbose_seed, verbose_seed + 1)
+        )
         if keep and keep.exists():
             raise click.UsageError(f"{keep} exists already: give --keep a new folder")
         if lives:
@@ -153,7 +155,9 @@ def main(
         row = plans(hosts.shares_of(host or "bulk", chosen), against, keep, verbose_seed, parallel)
         report(name, row, as_json)
     if host or keep or parallel > 1 or lives or life is not None:
-        raise click.UsageError("--host, --keep, --parallel, --lives and --life are for the simulation `plans`")
+        raise click.UsageError(
+            "--host, --keep, --parallel, --lives and --life are for the simulation `plans`"
+        )
     run: Callable[..., simulate.Result] = SIMULATIONS[name]
     if family or against:
         if name != "programs":

@@ -12,6 +12,7 @@ payment goes into a ledger outside the platform, and into the `State` of the age
     on_platform.py  runs jobs on the embedded host or on Ray, where processes die by SIGKILL
     hosts.py        gives batches of seeds to `worker.py`, and counts the results
     verdict.py      compares what has happened with the reference, and the hosts with each other
+    lives/          takes other kinds of work through releases, rollbacks and restarts, with the same ledger
 
 `aip.testing.platform` delivers no durable message, runs no task, and has one instance for all replicas. So it runs only the jobs
 that consist of calls. The embedded host and Ray run all jobs.

@@ -48,7 +48,9 @@ OPEN_MESSAGES = ("accepted", "working", "asking", "held", "scheduled")
 DEAD_LETTERS = ("failed", "refused", "expired")
 RUN_ENDS = ("succeeded", "failed", "cancelled", "killed")
 FAILED_RUN, ABANDONED, DROPPED = "failed_run", "abandoned", "dropped"  # These are kinds of the inbox's rows.
-WAITING_TIMES_MAX = 20  # So many times of a timer may wait for an earlier firing: ten that queue, and ten that catch up.
+WAITING_TIMES_MAX = (
+    20  # So many times of a timer may wait for an earlier firing: ten that queue, and ten that catch up.
+)
 _PIECE = re.compile(r"s\d+p\d+")
 
 

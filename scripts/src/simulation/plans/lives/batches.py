@@ -113,7 +113,9 @@ def row_of(outcomes: Sequence[Outcome]) -> dict[str, Any]:
 
 def _run_batch(application: Application, checkout: Path, keep: Path | None) -> Outcome:
     began_s, host = time.monotonic(), application.host
-    place = nullcontext(keep / f"{host}-{application.first}") if keep else TemporaryDirectory("", "aip-lives-")
+    place = (
+        nullcontext(keep / f"{host}-{application.first}") if keep else TemporaryDirectory("", "aip-lives-")
+    )
     with place as name, ExitStack() as stack:
         application = replace(application, folder=Path(name).resolve())
         home = application.folder / "home"

@@ -110,7 +110,9 @@ class Desk:
             # There a schedule's counters are the only account of its dropped times, and a timer states no rules.
             is_counted = piece.kind != "repeating timer"
             piece = replace(piece, overlap="skip" * is_counted, catch_up="one" * is_counted)
-        for cause, text in faults_of(piece, self.books[piece.id], self.listed[piece.id], since_s, time.time()):
+        for cause, text in faults_of(
+            piece, self.books[piece.id], self.listed[piece.id], since_s, time.time()
+        ):
             if cause not in known and (cause in FINAL or not is_given_up):
                 yield cause, text
 

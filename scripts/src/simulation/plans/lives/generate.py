@@ -155,9 +155,9 @@ def _piece(rng: random.Random, id: str, seed: int) -> Piece:
         part = "a" if piece.wait_s else rng.choice(("a", piece.parts[1], piece.parts[1]))
         piece = replace(piece, cut=f"{part} {rng.choice(SPOTS)}", seeks_kill=rng.random() < 0.6)
     # A fault must not keep the work from reaching its cut.
-    parts = [
-        part for part in piece.parts if not piece.cut or (part != "a" and piece.cut[0] == "a")
-    ] or [part for part in piece.parts if piece.cut == f"{part} before"]
+    parts = [part for part in piece.parts if not piece.cut or (part != "a" and piece.cut[0] == "a")] or [
+        part for part in piece.parts if piece.cut == f"{part} before"
+    ]
     if parts and rng.random() < (0.6 if kind in ("workflow", "schedule") else 0.35):
         piece = replace(piece, fault=rng.choice(FAULTS), fault_at=rng.choice(parts))
     if piece.compensates and piece.fault == "bug":  # The operator only dismisses a run that is undone.

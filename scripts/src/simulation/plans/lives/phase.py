@@ -33,7 +33,9 @@ from .generate import REPEATING, SERVICE, Event, Piece
 CLIENTS = 8
 CALL_TIMEOUT_S = 600.0
 WORK_S = 1.5  # The work of a phase gets at most so long before the next event, which may well interrupt it.
-STUCK_S = 150.0  # Without a piece that ends for so long, the rest is stuck. The broker's longest pause is 60 s.
+STUCK_S = (
+    150.0  # Without a piece that ends for so long, the rest is stuck. The broker's longest pause is 60 s.
+)
 DRAIN_S = 20.0
 UPDATE_S = 5.0  # Work that stands at its cut goes on so long after an update on Ray has begun.
 SHORT_PERIOD_S = 4  # Timers with this period must be seen to pay after the last event.
@@ -177,13 +179,20 @@ class _Phase:
         partner = f"{address}-partner" if piece.kind == "address" else ""
         arguments = {"job": application.job(piece), "timer": timer, "partner": partner}
         own: str = ask(
-            platform.call, address, "open", arguments, timeout_s=CALL_TIMEOUT_S, idempotency_key=f"open-{piece.id}"
+            platform.call,
+            address,
+            "open",
+            arguments,
+            timeout_s=CALL_TIMEOUT_S,
+            idempotency_key=f"open-{piece.id}",
         )
         if piece.kind == "topic":
             ask(platform.subscribe, f"topic/{piece.id}", own if piece.how == "address" else address, "work")
         elif piece.kind == "repeating timer":
             set_s = min(
-                row["accepted_at"] for row in ask(platform.messages) if row["recipient"] == own and row["timer"]
+                row["accepted_at"]
+                for row in ask(platform.messages)
+                if row["recipient"] == own and row["timer"]
             )
             late_s = max(0.0, set_s - timer.get("at", set_s))
             periods = -(-late_s // piece.every_s) if piece.every_s else 0
@@ -264,7 +273,9 @@ class _Phase:
     def _kill(self, event: Event) -> None:
         if self._application.host == "ray":
             if event.stop == "kill cells":
-                pids = [row["pid"] for row in self._platform.processes() if row["process"].startswith("cell-")]
+                pids = [
+                    row["pid"] for row in self._platform.processes() if row["process"].startswith("cell-")
+                ]
             else:
                 pids = [cost.pid for cost in process_costs(Home(self._application.folder / "home"))]
             for pid in pids:
