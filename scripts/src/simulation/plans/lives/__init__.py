@@ -1,8 +1,8 @@
 """Generated work in the whole life of an application, against an outside ledger: `scripts/simulate plans --lives`.
 
-A seed is a few *pieces* of work: timers, cron triggers, sleeping work, subscriptions, addresses in a `State`, scheduled workflows,
-and durable work that a client calls or sends. A *life* is four to seven *events* in any order: releases, rollbacks, restarts,
-kills and downtimes. Restarts are slow, so a batch of seeds shares one application, and the life of its first seed.
+A seed is a few *pieces* of work: timers, cron triggers, sleeping work, subscriptions, addresses in a `State`, scheduled
+workflows, and durable work that a client calls or sends. A *life* is four to seven *events* in any order: releases, rollbacks,
+restarts, kills and downtimes. Restarts are slow, so a batch of seeds shares one application, and the life of its first seed.
 
 After each event, each piece must be running, waiting for a stated reason, done, or listed for a person, and nothing may be paid
 twice. At the end an operator works through the inbox. Each occurrence must then have made exactly its payments, and each planned
@@ -16,8 +16,8 @@ time must have run once or be listed as dropped.
     phase.py        is the time between two events: the clients' requests, and the event that ends it
     batches.py      gives each phase to `worker.py`, and counts the results
 
-On the hosts `embedded` and `database`, a downtime moves the process's wall clock forward. With `database`, a kill also deletes the
-disk. On Ray, time passes for real, a release is an update without a restart, and a kill takes all processes or only the cells.
+On the hosts `embedded` and `database`, a downtime moves the process's wall clock forward. With `database`, a kill also deletes
+the disk. On Ray, time passes for real, a release is an update without a restart, and a kill takes all processes or the cells.
 
 A seed repeats the pieces and the events, but not the timing of the work. Releases change the code's digest and none of its steps.
 A timer whose author has chosen to skip or miss times is checked only for times that run twice or were never planned, since no
