@@ -46,10 +46,16 @@ async def move(job: Job, ref: str, part: str, payer: str) -> str:
     return receipt
 
 
+async def length_of_sleep(job: Job) -> int:
+    """Return the job's wait for the current phase, since a doubt may have held the work until the life is nearly over."""
+    ledger, waits_s = Ledger(job["ledger"]), job["waits_s"]
+    return int(waits_s[sum(ledger.has_written("opened", phase) for phase in range(len(waits_s)))])
+
+
 async def pay(ctx: aip.Context, job: Job, n: int | str, part: str, payer: str) -> None:
     ref = f"{job['id']}.{n}.{part}"
-    if part == "b" and job["sleep_s"]:
-        await ctx.sleep(job["sleep_s"])
+    if part == "b" and job["wait_s"] and job["kind"] != "timer":
+        await ctx.sleep(await ctx.step("length", length_of_sleep, job))
     if part == "b" and job["how"] == "event":
         await ctx.wait_for_event(f"go:{job['id']}")
     await ctx.step(f"prepare-{part}", prepare, job, ref, part)

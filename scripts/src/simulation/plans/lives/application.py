@@ -13,7 +13,7 @@ from .generate import SERVICE, Life, Piece, life_of, pieces_of
 
 # On Ray, time passes for real, so no work sleeps longer and no downtime lasts longer.
 REAL_WAIT_S_MAX = 70
-# Where the clock is moved, a wait ends at most so long after the downtimes that lie ahead of it.
+# A wait ends at most so long after the downtimes that lie ahead of it.
 LAST_WAIT_S = 3
 AGENTS = "lives_shop.lives.agents"
 
@@ -47,11 +47,10 @@ class Application:
         """Whether a downtime moves the clock. The clocks of Ray's processes cannot be moved."""
         return self.host != "ray"
 
-    def wait_s(self, piece: Piece) -> int:
-        """Return the length of a piece's wait, which the rest of the life must be able to outlast."""
-        ahead = self.life.events[self.life.phases_of(piece)[0] :]
-        longest_s = LAST_WAIT_S + sum(event.down_s for event in ahead)
-        return min(piece.wait_s, longest_s if self.moves_clock else REAL_WAIT_S_MAX)
+    def wait_s(self, piece: Piece, phase: int) -> int:
+        """Return the length of a piece's wait if it begins in a phase. The rest of the life should outlast it."""
+        longest_s = LAST_WAIT_S + sum(event.down_s for event in self.life.events[phase:])
+        return min(piece.wait_s, longest_s, longest_s if self.moves_clock else REAL_WAIT_S_MAX)
 
     def job(self, piece: Piece, n: int = 0) -> dict[str, Any]:
         """Return what an agent is told about the occurrence `n` of a piece. Only the last request has the cut."""
@@ -62,7 +61,7 @@ class Application:
             "ledger": str(self.folder / "ledger"),
             "cut": piece.cut if is_last else "",
             "phase": self.life.phases_of(piece)[-1],
-            "sleep_s": 0 if piece.kind == "timer" else self.wait_s(piece),
+            "waits_s": [self.wait_s(piece, phase) for phase in range(len(self.life.events) + 1)],
             "is_opened": piece.kind in ("timer", "repeating timer", "topic", "address"),
             "knows_time": self.is_current,
         }

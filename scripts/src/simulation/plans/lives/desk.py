@@ -168,25 +168,36 @@ class Desk:
     def _handle(self, piece: Piece, row: Row) -> None:
         platform, ledger, books = self._platform, self._ledger, self.books[piece.id]
         if row["kind"] == "doubt":
-            _, *found = look_up(ledger, row["capability"], None)
-            ask(platform.resolve_effect, row["id"], *found)
+            ref, has_happened, receipt = look_up(ledger, row["capability"], None)
+            ask(platform.resolve_effect, row["id"], has_happened, receipt)
+            if ref.endswith(".refund") and not has_happened:
+                ledger.write("owed", piece.id, ref)
             ledger.write("operator", piece.id, "resolve", row["id"])
         elif row["kind"] == "failed" and row["message"] not in books.handled("retry message"):
             ledger.write_once("mended", piece.id)
             ask(platform.retry_message, row["message"])
             ledger.write("operator", piece.id, "retry message", row["message"])
         elif row["kind"] == FAILED_RUN and row["run"] not in books.handled("dismiss run"):
-            self._handle_run(piece, row["run"])
+            self._handle_run(piece, row)
         elif row["kind"] == ABANDONED:
             ask(platform.continue_work, row["id"])
             ledger.write("operator", piece.id, "continue call", row["id"])
         elif row["kind"] == DROPPED:
             self._handle_times(piece, row)
 
-    def _handle_run(self, piece: Piece, run: str) -> None:
-        """Dismiss a run that is undone, and retry any other."""
+    def _handle_run(self, piece: Piece, row: Row) -> None:
+        """Dismiss a run that compensates, and retry any other. A compensation never waits, so a person finishes one in doubt."""
+        run = row["run"]
         platform, ledger, is_current = self._platform, self._ledger, self._application.is_current
         if piece.compensates:
+            named = row if is_current else (ask(platform.run, run)["error"] or {}).get("details", {})
+            if named.get("not_undone"):
+                if self.listed[piece.id].rows("doubt"):
+                    return
+                for (ref,) in self.books[piece.id].notes["owed"]:
+                    if not ledger.has_booked(ref):
+                        ledger.write("act", ref, piece.id, "shop", 1)
+                        ledger.write("operator", piece.id, "refund by hand", run)
             if is_current:
                 ask(platform.dismiss_work, run)
             ledger.write("operator", piece.id, "dismiss run", run)

@@ -44,6 +44,7 @@ SHORT_PERIOD_S = 4  # Timers with this period must be seen to pay after the last
 def live(application: Application, phase: int) -> None:
     ledger, home = Ledger(application.folder / "ledger"), application.folder / "home"
     application.write(application.life.version_in(phase))
+    ledger.write("phase", phase, time.time())
     importlib.invalidate_caches()
     ledger.write_once("opened", phase - 1)
     opened: Any
@@ -173,7 +174,7 @@ class _Phase:
         platform, application, address = self._platform, self._application, f"{SERVICE}.account/{piece.id}"
         now_s, timer = int(time.time()), dict[str, Any](application.rules_of(piece))
         if piece.kind == "timer":
-            timer[piece.how] = application.wait_s(piece) + now_s * (piece.how == "at")
+            timer[piece.how] = application.wait_s(piece, self._number) + now_s * (piece.how == "at")
         elif piece.kind == "repeating timer":
             timer |= {"at": now_s + 2, "every": piece.every_s} if piece.every_s else {"cron": piece.cron}
         partner = f"{address}-partner" if piece.kind == "address" else ""
