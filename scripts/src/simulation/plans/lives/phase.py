@@ -303,12 +303,14 @@ class _Phase:
             """The end of a piece would withdraw the times that still wait for their start."""
             books, listed = desk.books[piece.id], desk.listed[piece.id]
             is_continued = piece.seed % 2 and listed.rows(DROPPED)
-            return piece.kind in REPEATING and bool(carriers(books, listed) or is_continued)
+            waiting = listed.schedule["waiting"] if listed.schedule else list(desk.faults(piece, since_s))
+            return piece.kind in REPEATING and bool(carriers(books, listed) or is_continued or waiting)
 
         def is_unfinished(piece: Piece) -> bool:
             books, listed = desk.books[piece.id], desk.listed[piece.id]
             is_unpaid = piece.kind not in REPEATING and not books.paid
-            return bool(is_unpaid or books.unfinished(piece) or carriers(books, listed) or listed.inbox)
+            is_listed = carriers(books, listed) or listed.inbox or listed.timers
+            return bool(is_unpaid or books.unfinished(piece) or is_listed)
 
         self._wait(is_silent, "the timer has not paid since the last event", attends=True)
         since_s = time.time()
@@ -318,8 +320,9 @@ class _Phase:
         self._for_each(lambda piece: self._close(piece, since_s), self._pieces)
         # A call that waited for a doubt may be found abandoned only once that is resolved.
         self._wait(lambda piece: bool(desk.listed[piece.id].rows("doubt")), "its doubt stays", attends=True)
-        desk.check(awaits_calls=True)
-        self._wait(is_unfinished, "it is unfinished", attends=True)
+        for _ in range(2):  # One look can miss work that moves from one list to another.
+            desk.check(awaits_calls=True)
+            self._wait(is_unfinished, "it is unfinished", attends=True)
         desk.check(awaits_calls=True)
 
     def _close(self, piece: Piece, since_s: float) -> None:
