@@ -12,7 +12,7 @@ import signal
 import threading
 import time
 from collections.abc import Callable, Iterable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import CancelledError, ThreadPoolExecutor
 from contextlib import suppress
 from typing import Any
 
@@ -208,6 +208,8 @@ class _Phase:
                 timeout_s=CALL_TIMEOUT_S,
                 idempotency_key=piece.id,
             )
+        except CancelledError:
+            return  # The application has closed its client, so this caller learns nothing.
         except AIPError as error:
             outcome = "message" if error.details.get("message_id") else f"{error.code}: {error.message}"
             if not (outcome == "message" or PLANTED in outcome or outcome.startswith(OF_DEATH)):
