@@ -20,7 +20,7 @@ at one instant, so only a fault that stays is a violation, unless its cause is i
 
 Beside payments, the ledger's file has these notes of clients and operators:
 
-    asked ID N        the platform has accepted the occurrence N
+    asking ID N       a client requests the occurrence N, and `asked ID N` follows once the platform has accepted it
     called ID N       a client has begun a call, and `told ID N OUTCOME` follows if the client lives to see its end
     times ID FIRST    the planned times of a repeating piece begin at FIRST, or after it for a cron expression
     closed ID LO HI   the piece was ended between the times LO and HI
