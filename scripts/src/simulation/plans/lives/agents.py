@@ -66,6 +66,11 @@ def seconds(stamp: str) -> int:
     return round(datetime.fromisoformat(stamp).timestamp())
 
 
+def planned_s(ctx: aip.Context) -> int:
+    assert ctx.scheduled_at is not None, "the work does not know its planned time"
+    return round(ctx.scheduled_at.timestamp())
+
+
 class Books(BaseModel):
     """A payment names the `owner`, so the ledger shows whether an address has led to the agent that has this state."""
 
@@ -95,13 +100,13 @@ class Account(aip.Agent):
     async def tick(self, job: Job, ctx: aip.Context) -> None:
         """Pay for one planned time. A release without `ctx.scheduled_at` tells its firings apart only by their keys."""
         if job["knows_time"]:
-            await self._pay_both(ctx, job, round(ctx.scheduled_at.timestamp()))
+            await self._pay_both(ctx, job, planned_s(ctx))
         else:
             await self._pay_both(ctx, job, "".join(filter(str.isalnum, ctx.idempotency_key))[-40:])
 
     @aip.capability(durable=True)
     async def triggered(self, job: Job, event: dict[str, Any], ctx: aip.Context) -> None:
-        planned = round(ctx.scheduled_at.timestamp()) if job["knows_time"] else seconds(event["id"])
+        planned = planned_s(ctx) if job["knows_time"] else seconds(event["id"])
         await self._pay_both(ctx, job, planned)
 
     @aip.capability(durable=True)
@@ -138,4 +143,7 @@ class Clerk(aip.Agent):
 
     @aip.capability(durable=True)
     async def book(self, job: Job, scheduled_at: str, part: str, ctx: aip.Context) -> None:
-        await pay(ctx, job, seconds(scheduled_at) if job["kind"] == "schedule" else 0, part, job["id"])
+        n = 0
+        if job["kind"] == "schedule":
+            n = planned_s(ctx) if job["knows_time"] else seconds(scheduled_at)
+        await pay(ctx, job, n, part, job["id"])

@@ -190,7 +190,8 @@ class Desk:
         run = row["run"]
         platform, ledger, is_current = self._platform, self._ledger, self._application.is_current
         if piece.compensates:
-            named = row if is_current else (ask(platform.run, run)["error"] or {}).get("details", {})
+            error = None if is_current else ask(platform.run, run)["error"]
+            named = error["details"] if error else row
             if named.get("not_undone"):
                 if self.listed[piece.id].rows("doubt"):
                     return
