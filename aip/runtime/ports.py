@@ -53,6 +53,9 @@ class Activated(msgspec.Struct, frozen=True, array_like=True):
     logging: tuple[str, ...] = ()  # The agent's capabilities that have logs of acts (`state/act_log.py`).
     twin: str = ""  # The agent that this one has taken over (`state/twins.py`).
     refusal: ErrorRecord | None = None  # Why the agent may not start now.
+    renamed_from: tuple[
+        str, ...
+    ] = ()  # One address of the agent for each name that its class has had before.
 
 
 class EffectGrant(msgspec.Struct, frozen=True, array_like=True):

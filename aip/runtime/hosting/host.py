@@ -513,7 +513,7 @@ class Host:
         if granted.refusal:
             raise from_record(granted.refusal)
         activation.incarnation, activation.logging = granted.incarnation, granted.logging
-        activation.twin = granted.twin
+        activation.twin, activation.renamed_from = granted.twin, granted.renamed_from
         activation.instance = instance = activation.kind.make()
         activation.reentrant = type(instance).reentrant
         cause = activation.mailbox.queue[0] if activation.mailbox.queue else None

@@ -58,7 +58,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from ...base.ids import base_type, is_standing, lineage, type_of
+from ...base.ids import base_type, is_standing, lineage, plain_type, type_of
 from ...errors import Corrupt, Fenced, NotFound, UsageError
 from ..journal.records import Record as JournalRecord
 from ..ports import Act, Activated, Attempted, EffectGrant
@@ -189,7 +189,11 @@ class CheckpointTable:
             incarnation = max(incarnation, self._forgotten.incarnation(agent) + 1)
         state, written_by = (stored.state, stored.written_by) if stored else (None, "")
         logging, twin = (stored.logging, stored.twin) if stored else ((), "")
-        answer = Activated(incarnation, state, written_by=written_by, logging=logging, twin=twin)
+        by_name = {plain_type(version): version for version in reversed(self.versions(agent))}
+        former = tuple(version for version in by_name.values() if version != agent)
+        answer = Activated(
+            incarnation, state, written_by=written_by, logging=logging, twin=twin, renamed_from=former
+        )
         return answer, ActivationRecord(agent, incarnation, cell, epoch)
 
     def decide_save(self, agent: str, incarnation: int, state: bytes) -> StateRecord | EditRecord | None:

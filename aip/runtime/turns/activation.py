@@ -79,6 +79,9 @@ class Activation:
     works_for: str = ""
     stands_for_twin: bool = False  # Whether this activation has had its record outlast its service.
     twin: str = ""  # The twin that this agent has taken over, and whose unfinished work it continues.
+    renamed_from: tuple[
+        str, ...
+    ] = ()  # Its addresses under earlier names of its class, whose work it continues too.
 
     def when_gone(self, release: Callable[[], None]) -> None:
         """Call `release` when the activation ends, even if `on_stop` is skipped, as after a failure or a takeover by another

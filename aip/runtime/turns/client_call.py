@@ -28,6 +28,7 @@ from ..transcripts.client_calls import (
     ClientCall,
     call_id,
 )
+from ..waits import DIVERGED
 from .turn import CellTurn, PartTurn
 
 LABEL = "aip:call"  # Names the attempt at a client's call, in the calls that it makes.
@@ -60,7 +61,10 @@ async def before_act(turn: CellTurn) -> None:
 async def report_end(turn: CellTurn, error: AIPError | None) -> None:
     """Report how the turn's recorded call has ended. This precedes the answer, after which the client may stop the platform."""
     ended = CallEnded(turn.envelope.id)
-    if error is not None and (state_after(error) != "failed" or outside_cause(error)):
+    # Work that has diverged from its records was stopped by AIP, and is still half done.
+    if error is not None and (
+        state_after(error) != "failed" or outside_cause(error) or error.code == DIVERGED
+    ):
         grace_s = QUESTION_GRACE_S if isinstance(error, InputNeeded) else GRACE_S
         ended = CallEnded(ended.attempt, error.code, turn.cell.clock() + grace_s)
     turn.client_call = False

@@ -88,7 +88,8 @@ async def attempt(
     )
     if isinstance(recorder, Recorder):
         # Steps may have the twin's address in their arguments. It stays valid, since the twin's messages are forwarded.
-        if recorder.id in as_twin and is_standing(twin := turn.activation.twin):
+        of_twin = as_twin[len(turn.activation.renamed_from) :]
+        if recorder.id in of_twin and is_standing(twin := turn.activation.twin):
             turn.keys.twin = f"{type_of(turn.agent)}/{twin.partition('/')[2]}"
         turn.envelope = msgspec.structs.replace(turn.envelope, trace=recorder.trace.for_callees())
     code = Branches(turn.keys, agent, None if player else DurableTurn(turn, recorder).timer)
@@ -574,7 +575,8 @@ class DurableTurn:
         keys, (run, name, _) = served_parts(address)[2], served_parts(self.turn.activation.twin)
         if run and is_standing(address):  # The agent has got its record back from a service's agent.
             keys = (f"{run}.{name}:{address.partition('/')[2].replace('.', '=2E')}",)
-        twins = (party(f"{type_of(address)}/{key}") for key in keys)
+        twins = [party(f"{type_of(address)}/{key}") for key in keys]
+        twins += map(party, self.turn.activation.renamed_from if own == party(self.turn.agent) else ())
         return next((twin for twin in twins if self._has_step(twin, capability)), own)
 
     def check_tools(self, capabilities: Collection[str]) -> None:

@@ -275,13 +275,15 @@ class CellTurn:
         """Return the forms in which the agent's twin may have received this turn's message, if the agent has taken one over.
 
         Work that the twin began is recorded under one of them. Its message came from the service, or from another run or none.
-        After the service has ended, the roles are reversed.
+        After the service has ended, the roles are reversed. The agent under an earlier name of its class counts as a twin here.
         """
+        message = self.envelope
+        renamed = [msgspec.structs.replace(message, recipient=old) for old in self.activation.renamed_from]
         if not (twin := self.activation.twin):
-            return []
-        message, (run, _, attempt) = self.envelope, self.labels.get(CALLER, "").partition(" ")
+            return renamed
+        run, _, attempt = self.labels.get(CALLER, "").partition(" ")
         forms = dict.fromkeys([(self.run, ""), (served_parts(twin)[0], ""), (run, attempt)])
-        return [
+        return renamed + [
             msgspec.structs.replace(
                 message, recipient=twin, run=run, labels=(*message.labels, ("attempt", attempt))
             )
