@@ -65,7 +65,7 @@
 #    finance:                             # A receiver of notifications, with exactly one of `webhook`, `slack` and `smtp`.
 #      slack:                             # A receiver that gets messages through a Slack incoming webhook.
 #        url: "secret:SLACK_URL"          # The secret with its URL.
-#      events: ["approval", "doubt", "budget", "failed"]  # Any of kill, approval, question, login, doubt, budget, failed, stalled, rollback, chat.
+#      events: ["approval", "doubt", "budget", "failed"]  # Any of kill, approval, question, login, doubt, budget, failed, stalled, rollback, chat. failed includes failed runs, abandoned calls and dropped times.
 #      project: default                   # The project whose work it hears of.
 #      arguments: true                    # Whether it gets unlabelled arguments.
 #      per_minute: 10                     # More waiting work becomes a summary. [1 to 1000]
@@ -80,7 +80,7 @@
 #        sender: "aip@example.com"        # The sender's address.
 #        to: ["night@example.com"]        # The recipients' addresses.
 #        timeout_s: 20                    # The time limit of one attempt. [more than 0, at most 60]
-#      events: ["kill"]                   # Any of kill, approval, question, login, doubt, budget, failed, stalled, rollback, chat.
+#      events: ["kill"]                   # Any of kill, approval, question, login, doubt, budget, failed, stalled, rollback, chat. failed includes failed runs, abandoned calls and dropped times.
 #      project: default                   # The project whose work it hears of.
 #      arguments: true                    # Whether it gets unlabelled arguments.
 #      per_minute: 10                     # More waiting work becomes a summary. [1 to 1000]
@@ -90,7 +90,7 @@
 #        url: "https://pager.example/hooks/aip"  # The webhook's URL.
 #        secret: "secret:PAGER_HOOK"      # What it is signed with: whsec_… in base64, or any text of 24 bytes and more.
 #        timeout_s: 10                    # The time limit of one attempt. [more than 0, at most 60]
-#      events: ["kill"]                   # Any of kill, approval, question, login, doubt, budget, failed, stalled, rollback, chat.
+#      events: ["kill"]                   # Any of kill, approval, question, login, doubt, budget, failed, stalled, rollback, chat. failed includes failed runs, abandoned calls and dropped times.
 #      project: default                   # The project whose work it hears of.
 #      arguments: true                    # Whether it gets unlabelled arguments.
 #      per_minute: 10                     # More waiting work becomes a summary. [1 to 1000]

@@ -20,6 +20,7 @@ from aip.actors.clients.shard import ShardClient
 from aip.client.interface import OnQuestion, PlatformAPI
 from aip.errors import AIPError, NotFound, PlatformUnavailable, UsageError
 from aip.runtime.guard.question import Question
+from aip.runtime.stranded import not_stranded
 from aip.storage.settings import Home
 from aip.telemetry.metrics import Measure
 
@@ -292,6 +293,15 @@ class Double:
         self.acts.append(("resolve", id, happened, result))
         return {"id": id, "happened": happened, "continues": []}
 
+    def stranded_work(self, *, kinds: Sequence[str] = (), agent: str = "") -> list[Json]:
+        return []
+
+    def continue_work(self, id: str) -> Json:
+        raise not_stranded(id)
+
+    def dismiss_work(self, id: str) -> Json:
+        raise not_stranded(id)
+
     def retry_effects(self, run_id: str, task: str, *, all: bool = False, fresh: bool = False) -> Json:
         return {"effects": [], "total": 0, "why_not_kept": ""}
 
@@ -390,7 +400,17 @@ class Double:
     def send_all(self, messages: Iterable[Mapping[str, Any]]) -> list[str | AIPError]:
         return [self.send(**message) for message in messages]
 
-    def messages(self, state: str = "", **filters: Any) -> list[Json]:
+    def messages(
+        self,
+        state: str = "",
+        *,
+        agent: str = "",
+        person: str = "",
+        since_s: float = 0.0,
+        until_s: float = 0.0,
+        limit: int = 1_000,
+        before: str = "",
+    ) -> list[Json]:
         return [one for one in self.sent.values() if state in ("", one["state"])]
 
     def message(self, id: str) -> Json:

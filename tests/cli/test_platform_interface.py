@@ -35,6 +35,8 @@ SHARED = {
     "pause",
     "resume",
     "retry",
+    "messages",
+    "stranded_work",
 }  # The interface implements them.
 IMPLEMENTED = [
     (TaskReader, StoredRuns),

@@ -95,7 +95,9 @@ def check(world: World, order: str, work: str, wait: str, receipts: list[str]) -
 @pytest.mark.parametrize("command", STORED["running"])
 def test_ratings_schedules_and_logins_are_listed_as_they_were(command: str, aip: CommandLine) -> None:
     assert STORED["running"][command]
-    assert lost(STORED["running"][command], parsed(aip(*command.split(), "-o", "json"))) == []
+    # That release showed `skip` for a trigger, although it sent each time's message whatever had become of the last.
+    corrected = [".overlap: 'skip' became 'allow'"] * (command == "schedule show office.yearly")
+    assert lost(STORED["running"][command], parsed(aip(*command.split(), "-o", "json"))) == corrected
 
 
 @pytest.mark.parametrize("wait", WAITS)
