@@ -11,7 +11,7 @@ import msgspec
 
 from aip.errors import AIPError, ErrorRecord, from_record
 from aip.runtime.batcher import Batcher
-from aip.runtime.transcripts.client_calls import CallActed, CallRecord, ClientCall
+from aip.runtime.transcripts.client_calls import CallActed, CallEnded, CallRecord, ClientCall
 from aip.runtime.transcripts.transcript import State, Work
 
 from ..ipc.request import idempotent
@@ -89,6 +89,8 @@ class ShardSteps(ShardClient):
         return self._submit(Append(id, attempt, number, entry, state))
 
     def record_call(self, record: CallRecord) -> asyncio.Future[Any]:
+        if isinstance(record, CallEnded):
+            self._marks.pop(record.attempt, None)
         if not (isinstance(record, CallActed) or (isinstance(record, ClientCall) and record.has_acted)):
             return self._submit(record)
         # A call may have thousands of callees in this cell, and one mark serves them all.
