@@ -46,6 +46,8 @@ def test_a_reply_must_fit_what_the_service_was_meanwhile(
         ("entries of aip.actors.root.pools.Pools.by_name", (0, 1, 2, 3), True),
         ("entries of aip.messaging.messages.Messages._all", (0, 100, 200, 300), False),
         ("descriptors of broker (7)", (20, 22, 24, 26), True),
+        ("memory of the application (7)", (121_843_712, 125_620_224, 139_259_904, 139_517_952), False),
+        ("memory of the application (7)", (120_000_000, 126_000_000, 132_000_000, 138_000_000), True),
         ("files in code", (3, 6, 9, 12), True),
         ("bytes in state/broker", (0, 100_000, 200_000, 300_000), False),
         ("bytes in state/broker", (0, 200_000, 400_000, 600_000), True),

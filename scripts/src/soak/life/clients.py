@@ -43,6 +43,7 @@ TILL, HOOK = "shop.till", "/hooks/shop/invoices"
 PAUSE_S = {"call": 0.2, "message": 0.5, "webhook": 0.5, "turn": 0.5}
 LOOK_EVERY_S = 0.2
 RETENTION_S = 5.0
+COLLECTED_S = 1.0  # The operation `collect` removes what has been idle for this long.
 REFUSALS = frozenset({NotFound.code, Unavailable.code, ServiceEnded.code})
 EXPIRED = "expired"  # The outcome of a turn whose conversation was removed before its client came back.
 
@@ -78,7 +79,7 @@ def wrong_replies(replies: Iterable[Reply], phases: Sequence[Phase]) -> Iterator
             right |= REFUSALS
         if any(phase.is_faulty for phase in met) and reply.key.startswith("call"):
             right.add(AgentFailed.code)
-        if reply.ended_s - reply.sent_s > RETENTION_S:
+        if reply.ended_s - reply.sent_s > COLLECTED_S:
             right.add(EXPIRED)
         if reply.outcome not in right:
             yield f"{reply.key} got {reply.outcome}, not one of {sorted(map(str, right))} {reply.text}".strip()

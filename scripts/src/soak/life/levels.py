@@ -90,6 +90,7 @@ def growing(rounds: Sequence[Levels], kinds: Sequence[str] = ()) -> Iterator[str
         if (kinds and kind not in kinds) or name.rpartition(" ")[2].startswith(BOUNDED):
             continue
         kept = requests * KEPT_A_REQUEST.get(name, KEPT_A_REQUEST.get(kind, 0))
-        is_rising = min(values[half:]) > max(values[:half]) and values[-1] > values[half]
+        noise = MIB if kind == "memory" else 0  # A heap that has grown by one step still gains a few pages.
+        is_rising = min(values[half:]) > max(values[:half]) and values[-1] > values[half] + noise
         if is_rising and values[-1] - values[1] > kept + SLACK.get(name, SLACK.get(kind, COUNT_SLACK)):
             yield f"{name}: {', '.join(map(str, values))}"

@@ -31,7 +31,7 @@ from ..manager import Manager
 from ..meter import named_processes
 from ..payables import webhook_secret
 from ..project import RETENTION
-from .clients import RETENTION_S, Clients, Phase, wrong_replies
+from .clients import COLLECTED_S, RETENTION_S, Clients, Phase, wrong_replies
 from .levels import ON_DISK, REQUESTS, ROUNDS_MIN, Levels, growing, read_levels
 
 PLAN = {
@@ -153,7 +153,7 @@ class Life:
         self._end_service()
 
     def collect(self) -> None:
-        self._aip("gc", "--older-than", "1s", "--yes")
+        self._aip("gc", "--older-than", f"{COLLECTED_S:g}s", "--yes")
 
     def back_up(self) -> None:
         folder = self._user.folder / f"backups-{self.done['back_up']}"
