@@ -45,7 +45,10 @@ class Deployed:
             (self.home.root / "aip.yaml").write_text(json.dumps(settings))
         self.write(1)
         self.aip = CommandLine(self.home)
-        self.host = stack.enter_context(hosting(form, self.home, self.plan)).start()
+        self.host = stack.enter_context(hosting(form, self.home, self.plan))
+        if form == "database" and settings:
+            self.host.settings = json.dumps(settings)
+        self.host.start()
         self.platform = stack.enter_context(aip.connect(self.home, lazy=True))
 
     def write(self, release: int) -> None:

@@ -62,6 +62,8 @@ class InDatabase(Application):
     `home` is the test's own folder, which follows the holder as that of any other machine does, and never holds.
     """
 
+    settings = ""  # The aip.yaml with which each machine starts, if any.
+
     def __init__(self, stack: ExitStack, home: Home, plan: Path) -> None:
         from aip.actors.database.attachment import Attachment
         from aip.actors.launch.ray_head import temp_root
@@ -96,6 +98,8 @@ class InDatabase(Application):
         from ray_kit import until
 
         self.home = Home(Path(tempfile.mkdtemp(prefix="aip-test-")))
+        if self.settings:
+            (self.home.root / "aip.yaml").write_text(self.settings)
         super().start()
         until(lambda: find(self._own))
         return self
