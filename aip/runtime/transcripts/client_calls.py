@@ -136,7 +136,7 @@ class ClientCalls:
     def __init__(self, calls: dict[str, ClientCall] | None = None) -> None:
         self.by_id = calls or {}
         self._ids = {call.attempt: id for id, call in self.by_id.items()}
-        # Of the calls that differ only in their arguments, all but the latest have a refusal.
+        # This has the latest of the calls that differ only in their arguments. The others have a refusal.
         self._latest = {call.keyed: id for id, call in self.by_id.items() if not call.refusal}
 
     def of_attempt(self, attempt: str) -> ClientCall | None:
