@@ -3,23 +3,43 @@
 from __future__ import annotations
 
 import asyncio
-from typing import cast
+from typing import Any, cast
+
+import msgspec
 
 from aip.errors import AIPError, from_record
-from aip.runtime.batcher import Batcher
+from aip.runtime.batcher import MESSAGE_BYTES_MAX, Batcher
 from aip.runtime.journal.disk_space import with_room
-from aip.runtime.ports import Act, Activated, Attempted, EffectGrant
+from aip.runtime.ports import Act, Activated, Attempted, EffectGrant, Logged
 from aip.runtime.state.doubt import Doubt
 
 from ..ipc.peers import Peers
-from .shard import Intent, Outcome, ShardClient
+from .shard import (
+    AddActs,
+    AnyHolderRequest,
+    CountTries,
+    HolderAnswer,
+    Intent,
+    Outcome,
+    ReadActs,
+    Release,
+    Save,
+    ShardClient,
+    StandForTwin,
+)
 
 # The batching delay for the outcomes of queued effects. No caller waits for them, and a batch has at most a few hundred.
 OUTCOMES_GATHER_S = 0.02
 
+_encode = msgspec.msgpack.Encoder().encode
+
 
 class ShardCheckpoints:
-    """Implements `Checkpoints` through the shard's process. Activations, effect intents and outcomes are each batched."""
+    """Implements `Checkpoints` through the shard's process, in batches.
+
+    States, logs of acts and releases share one ordered queue. Three kinds of request have a queue of their own: an activation may
+    wait for a twin, an intent must not be resent, and an outcome waits out a full disk.
+    """
 
     def __init__(self, peers: Peers, *, soon: bool = False) -> None:
         """With `soon`, the checkpoint shard confirms an effect's records without waiting for the disk.
@@ -28,27 +48,25 @@ class ShardCheckpoints:
         """
         shard = ShardClient(peers)
         self._soon = soon
-        self._save, self._release, self._doubt = shard.save, shard.release, shard.doubt
-        self._count_tries, self._read_acts, self._add_acts = (
-            shard.count_tries,
-            shard.read_acts,
-            shard.add_acts,
-        )
-        self._stand_for_twin = shard.stand_for_twin
+        self._doubt, self._for_agents = shard.doubt, shard.for_agents
         self.make_way = shard.make_way
         self._begin, self._end = (shard.begin_soon, shard.end_soon) if soon else (shard.begin, shard.end)
         self._activations = Batcher(shard.activate, lambda item: len(item[0]))
+        # The largest state exceeds the size of a batch, and then travels alone.
+        self._requests = Batcher[Any, HolderAnswer](
+            self._send, lambda sent: min(len(sent), MESSAGE_BYTES_MAX)
+        )
         self._begins = Batcher(self._begin_all, lambda item: len(item[0]) + len(item[2]))
         self._ends = Batcher(self._end_all, lambda item: len(item[0]) + len(item[1]) + len(item[2] or b""))
 
     async def activate(self, agent: str, cell: str, epoch: int, force: bool) -> Activated:
         return await self._activations.submit((agent, cell, epoch, force))
 
-    async def save(self, agent: str, incarnation: int, state: bytes) -> None:
-        await self._save((agent, incarnation, state))
+    async def save(self, agent: str, incarnation: int, state: bytes, logged: Logged | None = None) -> None:
+        await self._submit(Save(agent, incarnation, state, logged))
 
     async def release(self, agent: str, incarnation: int) -> None:
-        await self._release((agent, incarnation))
+        await self._submit(Release(agent, incarnation))
 
     async def begin_effect(
         self, agent: str, incarnation: int, key: str, name: str, idempotent: bool
@@ -72,18 +90,30 @@ class ShardCheckpoints:
         await self.end(agent, key, result)
 
     async def count_tries(self, agent: str, incarnation: int, key: str, at_least: int) -> int:
-        return await self._count_tries(agent, incarnation, key, at_least)
+        return (await self._submit(CountTries(agent, incarnation, key, at_least))).count
 
     async def read_acts(self, agent: str, incarnation: int, key: str) -> list[Act]:
-        return await self._read_acts(agent, incarnation, key)
+        return (await self._submit(ReadActs(agent, incarnation, key))).acts
 
     async def add_acts(
         self, agent: str, incarnation: int, to: Attempted, acts: list[Act], syncs: bool
     ) -> None:
-        await self._add_acts(agent, incarnation, to, acts, syncs)
+        await self._submit(AddActs(agent, incarnation, to, acts, syncs))
 
     async def stand_for_twin(self, agent: str, incarnation: int, heir: str) -> None:
-        await self._stand_for_twin(agent, incarnation, heir)
+        await self._submit(StandForTwin(agent, incarnation, heir))
+
+    def _submit(self, request: AnyHolderRequest) -> asyncio.Future[HolderAnswer]:
+        # Encode it now, so that the batcher knows its size.
+        return self._requests.submit(msgspec.Raw(_encode(request)))
+
+    async def _send(self, requests: list[Any]) -> list[HolderAnswer | AIPError]:
+        answers = await self._for_agents(requests)
+        return [from_record(answer.error) if answer.error else answer for answer in answers]
+
+    def backlog(self) -> int:
+        """Return the number of requests that wait for their batch."""
+        return len(self._requests) + len(self._begins) + len(self._ends)
 
     async def doubt_effect(self, doubt: Doubt, is_audited: bool) -> str:
         return await self._doubt(doubt, is_audited)

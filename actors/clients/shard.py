@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypedDict
 
+import msgspec
+
 from aip.errors import ErrorRecord
-from aip.runtime.ports import Act, Activated, Attempted, EffectGrant
+from aip.runtime.ports import Act, Activated, Attempted, EffectGrant, Logged
 
 from ..ipc.request import Client, at_most_once, idempotent
 
@@ -27,6 +29,50 @@ Intent = tuple[str, int, str, bool, str]
 # The outcome of an effect: (agent, idempotency key, result).
 Outcome = tuple[str, str, bytes | None]
 Granted = tuple[EffectGrant | None, ErrorRecord | None]
+
+
+class HolderRequest(msgspec.Struct, frozen=True, array_like=True, tag=True):
+    """A request of the cell that holds `agent`. The methods of `Checkpoints` describe its kinds. Each may arrive twice."""
+
+    agent: str
+    incarnation: int
+
+
+class Save(HolderRequest, frozen=True):
+    state: bytes
+    logged: Logged | None = None
+
+
+class Release(HolderRequest, frozen=True):
+    pass
+
+
+class CountTries(HolderRequest, frozen=True):
+    key: str
+    at_least: int
+
+
+class ReadActs(HolderRequest, frozen=True):
+    key: str
+
+
+class AddActs(HolderRequest, frozen=True):
+    to: Attempted
+    acts: list[Act]
+    syncs: bool
+
+
+class StandForTwin(HolderRequest, frozen=True):
+    heir: str
+
+
+AnyHolderRequest = Save | Release | CountTries | ReadActs | AddActs | StandForTwin
+
+
+class HolderAnswer(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
+    count: int = 0
+    acts: list[Act] = []
+    error: ErrorRecord | None = None
 
 
 class Forgotten(TypedDict):
@@ -57,7 +103,8 @@ class ShardClient(Client):
     async def activate(self, activations: list[Activation], /) -> list[Activated]: ...
 
     @idempotent
-    async def stand_for_twin(self, agent: str, incarnation: int, heir: str) -> None: ...
+    async def for_agents(self, requests: list[AnyHolderRequest], /) -> list[HolderAnswer]:
+        """Answer as many requests as fit into one reply, separately and in order, after one sync at most."""
 
     @idempotent
     async def make_way(self, twin: str) -> Activated | None: ...
@@ -65,12 +112,6 @@ class ShardClient(Client):
     @at_most_once
     async def choose_state(self, agent: str, keep: str, by: str) -> None:
         """Durably let a service's agent go on with its own state or a twin's. Raises `NotFound` and `UsageError`."""
-
-    @idempotent
-    async def save(self, agent_incarnation_state: tuple[str, int, bytes], /) -> None: ...
-
-    @idempotent
-    async def release(self, agent_incarnation: tuple[str, int], /) -> None: ...
 
     @at_most_once
     async def begin(self, intents: list[Intent], /) -> list[Granted]:
@@ -90,19 +131,6 @@ class ShardClient(Client):
 
     @idempotent
     async def end_soon(self, outcomes: list[Outcome], /) -> None: ...
-
-    @idempotent
-    async def count_tries(self, agent: str, incarnation: int, key: str, at_least: int) -> int:
-        """Count the attempts at an effect; see `Checkpoints.count_tries`."""
-
-    @idempotent
-    async def read_acts(self, agent: str, incarnation: int, key: str) -> list[Act]: ...
-
-    @idempotent
-    async def add_acts(
-        self, agent: str, incarnation: int, to: Attempted, acts: list[Act], syncs: bool
-    ) -> None:
-        """Add entries to a log of acts; see `Checkpoints.add_acts`. An entry means the same if it is there twice."""
 
     @idempotent
     async def doubt(self, doubt: Doubt, is_audited: bool) -> str:

@@ -46,7 +46,7 @@ from aip.runtime.envelope import Envelope, ProgressUpdate, causes_label, work_id
 from aip.runtime.guard.approval import APPROVED, Grants
 from aip.runtime.guard.sessions import PLAN_SETTING, RELAYED, declared_data, with_data
 from aip.runtime.hosting.cell import Cell
-from aip.runtime.ports import Act, Activated, Attempted, EffectGrant
+from aip.runtime.ports import Act, Activated, Attempted, EffectGrant, Logged
 from aip.runtime.terms import V2
 from aip.runtime.transcripts.lifetime import FIRST_DUE, ONLY_CONTINUE, ServiceEnded
 from aip.runtime.turns.agent_type import AgentType
@@ -268,7 +268,7 @@ class NoCheckpoints:
     async def activate(self, agent: str, cell: str, epoch: int, force: bool) -> Activated:
         return Activated(next(self._incarnations))
 
-    async def save(self, agent: str, incarnation: int, state: bytes) -> None:
+    async def save(self, agent: str, incarnation: int, state: bytes, logged: Logged | None = None) -> None:
         raise _stateless(agent)
 
     async def release(self, agent: str, incarnation: int) -> None:

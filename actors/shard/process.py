@@ -5,8 +5,8 @@ Its process also stores the recorded steps of durable work (`step_store.py`).
 Every change is journaled before it is acknowledged (semantics A2, A5, E1-E3). A saved state is acknowledged after the write,
 and an effect after the fsync. With replicas, both wait for a majority.
 
-Requests to start agents come in batches, because ten thousand agents may start in one second. Requests to begin and end effects
-come in batches too, and each request gets its own answer.
+A cell's requests come in batches, because ten thousand agents may start in one second. Each request gets its own answer, and a
+batch waits for one sync at most.
 
 A cell may not start an agent in another cell. Only the cell that hosts an agent may save and release the agent (B6). That cell
 also begins the agent's effects. The effect gateway may begin them too, after it has authenticated the cell's request.
@@ -21,6 +21,8 @@ import asyncio
 from collections.abc import Iterable, Sequence
 from operator import methodcaller
 
+import msgspec
+
 from aip.base.ids import is_guarded, project_of, served_parts
 from aip.errors import AIPError, to_record
 from aip.runtime.delivery.frame_auth import SenderNotAllowed
@@ -28,9 +30,9 @@ from aip.runtime.delivery.peer_identity import PEER, VISITOR
 from aip.runtime.delivery.placement import Membership
 from aip.runtime.guard.conversations import is_of, owner_name
 from aip.runtime.journal.disk import DiskStorage
-from aip.runtime.journal.disk_space import with_room
+from aip.runtime.journal.disk_space import typed, with_room
 from aip.runtime.journal.state_journal import StateJournal
-from aip.runtime.ports import Act, Activated, Attempted, CellLost, NotSent
+from aip.runtime.ports import Activated, CellLost, NotSent
 from aip.runtime.state.checkpoint import ShardState
 from aip.runtime.state.checkpoint_records import FORM, Record, encode_record
 from aip.runtime.state.twins import decide_heir, decide_respelling, may_have_twins
@@ -44,7 +46,22 @@ from ..clients.cell import CellClient
 from ..clients.effects import EffectsClient
 from ..clients.orchestrator import OrchestratorClient
 from ..clients.run import run_process
-from ..clients.shard import Activation, Forgotten, Granted, Intent, Outcome, ShardClient
+from ..clients.shard import (
+    Activation,
+    AddActs,
+    AnyHolderRequest,
+    CountTries,
+    Forgotten,
+    Granted,
+    HolderAnswer,
+    Intent,
+    Outcome,
+    ReadActs,
+    Release,
+    Save,
+    ShardClient,
+    StandForTwin,
+)
 from ..ipc.request import handlers_of, handles
 from .abandoned_calls import AbandonedCalls
 from .canary_watch import TrialWatch
@@ -61,6 +78,7 @@ ERASED_STOP_S = 5.0  # How long an erasure waits for agents to stop. This is bel
 RETIRED_MAX = 10_000  # The maximum number of outdated agents in one request to a cell.
 FINAL_EVERY_S = 60.0  # How often to check for upgrades and effect records that have expired.
 SNAPSHOT_RECORDS = 200_000  # Records between snapshots. Replaying this many takes about a second.
+DONE = HolderAnswer()
 
 
 class CheckpointShard(Process):
@@ -138,22 +156,54 @@ class CheckpointShard(Process):
             await self._journal.durable()
         return answers
 
-    @handles(ShardClient.save)
-    async def _save(self, saved: tuple[str, int, bytes], /) -> None:
-        agent, incarnation, state = saved
-        record = self._table.decide_save(agent, incarnation, state)
-        _only(agent, self._table.holder(agent))
-        self._keep(record)
-        if self.replicas is not None:
+    @handles(ShardClient.for_agents)
+    async def _for_agents(self, requests: list[AnyHolderRequest], /) -> list[HolderAnswer]:
+        answers: list[HolderAnswer] = []
+        answer_bytes, syncs = 0, False
+        for request in requests:
+            if answer_bytes > ANSWER_BYTES_MAX:
+                break  # The response is full. The caller resends the requests that were not answered.
+            try:
+                answer, must_sync = self._for_agent(request)
+            except (AIPError, OSError) as error:
+                answer, must_sync = HolderAnswer(error=to_record(typed(error))), False
+            answers.append(answer)
+            answer_bytes += len(msgspec.msgpack.encode(answer.acts)) if answer.acts else 0
+            syncs |= must_sync
+        if syncs:
             await self._journal.durable()
+        return answers
 
-    @handles(ShardClient.release)
-    async def _release(self, released: tuple[str, int], /) -> None:
-        agent, incarnation = released
-        record = self._table.decide_release(agent, incarnation)
-        if record is not None:
-            _only(agent, self._table.holder(agent))
-        self._keep(record)
+    def _for_agent(self, request: AnyHolderRequest) -> tuple[HolderAnswer, bool]:
+        """Journal one request. Return its answer, and whether that must wait for a sync."""
+        table, agent, incarnation = self._table, request.agent, request.incarnation
+        records: Sequence[Record | None] = ()
+        answer, syncs = DONE, False
+        match request:
+            case Save(state=state, logged=logged):
+                records = [table.decide_save(agent, incarnation, state, logged)]
+                syncs = self.replicas is not None or bool(logged and logged.counter)
+            case AddActs():
+                records = table.decide_acts(agent, incarnation, request.to, request.acts)
+                syncs = request.syncs or bool(records and self.replicas is not None)
+            case ReadActs():
+                answer = HolderAnswer(acts=table.acts(agent, incarnation, request.key))
+            case CountTries():
+                count, counted = table.decide_count(agent, incarnation, request.key, request.at_least)
+                records, answer, syncs = [counted], HolderAnswer(count), bool(request.at_least)
+            case Release():
+                records = [table.decide_release(agent, incarnation)]
+                if records[0] is None:
+                    return DONE, False
+            case StandForTwin(heir=heir):
+                table.check(agent, incarnation)
+                if (run := served_parts(heir)[0]) and agent.partition("/")[2].startswith(f"{run}."):
+                    records = [decide_heir(table, heir)]
+                # An agent's own changes follow in this journal, but a message goes to the broker's.
+                syncs = heir != agent
+        _only(agent, table.holder(agent))
+        self._keep(*records)
+        return answer, syncs
 
     @handles(ShardClient.begin)
     async def _begin_durably(self, intents: list[Intent], /) -> list[Granted]:
@@ -209,42 +259,6 @@ class CheckpointShard(Process):
         if pending and self._table.place(agent, key) in pending:
             self._keep(*pending.values())
             pending.clear()
-
-    @handles(ShardClient.count_tries)
-    async def _count_tries(self, agent: str, incarnation: int, key: str, at_least: int) -> int:
-        count, record = self._table.decide_count(agent, incarnation, key, at_least)
-        _only(agent, self._table.holder(agent))
-        self._keep(record)
-        if at_least:
-            await self._journal.durable()
-        return count
-
-    @handles(ShardClient.read_acts)
-    async def _read_acts(self, agent: str, incarnation: int, key: str) -> list[Act]:
-        acts = self._table.acts(agent, incarnation, key)
-        _only(agent, self._table.holder(agent))
-        return acts
-
-    @handles(ShardClient.add_acts)
-    async def _add_acts(
-        self, agent: str, incarnation: int, to: Attempted, acts: list[Act], syncs: bool
-    ) -> None:
-        records = self._table.decide_acts(agent, incarnation, to, acts)
-        _only(agent, self._table.holder(agent))
-        self._keep(*records)
-        if syncs or (records and self.replicas is not None):
-            await self._journal.durable()
-
-    @handles(ShardClient.stand_for_twin)
-    async def _stand_for_twin(self, agent: str, incarnation: int, heir: str) -> None:
-        self._table.check(agent, incarnation)
-        _only(agent, self._table.holder(agent))
-        if (run := served_parts(heir)[0]) and agent.partition("/")[2].startswith(f"{run}."):
-            self._keep(decide_heir(self._table, heir))
-        if (
-            heir != agent
-        ):  # An agent's own changes follow in this journal, but a message goes to the broker's.
-            await self._journal.durable()
 
     @handles(ShardClient.forget)
     async def _forget(self, runs: Sequence[str] = (), conversations: Sequence[str] = ()) -> Forgotten:

@@ -3,9 +3,9 @@
 It is stored as the agent's checkpoint (`stored_state.py`).
 
 An update applies a function to a copy of the state, and saves the copy. It is recorded as a step of durable work, or in
-the log of other work (`runtime/turns/acts.py`), and the process may crash after saving the state but before recording that. So
-the checkpoint also holds the function's result under the update's key, and a retry returns that result without
-applying the function again.
+the log of other work, normally in one commit with the state (`runtime/turns/updates.py`). Durable work and sandboxed code need
+two writes, and the process may crash between them. So their checkpoint also holds the function's result under the update's key,
+and a retry returns that result without applying the function again.
 
 There is deliberately no setter. Other messages may change the state while a turn waits, and a turn that read the state, waited
 and then set it would overwrite their changes.
@@ -66,28 +66,39 @@ async def update(
     work = branches.work if branches else turn.work
     mark, results = work and f"{work}:{key}", []
 
+    def change() -> tuple[Stored, Any]:
+        """Return the changed state, and the function's result in its recorded form."""
+        draft = Draft(turn.instance, turn.agent, _stored(memory))
+        state = draft.state
+        result = function(state, *args, **kwargs)
+        if result is not state and isinstance(result, type(state)):
+            raise UsageError(
+                f"{what}: the function has returned a new state, which is not allowed",
+                hint="change the state in place instead",
+            )
+        changed = draft.stored()
+        results.append(result)
+        packed = typed_values.pack(result) if branches else _logged(result) if turn.is_explicit else None
+        return changed, packed
+
     async def apply() -> Any:
         async with lock:
             if mark in memory.updates:
                 await _save(turn, memory, _stored(memory))
                 return typed_values.unpack(memory.updates[mark]) if branches else memory.updates[mark]
-            draft = Draft(turn.instance, turn.agent, _stored(memory))
-            state = draft.state
-            result = function(state, *args, **kwargs)
-            if result is not state and isinstance(result, type(state)):
-                raise UsageError(
-                    f"{what}: the function has returned a new state, which is not allowed",
-                    hint="change the state in place instead",
-                )
-            changed = draft.stored()
-            packed = typed_values.pack(result) if branches else _logged(result) if turn.is_explicit else None
+            changed, packed = change()
             await _save(turn, memory, changed, {mark: packed} if mark else {})
-            results.append(result)
-            return result if branches else packed
+            return results[-1] if branches else packed
 
-    action = type(described)(apply)
-    action.digest, action.shown, action.__module__ = described.digest, described.shown, __name__
-    result = await turn.update(name, key, action if branches else apply)
+    in_one_commit = None if turn.is_durable else getattr(turn, "update_in_one_commit", None)
+    if branches:
+        action = type(described)(apply)
+        action.digest, action.shown, action.__module__ = described.digest, described.shown, __name__
+        result = await turn.update(name, key, action)
+    elif in_one_commit and mark not in memory.updates:
+        result = await in_one_commit(name, key, functools.partial(_commit, turn, change))
+    else:
+        result = await turn.update(name, key, apply)
     # The step is recorded by now, so the checkpoint no longer needs the function's result. Drop the result, but save the
     # checkpoint only at the end of the turn. Saving here would race with the turn's other asyncio tasks.
     if mark in memory.updates:
@@ -111,6 +122,30 @@ def _logged(result: Any) -> Any:
         if len(codec.encode(packed := typed_values.pack(result))) <= RESULT_BYTES_MAX:
             return packed
     return _NOT_LOGGED
+
+
+async def _commit(
+    turn: Turn, change: Callable[[], tuple[Stored, Any]], begin: Callable[[Any, Any], asyncio.Task[None]]
+) -> Any:
+    """Change the state, and keep it locked until the outcome of its commit is known, also if the caller is cancelled."""
+    memory, lock = _memory(turn)
+    await lock.acquire()
+    before = memory.declared
+
+    def unlock(commit: asyncio.Task[None] | None) -> None:
+        if commit is None or commit.cancelled() or commit.exception():
+            memory.declared = before
+        lock.release()
+
+    try:
+        state, packed = change()
+        commit = begin(marked(turn.instance, msgspec.Raw(state.plain), exact=state.exact), packed)
+    except BaseException:
+        unlock(None)
+        raise
+    commit.add_done_callback(unlock)
+    await asyncio.shield(commit)
+    return packed
 
 
 async def _save(turn: Turn, memory: Memory, state: Stored, results: Mapping[str, Any] = {}) -> None:

@@ -44,6 +44,9 @@ class Batcher(Generic[Request, Answer]):
         self._waiting: deque[tuple[Request, asyncio.Future[Answer]]] = deque()
         self._sending: asyncio.Task[None] | None = None
 
+    def __len__(self) -> int:
+        return len(self._waiting)
+
     def submit(self, request: Request) -> asyncio.Future[Answer]:
         """Queue a request and return a future for its answer. The future fails if the request or its whole batch fails."""
         if (size_bytes := self._size_bytes(request)) > MESSAGE_BYTES_MAX:

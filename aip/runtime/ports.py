@@ -108,6 +108,15 @@ class Attempted(msgspec.Struct, frozen=True, array_like=True):
     known: int
 
 
+class Logged(msgspec.Struct, frozen=True, array_like=True):
+    """What a `ctx.update` stores in one commit with its state (`turns/updates.py`)."""
+
+    entries: list[tuple[Attempted, list[Act]]]  # The additions to the logs of the work and of its callers.
+    counter: str = (
+        ""  # The key of a counter that becomes 1 (`turns/declared_kind.py`). The commit is then synced.
+    )
+
+
 class Checkpoints(Protocol):
     """Stores agents' checkpoints, incarnations and effect records, in one or more shards (semantics A2, A3, A5, E1-E3)."""
 
@@ -117,7 +126,9 @@ class Checkpoints(Protocol):
         `epoch` is the version of the list of live cells that `cell` knows.
         """
 
-    async def save(self, agent: str, incarnation: int, state: bytes) -> None: ...
+    async def save(self, agent: str, incarnation: int, state: bytes, logged: Logged | None = None) -> None:
+        """Store the agent's state, together with `logged` or not at all. Raises `Fenced` and `Superseded`."""
+
     async def release(self, agent: str, incarnation: int) -> None: ...
     async def begin_effect(
         self, agent: str, incarnation: int, key: str, name: str, idempotent: bool

@@ -11,6 +11,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from aip.actors.clients.shard import HolderAnswer, ReadActs, Release, Save
 from aip.actors.ipc.paths import NodePaths
 from aip.actors.shard import process
 from aip.actors.shard.process import CheckpointShard
@@ -75,8 +76,8 @@ async def shard(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
         await shard.open()
         for name, key in KEYS.items():
             await shard.ask("activate", [(f"clerk/{key}", "cell", 0, False)])
-            await shard.ask("save", (f"clerk/{key}", 1, f"state of {name}".encode()))
-            await shard.ask("release", (f"clerk/{key}", 1))
+            saved = Save(f"clerk/{key}", 1, f"state of {name}".encode())
+            await shard.ask("for_agents", [saved, Release(f"clerk/{key}", 1)])
         await shard.close()
         await shard.open()
         assert shard.process._table.store.contents()[0] == {}
@@ -88,8 +89,9 @@ async def test_agents_of_runs_and_conversations_are_forgotten_for_good(shard: Sh
     request = {"runs": [RUN], "conversations": [TALK.rpartition("+")[2]]}
     assert await shard.ask("forget", request) == {"agents": 3, "held": []}
     assert await shard.ask("forget", request) == {"agents": 0, "held": []}
-    with pytest.raises(Fenced):
-        await shard.ask("save", (f"clerk/{KEYS['run']}", 1, b"late"))
+    late, other = Save(f"clerk/{KEYS['run']}", 1, b"late"), ReadActs("clerk/bob", 1, "aip.acts:work:1")
+    answers = msgspec.convert(await shard.ask("for_agents", [late, other]), list[HolderAnswer])
+    assert [answer.error and answer.error.code for answer in answers] == [Fenced.code, None]
     await shard.close()
     await shard.open()
     assert shard.states() == {"other"}

@@ -16,6 +16,7 @@ import uvicorn
 from processes_kit import activate_policy
 
 from aip.actors.base.process import Process
+from aip.actors.clients.checkpoints import ShardCheckpoints
 from aip.actors.clients.effects import EffectsClient
 from aip.actors.effects.process import EffectGateway
 from aip.actors.guard.central_opa import ask_opa_once
@@ -368,9 +369,11 @@ async def test_a_lease_that_lapses_while_the_effect_prepares_is_seen_at_the_comm
 @pytest.mark.parametrize(
     ("method", "said"),
     [
-        ("activate", [(AGENT, CELL, 1, True)]),
-        ("save", (AGENT, 1, b"forged")),
-        ("release", (AGENT, 1)),
+        ("activate", (CELL, 1, True)),
+        ("save", (1, b"forged")),
+        ("release", (1,)),
+        ("read_acts", (1, "aip.acts:work:1")),
+        ("count_tries", (1, "tries", 1)),
     ],
 )
 async def test_only_the_cell_that_holds_an_agent_changes_its_records(
@@ -378,8 +381,8 @@ async def test_only_the_cell_that_holds_an_agent_changes_its_records(
 ) -> None:
     """B6, beneath the incarnation, which another cell may guess."""
     with pytest.raises(SenderNotAllowed, match=r"cell-liar-0#1 does not hold writer@"):
-        await peers_as(one.site, "cell-liar-0").request("checkpoint-0", method, encode(said))
-    await peers_as(one.site, CELL).request("checkpoint-0", "save", encode((AGENT, 1, b"mine")))
+        await getattr(ShardCheckpoints(peers_as(one.site, "cell-liar-0")), method)(AGENT, *said)
+    await ShardCheckpoints(peers_as(one.site, CELL)).save(AGENT, 1, b"mine")
 
 
 CENTRAL = b"""package company

@@ -54,6 +54,7 @@ import re
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -61,7 +62,8 @@ import msgspec
 from ...base.ids import base_type, is_standing, lineage, plain_type, type_of
 from ...errors import Corrupt, Fenced, NotFound, UsageError
 from ..journal.records import Record as JournalRecord
-from ..ports import Act, Activated, Attempted, EffectGrant
+from ..ports import Act, Activated, Attempted, EffectGrant, Logged
+from ..transcripts.transcript import Superseded
 from . import act_log
 from .agent_store import AgentStore, StoredAgent
 from .checkpoint_records import (
@@ -79,6 +81,7 @@ from .checkpoint_records import (
     StateRecord,
     SuccessionRecord,
     TakeOverRecord,
+    UpdateRecord,
     WatchRecord,
     _encoder,
     decode_record,
@@ -196,14 +199,29 @@ class CheckpointTable:
         )
         return answer, ActivationRecord(agent, incarnation, cell, epoch)
 
-    def decide_save(self, agent: str, incarnation: int, state: bytes) -> StateRecord | EditRecord | None:
+    def decide_save(
+        self, agent: str, incarnation: int, state: bytes, logged: Logged | None = None
+    ) -> StateRecord | EditRecord | UpdateRecord | None:
         stored = self.check(agent, incarnation)
+        saved = self._saved(agent, stored, state)
+        if logged is None:
+            return saved
+        try:
+            entries = self._logged(logged.entries)
+        except Superseded:
+            if stored.state == state:
+                return None  # The request was resent, and a later attempt has acted on its first arrival.
+            raise
+        counted = self.decide_count(agent, incarnation, logged.counter, 1)[1] if logged.counter else None
+        return UpdateRecord([part for part in (*entries, counted, saved) if part is not None])
+
+    def _saved(self, agent: str, stored: StoredAgent, state: bytes) -> StateRecord | EditRecord | None:
         if stored.forgets:
             if self._succession.successor(agent):
                 return None
             raise Fenced(
                 f"cannot save: {agent} was rolled back, and must restart with its earlier state",
-                current=incarnation,
+                current=stored.incarnation,
             )
         if stored.state is not None and len(state) > WHOLE_BYTES:
             before, after = _kept(stored.state, state)
@@ -261,10 +279,19 @@ class CheckpointTable:
     def decide_acts(self, agent: str, incarnation: int, to: Attempted, acts: list[Act]) -> list[EffectRecord]:
         """Return the records by which `agent` adds `acts` to a log of its own, or of one of its callers."""
         self.check(agent, incarnation)
-        if (keeper := self._keeper(to.agent)) not in self._agents or not to.key.startswith(act_log.PREFIX):
-            return []
-        values = act_log.added(lambda key: (self._entry(keeper, key) or ("", None))[1], to, acts)
-        return [EffectRecord(keeper, key, "done", value) for key, value in values]
+        return self._logged([(to, acts)])
+
+    def _logged(self, additions: Iterable[tuple[Attempted, list[Act]]]) -> list[EffectRecord]:
+        values: dict[tuple[str, str], bytes] = {}
+
+        def find(keeper: str, key: str) -> bytes | None:
+            return values.get((keeper, key)) or (self._entry(keeper, key) or ("", None))[1]
+
+        for to, acts in additions:
+            if (keeper := self._keeper(to.agent)) in self._agents and to.key.startswith(act_log.PREFIX):
+                for key, value in act_log.added(partial(find, keeper), to, acts):
+                    values[keeper, key] = value
+        return [EffectRecord(keeper, key, "done", value) for (keeper, key), value in values.items()]
 
     def decide_end(self, agent: str, key: str, result: bytes | None) -> EffectRecord | None:
         """Return the record of an effect's outcome. A fenced incarnation may report it too, since its effect did happen."""
@@ -693,6 +720,10 @@ class CheckpointTable:
     # Apply ----------------------------------------------------------------------------------------------------------
 
     def apply(self, record: Record) -> None:
+        if isinstance(record, UpdateRecord):
+            for part in record.parts:
+                self.apply(part)
+            return
         if isinstance(record, SuccessionRecord | ReturnRecord | FinalRecord | WatchRecord):
             self._apply_upgrade(record)
             return

@@ -3,16 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 import msgspec
 
 from ..journal.records import Form, Lift
 from .doubt import Doubt
 from .version_routing import ALL, Watch
-
-if TYPE_CHECKING:
-    pass
 
 
 class ActivationRecord(msgspec.Struct, frozen=True, array_like=True, tag="a"):
@@ -50,6 +46,12 @@ class EffectRecord(msgspec.Struct, frozen=True, array_like=True, tag="e"):
     key: str
     status: str
     result: bytes | None = None
+
+
+class UpdateRecord(msgspec.Struct, frozen=True, array_like=True, tag="update"):
+    """Holds the new state of a `ctx.update` and its entries in logs of acts, so that a crash keeps all of them or none."""
+
+    parts: list[StateRecord | EditRecord | EffectRecord]
 
 
 class SuccessionRecord(msgspec.Struct, frozen=True, array_like=True, tag="u"):
@@ -132,6 +134,7 @@ Record = (
     | EditRecord
     | ReleaseRecord
     | EffectRecord
+    | UpdateRecord
     | SuccessionRecord
     | ReturnRecord
     | FinalRecord
@@ -158,5 +161,6 @@ def _with_successors(state: bytes) -> bytes:
 # for full upgrades. Version 4 adds deleted and paged-out agents. Version 5 lists effects in doubt, and 6 may compress the
 # directory of paged-out agents. Version 7 adds the archive of effects, and stores with each state which changes of durable work
 # it includes (`durable/state_marks.py`). Version 8 adds the effect status `made`. Version 9 adds logs of acts, effects that
-# replicas and runs share, and twins that were taken over. Version 10 adds the exact values of a `State`.
-FORM = Form((Lift(state=_with_successors), *(Lift(),) * 8))
+# replicas and runs share, and twins that were taken over. Version 10 adds the exact values of a `State`, and version 11
+# the `UpdateRecord`.
+FORM = Form((Lift(state=_with_successors), *(Lift(),) * 9))

@@ -2,15 +2,10 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
-from ..ports import Act, Activated, Attempted, EffectGrant
-from .doubt import Doubt
-
-if TYPE_CHECKING:
-    pass
+from ..ports import Act, Activated, Attempted, EffectGrant, Logged
 from .checkpoint import CheckpointTable
 from .checkpoint_records import Record
+from .doubt import Doubt
 
 
 class MemoryCheckpoints:
@@ -28,8 +23,8 @@ class MemoryCheckpoints:
         self._apply(record)
         return answer
 
-    async def save(self, agent: str, incarnation: int, state: bytes) -> None:
-        self._apply(self.table.decide_save(agent, incarnation, state))
+    async def save(self, agent: str, incarnation: int, state: bytes, logged: Logged | None = None) -> None:
+        self._apply(self.table.decide_save(agent, incarnation, state, logged))
 
     async def release(self, agent: str, incarnation: int) -> None:
         self._apply(self.table.decide_release(agent, incarnation))

@@ -46,11 +46,11 @@ from ..guard import question
 from ..guard.credential import MAY, condition, end_after
 from ..new_message import CHAT, OPENING, Timer
 from ..outages import note_callee
-from ..ports import Act
+from ..ports import Act, Logged
 from ..state.version_routing import MOVES_MAX
 from ..terms import Approval, Function
 from ..waits import WAITS
-from . import own_effect
+from . import own_effect, updates
 from .acts import acting, acts_of, id_of, plain_acts_of
 from .audit_note import PREFIX, audit_note
 from .call_order import in_order
@@ -387,6 +387,13 @@ class Actions:
             await acts.keep(key, codec.encode(result))
         return result
 
+    def update_in_one_commit(
+        self, name: str, key: str, change: Callable[[updates.Commit], Awaitable[Any]]
+    ) -> Awaitable[Any]:
+        """Apply a `ctx.update` like `update`. Only code in the cell's own process can store it in one commit."""
+        self.turn.check_in_order()
+        return updates.update(self.turn, key, f"update {name}", change, self.checkpoint)
+
     async def ask_caller(self, asked: question.Question) -> Any:
         turn = self.turn
         if (acts := plain_acts_of(turn)) is None:
@@ -516,7 +523,7 @@ class Actions:
         fence, now = turn.cell.guard.fence, turn.cell.clock()
         await turn.cell.threads.run(CURRENT.get(), lambda: fence.stop(turn.agent, target, reason, now))
 
-    async def checkpoint(self, state: Any) -> None:
+    async def checkpoint(self, state: Any, logged: Logged | None = None) -> None:
         turn = self.turn
         data = codec.encode(state, turn.cell.limits)
         if len(data) > turn.cell.limits.checkpoint_bytes_max:
@@ -531,7 +538,7 @@ class Actions:
             # Serialise concurrent saves, so that an earlier one cannot overwrite a later one (A5).
             async with activation.saving:
                 await turn.stand_for_twin(turn.agent)
-                await turn.cell.checkpoints.save(turn.agent, activation.incarnation, data)
+                await turn.cell.checkpoints.save(turn.agent, activation.incarnation, data, logged)
         except Fenced as error:
             turn.cell.fence_out(activation, error)
             raise

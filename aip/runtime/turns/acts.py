@@ -98,6 +98,8 @@ class Acts:
         self._counts: Counter[str] = Counter()
         self._has_moved = asyncio.Event()
         self.is_used = False
+        self.counter = ""  # The counter of `declared_kind.py`, if an update's commit has written it.
+        self.committing: asyncio.Task[None] | None = None  # The latest commit of an update (`updates.py`).
         # The budget's refusals in this attempt. They are logged only if the code goes on to wait for something else.
         self.refusals: list[Act] = []
 
@@ -264,9 +266,13 @@ class Acts:
             await self._flush(syncs)
 
     async def _flush(self, syncs: bool = False) -> None:
+        await _add(self._turn, *self.take_unwritten([]), syncs)
+
+    def take_unwritten(self, acts: list[Act]) -> tuple[Attempted, list[Act]]:
+        """Return the log and all its unwritten entries, with `acts` last, for the caller to write."""
         self._use()
-        acts, self._unwritten = self._unwritten, []
-        await _add(self._turn, self._log, acts, syncs)
+        acts, self._unwritten = [*self._unwritten, *acts], []
+        return self._log, acts
 
     async def keep(self, id: str, result: bytes, *made: Act) -> None:
         self.earlier.results[id] = result
@@ -297,6 +303,8 @@ class Acts:
         """End an attempt with `error`, unless it has diverged from one that succeeded. Then return that attempt's answer."""
         if isinstance(error, StepsDiverged) and self.earlier.answer and self._turn.stopped is None:
             return self.earlier.answer
+        while self.committing is not None and not (self.writes_ahead or self.committing.done()):
+            await asyncio.wait([self.committing])  # The log must show whether that update was made.
         if self.writes_ahead:  # No act has followed the failures that are still unwritten.
             self._unwritten = [act for act in self._unwritten if act.status != "failed" or not act.data]
         if isinstance(error, WAITS):
@@ -377,7 +385,7 @@ async def acting(
             yield acts.earlier.results[id]
             return
     # The broker syncs a journal of its own. Any other act follows its entry in the shard's journal.
-    token, syncs, callers = turn.cell.new_id(), what.startswith("send "), list(_callers(_whole(turn)))
+    token, syncs, callers = turn.cell.new_id(), what.startswith("send "), list(logs_of_callers(turn))
     for log, call in callers:
         await _add(turn, log, [msgspec.structs.replace(call, token=token)], syncs)
     is_new = bool(acts and is_logged and not acts.is_durable and id not in acts.earlier.made)
@@ -412,7 +420,7 @@ def ids_as_twin(turn: CellTurn, sent: bytes) -> list[str]:
 
 def is_repeated_by_caller(turn: CellTurn) -> bool:
     """Return whether the turn's call is logged by work without steps, which makes it again at each restart."""
-    return any(_callers(turn))
+    return any(logs_of_callers(turn))
 
 
 def id_of(*about: Any) -> str:
@@ -432,8 +440,9 @@ def _was_refused(error: BaseException) -> bool:
     return isinstance(error, Refused | EffectFailed | StepsDiverged) and not error.details.get(MAY_HAVE_ACTED)
 
 
-def _callers(turn: CellTurn) -> Iterator[tuple[Attempted, Act]]:
+def logs_of_callers(turn: CellTurn) -> Iterator[tuple[Attempted, Act]]:
     """Yield the log and the entry of each call in the turn's chain that its caller wants logged."""
+    turn = _whole(turn)
     envelope = turn.envelope
     for name, value in (
         envelope.labels if envelope.chain and turn.running is not None and not _is_in_on_failure(turn) else ()

@@ -64,6 +64,6 @@ def key_for_caller(turn: CellTurn) -> str:
 
 async def leave_kind(turn: CellTurn, key: str) -> None:
     """Write the counter that `key_of_kind` has named, if any."""
-    if key:
+    if key and not (turn.acts and turn.acts.counter == key):
         with suppress(AIPError):  # The attempt's own outcome matters more than a failure to write.
             await count(turn, key, 1)

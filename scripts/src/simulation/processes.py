@@ -33,7 +33,7 @@ from aip.runtime.hosting.drain import CellDrain, Step, Work
 from aip.runtime.journal.log import Journal
 from aip.runtime.journal.replicated import MajorityCommit, commit_of, open_journal
 from aip.runtime.journal.simulated_disk import SimulatedDisk
-from aip.runtime.ports import Act, Activated, Attempted, CellLost, Clock, EffectGrant, NotSent
+from aip.runtime.ports import Act, Activated, Attempted, CellLost, Clock, EffectGrant, Logged, NotSent
 from aip.runtime.state.checkpoint import CheckpointTable
 from aip.runtime.state.checkpoint_records import (
     ActivationRecord,
@@ -331,9 +331,11 @@ class CheckpointShard(Process):
                 self._checker.handed_out[agent] = record.incarnation
         return answer
 
-    async def save(self, agent: str, incarnation: int, state: bytes) -> None:
-        self.keep(self.table.decide_save(agent, incarnation, state))
+    async def save(self, agent: str, incarnation: int, state: bytes, logged: Logged | None = None) -> None:
+        self.keep(self.table.decide_save(agent, incarnation, state, logged))
         self._checker.accepted("checkpoint", agent, incarnation)
+        if logged is not None and logged.counter:
+            await self._commit.durable()
 
     async def release(self, agent: str, incarnation: int) -> None:
         self.keep(self.table.decide_release(agent, incarnation))
@@ -410,8 +412,8 @@ class ShardCheckpoints:
     async def activate(self, agent: str, cell: str, epoch: int, force: bool) -> Activated:
         return await self._ask(lambda shard: shard.activate(agent, cell, epoch, force))
 
-    async def save(self, agent: str, incarnation: int, state: bytes) -> None:
-        await self._ask(lambda shard: shard.save(agent, incarnation, state))
+    async def save(self, agent: str, incarnation: int, state: bytes, logged: Logged | None = None) -> None:
+        await self._ask(lambda shard: shard.save(agent, incarnation, state, logged))
 
     async def release(self, agent: str, incarnation: int) -> None:
         await self._ask(lambda shard: shard.release(agent, incarnation))

@@ -222,6 +222,10 @@ def test_stored_checkpoints_are_read(folder: Path) -> None:
     found = [table.decide_begin(ada, 2, key, False)[0].status for key in ("paid", "open", "new")]
     assert found == ["done", "doubt", "go"]
     version = int(folder.name.split("-")[1])
+    if version >= 11:
+        assert table.state(truck := "truck@000000000000/one") == b"one trip"
+        assert [act.data for act in table.acts(truck, 1, "aip.acts:drive:w-2")] == [b"\x01"]
+        assert table.decide_count(truck, 1, "aip.acts:drive plain:w-2", 0) == (1, None)
     if version >= 9:
         assert [act.what for act in table.acts("till@000000000000/shop", 1, "aip.acts:sell:w-1")] == [
             "update take"

@@ -65,7 +65,7 @@ from aip.runtime.journal.records import Form, Record
 from aip.runtime.journal.state_journal import JournaledState, replay
 from aip.runtime.new_message import NewMessage, Timer
 from aip.runtime.planned_times import Dropped
-from aip.runtime.ports import Act, Attempted
+from aip.runtime.ports import Act, Attempted, Logged
 from aip.runtime.spending import Charge
 from aip.runtime.state import checkpoint, checkpoint_records, passivated_agents
 from aip.runtime.state.checkpoint import CheckpointTable
@@ -303,6 +303,9 @@ def archived(journal: Journal) -> None:
     keep(table.decide_save(twin, 1, b"coins"))
     keep(checkpoint_records.TakeOverRecord(own, [twin], twin))
     keep(checkpoint_records.HeirRecord("wallet@000000000000/eve", own.replace(":bob", ":eve")))
+    keep(table.decide_activate(truck := "truck@000000000000/one", "cell-0-0", 7, False)[1])
+    entries = [(Attempted(truck, "aip.acts:drive:w-2", "first", 0), [Act("result", "trip", b"\x01")])]
+    keep(table.decide_save(truck, 1, b"one trip", Logged(entries, "aip.acts:drive plain:w-2")))
 
 
 def steps(journal: Journal) -> None:

@@ -51,7 +51,7 @@ from ....runtime.durable.blocked_io import ATTEMPTS_MAX, BLOCKED_HINT, Watch, wa
 from ....runtime.durable.playback import NotReplayed, Player, is_of_older_release
 from ....runtime.durable.recorder import StepRequest
 from ....runtime.guard.credential import Claims
-from ....runtime.ports import Act, Activated, Attempted, Checkpoints, EffectGrant
+from ....runtime.ports import Act, Activated, Attempted, Checkpoints, EffectGrant, Logged
 from ....runtime.state.checkpoint import CheckpointTable
 from ....runtime.turns.agent_type import AgentType
 from ....storage.settings import DEFAULT_LIMITS
@@ -261,8 +261,8 @@ class RecordedEffects:
             return fresh
         return msgspec.structs.replace(fresh, state=self._recorded.state(self._aliases.get(agent, agent)))
 
-    async def save(self, agent: str, incarnation: int, state: bytes) -> None:
-        await self._inner.save(agent, incarnation, state)
+    async def save(self, agent: str, incarnation: int, state: bytes, logged: Logged | None = None) -> None:
+        await self._inner.save(agent, incarnation, state, logged)
 
     async def release(self, agent: str, incarnation: int) -> None:
         await self._inner.release(agent, incarnation)
