@@ -17,7 +17,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
-from aip.base.ids import is_well_known, project_of_pool
+from aip.base.ids import project_of_pool
 from aip.base.system import runnable_s
 from aip.base.system.ownership import owned
 from aip.compute.environment import Environment
@@ -149,13 +149,15 @@ class CellProcess(Process):
             else None
         )
         resolver = RegistryResolver(self.peers, self.rng)
+        checkpoints = (NodeCellCheckpoints if is_node_cell else ShardCheckpoints)(self.peers)
         self.cell = Cell(
             self.name,
             self.generation,
             types=await self._made(self.pool.types, self.pool.configs),
             locator=self.placement,
             transport=PeerTransport(self.peers),
-            checkpoints=(NodeCellCheckpoints if is_node_cell else ShardCheckpoints)(self.peers),
+            checkpoints=checkpoints,
+            backlog=lambda: checkpoints.backlog() + self.steps.backlog(),
             audit=self.feed,
             guard=guard,
             clock=self.clock,
@@ -358,16 +360,13 @@ class CellProcess(Process):
 
     @handles(CellClient.release_run)
     async def _release_run(self, run: str) -> None:
-        for activation in list(self.cell.host.agents.values()):
-            # Well-known agents such as memory stay: they are slow to start, and other runs need them soon.
-            if activation.run == run and not is_well_known(activation.address):
-                self.cell.tasks.start(self.cell.host.stop(activation))
+        self.cell.host.release_run(run)
 
     @handles(CellClient.retire)
     async def _retire(self, agents: list[str]) -> list[str]:
         host = self.cell.host
         for address in agents:
-            if (activation := host.agents.get(address)) is not None and host.is_idle(activation):
+            if (activation := host.agents.get(address)) is not None and activation.is_idle:
                 self.cell.tasks.start(host.stop(activation))
         return [address for address in agents if address not in host.agents]
 

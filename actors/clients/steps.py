@@ -101,6 +101,10 @@ class ShardSteps(ShardClient):
             mark = marks[record.attempt] = self._submit(record)
         return mark
 
+    def backlog(self) -> int:
+        """Return the number of requests that wait for their batch."""
+        return len(self._requests)
+
     @cached_property
     def _marks(self) -> dict[str, asyncio.Future[Answer]]:
         return {}

@@ -153,7 +153,7 @@ class RunAttempts:
         account = active.accounts.begin(task) if is_limited else ""
         fields: dict[str, Any] = {"answers": encode_answers(dispatch.answers)} if dispatch.answers else {}
         ends_at = time.time() + timeout_s
-        if dispatch.deadline_s is None and active.calls_vendors:
+        if dispatch.deadline_s is None:
             ends_at = fields["deadline_max"] = ends_at + WAITED_S_MAX
         of_task, attempt = dispatch.cancels or (dispatch.task, dispatch.attempt)
         labels = dispatch.labels

@@ -130,7 +130,7 @@ class BreakerConfig:
         own_code = error.details.get("code")
         if isinstance(own_code, str):
             families |= _prefixes(own_code)
-        # A timeout has `waited` in its details if the recipient was waiting for an outside service. Ignore such a timeout too,
+        # A timeout has `waited` in its details if the call has waited in a queue, or for an outside service. Ignore it too,
         # since the recipient is not at fault.
         if not families.isdisjoint(self.ignore) or error.details.get("waited") is True:
             return Judgement.IGNORED
@@ -391,7 +391,8 @@ class Breakers:
 class BreakerCheck:
     """The guard's circuit breaker check. It applies only to calls, since a `tell` gets no answer.
 
-    All calls that are lost when one process dies count as a single failure.
+    All calls that are lost when one process dies count as a single failure. The cell holds back the calls that a half-open
+    circuit refuses, until the test calls have ended (`Cell._await_trial`).
     """
 
     name = "breaker"
@@ -403,7 +404,12 @@ class BreakerCheck:
         if envelope.kind != CALL:
             return None
         breaker = self.breakers.find((type_of(envelope.recipient), envelope.capability))
-        if breaker is None or breaker.state is _CLOSED or breaker.would_permit(now):
+        if (
+            breaker is None
+            or breaker.state is _CLOSED
+            or breaker.would_permit(now)
+            or _is_nested(envelope, breaker)
+        ):
             return None
         breaker.refused += 1  # This count is only reported; no decision depends on it.
         return refusal(breaker, now)
@@ -412,7 +418,9 @@ class BreakerCheck:
         if envelope.kind != CALL:
             return None
         breaker = self.breakers.of((type_of(envelope.recipient), envelope.capability))
-        return None if breaker.state is _CLOSED or breaker.try_acquire(now) else refusal(breaker, now)
+        if breaker.state is _CLOSED or _is_nested(envelope, breaker) or breaker.try_acquire(now):
+            return None
+        return refusal(breaker, now)
 
     def give_back(self, envelope: Envelope, now: float) -> None:
         if envelope.kind == CALL:
@@ -430,6 +438,11 @@ class BreakerCheck:
                     return
                 breaker.lost_at = now
             breaker.settle(now, duration_s, error)
+
+
+def _is_nested(envelope: Envelope, breaker: CircuitBreaker) -> bool:
+    """Return whether a test call may be waiting for this call, as when agents of one type call each other."""
+    return breaker.state is _S.HALF_OPEN and type_of(envelope.recipient) in map(type_of, envelope.chain[1:])
 
 
 def refusal(breaker: CircuitBreaker, now: float) -> CircuitOpen:

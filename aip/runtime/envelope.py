@@ -69,7 +69,7 @@ class Envelope(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="E"):
     answers: bytes = b""  # The original caller's answers to the agents' questions (`question.py`).
     # The lowest level of the receiver's log lines that is sent to the caller (`caller_log.py`); 0 sends none.
     log_level: int = 0
-    # The latest time to which waits for a vendor can extend a default deadline (`Waited`); 0 means no extension.
+    # The latest time to which waits in a queue or for a vendor can extend a default deadline (`Waited`); 0 means no extension.
     deadline_max: float = 0.0
     # Whether a model made this call and will read its result (`agent/model_values.py`).
     for_model: bool = False
@@ -102,7 +102,7 @@ class ProgressUpdate(msgspec.Struct, frozen=True, array_like=True, gc=False, tag
 
 
 class Waited(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="D"):
-    """Tells a caller that its call has the new `deadline`, because the call waits for a model vendor from `since` to `until`."""
+    """Gives a caller the new `deadline` of its call, which waits in a queue or for a vendor from `since` to `until`."""
 
     id: str
     deadline: float
@@ -162,6 +162,13 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="C"):
     epoch: int
 
 
+class Busy(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="B"):
+    """The answer to a `Claim` on an agent that is in a turn. `room` is the number of messages that may be forwarded to it."""
+
+    agent: str
+    room: int
+
+
 class Follow(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="L"):
     """A reader's subscription to a passage of streamed text, from its beginning (`live_text.py`)."""
 
@@ -186,6 +193,7 @@ Item = (
     | Probe
     | HandOver
     | Claim
+    | Busy
     | Taken
     | Waited
     | Follow

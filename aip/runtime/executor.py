@@ -156,6 +156,7 @@ class Threads:
         self._own_places: WeakValueDictionary[tuple[str, str], asyncio.Semaphore] = WeakValueDictionary()
         self._overdue: set[_ThreadJob] = set()
         self._at_work: dict[_ThreadJob, None] = {}
+        self._waits: dict[asyncio.Timeout, RunningTurn] = {}  # The turns that wait for a thread.
 
     def __iter__(self) -> Iterator[RunningTurn]:
         """Iterate over the turns whose code is running in a thread, including turns that have ended (semantics O5)."""
@@ -254,16 +255,36 @@ class Threads:
         if not places.locked():
             await places.acquire()
             return
-        left_s = float("inf") if turn is None else turn.remaining_s()
-        patience_s = left_s - min(GIVE_UP_S, left_s / 10) if left_s < float("inf") else None
         try:
-            async with asyncio.timeout(patience_s):
-                await places.acquire()
+            async with asyncio.timeout_at(None if turn is None else _gives_up_at(turn)) as patience:
+                if turn is not None:
+                    self._waits[patience] = turn
+                try:
+                    await places.acquire()
+                finally:
+                    self._waits.pop(patience, None)
         except TimeoutError:
             raise DeadlineExceeded(
                 f"all {self._limit} threads for blocking code were busy during the whole wait, with {_named(self._at_work)}",
                 hint="give the agents that block `isolation: process`, or raise `limits.threads_max`",
+                waited=True,
             ) from None
+
+    def stand_still(self, postpone: Callable[[RunningTurn], None]) -> int:
+        """Call `postpone` for each turn that waits for a thread, and follow its new deadline. Return their number."""
+        for patience, turn in self._waits.items():
+            deadline = turn.envelope.deadline
+            postpone(turn)
+            if turn.envelope.deadline > deadline and not patience.expired():
+                patience.reschedule(_gives_up_at(turn))
+        return len(self._waits)
+
+
+def _gives_up_at(turn: RunningTurn) -> float | None:
+    """Return the loop's time at which a turn stops waiting for a thread."""
+    if (left_s := turn.remaining_s()) == float("inf"):
+        return None
+    return asyncio.get_running_loop().time() + left_s - min(GIVE_UP_S, left_s / 10)
 
 
 def _named(works: Iterable[_ThreadJob]) -> str:

@@ -166,6 +166,7 @@ class RunningTurn(Protocol):
     envelope: Envelope
     task: asyncio.Task[Any] | None
     stopped: AIPError | None
+    waited_until: float  # The end of the latest wait that has stopped the deadline, or else the turn's start.
 
     def remaining_s(self) -> float: ...
     def stop(self, error: AIPError) -> None: ...

@@ -25,7 +25,7 @@ class SkippingClock:
     def is_quiet(self) -> bool:
         """Return whether no message is being handled."""
         return not any(
-            len(cell.calls) or any(agent.turns or agent.server for agent in cell.host.agents.values())
+            len(cell.calls) or any(agent.is_at_work for agent in cell.host.agents.values())
             for cell in self._cells.values()
         )
 

@@ -1,4 +1,4 @@
-"""A hand-over whose old owner is busy: the new one waits for it as long as courtesy goes, then the fence decides (A3, A4).
+"""A busy agent moves after its turn, and is taken by force only from a cell that does not answer (A3, A4).
 
 Time is the simulator's: a turn of minutes costs nothing here, and nothing here depends on how fast the machine is.
 """
@@ -16,12 +16,12 @@ from simulation.clock import VirtualLoop
 
 import aip
 import aip.testing
-from aip.errors import AgentLost, AIPError, Fenced, PlatformUnavailable
+from aip.errors import AgentLost, AIPError, Deadlock, Fenced, PlatformUnavailable
 from aip.runtime import codec
 from aip.runtime.delivery.placement import CellRecord, Membership, Placement
 from aip.runtime.envelope import decode_frame
 from aip.runtime.hosting.cell import Cell
-from aip.runtime.hosting.host import HAND_OVER_WAIT_S
+from aip.runtime.hosting.claims import HAND_OVER_WAIT_S
 from aip.runtime.ports import Activated
 from aip.runtime.state.checkpoint import CheckpointTable
 from aip.runtime.state.checkpoint_records import FORM, decode_record, encode_record
@@ -44,6 +44,22 @@ class Slow(aip.Agent):
         return self.value
 
 
+class Shared(Slow):
+    reentrant = True
+
+    @aip.capability
+    async def roundabout(self, seconds: float, ctx: aip.Context) -> int:
+        await asyncio.sleep(seconds)
+        return await ctx.call("relay/a", "relay", {"to": ctx.agent, "capability": "work"})
+
+
+class Relay(aip.Agent):
+    @aip.capability
+    async def relay(self, to: str, ctx: aip.Context, capability: str = "relay", seconds: float = 0) -> int:
+        await asyncio.sleep(seconds)
+        return await ctx.call(to, capability, {"seconds": 0} if capability == "work" else {"to": to})
+
+
 def virtual(story: Callable[[], Awaitable[None]], monkeypatch: pytest.MonkeyPatch) -> None:
     loop = VirtualLoop(random.Random(1))
     monkeypatch.setattr("time.time", loop.clock)
@@ -56,10 +72,10 @@ def virtual(story: Callable[[], Awaitable[None]], monkeypatch: pytest.MonkeyPatc
         loop.close()
 
 
-def moves(platform: aip.testing.TestPlatform) -> str:
+def moves(platform: aip.testing.TestPlatform, kind: str = "slow") -> str:
     """An agent of the first cell that belongs to the second one as soon as there is one."""
     two = Placement(of_two(platform))
-    return next(name for n in range(100) if two.locate(name := f"slow/{n}") == "cell-test-1")
+    return next(name for n in range(100) if two.locate(name := f"{kind}/{n}") == "cell-test-1")
 
 
 def of_two(platform: aip.testing.TestPlatform) -> Membership:
@@ -84,62 +100,69 @@ async def outcome(call: Awaitable[object]) -> object:
         return type(error)
 
 
-@pytest.mark.parametrize(
-    ("seconds", "first", "second", "timed_out"),
-    [
-        (HAND_OVER_WAIT_S * 0.8, 1, 2, 0),  # It ends in time: its state and its mail move, in order.
-        (
-            HAND_OVER_WAIT_S * 3,
-            Fenced,
-            1,
-            1,
-        ),  # It does not: its late checkpoint is refused, and counts for nobody.
-    ],
-    ids=["within the wait", "beyond the wait"],
-)
-def test_hand_over_waits_a_limited_time_for_a_running_turn(
-    seconds: float,
-    first: object,
-    second: object,
-    timed_out: int,
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+@pytest.mark.parametrize("seconds", [HAND_OVER_WAIT_S * 0.8, HAND_OVER_WAIT_S * 30])
+def test_an_agent_moves_after_its_turn_with_its_state_and_its_mail(seconds, monkeypatch):
     async def story() -> None:
         async with aip.testing.platform(Slow) as p:
-            name = moves(p)
-            loop = asyncio.get_running_loop()
-            running = asyncio.ensure_future(outcome(p.call(name, "work", seconds=seconds, timeout_s=600)))
+            name, began_s = moves(p), asyncio.get_running_loop().time()
+
+            def work(seconds):
+                return asyncio.ensure_future(p.call(name, "work", seconds=seconds, timeout_s=600))
+
+            calls = [work(seconds), work(0), work(0)]
             await asyncio.sleep(1)
-            joined_s = loop.time()
             await join(p)
-            waiting = asyncio.ensure_future(outcome(p.call(name, "work", seconds=0, timeout_s=600)))
-            assert await waiting == second
-            assert await running in ((first,) if first is not Fenced else (Fenced, AgentLost))
-            assert name not in p.cells["cell-test-0"].host.agents
-            assert name in p.cells["cell-test-1"].host.agents
-            assert len(p.audit.of("agent.hand_over_timeout")) == timed_out
-            began_s = STARTS[-1][0] - joined_s
-            assert began_s <= HAND_OVER_WAIT_S + 1, "nobody waits longer than courtesy goes"
-            if not timed_out:
-                assert began_s >= seconds - 1.5, "the new one starts after the old one's turn"
-            assert await p.call(name, "work", seconds=0) == second + 1  # type: ignore[operator]
+            assert await asyncio.gather(*calls, work(0), work(0)) == [1, 2, 3, 4, 5]
+            assert [name in cell.host.agents for cell in p.cells.values()] == [False, True]
+            assert STARTS[-1][0] - began_s == pytest.approx(seconds, abs=0.5)
+            assert not p.audit.of("agent.hand_over_timeout")
 
     virtual(story, monkeypatch)
 
 
-def test_mail_that_waits_behind_a_turn_that_does_not_end_is_answered_by_the_new_owner_in_order(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_an_agent_is_taken_by_force_from_a_cell_that_does_not_answer(monkeypatch):
     async def story() -> None:
         async with aip.testing.platform(Slow) as p:
             name = moves(p)
-            running = asyncio.ensure_future(outcome(p.call(name, "work", seconds=300, timeout_s=600)))
+            running = asyncio.ensure_future(outcome(p.call(name, "work", seconds=30)))
             await asyncio.sleep(1)
-            behind = [asyncio.ensure_future(p.call(name, "work", seconds=0, timeout_s=600)) for _ in range(5)]
+            monkeypatch.setattr(p.cells["cell-test-0"].host, "claimed", lambda claim: None)
+            await join(p)
+            assert await p.call(name, "work", seconds=0) == 1
+            assert await running is Fenced
+            assert len(p.audit.of("agent.hand_over_timeout")) == 1
+
+    virtual(story, monkeypatch)
+
+
+def test_a_reentrant_agent_goes_on_in_its_old_cell_until_it_is_idle(monkeypatch):
+    async def story() -> None:
+        async with aip.testing.platform(Shared, Relay) as p:
+            name = moves(p, "shared")
+            running = asyncio.ensure_future(p.call(name, "roundabout", seconds=40))
             await asyncio.sleep(1)
             await join(p)
-            assert await asyncio.gather(*behind) == [1, 2, 3, 4, 5]
-            assert isinstance(await running, type)
+            async with asyncio.timeout(1):
+                assert await asyncio.gather(*(p.call(name, "work", seconds=0) for _ in range(3))) == [1, 2, 3]
+            assert await running == 4, "its callee has called it back"
+            assert len(STARTS) == 1
+            assert await p.call(name, "work", seconds=0) == 5
+            assert [name in cell.host.agents for cell in p.cells.values()] == [False, True]
+            assert not p.audit.of("agent.fenced")
+
+    virtual(story, monkeypatch)
+
+
+def test_a_deadlock_is_found_while_one_of_its_agents_moves(monkeypatch):
+    async def story() -> None:
+        async with aip.testing.platform(Relay) as p:
+            one, other = moves(p, "relay"), "relay/other"
+            calls = [p.call(one, "relay", to=other, seconds=2), p.call(other, "relay", to=one, seconds=2)]
+            ends = asyncio.gather(*map(outcome, calls))
+            await asyncio.sleep(1)
+            await join(p)
+            async with asyncio.timeout(10):
+                assert await ends == [Deadlock, Deadlock]
 
     virtual(story, monkeypatch)
 

@@ -26,7 +26,7 @@ from aip.errors import (
     UsageError,
 )
 from aip.runtime.delivery.router import Router
-from aip.runtime.hosting.host import TURNS_IN_A_ROW_MAX
+from aip.runtime.hosting.run_queue import PACE_MAX
 from aip.storage.settings import DEFAULT_LIMITS
 
 
@@ -578,7 +578,7 @@ async def test_long_backlog_of_quick_turns_yields_to_the_event_loop():
             served.append(None)
 
     async with aip.testing.platform(Quick) as p:
-        calls = [asyncio.ensure_future(p.call("quick/a", "work")) for _ in range(3 * TURNS_IN_A_ROW_MAX)]
+        calls = [asyncio.ensure_future(p.call("quick/a", "work")) for _ in range(PACE_MAX + 400)]
         while not gate.at_work:
             await asyncio.sleep(0)
         gate.open.set()
@@ -586,4 +586,4 @@ async def test_long_backlog_of_quick_turns_yields_to_the_event_loop():
             seen.append(len(served))
             await asyncio.sleep(0)
         await asyncio.gather(*calls)
-    assert max(after - before for before, after in pairwise([*seen, len(calls)])) <= TURNS_IN_A_ROW_MAX
+    assert max(after - before for before, after in pairwise([*seen, len(calls)])) <= PACE_MAX

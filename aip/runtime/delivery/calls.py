@@ -77,7 +77,7 @@ class PendingCall:
     cell: str = ""  # The cell that the call was sent to; "" while it is unsent.
     hops: int = 0  # The number of the latest notice from a cell that took the call over (`Taken`).
     is_returned: bool = False  # Whether the receiving cell is exiting and has returned the call unstarted.
-    has_waited: bool = False  # Whether the call's receiver has reported a wait for a model vendor.
+    has_waited: bool = False  # Whether the call's receiver has reported a wait in a queue or for a vendor.
     listener: Listener | None = None
     log: Callable[[int, str], None] | None = None  # Receives the callee's log lines.
     parts: deque[bytes] | None = None

@@ -29,7 +29,7 @@ from __future__ import annotations
 
 from ...base.ids import project_account
 from ...errors import Refused
-from ..envelope import Cancel, Claim, Credit, Envelope, Frame, HandOver, Item, Kind, Probe
+from ..envelope import Busy, Cancel, Claim, Credit, Envelope, Frame, HandOver, Item, Kind, Probe
 from ..guard.approval import APPROVED
 from ..ports import Locator
 from .peer_identity import VISITOR, PeerIdentity
@@ -94,7 +94,7 @@ class FrameAuth:
         match item:
             case Envelope():
                 return self._envelope(frame, item)
-            case HandOver():
+            case HandOver() | Busy():
                 allowed = hosts(source, item.agent)
             case Claim():
                 allowed = item.claimant == source and hosts(source, item.agent)
@@ -103,7 +103,9 @@ class FrameAuth:
             case Credit():
                 allowed = item.id.startswith(f"{source}.")
             case Probe():
-                allowed = len(item.path) > 1 and hosts(source, item.path[-2])
+                allowed = len(item.path) > 1 and (
+                    hosts(source, item.path[-2]) or hosts(source, item.recipient)
+                )
             case _:
                 # Other items are checked later. `self.answers` checks replies, and an item for streamed text needs that text's
                 # secret ticket.

@@ -81,6 +81,8 @@ class Outbox:
         while self.queue and len(items) < items_max:
             item = self.queue[0]
             size_bytes += len(getattr(item, "payload", None) or b"") + 200
+            if type(item) is HandOver:
+                size_bytes += sum(len(envelope.payload) + 200 for envelope in item.mail)
             if items and size_bytes > bytes_max:
                 break
             items.append(self.queue.popleft())
@@ -212,6 +214,11 @@ class FrameSender:
         outbox.busy, outbox.timer = True, None
         # Bypass the loop's task factory, which is meant for agents' tasks (`context_propagation.py`).
         self._pumps[destination] = self._tasks.keep(asyncio.Task(self._pump(destination, outbox)))
+
+    def is_congested(self, destination: str) -> bool:
+        """Return whether more than a frame of items waits for this cell."""
+        outbox = self.outboxes.get(destination)
+        return outbox is not None and len(outbox.queue) > self._limits.frame_items_max
 
     def probe(self, destination: str, item: Item) -> Outbox:
         """Send `item` to test whether `destination` is reachable, unless a send to it is already in progress.

@@ -6,7 +6,7 @@
 
 A message also goes to the *backlog* if its receiver's mailbox is full, here or in another cell. Later messages to the same
 receiver queue up behind it. The router retries them in order after a growing pause. So a slow receiver delays no other receiver
-(docs/reference/semantics.md, O3).
+(docs/reference/semantics.md, O3). The sender waits with its message, so a full backlog refuses only the messages of clients.
 
 A message whose receiver has no cell is not retried. It waits for the next membership, and all such messages to one agent type
 share one request for a cell. So the cost of waiting does not grow with the number of receivers.
@@ -22,6 +22,8 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from math import inf
 
+import msgspec
+
 from ...base.system.ownership import owned
 from ...errors import AIPError, MailboxFull, NotFound, PlatformUnavailable, Refused, Undelivered, to_record
 from ...storage.settings import Limits
@@ -31,6 +33,7 @@ from ..executor import Tasks
 from ..guard.credential import person_of
 from ..ports import Audit, Clock, Locator, Transport
 from .calls import OpenCalls, agent_lost, not_begun
+from .frame_auth import BROKER, CLIENT
 from .frames import FrameSender
 
 # The first delay is about one delivery time, after which a fast agent's mailbox has room again.
@@ -41,6 +44,8 @@ OWNERSHIP_PAUSE_S = 0.01
 # How long an exiting cell stays alive after it has forwarded a call to another cell. The new cell needs this time to notify the
 # caller (`Taken`). Without that notice, the caller would treat the call as lost when the old cell exits.
 TAKEN_WITHIN_S = 1.0
+OFFERED_MAX = 256  # The most messages of a backlog that are sent to a full mailbox at once.
+OUTBOX_LOOK_S = 0.01
 WAKE_AGAIN_S = 1.0  # A request for a cell is repeated after this time, since the woken cell may have exited.
 
 
@@ -118,10 +123,10 @@ class Stalls:
         return stall
 
     def overflow(self, recipient: str) -> list[Envelope]:
-        """Remove and return the messages that exceed the limit after `put_back`, newest first."""
+        """Remove and return the messages of clients that exceed the limit after `put_back`, newest first."""
         stall = self._by_recipient[recipient]
         spilled: list[Envelope] = []
-        while self.size > self._max and stall.queue:
+        while self.size > self._max and stall.queue and _may_be_refused(stall.queue[-1]):
             spilled.append(stall.queue.pop())
             self.size -= 1
         return spilled
@@ -129,6 +134,11 @@ class Stalls:
     def last(self, recipient: str) -> Envelope | None:
         stall = self._by_recipient.get(recipient)
         return stall.queue[-1] if stall is not None and stall.queue else None
+
+    def head(self, recipient: str) -> str:
+        """Return the id of the oldest message that waits for this receiver, or ""."""
+        stall = self._by_recipient.get(recipient)
+        return stall.queue[0].id if stall is not None and stall.queue else ""
 
     def withdraw(self, envelope: Envelope) -> bool:
         """Remove a message whose sender has stopped waiting. Return False if it has already been sent."""
@@ -161,13 +171,12 @@ class Stalls:
         self._by_recipient[envelope.recipient].queue.appendleft(envelope)
         self.size += 1
 
-    def release(self, recipient: str) -> list[Envelope]:
-        """Remove and return all messages for a receiver, to retry them. New messages keep queueing until `clear` is called."""
+    def release(self, recipient: str, count_max: float = inf) -> list[Envelope]:
+        """Remove and return a receiver's oldest messages, to retry them. New messages keep queueing until `clear` is called."""
         stall = self._by_recipient.get(recipient)
         if stall is None:
             return []
-        envelopes = list(stall.queue)
-        stall.queue.clear()
+        envelopes = [stall.queue.popleft() for _ in range(int(min(count_max, len(stall.queue))))]
         self.size -= len(envelopes)
         return envelopes
 
@@ -178,6 +187,10 @@ class Stalls:
             del self._by_recipient[recipient]
             return True
         return stall is None
+
+
+def _may_be_refused(envelope: Envelope) -> bool:
+    return envelope.sender.startswith(f"{CLIENT}/") and not envelope.origin.startswith(BROKER)
 
 
 class Router:
@@ -241,7 +254,7 @@ class Router:
         if envelope.recipient in self.stalls:
             return self._queue(envelope)
         if owner != self._cell:
-            self._forward(owner, envelope)
+            self.forward(owner, envelope)
         elif not self.deliver(envelope):
             return self._queue(envelope)
         return None
@@ -251,7 +264,7 @@ class Router:
         if self._paused:
             self.route(self._paused.popleft())
 
-    def _forward(self, owner: str, envelope: Envelope) -> None:
+    def forward(self, owner: str, envelope: Envelope) -> None:
         self.calls.placed(envelope.id, owner)
         self.frames.send(owner, envelope)
 
@@ -349,7 +362,7 @@ class Router:
             unsent.sort(key=lambda envelope: envelope.sequence)
         for envelope in unsent:
             self.calls.placed(envelope.id, "")
-        return unsent
+        return [*map(self._current, unsent)]
 
     def orphaned(self, cell: str, items: list[Item]) -> None:
         """Fail the calls in a frame that a cell accepted but did not answer before it exited."""
@@ -380,8 +393,8 @@ class Router:
     # Backlog --------------------------------------------------------------------------------------------------------
 
     def _queue(self, envelope: Envelope) -> AIPError | None:
-        """Add a message to its receiver's backlog. If the backlog is full, fail the message and return the error."""
-        if not self.stalls.room:
+        """Add a message to its receiver's backlog. If the backlog is full, fail a client's message and return the error."""
+        if not self.stalls.room and _may_be_refused(envelope):
             error = self._no_room(envelope.recipient)
             self.answer(envelope, error=error)
             return error
@@ -393,7 +406,19 @@ class Router:
 
     def _no_room(self, recipient: str) -> MailboxFull:
         waiting = self.stalls.size
-        return MailboxFull(f"{recipient} is behind, and {waiting} messages wait in {self._cell}")
+        return MailboxFull(f"{recipient} is behind, and {waiting} messages wait in {self._cell}", waited=True)
+
+    def backlog(self) -> list[Envelope]:
+        """Return this cell's open calls to the receivers whose mailbox is full."""
+        full = {recipient for recipient in self.stalls if self._locator.locate(recipient) is not None}
+        return [call.envelope for call in self.calls if call.envelope.recipient in full] if full else []
+
+    def _current(self, envelope: Envelope) -> Envelope:
+        """Return a message that has waited here with the deadline that its call has now."""
+        call = self.calls.get(envelope.id)
+        if call is None or call.envelope.deadline <= envelope.deadline:
+            return envelope
+        return msgspec.structs.replace(envelope, deadline=call.envelope.deadline)
 
     def accepted(self, items: list[Item], full: dict[str, list[Envelope]]) -> None:
         """Update the backlog after another cell has acknowledged a frame with these `items`.
@@ -405,13 +430,9 @@ class Router:
         for recipient, envelopes in full.items():
             self._stall(recipient, envelopes)
         if self.stalls.any:
-            for item in items:
-                if (
-                    isinstance(item, Envelope)
-                    and item.recipient in self.stalls
-                    and item.recipient not in full
-                ):
-                    self._unstall(item.recipient)
+            for recipient in dict.fromkeys(item.recipient for item in items if isinstance(item, Envelope)):
+                if recipient in self.stalls and recipient not in full:
+                    self._unstall(recipient)
 
     def _is_passed_on(self, item: Item) -> bool:
         if type(item) is Envelope:
@@ -481,12 +502,15 @@ class Router:
             return
         now = self._clock()
         owner = self._locator.locate(recipient)
-        if owner == self._cell:
+        if owner is not None:
             self.stalls.sweep(recipient, now, lambda envelope: self._is_due(envelope, now))
+        if owner == self._cell:
             if not self._fill_up(recipient):
                 self._stall(recipient, [])
             return
-        waiting = [envelope for envelope in self.stalls.release(recipient) if self._is_due(envelope, now)]
+        waiting: list[Envelope] = []
+        while not waiting and (oldest := self.stalls.release(recipient, OFFERED_MAX if owner else inf)):
+            waiting = [self._current(envelope) for envelope in oldest if self._is_due(envelope, now)]
         if owner is None and waiting and self._locator.absent(recipient).retryable:
             self._stall(recipient, waiting)
         elif owner is None or not waiting:
@@ -496,7 +520,7 @@ class Router:
         else:
             self.stalls.put_back(recipient, []).due = now + BACKOFF.max_s  # The frame may be lost.
             for envelope in waiting:
-                self._forward(owner, envelope)
+                self.forward(owner, envelope)
 
     def give_up(self, error: AIPError, need: str = "") -> None:
         """Fail the messages that wait for the cell `need`, which cannot be started. Without `need`, fail those for any cell."""
@@ -517,8 +541,10 @@ class Router:
         """Return whether the message should still be delivered: it has no deadline, or its caller is still waiting."""
         if not envelope.deadline:
             return True
-        wanted = envelope.origin != self._cell or self.calls.get(envelope.id) is not None
-        return envelope.deadline > now and wanted
+        if envelope.origin != self._cell:
+            return envelope.deadline > now
+        call = self.calls.get(envelope.id)
+        return call is not None and call.envelope.deadline > now
 
     def _unstall(self, recipient: str) -> None:
         """End a receiver's backlog once it is empty: deliver later messages directly, and wake the waiting senders."""
@@ -540,25 +566,35 @@ class Router:
             return False
         now = self._clock()
         while (envelope := self.stalls.first(recipient)) is not None:
-            if self._is_due(envelope, now) and not self.deliver(envelope):
+            if self._is_due(envelope, now) and not self.deliver(self._current(envelope)):
                 self.stalls.keep(envelope)
                 return False
         self._unstall(recipient)
         return True
 
+    async def wait_for_outbox(self, recipient: str) -> None:
+        """Block the sender of a tell while more than a frame waits for its receiver's cell."""
+        while self.frames.is_congested(self._locator.locate(recipient) or ""):  # noqa: ASYNC110 - only under overload
+            await asyncio.sleep(OUTBOX_LOOK_S)
+
     async def wait_for_room(self, envelope: Envelope) -> None:
-        """Block the sender of a tell that is in the backlog until its receiver has caught up."""
+        """Block the sender of a tell that is in the backlog until its receiver has caught up.
+
+        Raises `MailboxFull` if the receiver takes no message of the backlog for as long as a call may take.
+        """
         if self.stalls.last(envelope.recipient) is not envelope:
             return
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         waiting = self.waiting_senders.setdefault(envelope.recipient, [])
         waiting.append(future)
         try:
-            async with asyncio.timeout(self._limits.call_timeout_s):
-                await future
-        except TimeoutError:
-            if self.stalls.withdraw(envelope):
-                raise MailboxFull(f"no room in the mailbox of {envelope.recipient}") from None
+            while not future.done():
+                head = self.stalls.head(envelope.recipient)
+                await asyncio.wait([future], timeout=self._limits.call_timeout_s)
+                if not future.done() and head == self.stalls.head(envelope.recipient):
+                    if self.stalls.withdraw(envelope):
+                        raise MailboxFull(f"no room in the mailbox of {envelope.recipient}")
+                    return
         except asyncio.CancelledError:
             self.stalls.withdraw(envelope)
             raise

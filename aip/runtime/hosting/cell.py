@@ -24,8 +24,10 @@ import random
 from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from concurrent.futures import Executor
+from contextlib import suppress
 from functools import cached_property
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
+from weakref import WeakValueDictionary
 
 import msgspec
 
@@ -34,6 +36,7 @@ from ...errors import (
     ApprovalNeeded,
     BudgetExceeded,
     Cancelled,
+    CircuitOpen,
     DeadlineExceeded,
     Deadlock,
     Denied,
@@ -51,6 +54,7 @@ from ..delivery.peer_identity import PEER
 from ..delivery.placement import EpochWaiter
 from ..delivery.router import Router
 from ..envelope import (
+    Busy,
     Cancel,
     Claim,
     Credit,
@@ -92,6 +96,7 @@ from ..turns.caller_log import LogReader, send_to_callers
 from ..turns.services import TurnServices
 from ..turns.turn import CellTurn, Extension
 from .host import Host
+from .queue_time import postponed
 
 if TYPE_CHECKING:
     from ...agent import Context
@@ -103,6 +108,7 @@ if TYPE_CHECKING:
 
 SWEEP_S = 0.1  # The sweep interval: how soon a deadline or kill order stops a running turn.
 IDLE_SWEEP_S = 1.0  # The interval in a cell without turns, calls or waiting messages.
+TRIAL_LOOK_S = 0.02  # How often the first call that waits for a half-open circuit tries again.
 PASSIVATE_EVERY_S = 5.0  # The interval between checks for idle agents.
 
 
@@ -132,11 +138,13 @@ class Cell:
         steps: Steps | None = None,
         holds: Callable[[str, Any], bool] | None = None,
         extension: Extension | None = None,
+        backlog: Callable[[], int] = int,
         limits: Limits = DEFAULT_LIMITS,
     ) -> None:
         """Create the cell. It awaits `wake(address)` when messages wait for an agent whose pool has no running cell.
 
-        `successors` returns the addresses under which agents of replaced code run now, with "" for the others.
+        `successors` returns the addresses under which agents of replaced code run now, with "" for the others. `backlog`
+        returns the number of requests that wait for the checkpoint shard.
         """
         self._successors = Batcher[str, str](successors) if successors else None
         self.name = name
@@ -171,7 +179,7 @@ class Cell:
         )
         self.calls = self.router.calls
         self.live_text = LiveText(name, self.router.send)
-        self.host = Host(self, types, self._epochs, quota)
+        self.host = Host(self, types, self._epochs, quota, backlog)
         self.router.deliver = self.host.deliver
         self._frames = FrameReceiver(
             name,
@@ -190,6 +198,8 @@ class Cell:
         self.ticker = Ticker()  # Code that makes `is_busy` true wakes this.
         self._passivated_at = clock()
         self._fence_changes: object = None
+        # For each half-open circuit, the lock at which further calls wait in order. A lock lives as long as a call waits.
+        self._trials: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
     def start(self, *, sweeps: bool = True) -> None:
         """Start the cell; call this once, on its event loop. If `sweeps` is false, the owner must call `sweep` periodically."""
@@ -247,7 +257,7 @@ class Cell:
             envelope = await self._readdressed(envelope)
         now = self.clock()
         if (refusal := self._check(envelope, now)) is not None:
-            envelope = await self._draw_budget(envelope, refusal)
+            envelope = await self._admit_later(envelope, refusal)
             now = self.clock()
         self.audit.admitted(envelope)
         call = self.calls.open(envelope, now)
@@ -300,7 +310,7 @@ class Cell:
         from .own_call import OwnTurn
 
         if (refusal := self._check(envelope, self.clock())) is not None:
-            envelope = await self._draw_budget(envelope, refusal)
+            envelope = await self._admit_later(envelope, refusal)
         self.audit.admitted(envelope)
         # Do not add the call to `self.calls`: no reply message ends it, and deadlock detection would mistake it for a cycle.
         call = PendingCall(envelope, asyncio.get_running_loop().create_future(), self.clock())
@@ -322,15 +332,15 @@ class Cell:
             envelope = await self._readdressed(envelope)
         started = self.clock()
         if (refusal := self._check(envelope, started)) is not None:
-            envelope = await self._draw_budget(envelope, refusal)
+            envelope = await self._admit_later(envelope, refusal)
             started = self.clock()
         self.audit.admitted(envelope)
         error: AIPError | None = None
         try:
             if (refusal := self.router.route(envelope)) is not None:
                 raise refusal
-            if self.router.stalls.any:
-                await self.router.wait_for_room(envelope)
+            if self.router.frames.outboxes or self.router.stalls.any:
+                await self._hold_sender(envelope)
         except AIPError as raised:
             error = raised
             raise
@@ -338,13 +348,22 @@ class Cell:
             now = self.clock()
             self.guard.settle(envelope, now, now - started, error)
 
+    async def _hold_sender(self, tell: Envelope) -> None:
+        waiting = self.host.queue_time.held
+        waiting[tell.id] = tell
+        try:
+            await self.router.wait_for_room(tell)
+            await self.router.wait_for_outbox(tell.recipient)
+        finally:
+            del waiting[tell.id]
+
     async def dispatch_stream(self, envelope: Envelope) -> AsyncGenerator[bytes, None]:
         """Yield the parts of a stream as they arrive. Ending the iteration early cancels the stream at its source."""
         if self.needs_successor(envelope.recipient):
             envelope = await self._readdressed(envelope)
         now = self.clock()
         if (refusal := self._check(envelope, now)) is not None:
-            envelope = await self._draw_budget(envelope, refusal)
+            envelope = await self._admit_later(envelope, refusal)
             now = self.clock()
         self.audit.admitted(envelope)
         call = self.calls.open(envelope, now)
@@ -390,27 +409,44 @@ class Cell:
             )
         return self.guard.admit(envelope, now)
 
-    async def _draw_budget(self, envelope: Envelope, refusal: AIPError) -> Envelope:
-        """If the refusal only means that this cell's local budget ran out, draw more from the ledger. Otherwise raise it.
+    async def _admit_later(self, envelope: Envelope, refusal: AIPError) -> Envelope:
+        """Wait if the refusal only means that this cell's local budget ran out, or that a circuit is on trial. Else raise it.
 
         Returns the envelope with a new sequence number, since later messages from its sender may have overtaken it (O1).
         """
-        while refusal.code == "refused.budget_not_drawn" and self.services.budgets is not None:
+        again: AIPError | None = refusal
+        if _is_on_trial(refusal):
+            envelope, again = await self._await_trial(envelope, refusal)
+        while again and again.code == "refused.budget_not_drawn" and self.services.budgets is not None:
             try:
-                await self.services.budgets.fill(envelope.budget, refusal.details["needed"])
+                await self.services.budgets.fill(envelope.budget, again.details["needed"])
             except BudgetExceeded as exceeded:
-                refusal = exceeded
+                again = exceeded
                 break
-            if (again := self.guard.admit(envelope, self.clock())) is None:
-                sender = self.host.agents.get(envelope.sender)
-                if sender is None:
-                    return envelope
-                return msgspec.structs.replace(envelope, sequence=sender.next_sequence())
-            refusal = again
+            again = self.guard.admit(envelope, self.clock())
+        if again is None:
+            sender = self.host.agents.get(envelope.sender)
+            return msgspec.structs.replace(envelope, sequence=sender.next_sequence()) if sender else envelope
+        refusal = again
         self.note_refusal(envelope, refusal)
         if isinstance(refusal, Denied | ApprovalNeeded) and (judge := self.guard.judge):
             await judge.note_refusal(envelope, refusal)
         raise refusal
+
+    async def _await_trial(self, envelope: Envelope, refusal: AIPError) -> tuple[Envelope, AIPError | None]:
+        """Hold a call until the test calls of its circuit have ended. Return it with its new deadline, and the guard's answer."""
+        began, waiting, again = self.clock(), self.host.queue_time.held, cast("AIPError | None", refusal)
+        left_s = min(self.limits.call_timeout_s, max(envelope.deadline, envelope.deadline_max) - began)
+        lock = self._trials.setdefault(refusal.details["circuit"], asyncio.Lock())
+        waiting[envelope.id] = envelope
+        try:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(left_s), lock:
+                    while _is_on_trial(again := self.guard.admit(envelope, self.clock())):  # noqa: ASYNC110
+                        await asyncio.sleep(TRIAL_LOOK_S)
+        finally:
+            del waiting[envelope.id]
+        return postponed(envelope, self.clock() - began), again
 
     def note_refusal(self, envelope: Envelope, refusal: AIPError, **more: str) -> None:
         person = self.services.person(envelope)
@@ -432,9 +468,7 @@ class Cell:
         self.calls.close(envelope.id)
         if call.has_waited and isinstance(error, DeadlineExceeded):
             error.details["waited"] = True
-            error.hint = (
-                "it waited for a model or a tool server: allow more time, or leave the time limit out"
-            )
+            error.hint = "it waited in a queue, or for a model or a tool server: allow more time, or leave the time limit out"
         if call.parts is None:  # Streams are not timed, since their reader sets the pace.
             self.took.add(now - call.started_at)
         self.guard.settle(envelope, now, now - call.started_at, error)
@@ -507,17 +541,21 @@ class Cell:
             case Waited():
                 if (call := self._call_at(source, item.id)) is not None:
                     call.has_waited = True
-                    call.envelope = _postponed(call.envelope, item.deadline - call.envelope.deadline)
+                    call.envelope = postponed(call.envelope, item.deadline - call.envelope.deadline)
                     self.postpone(call.envelope.causation, item.since, item.until)
             case Credit():
                 self.host.credit(item.id, item.number)
             case Cancel():
                 self.host.cancel(item.id, item.recipient, item.reason)
             case Probe():
-                if self.host.waits(item.recipient):
+                if holder := self.host.claims.holder(item.recipient):
+                    self.router.send(holder, item)  # The turn that the call waits for runs there.
+                elif self.host.waits(item.recipient):
                     self.calls.follow(item)
             case Claim():
                 self.host.claimed(item)
+            case Busy():
+                self.host.claims.answered(item)
             case HandOver():
                 mail = tuple(map(_one_hop_on, item.mail))
                 for envelope in mail:
@@ -577,30 +615,23 @@ class Cell:
         self.host.moved(gone)
 
     def postpone(self, message: str, since: float, until: float) -> None:
-        """Extend default deadlines by the time that a turn has waited for a model vendor (D1).
+        """Extend default deadlines by the time that a turn has waited for a queue or a model vendor (D1′).
 
         `message` is the id of the turn's message, and the wait lasted from `since` to `until`. The extension applies to the
-        turn, to its callers, and to the messages in its agent's mailbox.
+        turn and to its callers.
         """
         turn = self.host.turns.get(message)
         # Overlapping waits count only once.
         if turn is None or (by_s := until - max(since, turn.waited_until)) <= 0:
             return
         turn.waited_until = until
-
-        def postponed(envelope: Envelope) -> Envelope:
-            envelope = _postponed(envelope, by_s)
-            if envelope.deadline:
-                self.router.send(envelope.origin, Waited(envelope.id, envelope.deadline, since, until))
-            return envelope
-
-        turn.envelope = postponed(turn.envelope)
+        envelope = turn.envelope = postponed(turn.envelope, by_s)
+        if envelope.deadline:
+            self.router.send(envelope.origin, Waited(envelope.id, envelope.deadline, since, until))
+        if (limit := turn.time_limit) is not None and not limit.expired():
+            limit.reschedule((limit.when() or 0.0) + by_s)
         if turn.reported is not turn.envelope:  # The agent has called itself, so extend the calling turn too.
             self.postpone(turn.envelope.causation, since, until)
-        elif not turn.activation.reentrant:
-            queue = turn.activation.mailbox.queue
-            for index in range(len(queue)):
-                queue[index] = postponed(queue[index])
 
     def _is_orphaned(self, envelope: Envelope) -> bool:
         """Return whether the message's calling process is gone, judged by the cell and generation in the message id."""
@@ -614,7 +645,7 @@ class Cell:
 
     def is_busy(self) -> bool:
         """Return whether the cell has work that a deadline or a change of the kill orders can affect."""
-        return bool(self.host.turns or self.host.has_held_mail or len(self.calls) or self.router.stalls.any)
+        return bool(self.host.is_busy or len(self.calls) or self.router.stalls.any)
 
     async def _watch(self) -> None:
         while True:
@@ -642,6 +673,5 @@ def _one_hop_on(envelope: Envelope) -> Envelope:
     return msgspec.structs.replace(envelope, hops=envelope.hops + 1)
 
 
-def _postponed(envelope: Envelope, by_s: float) -> Envelope:
-    deadline = min(envelope.deadline + by_s, envelope.deadline_max)
-    return msgspec.structs.replace(envelope, deadline=deadline) if deadline > envelope.deadline else envelope
+def _is_on_trial(refusal: AIPError | None) -> bool:
+    return isinstance(refusal, CircuitOpen) and refusal.details.get("state") == "half_open"

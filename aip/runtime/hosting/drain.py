@@ -158,7 +158,11 @@ class CellDrain:
             self._stop()
         elif step is Step.FLUSH:
             await cell.router.frames.flush()
-        busy = [address for address, agent in host.agents.items() if _is_at_work(agent)]
+        busy = [
+            address
+            for address, agent in host.agents.items()
+            if agent.is_at_work or agent.state is State.STOPPING
+        ]
         busy += self._stopping.keys() - set(busy)
         outboxes = cell.router.frames.outboxes
         is_sending = any(box.busy for name, box in outboxes.items() if not name.startswith(f"{CLIENT}-"))
@@ -193,8 +197,3 @@ class CellDrain:
             await self._cell.host.stop(activation)
         finally:
             del self._stopping[activation.address]
-
-
-def _is_at_work(activation: Activation) -> bool:
-    """Return whether an agent is busy. Messages that a kill order holds back do not count."""
-    return activation.server is not None or bool(activation.turns) or activation.state is State.STOPPING

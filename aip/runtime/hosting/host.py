@@ -2,13 +2,10 @@
 
 Each agent handles one message at a time, unless it is reentrant, and each message ends in one answer. The central rule is that
 *an activation acts only under an incarnation that its checkpoint shard granted* (docs/reference/semantics.md, A2). The shard
-also reports which cell holds the agent. If that cell is alive, it is first asked to hand the agent over (A4):
+also reports which cell holds the agent. If that cell is alive, it is first asked to hand the agent over (`claims.py`). Only if
+it is gone or does not answer is the agent taken by force, which fences the old incarnation.
 
-    new owner                            old owner
-    Claim ─────────────────────────────► finish running turns, `on_stop`, checkpoint
-    `on_start` ◄── HandOver ──────────── waiting mail in order, and the last sequence of each sender
-
-If the old owner is gone or does not answer in time, the new owner takes the agent by force, and the old incarnation is fenced.
+An agent is moved or released only between its turns, and `run_queue.py` decides when a turn begins.
 Messages that are still queued when an activation ends (after a failed start, a hand-over, or a newer incarnation elsewhere) are
 answered or forwarded, never dropped.
 """
@@ -26,7 +23,7 @@ from typing import TYPE_CHECKING, cast
 
 import msgspec
 
-from ...base.ids import FOR_TWIN, is_standing, levels_below, project_of, type_of
+from ...base.ids import FOR_TWIN, is_standing, is_well_known, levels_below, project_of, type_of
 from ...errors import (
     PARTLY_DONE,
     AgentFailed,
@@ -50,7 +47,7 @@ from ..delivery.calls import Durations, deadlock
 from ..delivery.frame_auth import BROKER, CLIENT
 from ..delivery.mailbox import PASSED_ON, Delivery, Mailbox, is_late
 from ..delivery.placement import EpochWaiter
-from ..envelope import Cancel, Claim, Envelope, HandOver, Kind, redirected
+from ..envelope import Busy, Cancel, Claim, Envelope, HandOver, Kind, redirected
 from ..guard.authority import Authority
 from ..guard.sessions import plan_rules
 from ..outages import PROBED
@@ -59,13 +56,14 @@ from ..state.canary import Tally
 from ..turns.activation import Activation, State
 from ..turns.turn import CURRENT, CellPort, CellTurn, note_refusal
 from ..waits import WAITS
+from .claims import HAND_OVER_WAIT_S, Claims
+from .queue_time import QueueTime
+from .run_queue import RunQueue
 from .spare_agents import SpareAgents
 
 if TYPE_CHECKING:  # A client's cell has no agents, so it avoids these imports.
     from ...agent import Agent
     from ..turns.agent_type import AgentType
-
-HAND_OVER_WAIT_S = 10.0  # How long to wait for a hand-over. After that, the old owner is fenced.
 
 # How long an upgraded agent waits for its old version to finish a turn. The old version's incarnation is then revoked. The wait
 # is long because model calls take minutes.
@@ -76,8 +74,6 @@ IMPORT_S_MAX = 600.0  # Some libraries take minutes to import from a cold networ
 # client named `sales` relays paid calls between projects, and a running turn may be waiting for such a call.
 INNER_CLIENTS = (BROKER, f"{CLIENT}-sales-")
 COUNTED_PER_S = 500  # The maximum number of mailboxes counted per second, for health checks and metrics.
-# Yield to the loop after this many turns. Turns that never await would otherwise block it until the watchdog kills the cell.
-TURNS_IN_A_ROW_MAX = 256
 # The idle time before a team's child agent is stopped. It can be short, since the child gets its work right after it starts.
 CHILD_IDLE_S = 1.0
 
@@ -103,7 +99,12 @@ def platform_stops(consequence: str) -> PlatformUnavailable:
 
 class Host:
     def __init__(
-        self, cell: CellPort, types: Mapping[str, AgentType], epochs: EpochWaiter, quota: AgentQuota | None
+        self,
+        cell: CellPort,
+        types: Mapping[str, AgentType],
+        epochs: EpochWaiter,
+        quota: AgentQuota | None,
+        backlog: Callable[[], int],
     ) -> None:
         self._cell = cell
         self._router = cell.router
@@ -132,8 +133,16 @@ class Host:
         self._imports: dict[str, asyncio.Future[None]] = {}  # The class imports in progress, by agent type.
         self._importing = asyncio.Lock()
         self._failed_starts: dict[str, deque[float]] = {}  # The times of recent failed starts, by address.
-        # For each claimed agent: the cell that holds it, and a future for its hand-over.
-        self.claims: dict[str, tuple[str, asyncio.Future[HandOver]]] = {}
+        self.claims = Claims(cell)
+        self.run_queue = RunQueue(self._begin, cell.limits.starts_max, backlog)
+        self.queue_time = QueueTime(cell, self.agents)
+        self._leaving: dict[
+            Activation, float
+        ] = {}  # The agents that stop once they are idle, each after a time.
+
+    @property
+    def waiting_starts(self) -> int:
+        return self.run_queue.waiting_starts
 
     # Mail -----------------------------------------------------------------------------------------------------------
 
@@ -164,11 +173,13 @@ class Host:
             activation = self._add(recipient, kind, envelope)
         delivery = activation.mailbox.put(envelope)
         if delivery is Delivery.QUEUED:
-            if activation.server is None:
+            self._router.calls.placed(envelope.id, self._cell.name)
+            if activation.server is None and self.run_queue.admits(activation):
                 self._serve(activation)
             else:
                 self._behind.add(recipient)
-            self._router.calls.placed(envelope.id, self._cell.name)
+                self.queue_time.queued(envelope)
+                self.claims.has_mail(recipient)
         elif delivery is Delivery.LATE:
             self._router.refuse_late(envelope)
         return delivery is not Delivery.FULL
@@ -185,12 +196,24 @@ class Host:
         for spare in self._spare.displaced_by(cause):
             self._cell.tasks.start(self.stop(spare))
         mailbox = Mailbox(self._cell.limits.mailbox_max, self._cell.limits.pairs_max)
+        self.queue_time.watch(address)
         mailbox.seen.update(self._heard.pop(address, ()))
         activation = self.agents[address] = Activation(address, kind, mailbox, self._cell.clock())
         activation.run = cause.run
         if not is_standing(address) or cause.capability == "aip.start":
             activation.works_for = cause.run
         return activation
+
+    def _begin(self, activation: Activation) -> None:
+        """Serve an agent that has waited in the run queue."""
+        if activation.reentrant and activation.state is State.ACTIVE:
+            self._start_turns(activation)
+        else:
+            self._serve(activation)
+
+    def _serve_soon(self, activation: Activation) -> None:
+        if activation.server is None and activation.mailbox.queue and self.run_queue.admits(activation):
+            self._serve(activation)
 
     def _serve(self, activation: Activation) -> None:
         """Start the task that serves this agent's mailbox. For an idle reentrant agent, start its turns directly instead."""
@@ -206,10 +229,13 @@ class Host:
         self._cell.tasks.running[task] = None
 
     def _start_turns(self, activation: Activation) -> None:
-        """Start a turn of a reentrant agent for each message that no kill order holds back."""
+        """Start a turn of a reentrant agent for each message that no kill order holds back, at the cell's pace."""
+        activation.last_used = self._cell.clock()
         while (turn := self._next_turn(activation)) is not None:
             turn.task = self._cell.tasks.start(self._run(turn))
-        activation.last_used = self._cell.clock()
+            if activation.mailbox.queue and not self.run_queue.admits(activation):
+                self.queue_time.watch(activation.address)
+                return
         if activation.mailbox.queue:
             self._hold(activation)
 
@@ -219,8 +245,9 @@ class Host:
         self._cell.ticker.wake()
 
     @property
-    def has_held_mail(self) -> bool:
-        return bool(self._held)
+    def is_busy(self) -> bool:
+        """Whether the next sweep may have something to do."""
+        return bool(self.turns or self._held or self._leaving or self.run_queue)
 
     async def _serve_mail(self, activation: Activation) -> None:
         """Start the agent if necessary, then handle its messages until the mailbox is empty or the agent has stopped."""
@@ -235,21 +262,23 @@ class Host:
             if activation.reentrant:
                 self._start_turns(activation)
                 return
-            served = 0
             while (turn := self._next_turn(activation)) is not None:
                 turn.task = server
                 await self._run(turn)
-                served += 1
-                if not served % TURNS_IN_A_ROW_MAX:
-                    await asyncio.sleep(0)
+                if activation.mailbox.queue and not self.run_queue.admits(activation):
+                    break
             activation.last_used = cell.clock()
         except Exception as error:  # noqa: BLE001 - nothing awaits this task, so it reports its failure itself
             cell.tasks.report_failure(error)
         finally:
             del cell.tasks.running[server]
             activation.server = None
-            if activation.mailbox.queue and activation.state in (State.NEW, State.ACTIVE):
-                self._hold(activation)
+            if activation.holds_start:
+                self.run_queue.end_start(activation)
+            if activation.mailbox.queue:
+                self.queue_time.watch(activation.address)
+                if activation.state in (State.NEW, State.ACTIVE) and not activation.is_queued:
+                    self._hold(activation)
 
     def _next_turn(self, activation: Activation) -> CellTurn | None:
         """Take the next message out of the mailbox of an active agent, and register its turn."""
@@ -431,9 +460,13 @@ class Host:
             self.waiting_mail()  # As a side effect, this drops agents with empty mailboxes from `_behind`.
         for address in list(self._held):
             self._held.discard(address)
-            activation = self.agents.get(address)
-            if activation is not None and activation.mailbox.queue and activation.server is None:
-                self._serve(activation)
+            if (activation := self.agents.get(address)) is not None:
+                self._serve_soon(activation)
+        for activation, after in list(self._leaving.items()):
+            if now >= after and not activation.is_at_work:
+                del self._leaving[activation]
+                self._cell.tasks.start(self._stop_if_idle(activation))
+        self.queue_time.sweep(now)
 
     def waiting_mail(self) -> dict[str, int]:
         """Return the mailbox size of each busy agent. The more agents there are, the longer the result is cached."""
@@ -450,9 +483,10 @@ class Host:
         return sorted({turn.agent for turn in working if fence.peek(turn.envelope, now) is not None})
 
     def waits(self, address: str) -> bool:
-        """Whether this agent can handle nothing else until its running turn ends."""
-        activation = self.agents.get(address)
-        return activation is not None and bool(activation.turns) and not activation.reentrant
+        """Whether this agent can handle nothing else until its running turns or its `on_start` end."""
+        if (activation := self.agents.get(address)) is None:
+            return False
+        return activation.state is not State.ACTIVE or (bool(activation.turns) and not activation.reentrant)
 
     # Start ----------------------------------------------------------------------------------------------------------
 
@@ -491,7 +525,7 @@ class Host:
                 loading.add_done_callback(lambda _: self._imports.pop(kind.name))
             await asyncio.shield(loading)  # Agents of one type share a single import.
         force, until = False, cell.clock() + PREDECESSOR_WAIT_S
-        while (granted := await self._ask_incarnation(address, force)).held_by:
+        while (granted := await self._ask_incarnation(activation, force)).held_by:
             # Wait until this cell's list of live cells is recent enough, since an older list might omit the cell that holds the
             # agent.
             await self._epochs.reached(granted.epoch, HAND_OVER_WAIT_S)
@@ -502,12 +536,11 @@ class Host:
             if granted.predecessor:
                 await self._wait_for_predecessor(granted.predecessor, granted.held_by, until)
                 continue
-            await self._claim(activation, granted.held_by)
+            force = await self._claim(activation, granted.held_by)
             owner = cell.locator.locate(address)
             if owner is not None and owner != cell.name:
                 # The agent's messages are forwarded to `owner`, in order.
                 raise Fenced(f"cannot start {address} here: it has moved to {owner}")
-            force = True
         if granted.successor:
             raise _upgraded(address, granted.successor)
         if granted.refusal:
@@ -570,7 +603,7 @@ class Host:
         self.turns[turn.envelope.id] = turn
         self._cell.ticker.wake()
         try:
-            async with asyncio.timeout(self._cell.limits.call_timeout_s):
+            async with asyncio.timeout(self._cell.limits.call_timeout_s) as turn.time_limit:
                 # Set `CURRENT` inside the timeout block. Otherwise the timer would capture the turn, and keep the agent in
                 # memory.
                 CURRENT.set(turn)
@@ -585,6 +618,7 @@ class Host:
             raise turn.stopped from None
         finally:
             self.turns.pop(turn.envelope.id, None)
+            turn.time_limit = None
             await turn.uncancel()
 
     def _check_intensity(self, address: str) -> None:
@@ -633,13 +667,13 @@ class Host:
         else:
             self._router.answer(envelope, error=moved)
 
-    async def _ask_incarnation(self, address: str, force: bool) -> Activated:
-        cell = self._cell
-        if cell.locator.addresses.paused_owner(address) and (
-            hindrance := await cast(PlatformCheckpoints, cell.checkpoints).make_way(address)
-        ):
-            return hindrance
-        return await cell.checkpoints.activate(address, cell.name, cell.locator.epoch, force)
+    async def _ask_incarnation(self, activation: Activation, force: bool) -> Activated:
+        cell, address, answer = self._cell, activation.address, None
+        if cell.locator.addresses.paused_owner(address):
+            answer = await cast(PlatformCheckpoints, cell.checkpoints).make_way(address)
+        answer = answer or await cell.checkpoints.activate(address, cell.name, cell.locator.epoch, force)
+        self.run_queue.end_start(activation)  # What follows may wait for other agents.
+        return answer
 
     async def _release_incarnation(self, activation: Activation) -> None:
         try:
@@ -670,35 +704,38 @@ class Host:
         if answer.incarnation:
             await cell.checkpoints.release(predecessor, answer.incarnation)
 
-    async def _claim(self, activation: Activation, holder: str) -> None:
-        """Request the agent and its queued messages from its current cell. On a timeout, the caller takes the agent by force."""
+    async def _claim(self, activation: Activation, holder: str) -> bool:
+        """Request the agent and its queued messages from its current cell. Return whether to take it from the shard by force."""
         cell = self._cell
         if holder == cell.name or cell.locator.generation(holder) is None:
-            return
-        future: asyncio.Future[HandOver] = asyncio.get_running_loop().create_future()
-        self.claims[activation.address] = holder, future
-        self._router.send(holder, Claim(activation.address, cell.name, cell.locator.epoch))
-        try:
-            async with asyncio.timeout(HAND_OVER_WAIT_S):
-                hand_over = await future
-            self._restore_mail(activation, hand_over)
-        except TimeoutError:
+            return True
+        hand_over, was_busy = await self.claims.claim(activation, holder)
+        if hand_over is None:
             cell.audit.note("agent.hand_over_timeout", activation.address, {"holder": holder})
-        finally:
-            self.claims.pop(activation.address, None)
+            return True
+        self._restore_mail(activation, hand_over)
+        return not was_busy  # After a long wait, a third cell may hold the agent.
 
     def claimed(self, claim: Claim) -> None:
-        """Handle another cell's claim on an agent: finish its turns, checkpoint it, and hand it over (A4)."""
+        """Handle another cell's claim on an agent: hand it over between its turns, and answer `Busy` until then (A4)."""
         activation = self.agents.get(claim.agent)
         if activation is None:
             self._router.send(claim.claimant, HandOver(claim.agent, 0, (), {}))
             return
-        activation.claimed_by = claim.claimant
+        if activation.reentrant and activation.state is State.ACTIVE and activation.is_at_work:
+            self._leaving[activation] = self._cell.clock() + HAND_OVER_WAIT_S
+            room = max(0, self._cell.limits.mailbox_max - len(activation.mailbox))
+            self._router.send(claim.claimant, Busy(claim.agent, room))
+            return
+        is_repeated, activation.claimed_by = bool(activation.claimed_by), claim.claimant
         if activation.state is State.NEW:
             self._remove(activation)
             self._send_mail_on(activation)
-        else:
-            self._cell.tasks.start(self.stop(activation))
+            return
+        if not is_repeated:
+            self._cell.tasks.start(self.stop(activation, is_move=True))
+        if is_repeated or activation.is_at_work:
+            self._router.send(claim.claimant, Busy(claim.agent, 0))
 
     def handed_over(self, given: HandOver) -> None:
         """Receive an agent's queued messages from the cell that hosted it before.
@@ -706,9 +743,7 @@ class Host:
         The messages go into the agent's mailbox in two cases: this cell requested them, or the agent has not started here yet.
         Otherwise they are routed again.
         """
-        _, future = self.claims.get(given.agent, ("", None))
-        if future is not None and not future.done():
-            future.set_result(given)
+        if self.claims.answered(given):
             return
         activation = self.agents.get(given.agent)
         if activation is not None and 0 < activation.incarnation < given.incarnation:
@@ -741,23 +776,46 @@ class Host:
                 self._router.route(envelope)
             return
         self._restore_mail(activation, given)
-        if activation.server is None and activation.mailbox.queue:
-            self._serve(activation)
+        self._serve_soon(activation)
 
     def _restore_mail(self, activation: Activation, given: HandOver) -> None:
         self._behind.add(activation.address)
+        self.queue_time.watch(activation.address)
         for envelope in activation.mailbox.restore(given.mail, given.seen):
             self._router.refuse_late(envelope)
 
     # End ------------------------------------------------------------------------------------------------------------
 
-    async def stop(self, activation: Activation) -> None:
-        """Stop an agent: let its running turns finish, run `on_stop`, and forward its queued messages to its next cell."""
+    def release_run(self, run: str) -> None:
+        """Stop the agents that a run has started. Well-known agents stay: they are slow to start, and other runs need them."""
+        for activation in list(self.agents.values()):
+            if activation.run == run and not is_well_known(activation.address):
+                self.stop_when_idle(activation)
+
+    def stop_when_idle(self, activation: Activation) -> None:
+        """Stop an agent once it has no work, whoever has sent that."""
+        if activation.is_at_work:
+            self._leaving.setdefault(activation, 0.0)
+            self._cell.ticker.wake()
+        else:
+            self._cell.tasks.start(self._stop_if_idle(activation))
+
+    async def _stop_if_idle(self, activation: Activation) -> None:
+        if activation.is_at_work:  # A message has arrived before this task began.
+            self.stop_when_idle(activation)
+        else:
+            await self.stop(activation)
+
+    async def stop(self, activation: Activation, *, is_move: bool = False) -> None:
+        """Stop an agent: let its running turns finish, run `on_stop`, and forward its queued messages to its next cell.
+
+        For a move, a reentrant agent goes on until it is idle (`claims.py`).
+        """
         while activation.state is State.NEW and activation.server and not activation.server.done():  # noqa: ASYNC110
             # The task's first step either begins the start, or finds that a kill order holds the agent back.
             await asyncio.sleep(0)
         if activation.state is State.NEW and activation.server is None:
-            self._remove(activation)  # The agent never started, because a kill order held it back.
+            self._remove(activation)  # The agent never started: it was queued, or a kill order held it back.
             self._send_mail_on(activation)
             return
         if activation.state in (State.NEW, State.STARTING):
@@ -768,11 +826,17 @@ class Host:
             await asyncio.wait([activation.gone])
         if activation.state is not State.ACTIVE:
             return
+        if is_move and activation.reentrant and activation.is_at_work and not self.closing:
+            activation.claimed_by = ""
+            self.stop_when_idle(activation)
+            return
         cell = self._cell
         activation.state = State.STOPPING
         running = {turn.task for turn in activation.turns if turn.task is not None}
-        if running:
-            await asyncio.wait(running, timeout=HAND_OVER_WAIT_S)
+        while running:
+            _, running = await asyncio.wait(running, timeout=HAND_OVER_WAIT_S)
+            if self.closing:  # The process ends anyway, and the callers of these turns then get `AgentLost`.
+                break
         instance = activation.instance
         assert instance is not None
         turn = CellTurn(cell, activation, _lifecycle_message(activation, cell.name, None))
@@ -783,7 +847,7 @@ class Host:
                 async with asyncio.timeout(HAND_OVER_WAIT_S):
                     await turn.load_rules()
                     await instance.on_stop(turn.context)
-            if not self._next_owner(activation):
+            if not (running or self._next_owner(activation)):
                 # Release the agent only if no other cell is taking it over. Without the release, the next cell must first
                 # request the agent from this cell. That request fetches the queued messages (A4).
                 await cell.checkpoints.release(activation.address, activation.incarnation)
@@ -798,7 +862,7 @@ class Host:
         self._send_mail_on(activation)
 
     async def stop_all(self) -> None:
-        self.closing = True
+        self.closing = self.claims.is_closing = True
         await asyncio.gather(*map(self.stop, list(self.agents.values())))
 
     def drop(self, activation: Activation, error: AIPError) -> None:
@@ -816,6 +880,7 @@ class Host:
         activation.state = State.GONE
         _release(activation.started)
         _release(activation.gone)
+        self._leaving.pop(activation, None)
         if self.agents.get(activation.address) is activation:
             del self.agents[activation.address]
         self._router.has_room(activation.address)
@@ -843,14 +908,9 @@ class Host:
         for activation in list(self.agents.values()):
             owner = cell.locator.locate(activation.address)
             is_twin = cell.locator.addresses.forwarded(activation.address, "")
-            if is_twin or (owner is not None and owner != cell.name):
-                cell.tasks.start(self.stop(activation))
-        for agent, (holder, future) in self.claims.items():
-            if not future.done() and (holder in gone or cell.locator.locate(agent) not in (None, cell.name)):
-                future.set_result(HandOver(agent, 0, (), {}))
-
-    def is_idle(self, activation: Activation) -> bool:
-        return activation.state is State.ACTIVE and activation.server is None and not activation.turns
+            if is_twin or (owner is not None and owner != cell.name and not self._leaving.get(activation)):
+                cell.tasks.start(self.stop(activation, is_move=not is_twin))
+        self.claims.end(gone)
 
     def passivate_idle(self, now: float) -> None:
         """Stop the agents that have been idle for a while. The next message activates them again.
@@ -859,7 +919,7 @@ class Host:
         """
         before = now - self._cell.limits.idle_passivate_s
         for activation in list(self.agents.values()):
-            if self.is_idle(activation) and (
+            if activation.is_idle and (
                 activation.last_used <= before
                 or (
                     activation.last_used <= now - CHILD_IDLE_S

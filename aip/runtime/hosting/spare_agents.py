@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Iterator, Mapping
 
 from ..envelope import Envelope
-from ..turns.activation import Activation, State
+from ..turns.activation import Activation
 
 KEPT_MAX = 2_000  # An idle agent takes about 6 KB, and starting it again about half a millisecond.
 LOOKED_AT_MAX = (
@@ -33,7 +33,7 @@ class SpareAgents:
         for _ in range(min(LOOKED_AT_MAX, len(self._addresses) - KEPT_MAX)):
             if (oldest := self._agents.get(self._addresses.popleft())) is None:
                 continue
-            if oldest.state is not State.ACTIVE or oldest.server is not None or oldest.turns:
+            if not oldest.is_idle:
                 self._addresses.append(oldest.address)
             elif _loses_nothing(oldest):
                 yield oldest

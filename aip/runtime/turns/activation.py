@@ -63,6 +63,8 @@ class Activation:
     instance: Agent | None = None
     reentrant: bool = False  # Copied from the agent's class once the instance exists.
     server: asyncio.Task[None] | None = None
+    is_queued: bool = False  # Whether the agent waits for its next turn in the cell's `RunQueue`.
+    holds_start: bool = False  # Whether it counts against `limits.starts_max`.
     started: asyncio.Future[None] | None = None  # Resolved when STARTING ends. Created lazily.
     gone: asyncio.Future[None] | None = None  # Resolved when the state becomes GONE. Created lazily.
     # One event for each turn that reads a log of acts or waits behind such a turn. The first event is set.
@@ -82,6 +84,15 @@ class Activation:
     renamed_from: tuple[
         str, ...
     ] = ()  # Its addresses under earlier names of its class, whose work it continues too.
+
+    @property
+    def is_at_work(self) -> bool:
+        """Whether the agent starts, runs a turn or waits for one. Messages that a kill order holds back do not count."""
+        return self.server is not None or self.is_queued or bool(self.turns)
+
+    @property
+    def is_idle(self) -> bool:
+        return self.state is State.ACTIVE and not self.is_at_work
 
     def when_gone(self, release: Callable[[], None]) -> None:
         """Call `release` when the activation ends, even if `on_stop` is skipped, as after a failure or a takeover by another

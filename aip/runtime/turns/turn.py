@@ -178,6 +178,7 @@ class CellTurn:
         "started",
         "stopped",
         "task",
+        "time_limit",
         "waited_until",
         "wake",
     )
@@ -204,6 +205,7 @@ class CellTurn:
         self.on_thread: Callable[[], None] | None = (
             None  # Called on the cell's loop when the turn gets a thread.
         )
+        self.time_limit: asyncio.Timeout | None = None  # Takes the place of a deadline in `on_start`.
         self.credited = 0
         self.wake: asyncio.Event | None = None
         self.parts: dict[str, None] = {}  # The budget accounts that `ctx.split` created in this turn.

@@ -36,7 +36,7 @@ class Limits:
     call_timeout_s: float = 60.0  # The deadline of calls that set none.
     # Mailboxes
     mailbox_max: int = 1_000  # The maximum number of messages that wait for one agent.
-    # The maximum number of messages per cell that wait for space in a full mailbox.
+    # With this many messages waiting in one process for space in full mailboxes, a client's further ones are refused.
     stalled_max: int = 10_000
     pairs_max: int = 4_096  # The number of senders whose last sequence number one agent remembers.
     # Cells
@@ -98,6 +98,9 @@ class Limits:
     broker_partitions: int = 1  # The number of broker processes among which people's chats are divided.
     # Retention spares code for this long after its submission, since a bundle is packed before a run or a pool uses it.
     code_grace_s: float = 600.0
+    # Overload
+    # How many agents of one type a cell starts at a time, and how many of its writes may wait before it begins no more turns.
+    starts_max: int = 1_000
 
     def but(self, **changes: float) -> Limits:
         """Return a copy with some limits changed.

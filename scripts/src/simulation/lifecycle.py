@@ -215,7 +215,7 @@ class LifecycleWorld(World):
                     activation = holder.cell.host.agents.get(address) if holder else None
                     if holder is None or activation is None:
                         await self.last_shard.release(address, incarnation)
-                    elif holder.cell.host.is_idle(activation):
+                    elif activation.is_idle:
                         holder.cell.tasks.start(holder.cell.host.stop(activation))
 
     def _fault_join(self) -> None:

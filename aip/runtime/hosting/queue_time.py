@@ -1,0 +1,97 @@
+"""Stops the default deadlines of the calls that wait in a cell's queues (semantics D1′).
+
+A call waits in a mailbox, in its sender's backlog, for a thread, or for the test calls of a circuit. The cell looks at these
+queues now and then, and gives each call in them the time since its last look. So a call that does not wait costs nothing. The
+caller learns the new deadline from a `Waited`, passes it on to its own callers, and does not count a timeout against the
+recipient's circuit. A written time limit gets that notice too, but does not move.
+
+A wait must be able to end. So the deadline runs while a kill order holds the call back, while the agent has no cell, and behind
+a turn without a deadline that has run for longer than a call may.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Mapping
+
+import msgspec
+
+from ..envelope import Envelope, Waited
+from ..ports import RunningTurn
+from ..turns.activation import Activation
+from ..turns.turn import CellPort
+
+LOOKS_PER_TIMEOUT = 8  # The least number of looks within a default deadline.
+PAUSE_S_MIN = 0.25
+PAUSE_PER_CALL_S = (
+    0.0005  # A notice takes about 30 µs, so this keeps notices below a tenth of the loop's time.
+)
+
+
+class QueueTime:
+    def __init__(self, cell: CellPort, agents: Mapping[str, Activation]) -> None:
+        self._cell = cell
+        self._agents = agents
+        self._pause_s_max = cell.limits.call_timeout_s / LOOKS_PER_TIMEOUT
+        self._looked_at = self._due_at = cell.clock()
+        self._waiting: set[str] = set()  # The agents whose mail may be waiting.
+        # The messages whose senders are held back, by id: calls to a half-open circuit, and tells to a full queue.
+        self.held: dict[str, Envelope] = {}
+
+    def watch(self, agent: str) -> None:
+        self._waiting.add(agent)
+        self._cell.ticker.wake()
+
+    def queued(self, envelope: Envelope) -> None:
+        """Note that a message has to wait in its mailbox."""
+        self.watch(envelope.recipient)
+        if not 0 < envelope.deadline < self._due_at + self._pause_s_max:
+            return
+        now = self._cell.clock()
+        if envelope.deadline_max > envelope.deadline:
+            self._due_at = min(self._due_at, (now + envelope.deadline) / 2)
+        else:  # The limit may pass before the next look.
+            self._cell.router.send(envelope.origin, Waited(envelope.id, envelope.deadline, now, now), True)
+
+    def sweep(self, now: float) -> None:
+        if self._looked_at <= now < self._due_at:
+            return
+        cell, since, self._looked_at = self._cell, min(self._looked_at, now), now
+        fence, router, pause_s_max, notices = cell.guard.fence, cell.router, self._pause_s_max, 0
+        holds = fence.holds()
+
+        def stand_still(envelope: Envelope) -> Envelope:
+            nonlocal notices, pause_s_max
+            if envelope.deadline and not (holds and fence.waits(envelope, now)):
+                envelope, notices = postponed(envelope, now - since), notices + 1
+                router.send(envelope.origin, Waited(envelope.id, envelope.deadline, since, now))
+                if envelope.deadline_max > envelope.deadline > now:
+                    pause_s_max = min(pause_s_max, (envelope.deadline - now) / 2)
+            return envelope
+
+        def is_stuck(turn: RunningTurn) -> bool:
+            return not turn.envelope.deadline and now - turn.waited_until > cell.limits.call_timeout_s
+
+        waiting = (agent for agent in map(self._agents.get, self._waiting) if agent and agent.mailbox.queue)
+        self._waiting = {agent.address for agent in waiting}
+        for agent in [self._agents[address] for address in sorted(self._waiting)]:
+            if agent.reentrant or not any(map(is_stuck, agent.turns)):
+                _replace_each(agent.mailbox.queue, stand_still)
+        for envelope in router.backlog():
+            stand_still(envelope)
+        for envelope in self.held.values():
+            cell.postpone(envelope.causation, since, now)
+        if not (cell.threads and all(map(is_stuck, cell.threads))):
+            notices += cell.threads.stand_still(lambda turn: cell.postpone(turn.envelope.id, since, now))
+        self._due_at = now + min(max(PAUSE_S_MIN, notices * PAUSE_PER_CALL_S), pause_s_max)
+
+
+def _replace_each(queue: deque[Envelope], change: Callable[[Envelope], Envelope]) -> None:
+    for _ in range(len(queue)):
+        queue.append(change(queue.popleft()))
+
+
+def postponed(envelope: Envelope, by_s: float) -> Envelope:
+    """Return the message with a later deadline, as far as that may move."""
+    deadline = min(envelope.deadline + by_s, envelope.deadline_max)
+    return msgspec.structs.replace(envelope, deadline=deadline) if deadline > envelope.deadline else envelope
