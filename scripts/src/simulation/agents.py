@@ -62,7 +62,7 @@ class _Act:
         turn, key = self._turn, self._key
         durable = self._world.is_intent_durable(turn.agent, f"outside:{key}")
         return self._world.checker.action(
-            _place(turn), turn.agent, key, turn.envelope, idempotent=self._idempotent, durable=durable
+            place_of(turn), turn.agent, key, turn.envelope, idempotent=self._idempotent, durable=durable
         )
 
     def at_once(self) -> str:
@@ -87,7 +87,7 @@ class Subject(Agent):
     async def on_start(self, ctx: Context) -> None:
         turn, checker = cell_turn(ctx), WORLD.get().checker
         self.count = ctx.restored or 0
-        checker.activated(_place(turn), ctx.agent, turn.activation.incarnation, self.count)
+        checker.activated(place_of(turn), ctx.agent, turn.activation.incarnation, self.count)
 
     async def on_stop(self, ctx: Context) -> None:
         await self._checkpoint(ctx)
@@ -114,7 +114,7 @@ class Subject(Agent):
     def _handed(self, ctx: Context, uid: str) -> Any:
         turn = cell_turn(ctx)
         return WORLD.get().checker.turn(
-            _place(turn), turn.envelope, turn.activation.incarnation, uid, reentrant=type(self).reentrant
+            place_of(turn), turn.envelope, turn.activation.incarnation, uid, reentrant=type(self).reentrant
         )
 
     # Steps ------------------------------------------------------------------------------------------------------------
@@ -151,7 +151,7 @@ class Subject(Agent):
 
     async def _tell(self, ctx: Context, uid: str, to: str, script: list[Any]) -> None:
         checker = WORLD.get().checker
-        checker.tell_sent(uid, _place(cell_turn(ctx)))
+        checker.tell_sent(uid, place_of(cell_turn(ctx)))
         try:
             await ctx.tell(to, "work", {"uid": uid, "script": script})
         except AIPError as error:
@@ -168,7 +168,7 @@ class Subject(Agent):
         await self._checkpoint(ctx)
 
     async def _checkpoint(self, ctx: Context) -> None:
-        checker, place = WORLD.get().checker, _place(cell_turn(ctx))
+        checker, place = WORLD.get().checker, place_of(cell_turn(ctx))
         if place.alive:
             checker.saving(ctx.agent, self.count)
         value = self.count
@@ -205,7 +205,7 @@ class Open(Subject):
 KINDS: tuple[type[Agent], ...] = (Subject, Open)
 
 
-def _place(turn: CellTurn) -> Place:
+def place_of(turn: CellTurn) -> Place:
     place: Place = cast(Any, turn.cell).process
     return place
 
@@ -216,7 +216,7 @@ async def _watched(ctx: Context, uid: str, timeout_s: float, ask: Callable[[], A
     deadline = world.clock() + timeout_s
     if turn.envelope.deadline:
         deadline = min(deadline, turn.envelope.deadline)
-    await watched(world.checker, uid, _place(turn), deadline, ask)
+    await watched(world.checker, uid, place_of(turn), deadline, ask)
 
 
 async def watched(

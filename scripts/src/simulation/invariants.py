@@ -48,6 +48,7 @@ ROWS = (*DELIVERY, *STATE, "alive", "settled", "leak", "live", "internal")
 REPLICAS = ("C1", "C2", "C3", "read", "applied")  # Only where there are any (`replication.py`).
 LIFECYCLE = ("Q2", "Q3", "S1", "S2", "S3")  # Only where users act (`lifecycle.py`).
 DURABLE = ("W1", "W2", "W7")  # Only in the loop of a model (`durable.py`).
+LOAD = ("load", "circuit", "busy", "once", "stuck")  # Only under bursts (`load.py`).
 
 
 class Place(Protocol):
@@ -140,7 +141,7 @@ class Checker:
         self.tail.append((now, text))
 
     def violate(self, row: str, text: str) -> None:
-        assert row in (*ROWS, *REPLICAS, *LIFECYCLE, *DURABLE), row
+        assert row in (*ROWS, *REPLICAS, *LIFECYCLE, *DURABLE, *LOAD), row
         self.event("VIOLATION", row, text)
         if len(self.violations) < VIOLATIONS_MAX:
             self.violations.append(Violation(row, text, self._clock()))
@@ -279,6 +280,9 @@ class Checker:
         self.check("A2", incarnation > life.granted, f"{agent} was given {incarnation} after {life.granted}")
         life.granted = max(life.granted, incarnation)
         life.unused[incarnation] = (cell, life.acknowledged)
+
+    def released(self, agent: str, incarnation: int) -> None:
+        """The shard has released an agent. A cell that has to leave may do that during a turn."""
 
     def activated(self, place: Place, agent: str, incarnation: int, restored: int) -> None:
         if not place.alive:

@@ -234,15 +234,7 @@ class LifecycleWorld(World):
         elif self.rng.random() < 0.5:
             self._remove(name)  # Its node has too little time left for a hand-over.
         else:
-            self._wanted[name] = 0
-            self._want()
-            self._beside.append(asyncio.ensure_future(self._remove_when_empty(name)))
-
-    async def _remove_when_empty(self, name: str) -> None:
-        await asyncio.sleep(LOOK_EVERY_S)
-        while any(one.name == name and (one.cell.host.agents or one.cell.host.turns) for one in self.hosts):  # noqa: ASYNC110 - as by heartbeats
-            await asyncio.sleep(LOOK_EVERY_S / 10)
-        self._remove(name)
+            self._drain_and_remove(name)
 
     def _fault_down(self) -> None:
         if self._restoring is None and self.root is not None:

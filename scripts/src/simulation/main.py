@@ -48,6 +48,7 @@ SIMULATIONS: dict[str, Callable[..., simulate.Result]] = {
     "road": partial(simulate.simulate, both_versions=True),
     "lifecycle": partial(simulate.simulate, lifecycle=True, both_versions=True),
     "durable": partial(simulate.simulate, durable=True),
+    "load": partial(simulate.simulate, load=True),
     "programs": programs,
     "tools": tools.simulate,
     "consensus": raft,
@@ -59,7 +60,7 @@ LISTINGS_MAX = 3  # The files of so many failed jobs are printed. The others get
 
 
 @click.command(
-    help="The runtime under faults or under acts of users, a model's loop under crashes, "
+    help="The runtime under faults, bursts or acts of users, a model's loop under crashes, "
     "generated programs, plans or tool calls against an outside ledger, "
     "a group that agrees by Raft, or a council with liars: "
     "on a virtual clock, with events drawn from seeds."

@@ -1,6 +1,7 @@
 """Processes that can die, and a network between them that loses, delays, repeats and reorders.
 
     process     alive until `crash`: first nothing of it gets out any more, then its tasks are cut off where they stand
+    processor   the time that a slow process takes to send or serve each request, one after the other
     exchange    one request to one process and its answer, with these fates:
 
     fate            the sender sees    the receiver sees
@@ -79,6 +80,21 @@ class Conditions:
 CALM = Conditions()
 
 
+class Processor:
+    """The core of a process. It serves one request at a time, so each takes longer the more there are."""
+
+    def __init__(self) -> None:
+        self.request_s = 0.0
+        self._free_at_s = 0.0
+
+    async def work(self) -> None:
+        """Wait for the earlier requests, and then for the time of this one."""
+        if self.request_s:
+            now_s = asyncio.get_running_loop().time()
+            self._free_at_s = max(self._free_at_s, now_s) + self.request_s
+            await asyncio.sleep(self._free_at_s - now_s)
+
+
 class Process:
     """One process of the platform. Subclasses put something into it."""
 
@@ -87,6 +103,7 @@ class Process:
         self.generation = generation
         self.alive = True
         self.leaving = False
+        self.processor = Processor()
         self.died = asyncio.Event()  # Set when its supervisor can know.
         self._tasks: dict[asyncio.Task[Any], None] = {}
         self.exchanges: dict[asyncio.Future[Any], None] = {}
@@ -149,6 +166,7 @@ class Network:
         """Let `work` happen in the process that `find` finds; its result, or `NotSent` or `CellLost`."""
         if not source.alive:
             await never()
+        await source.processor.work()
         fate = Fate.DELIVERED if always else self.conditions.fate(self._rng, frames=frames)
         self.fates[fate] += 1
         await asyncio.sleep(self.conditions.delay(self._rng))
@@ -180,6 +198,7 @@ class Network:
         self, target: Process, work: Callable[[Process], Awaitable[T]], future: asyncio.Future[T] | None
     ) -> None:
         """In the target's own task: it goes on if the sender dies, and is cut off if the target does."""
+        await target.processor.work()
         try:
             answer = await work(target)
         except (AIPError, NotSent) as error:

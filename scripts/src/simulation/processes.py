@@ -27,7 +27,7 @@ from aip.runtime.backoff import Backoff
 from aip.runtime.delivery.peer_identity import PEER, PeerIdentity
 from aip.runtime.delivery.placement import CellRecord, Membership, Placement
 from aip.runtime.envelope import Envelope
-from aip.runtime.guard.checks import Guard
+from aip.runtime.guard.checks import Guard, Permit
 from aip.runtime.hosting.cell import Cell
 from aip.runtime.hosting.drain import CellDrain, Step, Work
 from aip.runtime.journal.log import Journal
@@ -181,6 +181,7 @@ class CellProcess(Process):
         rng: random.Random,
         limits: Limits,
         is_explicit: bool = False,
+        permits: Sequence[Permit] = (),
     ) -> None:
         super().__init__(name, generation)
         self.hosts = hosts
@@ -201,7 +202,7 @@ class CellProcess(Process):
             transport=SimulatedTransport(self, network, find),
             checkpoints=ShardCheckpoints(self, network, lambda: find("checkpoint-0")),
             audit=CheckedAudit(self, checker),
-            guard=Guard(kill_check, [self.tally]),
+            guard=Guard(kill_check, [*permits, self.tally]),
             clock=clock,
             rng=rng,
             limits=limits,
@@ -228,6 +229,12 @@ class CellProcess(Process):
 
     async def drain(self, step: Step) -> Work:
         return await self._cell_drain.take(step)
+
+    def release_run(self, run: str) -> None:
+        """Stop the agents that an ended run has started."""
+        for activation in list(self.cell.host.agents.values()):
+            if activation.run == run:
+                self.cell.tasks.start(self.cell.host.stop(activation))
 
     async def receive(self, frame: bytes) -> bytes:
         if self._has_gone_away:
@@ -339,6 +346,7 @@ class CheckpointShard(Process):
 
     async def release(self, agent: str, incarnation: int) -> None:
         self.keep(self.table.decide_release(agent, incarnation))
+        self._checker.released(agent, incarnation)
 
     async def begin_effect(self, agent: str, incarnation: int, key: str, idempotent: bool) -> EffectGrant:
         grant, record = self.table.decide_begin(agent, incarnation, key, idempotent)

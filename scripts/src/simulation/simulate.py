@@ -20,6 +20,7 @@ from .clock import Stalled, VirtualLoop
 from .durable import DurableWorld
 from .invariants import Violation
 from .lifecycle import LifecycleWorld
+from .load import LoadWorld
 from .scenario import PROFILES
 from .world import World
 
@@ -49,12 +50,14 @@ def simulate(
     replicas: int = 1,
     lifecycle: bool = False,
     durable: bool = False,
+    load: bool = False,
     both_versions: bool = False,
 ) -> Result:
     """One world from its seed to its end, or to its first violation. With `many_clocks` its cells have a clock each.
 
     With `lifecycle` nothing fails, and users stop the platform, upgrade agents and end cells instead. With `durable`
-    processes crash at the steps of a model's loop. With `both_versions`, half of the seeds of each profile run under `aip/v2`.
+    processes crash at the steps of a model's loop. With `load` nothing fails, and bursts meet slow processes.
+    With `both_versions`, half of the seeds of each profile run under `aip/v2`.
     """
     collecting = gc.isenabled()
     gc.disable()  # A collection closes forgotten generators, at a moment that depends on what ran before.
@@ -64,6 +67,8 @@ def simulate(
         world = LifecycleWorld(seed, loop)
     elif durable:
         world = DurableWorld(seed, loop)
+    elif load:
+        world = LoadWorld(seed, loop)
     else:
         world = World(seed, loop, many_clocks=many_clocks, replicas=replicas)
     if both_versions:

@@ -302,16 +302,7 @@ class World:
         """Ten times a second, check the bounds, and decide open gates of the run as a person would."""
         while True:
             await asyncio.sleep(LOOK_EVERY_S)
-            for process in self.hosts:
-                for activation in process.cell.host.agents.values():
-                    size = len(activation.mailbox)
-                    self.checker.check(
-                        "O3", size <= 2 * LIMITS.mailbox_max, f"{activation.address} holds {size}"
-                    )
-                size = process.cell.router.stalls.size
-                self.checker.check(
-                    "O3", size <= LIMITS.stalled_max, f"{size} messages are stalled in {process.name}"
-                )
+            self._check_bounds()
             run = self.run
             if run is not None and not run.over and self.rng.random() < LOOK_EVERY_S / PERSON_EVERY_S:
                 for task in run.machine.run.order:
@@ -320,6 +311,16 @@ class World:
                             inp.Decide(task.name, Decision(self.rng.choice([True, False])), Decider("ada"))
                         )
                         break
+
+    def _check_bounds(self) -> None:
+        for process in self.hosts:
+            for activation in process.cell.host.agents.values():
+                size = len(activation.mailbox)
+                self.checker.check("O3", size <= 2 * LIMITS.mailbox_max, f"{activation.address} holds {size}")
+            size = process.cell.router.stalls.size
+            self.checker.check(
+                "O3", size <= LIMITS.stalled_max, f"{size} messages are stalled in {process.name}"
+            )
 
     async def rest(self, row: str, text: str, reached: Any) -> None:
         deadline = self.loop.time() + SETTLE_S
@@ -583,6 +584,19 @@ class World:
             self._want()
             # A cell that is drained first is empty; one that leaves at once answers its waiting mail with errors.
             self.loop.call_later(DRAIN_S if self.profile.strict else 0.0, self._remove, name)
+
+    def _drain_and_remove(self, name: str) -> None:
+        """Drain a cell, and remove it once it is empty, as the orchestrator does by its heartbeats."""
+
+        def remove_if_empty() -> None:
+            if any(one.name == name and (one.cell.host.agents or one.cell.host.turns) for one in self.hosts):
+                self.loop.call_later(LOOK_EVERY_S / 10, remove_if_empty)
+            else:
+                self._remove(name)
+
+        self._wanted[name] = 0
+        self._want()
+        self.loop.call_later(LOOK_EVERY_S, remove_if_empty)
 
     def _remove(self, name: str) -> None:
         if self._wanted.pop(name, None) is not None:
