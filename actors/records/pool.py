@@ -33,6 +33,7 @@ from typing import Any
 import msgspec
 
 from aip.base.former_names import current
+from aip.base.ids import node_of_cell as node_of_cell
 from aip.runtime.addresses import Service
 from aip.runtime.delivery.placement import CellRecord
 from aip.storage.settings import DEFAULT_LIMITS, Limits
@@ -472,12 +473,6 @@ class Pool:
         return next(
             (name for name in names if name in self.wanted and name != after), names[names[0] == after]
         )
-
-
-def node_of_cell(cell: str) -> str:
-    """Return the node that `cell` makes model and tool calls for, or "" if it is another kind of cell."""
-    suffix = cell.rpartition("-")[2]
-    return f"node-{suffix[1:]}" if suffix.startswith("n") else ""
 
 
 def _number(cell: str) -> int:

@@ -418,6 +418,12 @@ def pool_of(cell: str) -> str:
     return cell.removeprefix("cell-").rpartition("-")[0] if cell.startswith("cell-") else ""
 
 
+def node_of_cell(cell: str) -> str:
+    """Return the node that `cell` makes model and tool calls for, or "" if it is another kind of cell."""
+    suffix = cell.rpartition("-")[2]
+    return f"node-{suffix[1:]}" if suffix.startswith("n") else ""
+
+
 def project_of_pool(pool: str) -> str:
     """Return the project prefix of a pool name, or "" for the default project."""
     return pool.rpartition(".")[0]

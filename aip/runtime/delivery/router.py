@@ -12,7 +12,8 @@ A message whose receiver has no cell is not retried. It waits for the next membe
 share one request for a cell. So the cost of waiting does not grow with the number of receivers.
 
 The messages from one sender to one receiver stay in order (O1), because they use only one path at a time. That path is the
-local mailbox, the backlog, or the outbox for one other cell.
+local mailbox, the backlog, or the outbox for one other cell. So when an agent moves while calls to it are open, this cell's
+further messages make a *detour* through the old cell, until those calls have reached the new one.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from math import inf
 
 import msgspec
 
+from ...base.ids import node_of_cell
 from ...base.system.ownership import owned
 from ...errors import AIPError, MailboxFull, NotFound, PlatformUnavailable, Refused, Undelivered, to_record
 from ...storage.settings import Limits
@@ -221,6 +223,8 @@ class Router:
         self._unowned: dict[str, tuple[dict[str, None], asyncio.Task[None]]] = {}
         self._passed_on_at = float("-inf")  # When this cell last forwarded calls that came from another cell.
         self._paused: deque[Envelope] = deque()
+        # For each receiver that has moved: its old cell, and the ids of the calls that were sent there.
+        self._detours: dict[str, tuple[str, list[str]]] = {}
         self.calls = OpenCalls(cell, locator, clock, limits.call_depth_max, self.send)
         self.frames = FrameSender(cell, generation, transport, locator, limits, tasks, self, handle)
         self.stalls = Stalls(limits.stalled_max)
@@ -253,6 +257,8 @@ class Router:
             return self._route_unowned(envelope)
         if envelope.recipient in self.stalls:
             return self._queue(envelope)
+        if self._detours and envelope.origin == self._cell:
+            owner = self._next_cell(envelope.recipient) or owner
         if owner != self._cell:
             self.forward(owner, envelope)
         elif not self.deliver(envelope):
@@ -264,7 +270,34 @@ class Router:
         if self._paused:
             self.route(self._paused.popleft())
 
+    def _next_cell(self, recipient: str) -> str | None:
+        """Return the cell to which messages for this agent go: that of a detour, or else the agent's owner."""
+        owner = self._locator.locate(recipient)
+        old, sent = self._detours.get(recipient, ("", []))
+        while sent and not ((call := self.calls.get(sent[-1])) and call.cell == old and not call.is_returned):
+            sent.pop()
+        if sent and owner is not None and self._locator.generation(old) is not None:
+            return old
+        self._detours.pop(recipient, None)
+        return owner
+
+    def _find_detours(self) -> None:
+        self._detours = {}
+        for call in self.calls:
+            old, owner = call.cell, self._locator.locate(recipient := call.envelope.recipient)
+            # An agent that has an instance on each node does not move, and its calls have no order.
+            if (
+                owner
+                and old not in ("", self._cell, owner)
+                and not (node_of_cell(old) or node_of_cell(owner))
+            ):
+                if self._detours.get(recipient, ("",))[0] != old:
+                    self._detours[recipient] = old, []
+                self._detours[recipient][1].append(call.envelope.id)
+
     def forward(self, owner: str, envelope: Envelope) -> None:
+        if self._detours and envelope.kind != Kind.TELL and (detour := self._detours.get(envelope.recipient)):
+            detour[1].append(envelope.id)
         self.calls.placed(envelope.id, owner)
         self.frames.send(owner, envelope)
 
@@ -408,10 +441,16 @@ class Router:
         waiting = self.stalls.size
         return MailboxFull(f"{recipient} is behind, and {waiting} messages wait in {self._cell}", waited=True)
 
-    def backlog(self) -> list[Envelope]:
-        """Return this cell's open calls to the receivers whose mailbox is full."""
-        full = {recipient for recipient in self.stalls if self._locator.locate(recipient) is not None}
-        return [call.envelope for call in self.calls if call.envelope.recipient in full] if full else []
+    def stand_still(self, postpone: Callable[[Envelope], Envelope]) -> None:
+        """Pass each call that waits for room in a mailbox to `postpone`, which returns it with its new deadline."""
+        full = {recipient: None for recipient in self.stalls if self._locator.locate(recipient) is not None}
+        # This cell's own calls are found among the open ones, since some are on their way to the mailbox or back.
+        for call in self.calls if full else ():
+            if call.envelope.recipient in full:
+                postpone(call.envelope)
+        for recipient in full:
+            waiting = self.stalls.release(recipient)
+            self.stalls.put_back(recipient, [e if e.origin == self._cell else postpone(e) for e in waiting])
 
     def _current(self, envelope: Envelope) -> Envelope:
         """Return a message that has waited here with the deadline that its call has now."""
@@ -489,19 +528,21 @@ class Router:
 
     def moved(self) -> None:
         """Send the messages that waited for a new membership."""
+        self._find_detours()
         self.resend_returned()
         for need in list(self._unowned):
             self._review(need)
 
     def retry_overdue(self, now: float) -> None:
+        if not len(self.calls):
+            self._detours.clear()
         for recipient in self.stalls.overdue(now):
             self._offer_again(recipient)
 
     def _offer_again(self, recipient: str) -> None:
         if self._is_abandoned:
             return
-        now = self._clock()
-        owner = self._locator.locate(recipient)
+        now, owner = self._clock(), self._next_cell(recipient)
         if owner is not None:
             self.stalls.sweep(recipient, now, lambda envelope: self._is_due(envelope, now))
         if owner == self._cell:
@@ -562,7 +603,7 @@ class Router:
 
     def _fill_up(self, recipient: str) -> bool:
         """Deliver backlog messages in order while the mailbox has room. Return whether the backlog is then empty."""
-        if self._locator.locate(recipient) != self._cell:
+        if self._next_cell(recipient) != self._cell:
             return False
         now = self._clock()
         while (envelope := self.stalls.first(recipient)) is not None:

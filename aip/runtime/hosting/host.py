@@ -722,6 +722,12 @@ class Host:
         if activation is None:
             self._router.send(claim.claimant, HandOver(claim.agent, 0, (), {}))
             return
+        locator = self._cell.locator
+        if claim.epoch < locator.epoch and locator.locate(claim.agent) == self._cell.name:
+            self._router.send(
+                claim.claimant, Busy(claim.agent, 0)
+            )  # The agent has moved back, as the claimant will learn.
+            return
         if activation.reentrant and activation.state is State.ACTIVE and activation.is_at_work:
             self._leaving[activation] = self._cell.clock() + HAND_OVER_WAIT_S
             room = max(0, self._cell.limits.mailbox_max - len(activation.mailbox))
@@ -898,9 +904,11 @@ class Host:
         if owner:
             hand_over = HandOver(activation.address, activation.incarnation, mail, dict(mailbox.seen))
             self._router.send(owner, hand_over)
-        else:
+        elif later:
             for envelope in mail:
                 self._router.route(envelope, later)
+        else:
+            self._router.reroute(list(mail))
 
     def moved(self, gone: list[str]) -> None:
         """Handle a new list of live cells: stop twins and agents assigned elsewhere, and stop waiting for cells in `gone`."""
@@ -908,7 +916,15 @@ class Host:
         for activation in list(self.agents.values()):
             owner = cell.locator.locate(activation.address)
             is_twin = cell.locator.addresses.forwarded(activation.address, "")
-            if is_twin or (owner is not None and owner != cell.name and not self._leaving.get(activation)):
+            has_moved = owner is not None and owner != cell.name
+            if owner == cell.name:
+                activation.claimed_by = ""
+            if has_moved and activation.state is State.NEW and activation.server is None:
+                self._remove(
+                    activation
+                )  # Its mail leaves at once, ahead of this cell's later messages to it.
+                self._send_mail_on(activation)
+            elif is_twin or (has_moved and not self._leaving.get(activation)):
                 cell.tasks.start(self.stop(activation, is_move=not is_twin))
         self.claims.end(gone)
 

@@ -77,8 +77,7 @@ class QueueTime:
         for agent in [self._agents[address] for address in sorted(self._waiting)]:
             if agent.reentrant or not any(map(is_stuck, agent.turns)):
                 _replace_each(agent.mailbox.queue, stand_still)
-        for envelope in router.backlog():
-            stand_still(envelope)
+        router.stand_still(stand_still)
         for envelope in self.held.values():
             cell.postpone(envelope.causation, since, now)
         if not (cell.threads and all(map(is_stuck, cell.threads))):
