@@ -6,7 +6,7 @@ import re
 
 import click
 import pytest
-from generators.bench_page import HEAD, MEASURED, PAGE, TABLE, TEMPLATE, page
+from generators.bench_page import HEAD, MEASURED, NOT_MEASURED, PAGE, TABLE, TEMPLATE, page
 
 
 def row(name, value, reference=None, reference_value=None):
@@ -60,6 +60,13 @@ def test_a_section_that_was_not_measured_again_keeps_its_table_and_date():
     before = page(template, [row("call", 1.0), row("wake", 2.0) | {"bench": "c"}], "old")
     after = page(template, [row("call", 3.0)], "new", before)
     assert after == before.replace("1 µs", "3 µs").replace("old", "new", 1)
+
+
+def test_a_new_section_says_that_it_has_no_figures_until_it_gets_rows():
+    template = "\n### One\n{{ rows b }}\n"
+    before = page(template, [], "old")
+    assert before.endswith(f"{NOT_MEASURED}\n")
+    assert "| call | 1 µs |" in page(template, [row("call", 1.0)], "new", before)
 
 
 def test_the_page_has_the_text_of_its_template():

@@ -2,6 +2,8 @@
 # Runs in an environment of its own, where what it imports is; ours does not have it.
 """Restate: its server (from npm) on one node, one service process: a handler of a thousand durable steps, and a fan of calls.
 
+With `first-calls COUNT`, ten depots call so many new keyed objects, each of which reads and writes its state once.
+
 The service runs in a process of its own (`worker PORT`), since the server calls it over HTTP/2; this one starts both and asks.
 """
 
@@ -19,6 +21,7 @@ import threading
 import time
 import urllib.error
 import urllib.request
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import hypercorn.asyncio
@@ -29,13 +32,15 @@ from measurement import SMALL_STEPS, STEPS, rate, say, timed, wants_small_runs
 PACKAGE = "restate_sdk"
 BINARY = Path(sys.prefix) / "node_modules/@restatedev/restate-server-linux-x64/bin/restate-server"
 STARTS_WITHIN_S = 60
-ASKED_WITHIN_S = 120
+ASKED_WITHIN_S = 300
+DEPOTS, WARM_UP, SETTLE_S = 10, 100, 3.0  # As in `bench_rows/scale.py`.
 NOTE = "one server with RocksDB, a service process of its own"
 
 
 def worker(port: int) -> None:
     steps = restate.Service("steps")
     agent = restate.VirtualObject("agent")
+    truck = restate.VirtualObject("truck")
 
     @steps.handler()
     async def chain(ctx: restate.Context, count: int) -> int:
@@ -55,13 +60,25 @@ def worker(port: int) -> None:
             await one
         return await ctx.object_call(work, key="last", arg=count)
 
+    @truck.handler()
+    async def drive(ctx: restate.ObjectContext) -> int:
+        trips = (await ctx.get("trips") or 0) + 1
+        ctx.set("trips", trips)
+        return trips
+
+    @steps.handler()
+    async def dispatch(ctx: restate.Context, order: dict) -> int:
+        keys = (f"{order['city']}-{number}" for number in range(order["trucks"]))
+        trips = [ctx.object_call(drive, key=key, arg=None) for key in keys]
+        return sum([await trip for trip in trips])
+
     config = hypercorn.config.Config()
     config.bind = [f"127.0.0.1:{port}"]
     config.h2_max_concurrent_streams = 2 * STEPS
     config.keep_alive_max_requests = (
         2**31
     )  # After its default of 1,000 it would close the server's connection.
-    asyncio.run(hypercorn.asyncio.serve(restate.app([steps, agent]), config))
+    asyncio.run(hypercorn.asyncio.serve(restate.app([steps, agent, truck]), config))
 
 
 def free_ports(count: int) -> list[int]:
@@ -98,6 +115,25 @@ def small_runs(port: int) -> float:
             raise RuntimeError(f"a run failed: {answer}")
 
     return rate(run)
+
+
+def first_calls(port: int, count: int, pids: list[int]) -> None:
+    def cpu_s() -> float:
+        time.sleep(SETTLE_S)
+        return sum(time.clock_gettime(~pid << 3 | 2) for pid in pids)  # As clock_getcpuclockid(3).
+
+    def drive(name: str, trucks: int) -> None:
+        orders = [{"city": f"{name}-{number}", "trucks": trucks // DEPOTS} for number in range(DEPOTS)]
+        with ThreadPoolExecutor(DEPOTS) as depots:
+            trips = sum(depots.map(lambda order: int(post(port, "/steps/dispatch", order)), orders))
+        if trips != trucks:
+            raise SystemExit(f"{trucks} trucks have counted {trips} trips")
+
+    drive("warm", WARM_UP)
+    before_s = cpu_s()
+    took_s = timed(lambda: drive("round", count))
+    say("keyed objects", [1e3 * (cpu_s() - before_s) / count], "ms", PACKAGE, NOTE)
+    say("all keyed objects", [took_s], "s", PACKAGE, NOTE)
 
 
 def insist(port: int, path: str, body: object, process: subprocess.Popen) -> None:
@@ -138,6 +174,9 @@ def main() -> None:
         try:
             insist(admin, "/deployments", {"uri": f"http://127.0.0.1:{service}"}, server)
             insist(ingress, "/steps/chain", 3, server)
+            if sys.argv[1:2] == ["first-calls"]:
+                first_calls(ingress, int(sys.argv[2]), [server.pid, serving.pid])
+                return
             if wants_small_runs():
                 say("durable", [small_runs(ingress)], "runs/s", PACKAGE, NOTE)
                 return

@@ -28,7 +28,7 @@ from aip.storage.settings import Home
 
 from .peers import Beside, Peer
 from .row import Row, measured, spread
-from .stage import stage, temporary_home
+from .stage import Stage, stage, temporary_home
 
 BENCH = "messages"
 HOSTS = ("embedded", "on Ray")
@@ -66,21 +66,30 @@ class Office:
         )
         return time.process_time() + sum(use.cpu_s for use in others), memory_bytes
 
-    def open_messages(self) -> int:
-        return sum(row["ready"] + row["running"] for row in self.platform.status()["backlog"])
+    def open_messages(self, states: tuple[str, ...] = ("ready", "running")) -> int:
+        while (backlog := self.platform.status()["backlog"]) is None:  # The broker is too busy to answer.
+            time.sleep(LOOK_EVERY_S)
+        return sum(row[state] for row in backlog for state in states)
 
     def collect(self, count: int, recipients: int) -> None:
         """Pause the service, send it a backlog, and resume it."""
         self.platform.pause(self.run)
-        for first in range(0, count, SENT_TOGETHER):
-            numbers = range(first, min(count, first + SENT_TOGETHER))
+        self.send(range(count), recipients, "file")
+        self.platform.resume(self.run)
+
+    def send(self, numbers: range, recipients: int, capability: str, **arguments: Any) -> None:
+        """Send a message for each number, to so many agents in turn."""
+        for first in range(0, len(numbers), SENT_TOGETHER):
             for result in self.platform.send_all(
-                {"target": f"office.clerk/c{n % recipients}", "message": {"number": n}, "capability": "file"}
-                for n in numbers
+                {
+                    "target": f"office.clerk/c{n % recipients}",
+                    "message": {"number": n, **arguments},
+                    "capability": capability,
+                }
+                for n in numbers[first : first + SENT_TOGETHER]
             ):
                 if not isinstance(result, str):
                     raise result
-        self.platform.resume(self.run)
 
     def until_done(self, id: str) -> None:
         while (state := self.platform.message(id)["state"]) != "done":
@@ -112,22 +121,28 @@ class Office:
 
 @contextmanager
 def office(host: str) -> Iterator[Office]:
-    def plan_in(home: Home) -> Path:
-        (folder := home.root.parent / "office").mkdir()
-        shutil.copyfile(Path(__file__).with_name("agents_of_backlog.py"), folder / "office_agents.py")
-        (folder / "plan.yaml").write_text(PLAN)
-        return folder / "plan.yaml"
-
-    def warmed(opened: Office) -> Office:
-        opened.until_done(opened.platform.send("office.clerk/first", {"number": 0}, "file"))
-        return opened
-
     if host == "embedded":
-        with temporary_home() as home, aip.embed(plan_in(home), home=home) as platform:
-            yield warmed(Office(platform, home, platform.status()["active_runs"][0]))
+        with temporary_home() as home, aip.embed(_plan_in(home), home=home) as platform:
+            yield _warmed(Office(platform, home, platform.status()["active_runs"][0]))
     else:
         with stage() as ray:
-            yield warmed(Office(ray.platform, ray.home, ray.platform.submit(plan_in(ray.home), {})))
+            yield office_on(ray)
+
+
+def office_on(ray: Stage) -> Office:
+    return _warmed(Office(ray.platform, ray.home, ray.platform.submit(_plan_in(ray.home), {})))
+
+
+def _plan_in(home: Home) -> Path:
+    (folder := home.root.parent / "office").mkdir()
+    shutil.copyfile(Path(__file__).with_name("agents_of_backlog.py"), folder / "office_agents.py")
+    (folder / "plan.yaml").write_text(PLAN)
+    return folder / "plan.yaml"
+
+
+def _warmed(opened: Office) -> Office:
+    opened.until_done(opened.platform.send("office.clerk/first", {"number": 0}, "file"))
+    return opened
 
 
 def drain(host: str, count: int, recipients: int) -> tuple[float, float]:

@@ -13,19 +13,18 @@ import time
 import urllib.request
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
 
-import psutil
 from bench_peers import fleet_endpoint
 from bench_peers.fleet_endpoint import STEPS
 
 from aip.actors.launch.ray_head import LaunchOptions
 from aip.actors.records.processes import process_costs
-from aip.errors import AIPError
 from aip.orchestration.machine.run_lifecycle import ENDED
 
+from .cpu_meter import CONTROL_NODE, CpuMeter, Name
 from .peers import FLEET
 from .row import Row, measured
 from .stage import RunFailed, Stage
@@ -35,7 +34,7 @@ NODES = LaunchOptions(nodes=3, slots_per_node=2_000)
 FROM_ZERO = LaunchOptions(nodes_max=3, slots_per_node=500)
 CONCURRENCY = 1_000
 TOKENS_PER_MINUTE = 4_000_000
-IDLE_S, SETTLE_S, LOOK_EVERY_S, GIVE_UP_S = 2.0, 3.0, 4.0, 900.0
+LOOK_EVERY_S, GIVE_UP_S = 4.0, 900.0
 
 
 @contextmanager
@@ -52,7 +51,7 @@ class Batch:
     took_s: float
     memory_bytes: int
     seen: Counter[str]
-    step_ms: dict[tuple[str, str], float]  # By node and process. Ray's own have no node.
+    step_ms: dict[Name, float]
 
     @property
     def all_ms(self) -> float:
@@ -62,37 +61,14 @@ class Batch:
 class Fleet:
     def __init__(self, stage: Stage, url: str) -> None:
         self._stage, self._url = stage, url
-        self._cpu_s: dict[int, float] = {}
-        self._idle: dict[int, float] = {}
-        self._names: dict[int, tuple[str, str]] = {}
+        self._meter = CpuMeter(stage)
 
     def warm_up(self) -> None:
         self.batch(100, concurrency=CONCURRENCY)
-        for _ in range(3):  # The least counts: the run may still be tidied away.
-            before = self._read()
-            time.sleep(IDLE_S)
-            for pid, cpu_s in self._read().items():
-                self._idle[pid] = min(self._idle.get(pid, 1.0), (cpu_s - before[pid]) / IDLE_S)
+        self._meter.learn_idle_use()
 
-    def _find(self) -> int:
-        """Note the processes, which come and go, and return their memory."""
-        costs = process_costs(self._stage.home)
-        for one in costs:
-            self._names.setdefault(one.pid, ("", str(one.pid)))
-        with suppress(AIPError):
-            self._names |= {
-                one["pid"]: (one["node"], one["process"]) for one in self._stage.platform.processes()
-            }
-        return sum(one.pss_bytes or one.rss_bytes for one in costs)
-
-    def _read(self) -> dict[int, float]:
-        for pid in self._names:
-            with suppress(psutil.Error, OSError):
-                if sys.platform == "linux":  # As clock_getcpuclockid(3); psutil has hundredths of a second.
-                    self._cpu_s[pid] = time.clock_gettime(~pid << 3 | 2)
-                else:
-                    self._cpu_s[pid] = sum(psutil.Process(pid).cpu_times()[:2])
-        return dict(self._cpu_s)
+    def _memory_bytes(self) -> int:
+        return sum(one.pss_bytes or one.rss_bytes for one in process_costs(self._stage.home))
 
     def _model(self, path: str) -> Counter[str]:
         with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(self._url + path) as reply:
@@ -106,28 +82,22 @@ class Fleet:
         (folder / "clerk.py").write_text(fleet_endpoint.AGENT)
         (folder / "plan.yaml").write_text(fleet_endpoint.plan(self._url, each, **settings))
         self._model(f"/reset/{limit}")
-        memory_bytes, before = self._find(), self._read()
-        began = found_at = time.monotonic()
-        views = [
-            platform.run(platform.submit(folder / "plan.yaml", {"items": list(range(each))}))
-            for _ in range(runs)
-        ]
-        while any(one["state"] not in ENDED for one in views) and time.monotonic() - began < GIVE_UP_S:
-            time.sleep(0.5)
-            if time.monotonic() - found_at > LOOK_EVERY_S:
-                memory_bytes, found_at = max(memory_bytes, self._find()), time.monotonic()
-            self._read()
-            views = [platform.run(one["run"]) for one in views]
-        took_s = time.monotonic() - began
-        if wrong := [one for one in views if one["state"] != "succeeded"]:
-            raise RunFailed(f"a run of {each} agents is {wrong[0]['state']}: {wrong[0].get('error')}")
-        while time.monotonic() - began < took_s + SETTLE_S:  # Transcripts are filed.
-            self._read()
-            time.sleep(0.2)
-        step_ms = dict.fromkeys(self._names.values(), 0.0)
-        for pid, cpu_s in self._read().items():
-            net_s = cpu_s - before.get(pid, 0.0) - self._idle.get(pid, 0.0) * (took_s + SETTLE_S)
-            step_ms[self._names[pid]] += 1e3 * max(0.0, net_s) / (agents * STEPS)
+        memory_bytes = self._memory_bytes()
+        with self._meter.measuring() as used_s:
+            began = found_at = time.monotonic()
+            views = [
+                platform.run(platform.submit(folder / "plan.yaml", {"items": list(range(each))}))
+                for _ in range(runs)
+            ]
+            while any(one["state"] not in ENDED for one in views) and time.monotonic() - began < GIVE_UP_S:
+                time.sleep(0.5)
+                if time.monotonic() - found_at > LOOK_EVERY_S:
+                    memory_bytes, found_at = max(memory_bytes, self._memory_bytes()), time.monotonic()
+                views = [platform.run(one["run"]) for one in views]
+            took_s = time.monotonic() - began
+            if wrong := [one for one in views if one["state"] != "succeeded"]:
+                raise RunFailed(f"a run of {each} agents is {wrong[0]['state']}: {wrong[0].get('error')}")
+        step_ms = {name: 1e3 * cpu_s / (agents * STEPS) for name, cpu_s in used_s.items()}
         done = sum(one["tasks"]["work"]["items"]["done"] for one in views)
         return Batch(agents - done, took_s, memory_bytes, self._model("/seen"), step_ms)
 
@@ -140,9 +110,13 @@ def size_rows(fleet: Fleet, *, large: bool) -> Iterator[Row]:
     for agents in (1_000, 10_000) if large else (1_000,):
         batch, name = fleet.batch(agents, concurrency=CONCURRENCY), f"{agents:,} agents"
         yield Row(BENCH, f"CPU of a step, {name}", batch.all_ms, "ms", "100 agents", small_ms, 1.3 * small_ms)
-    yield Row(BENCH, f"{name}: time for all {agents * STEPS:,} steps", batch.took_s, "s", goal=300)
-    yield Row(BENCH, f"{name}: peak memory", batch.memory_bytes / 2**30, "GiB", goal=3)
-    yield Row(BENCH, f"{name}: failed", batch.failed, "", goal=0)
+    yield from outcome_rows(BENCH, name, batch, agents)
+
+
+def outcome_rows(bench: str, name: str, batch: Batch, agents: int) -> Iterator[Row]:
+    yield Row(bench, f"{name}: time for all {agents * STEPS:,} steps", batch.took_s, "s", goal=300)
+    yield Row(bench, f"{name}: peak memory", batch.memory_bytes / 2**30, "GiB", goal=3)
+    yield Row(bench, f"{name}: failed", batch.failed, "", goal=0)
 
 
 def limit_rows(fleet: Fleet) -> Iterator[Row]:
@@ -168,8 +142,8 @@ def node_rows(fleet: Fleet) -> Iterator[Row]:
         fleet.batch(1_500, capability="ask_stream", concurrency=CONCURRENCY),
         "three nodes, streamed",
     )
-    control = {process: ms for (node, process), ms in batch.step_ms.items() if node == "node-0"}
-    own_ms = sum(ms for (node, _), ms in batch.step_ms.items() if node)
+    control = {process: ms for (node, process, _), ms in batch.step_ms.items() if node == CONTROL_NODE}
+    own_ms = sum(ms for process, ms in batch.step_ms.items() if process.node)
     busiest = sorted(control.items(), key=lambda one: -one[1])
     note = ", ".join(f"{process} {ms:.2f} ms" for process, ms in busiest[:4])
     yield Row(BENCH, f"{name}: CPU of a step", batch.all_ms, "ms")
@@ -187,7 +161,7 @@ def node_rows(fleet: Fleet) -> Iterator[Row]:
 
 def autoscaling_rows(fleet: Fleet) -> Iterator[Row]:
     batch, name = fleet.batch(1_500), "1,500 agents, autoscaling from zero"
-    workers = {node for (node, _), ms in batch.step_ms.items() if ms > batch.all_ms / 20} - {"", "node-0"}
+    workers = {one.node for one, ms in batch.step_ms.items() if ms > batch.all_ms / 20} - {"", CONTROL_NODE}
     yield Row(BENCH, f"{name}: time", batch.took_s, "s")
     yield Row(BENCH, f"{name}: nodes at work", len(workers), "", goal=3, more_is_better=True)
     yield Row(BENCH, f"{name}: failed", batch.failed, "", goal=0)

@@ -12,6 +12,7 @@ import sys
 import time
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -57,6 +58,7 @@ from bench_rows import (
     registry,
     rules,
     run_machine,
+    scale,
     sealing,
     service_load,
     sleepers,
@@ -80,6 +82,7 @@ class Options:
     questions: Path | None = None
     turns: int = 1
     commit: str = ""
+    places: tuple[int, ...] = tuple(scale.PLACES)
 
 
 def runtime(options: Options) -> Iterator[Plain]:
@@ -161,6 +164,19 @@ def fleets(options: Options) -> Iterator[Plain]:
             with stage(fleet.FROM_ZERO) as platform:
                 say("a fleet for which nodes have to come")
                 yield from plain(list(fleet.autoscaling_rows(fleet.Fleet(platform, url))))
+
+
+def at_scale(options: Options, names: Iterable[str] = scale.BENCHES) -> Iterator[Plain]:
+    count, rounds = (scale.COUNT_LARGE, scale.ROUNDS_LARGE) if options.large else (scale.COUNT, scale.ROUNDS)
+    loads = {
+        scale.CALLS: scale.call_rows(count, rounds, with_peers=options.peers),
+        scale.MESSAGES: scale.message_rows(count),
+        scale.FLEET: scale.fleet_rows(count, options.places),
+        scale.CHAT: scale.chat_rows(count, options.places),
+    }
+    for name in names:
+        say(f"{name}, {count:,} at a time")
+        yield from plain(loads[name])
 
 
 def killing(options: Options) -> Iterator[Plain]:
@@ -325,6 +341,8 @@ BENCHES: dict[str, Callable[[Options], Iterator[Plain]]] = {
     "embedded": in_application,
     "database": lambda options: plain(database.rows(with_peers=options.peers, is_large=options.large)),
     "fleet": fleets,
+    "scale": at_scale,
+    **{name: partial(at_scale, names=[name]) for name in scale.BENCHES},
     "breaker": lambda _: iter(breaker.rows()),
     "journal": lambda _: iter(journal.rows()),
     "shard": lambda options: plain(
@@ -373,6 +391,7 @@ PARTS = (
     "effects",
     "kill",
     "steady",
+    *scale.BENCHES,
 )  # Other benchmarks include these.
 ALL = tuple(name for name in BENCHES if name not in PARTS)
 
@@ -436,6 +455,11 @@ def _number(value: float | None) -> str:
 @click.option(
     "--commit", default="", help="For service and steady: measure AIP at this commit in the same run."
 )
+@click.option(
+    "--nodes",
+    type=click.IntRange(1, 2),
+    help="For scale_fleet and scale_chat: measure only on one node, or only on two.",
+)
 @click.option("--strict", is_flag=True, help="Exit code 1 where a goal is missed.")
 def main(
     name: str,
@@ -445,15 +469,19 @@ def main(
     questions: Path | None,
     turns: int,
     commit: str,
+    nodes: int | None,
     strict: bool,
 ) -> None:
     """Measure the platform. Numbers of a busy machine say little: compare ratios."""
     if commit and name not in ("service", "steady", "all"):
         raise click.UsageError(f"--commit applies only to service and steady, and not to {name}")
+    if nodes and name not in ("scale", scale.FLEET, scale.CHAT, "all"):
+        raise click.UsageError(f"--nodes applies only to scale_fleet and scale_chat, and not to {name}")
+    places = (nodes,) if nodes else tuple(scale.PLACES)
     found: list[Plain] = []
     began = time.monotonic()
     for bench in ALL if name == "all" else (name,):
-        for row in BENCHES[bench](Options(peers, large, questions, turns, commit)):
+        for row in BENCHES[bench](Options(peers, large, questions, turns, commit, places)):
             found.append(row)
             if as_json:
                 print(json.dumps(row), flush=True)
