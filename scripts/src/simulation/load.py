@@ -212,7 +212,7 @@ class LoadWorld(World):
         await asyncio.gather(*(self._task(client, call, run) for call in calls))
         self.checker.event("run ended", run)
         for process in self.hosts:
-            process.release_run(run)
+            process.cell.host.release_run(run)
 
     async def _task(self, client: CellProcess, call: Call, run: str = "") -> None:
         """Make a call as a run does for a task. Only a long turn sets a deadline of its own."""

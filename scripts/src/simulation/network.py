@@ -87,11 +87,11 @@ class Processor:
         self.request_s = 0.0
         self._free_at_s = 0.0
 
-    async def work(self) -> None:
-        """Wait for the earlier requests, and then for the time of this one."""
+    async def work(self, requests: int = 1) -> None:
+        """Wait for the earlier requests, and then for the time of these."""
         if self.request_s:
             now_s = asyncio.get_running_loop().time()
-            self._free_at_s = max(self._free_at_s, now_s) + self.request_s
+            self._free_at_s = max(self._free_at_s, now_s) + requests * self.request_s
             await asyncio.sleep(self._free_at_s - now_s)
 
 

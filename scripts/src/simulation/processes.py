@@ -10,7 +10,7 @@ import asyncio
 import random
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol, TypeVar, cast
 
 import msgspec
 
@@ -24,6 +24,7 @@ from aip.orchestration.machine.run_lifecycle import TaskState
 from aip.orchestration.plan import Plan, When
 from aip.runtime import codec
 from aip.runtime.backoff import Backoff
+from aip.runtime.batcher import Batcher
 from aip.runtime.delivery.peer_identity import PEER, PeerIdentity
 from aip.runtime.delivery.placement import CellRecord, Membership, Placement
 from aip.runtime.envelope import Envelope
@@ -190,6 +191,7 @@ class CellProcess(Process):
         self.tally = Tally(checker)
         self._checker = checker
         self._has_gone_away = False
+        checkpoints = ShardCheckpoints(self, network, lambda: find("checkpoint-0"))
         self.cell = WatchedCell(
             name,
             generation,
@@ -200,7 +202,8 @@ class CellProcess(Process):
             },
             locator=self.placement,
             transport=SimulatedTransport(self, network, find),
-            checkpoints=ShardCheckpoints(self, network, lambda: find("checkpoint-0")),
+            checkpoints=checkpoints,
+            backlog=checkpoints.backlog,
             audit=CheckedAudit(self, checker),
             guard=Guard(kill_check, [*permits, self.tally]),
             clock=clock,
@@ -229,12 +232,6 @@ class CellProcess(Process):
 
     async def drain(self, step: Step) -> Work:
         return await self._cell_drain.take(step)
-
-    def release_run(self, run: str) -> None:
-        """Stop the agents that an ended run has started."""
-        for activation in list(self.cell.host.agents.values()):
-            if activation.run == run:
-                self.cell.tasks.start(self.cell.host.stop(activation))
 
     async def receive(self, frame: bytes) -> bytes:
         if self._has_gone_away:
@@ -387,13 +384,38 @@ def states_of(records: dict[int, Record]) -> dict[str, bytes]:
     return {agent: state for agent in saved if (state := table.state(agent)) is not None}
 
 
+Request = Callable[[CheckpointShard], Awaitable[Any]]
+
+
 class ShardCheckpoints:
-    """`Checkpoints` of one process: insists where a repeat is harmless, and asks once where it is not."""
+    """`Checkpoints` of one process: insists where a repeat is harmless, and asks once where it is not.
+
+    As on Ray, activations travel in one queue of batches, and states, logs and releases in another.
+    """
 
     def __init__(self, owner: Process, network: Network, find: Callable[[], Process | None]) -> None:
         self._owner = owner
         self._network = network
         self._find = find
+        self._activations = Batcher[Request, Any](self._send, lambda _: 1)
+        self._requests = Batcher[Request, Any](self._send, lambda _: 1)
+
+    def backlog(self) -> int:
+        return len(self._requests)
+
+    async def _send(self, requests: list[Request]) -> list[Any]:
+        async def answer(request: Request, shard: CheckpointShard) -> Any:
+            try:
+                return await request(shard)
+            except AIPError as error:
+                return error
+
+        async def answer_all(shard: CheckpointShard) -> list[Any]:
+            await shard.processor.work(len(requests))
+            return await asyncio.gather(*(shard.task(answer(request, shard)) for request in requests))
+
+        await self._owner.processor.work(len(requests))
+        return await self._owner.task(self._ask(answer_all))
 
     async def _ask(self, work: Callable[[CheckpointShard], Awaitable[T]], *, again: bool = True) -> T:
         loop = asyncio.get_running_loop()
@@ -418,13 +440,15 @@ class ShardCheckpoints:
             await asyncio.sleep(pause_s)
 
     async def activate(self, agent: str, cell: str, epoch: int, force: bool) -> Activated:
-        return await self._ask(lambda shard: shard.activate(agent, cell, epoch, force))
+        return cast(
+            Activated, await self._activations.submit(lambda shard: shard.activate(agent, cell, epoch, force))
+        )
 
     async def save(self, agent: str, incarnation: int, state: bytes, logged: Logged | None = None) -> None:
-        await self._ask(lambda shard: shard.save(agent, incarnation, state, logged))
+        await self._requests.submit(lambda shard: shard.save(agent, incarnation, state, logged))
 
     async def release(self, agent: str, incarnation: int) -> None:
-        await self._ask(lambda shard: shard.release(agent, incarnation))
+        await self._requests.submit(lambda shard: shard.release(agent, incarnation))
 
     async def begin_effect(
         self, agent: str, incarnation: int, key: str, name: str, idempotent: bool
@@ -437,15 +461,17 @@ class ShardCheckpoints:
         await self._ask(lambda shard: shard.end_effect(agent, key, result))
 
     async def count_tries(self, agent: str, incarnation: int, key: str, at_least: int) -> int:
-        return await self._ask(lambda shard: shard.count_tries(agent, incarnation, key, at_least))
+        return int(
+            await self._requests.submit(lambda shard: shard.count_tries(agent, incarnation, key, at_least))
+        )
 
     async def read_acts(self, agent: str, incarnation: int, key: str) -> list[Act]:
-        return await self._ask(lambda shard: shard.read_acts(agent, incarnation, key))
+        return list(await self._requests.submit(lambda shard: shard.read_acts(agent, incarnation, key)))
 
     async def add_acts(
         self, agent: str, incarnation: int, to: Attempted, acts: list[Act], syncs: bool
     ) -> None:
-        await self._ask(lambda shard: shard.add_acts(agent, incarnation, to, acts, syncs))
+        await self._requests.submit(lambda shard: shard.add_acts(agent, incarnation, to, acts, syncs))
 
 
 # Runs

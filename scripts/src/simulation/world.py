@@ -42,7 +42,7 @@ from .scenario import BUSY_S, PROFILES, ClientAction, Fault, Scripts, faults_of
 
 # Small enough that a few messages reach every bound.
 LIMITS = DEFAULT_LIMITS.but(
-    mailbox_max=4, stalled_max=24, call_timeout_s=6.0, stream_window=4, idle_passivate_s=1.0
+    starts_max=3, mailbox_max=4, stalled_max=24, call_timeout_s=6.0, stream_window=4, idle_passivate_s=1.0
 )
 UP_S = 1.0  # By then everything has come up.
 HEARTBEAT_S = 1.0
@@ -63,6 +63,11 @@ BOTH_BUSY_S = 0.5  # By then each chain has reached its first agent, also where 
 PARTS = 21  # Several windows of `LIMITS.stream_window`.
 FLOOD = 30
 FLOOD_AGAIN = 8  # While the first ones wait: these stand behind them.
+
+
+def _stalled(process: CellProcess) -> list[Envelope]:
+    stalls = process.cell.router.stalls._by_recipient
+    return [envelope for stall in stalls.values() for envelope in stall.queue]
 
 
 class Fence:
@@ -317,9 +322,10 @@ class World:
             for activation in process.cell.host.agents.values():
                 size = len(activation.mailbox)
                 self.checker.check("O3", size <= 2 * LIMITS.mailbox_max, f"{activation.address} holds {size}")
-            size = process.cell.router.stalls.size
+            # The calls of an agent or a run wait beyond the limit, and their senders with them.
+            size = sum(envelope.sender.startswith("client/") for envelope in _stalled(process))
             self.checker.check(
-                "O3", size <= LIMITS.stalled_max, f"{size} messages are stalled in {process.name}"
+                "O3", size <= LIMITS.stalled_max, f"{size} messages of clients are stalled in {process.name}"
             )
 
     async def rest(self, row: str, text: str, reached: Any) -> None:
