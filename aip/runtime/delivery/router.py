@@ -48,6 +48,7 @@ OWNERSHIP_PAUSE_S = 0.01
 TAKEN_WITHIN_S = 1.0
 OFFERED_MAX = 256  # The most messages of a backlog that are sent to a full mailbox at once.
 OUTBOX_LOOK_S = 0.01
+MISSED_MAX = 100
 WAKE_AGAIN_S = 1.0  # A request for a cell is repeated after this time, since the woken cell may have exited.
 
 
@@ -61,10 +62,12 @@ class Overtaken(Undelivered):
 class Stall:
     """Messages to one receiver that wait for room in its mailbox, or for its cell."""
 
-    __slots__ = ("due", "queue", "refusals", "swept_at", "timer")
+    __slots__ = ("due", "missed", "queue", "refusals", "swept_at", "timer")
 
     def __init__(self) -> None:
         self.queue: deque[Envelope] = deque()
+        # The extensions of deadlines since the last offer, which the messages that come back from it have missed.
+        self.missed: list[Callable[[Envelope], Envelope]] = []
         self.refusals = 0
         self.due = 0.0
         self.swept_at = 0.0
@@ -450,7 +453,16 @@ class Router:
                 postpone(call.envelope)
         for recipient in full:
             waiting = self.stalls.release(recipient)
-            self.stalls.put_back(recipient, [e if e.origin == self._cell else postpone(e) for e in waiting])
+            stall = self.stalls.put_back(recipient, self._postponed(waiting, [postpone]))
+            stall.missed = [*stall.missed[-MISSED_MAX:], postpone]
+
+    def _postponed(
+        self, waiting: list[Envelope], each: list[Callable[[Envelope], Envelope]]
+    ) -> list[Envelope]:
+        """Extend the deadlines of the calls that this cell passes on for others."""
+        for postpone in each:
+            waiting = [sent if sent.origin == self._cell else postpone(sent) for sent in waiting]
+        return waiting
 
     def _current(self, envelope: Envelope) -> Envelope:
         """Return a message that has waited here with the deadline that its call has now."""
@@ -467,7 +479,9 @@ class Router:
         if any(map(self._is_passed_on, items)):
             self._passed_on_at = self._clock()
         for recipient, envelopes in full.items():
-            self._stall(recipient, envelopes)
+            stall = self.stalls.put_back(recipient, [])
+            missed, stall.missed = stall.missed, []
+            self._stall(recipient, self._postponed(envelopes, missed))
         if self.stalls.any:
             for recipient in dict.fromkeys(item.recipient for item in items if isinstance(item, Envelope)):
                 if recipient in self.stalls and recipient not in full:
@@ -559,7 +573,8 @@ class Router:
             for envelope in waiting:
                 self.route(envelope)
         else:
-            self.stalls.put_back(recipient, []).due = now + BACKOFF.max_s  # The frame may be lost.
+            stall = self.stalls.put_back(recipient, [])
+            stall.due, stall.missed = now + BACKOFF.max_s, []  # The frame may be lost.
             for envelope in waiting:
                 self.forward(owner, envelope)
 

@@ -75,6 +75,8 @@ def with_arguments(
 
 def _shape(function: Any, count: int, names: tuple[str, ...]) -> tuple[Any, ...]:
     """Return a cache key for checking a call against a function's signature; () for other kinds of callable."""
+    if type(function) is functools.partial and not function.keywords and not vars(function):
+        function, count = function.func, count + len(function.args)
     if type(function) is MethodType:
         function, count = function.__func__, count + 1
     if type(function) is not FunctionType or hasattr(function, "__signature__"):
