@@ -207,7 +207,7 @@ class Frame(msgspec.Struct, frozen=True, array_like=True, tag="F"):
     number: int
     items: list[Item]
     # The version of the sender's list of cells. A receiver with an older list first waits for this version. It need not wait if
-    # it already hosts all the frame's recipients.
+    # it already hosts all the frame's recipients, and the frame claims none.
     epoch: int = 0
 
 

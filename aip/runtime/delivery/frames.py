@@ -28,6 +28,7 @@ from ...errors import AIPError, to_record
 from ...storage.settings import Limits
 from ..envelope import (
     Ack,
+    Claim,
     Envelope,
     Frame,
     HandOver,
@@ -383,10 +384,11 @@ class FrameReceiver:
         self._last.move_to_end(frame.source)
         if len(self._last) > SOURCES_MAX:
             self._last.popitem(last=False)
-        if frame.epoch > self._locator.epoch and not all(
-            self._serves(item.recipient) for item in frame.items if isinstance(item, Envelope)
+        if frame.epoch > self._locator.epoch and any(
+            isinstance(item, Claim) or (isinstance(item, Envelope) and not self._serves(item.recipient))
+            for item in frame.items
         ):
-            # The sender has a newer list of cells. Wait for that list, or the messages would bounce between the two cells.
+            # Wait for the sender's newer list of cells, or messages and agents would bounce between the two cells.
             await self._epochs.reached(frame.epoch, CATCH_UP_S)
         forbidden = NOTHING if peer is None else self.auth.forbidden_items(frame)
         if forbidden and peer is not None:
