@@ -3,7 +3,7 @@ kind: Plan
 metadata: {name: fleet}
 inputs:
   cities: {type: array, default: [bern, bonn, cork, graz, kiel, linz, lyon, oslo, riga, rome]}
-  trucks: {type: integer, minimum: 1, default: 100, description: The trucks of each city.}
+  trucks: {type: integer, minimum: 1, default: 1000, description: The trucks of each city.}
 agents:
   depot: {use: "agents:Depot", replicas: 10}
   truck: {use: "agents:Truck"}
