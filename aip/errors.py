@@ -231,7 +231,7 @@ class Undelivered(AIPError):
 
 
 class MailboxFull(Undelivered):
-    """The receiver's mailbox is full, and too many senders are already waiting for space."""
+    """The receiver's mailbox is full, and too many of a client's messages wait already, or a `tell` has waited in vain."""
 
     code = "undelivered.mailbox_full"
     retryable = True
