@@ -286,7 +286,12 @@ class CellProcess(Process):
                 if bounds is not None:
                     reputation = bounds.revision
                     self.placement.rate(bounds.table)
-                epoch = await orchestrator.load.once(self.name, len(live), len(self.cell.host.turns), busy)
+                # Read these together, with no `await` between them: a drained cell is ended once they say that it is empty.
+                host, own = self.cell.host, self.placement.cell(self.name)
+                is_accepting = own is None or own.slots > 0
+                epoch = await orchestrator.load.once(
+                    self.name, len(host.agents), len(host.turns), busy, is_accepting
+                )
                 if epoch > self.placement.epoch:
                     self._adopt(await orchestrator.membership.once())
             except (AIPError, NotSent, CellLost):

@@ -156,8 +156,13 @@ class OrchestratorClient(Client):
         """
 
     @idempotent
-    async def load(self, cell: str, agents: int, turns: int = ..., busy: float = ...) -> int:
-        """Record a cell's heartbeat. Return the version of the list of cells, so that the cell can detect a missed update."""
+    async def load(
+        self, cell: str, agents: int, turns: int = ..., busy: float = ..., is_accepting: bool = ...
+    ) -> int:
+        """Record a cell's heartbeat. Return the version of the list of cells, so that the cell can detect a missed update.
+
+        `agents` includes those that wait to start. `is_accepting` is false once the cell knows that it is being drained.
+        """
 
     @idempotent
     async def start_cells(self, run: str) -> None:

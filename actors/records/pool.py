@@ -11,10 +11,11 @@ run them.
 
 Shared cells start as soon as agents need them, but are removed slowly. A cell is *drained* after it has been superfluous for a
 minute. A draining cell accepts no new agents. Its agents finish their turns, checkpoint, and move to the other cells (semantics
-A4). The cell ends when it is empty. When the last cell of a node has ended, the autoscaler may remove the node.
+A4). The cell ends when a heartbeat says that it knows of the drain and is empty: an earlier heartbeat could miss a turn that has
+just begun. When the last cell of a node has ended, the autoscaler may remove the node.
 
-A pool is idle if it has no agents and no runs. Its cells then end after `idle_pool_s`, or at once if other agents need their
-slots. A pool is not idle while messages wait for one of its cells to start. That start may take minutes if an autoscaler has to
+A pool is idle if it has no agents and no runs. Its cells are then drained after `idle_pool_s`, or at once if other agents need
+their slots. A pool is not idle while messages wait for one of its cells to start. That start may take minutes if an autoscaler has to
 add a machine.
 
 When a node is about to shut down, its cells are *replaced*. New cells start on other nodes first, and then the old cells are
@@ -189,6 +190,8 @@ class Pool:
         self.wanted: set[str] = set()
         self.members: dict[str, CellRecord] = {}
         self.load: dict[str, int] = {}  # cell -> its number of agents, by its last heartbeat
+        self._accepting: set[str] = set()  # Cells that still took new agents at their last heartbeat.
+        self.is_closing = False  # Whether all cells are drained, because the pool is idle.
         # Cell -> the fraction of the time in which it was running or waiting for a CPU
         self.busy: dict[str, float] = {}
         # How many model calls of this pool's runs are waiting for a vendor's rate limit.
@@ -234,7 +237,7 @@ class Pool:
         `pins` lists the addresses of the agents that each get a dedicated cell. If an address is also in `warm`, its cell
         starts now. The other dedicated cells start at their agent's first message.
         """
-        self.idle_since, self.is_replaced = now, False
+        self.idle_since, self.is_replaced, self.is_closing = now, False, False
         pinned = {address: self.pins.get(address) or self._own_cell(address) for address in pins}
         self.pins |= pinned
         if self.spec.isolation == "process":
@@ -280,7 +283,9 @@ class Pool:
         if not self.is_idle(now):
             self.idle_since = now
         idle_s = min(self._idle_s, REPLACED_IDLE_S) if self.is_replaced else self._idle_s
-        if self.wanted and now - self.idle_since > idle_s:
+        self.is_closing = bool(self.wanted) and now - self.idle_since > idle_s
+        if self.is_closing and self._accepting.isdisjoint(self.serving() | self.draining):
+            self.is_closing = False
             self.wanted.clear()
             self.pins.clear()
             self.draining.clear()
@@ -399,18 +404,17 @@ class Pool:
 
     def _end_drained(self) -> bool:
         """End the draining cells that have no agents left. Return whether there were any."""
-        empty = {cell for cell in self.draining if not self.load.get(cell, 0)}
+        empty = {cell for cell in self.draining - self._accepting if not self.load.get(cell, 0)}
         self.wanted -= empty
         self.draining -= empty
         return bool(empty)
 
     @property
     def emptying(self) -> set[str]:
-        """The cells that get no new agents.
-
-        These are the draining cells, and the cells that must stop at once because their node shuts down.
-        """
-        return self.draining | (self._on_leaving_nodes - self.wanted)
+        """The cells that get no new agents: those that are being drained, and those that have been told to end."""
+        if self.spec.run:  # A service's process is a member without being a wanted cell.
+            return set()
+        return set(self.members) if self.is_closing else self.draining | (self.members.keys() - self.wanted)
 
     def _node(self, cell: str) -> str:
         return self.members[cell].node if cell in self.members else ""
@@ -436,11 +440,18 @@ class Pool:
 
     def joined(self, cell: str, node: str, generation: int) -> None:
         self.members[cell] = CellRecord(cell, self.spec.pool, node, generation, slots=self.density)
+        self._accepting.add(cell)
         if cell in self.successors:
             self._succeed(cell)
 
+    def reported(self, cell: str, agents: int, busy: float = 0.0, *, is_accepting: bool) -> None:
+        """Record a cell's heartbeat. `is_accepting` says whether the cell's own membership still gives it new agents."""
+        self.load[cell], self.busy[cell] = agents, busy
+        (self._accepting.add if is_accepting else self._accepting.discard)(cell)
+
     def left(self, cell: str, is_active: Callable[[str], bool]) -> None:
         self.members.pop(cell, None)
+        self._accepting.discard(cell)
         self.busy.pop(cell, None)
         self.load.pop(cell, None)  # Forget the cell's agent count, so that `_end_drained` sees it as empty.
         self._unpin(cell, is_active)

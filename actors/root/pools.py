@@ -423,13 +423,14 @@ class Pools:
         return ""
 
     @handles(OrchestratorClient.load)
-    async def _load(self, cell: str, agents: int, turns: int = 0, busy: float = 0.0) -> int:
+    async def _load(
+        self, cell: str, agents: int, turns: int = 0, busy: float = 0.0, is_accepting: bool = False
+    ) -> int:
         for pool in self.by_name.values():
             if cell in pool.members:
                 # An agent can move to another cell while its long turn still runs here. Count that turn as load, or this cell
                 # would look empty and be stopped.
-                pool.load[cell] = agents or min(turns, 1)
-                pool.busy[cell] = busy
+                pool.reported(cell, agents or min(turns, 1), busy, is_accepting=is_accepting)
                 if turns:
                     self.mark_used()
         return self.membership.epoch

@@ -76,6 +76,48 @@ def owners(one: Pool) -> set[str | None]:
     return {placement.locate(f"writer.1/{number}") for number in range(200)}
 
 
+def heartbeat(one: Pool, cell: str, agents: int) -> None:
+    """Report the load of a cell that has the newest membership."""
+    record = Placement(membership(1, {"p": one}, {})).cell(cell)
+    one.reported(cell, agents, is_accepting=record is None or record.slots > 0)
+
+
+def test_a_drained_cell_ends_only_after_it_knew_of_the_drain_and_was_empty() -> None:
+    """N7."""
+    one = grown("a", "b")
+    one.load = {"cell-p-0": 4, "cell-p-1": 0}
+    one.resize(0.0, 100)
+    one.resize(SPARE_S, 100)
+    assert one.draining == {"cell-p-1"}
+    assert not one.resize(SPARE_S + 1, 100), "a turn may have begun since its last heartbeat"
+    heartbeat(one, "cell-p-1", 1)
+    assert not one.resize(100 * SPARE_S, 100)
+    heartbeat(one, "cell-p-1", 0)
+    assert one.resize(100 * SPARE_S + 1, 100)
+    assert owners(one) == {"cell-p-0"}, "no agent moves back while the cell exits"
+
+
+def test_an_adopted_cell_on_a_leaving_node_does_not_end_before_its_first_heartbeat() -> None:
+    one = pool()
+    one.adopt(["cell-p-0"], 0.0)
+    one.joined("cell-p-0", "a", 1)
+    one.replace_cells_on({"a": 100.0}, 0.0)
+    one.resize(1.0, 100)
+    assert "cell-p-0" in one.wanted
+
+
+def test_a_turn_that_begins_in_the_last_moment_of_an_idle_pool_keeps_its_cell() -> None:
+    one = pool()
+    one.want((), (), 0.0)
+    one.joined("cell-p-0", "a", 1)
+    heartbeat(one, "cell-p-0", 0)
+    assert not one.resize(IDLE_S + 1, CELLS_MAX)
+    assert owners(one) == {None}
+    heartbeat(one, "cell-p-0", 1)
+    assert not one.resize(IDLE_S + 2, CELLS_MAX)
+    assert owners(one) == {"cell-p-0"}
+
+
 def test_a_surplus_cell_is_drained_and_then_ended() -> None:
     one = grown("a", "a", "b")
     one.load = dict.fromkeys(one.load, 4)
@@ -86,7 +128,8 @@ def test_a_surplus_cell_is_drained_and_then_ended() -> None:
     assert one.draining == {"cell-p-2"}, "it is alone on its node"
     assert owners(one) == {"cell-p-0", "cell-p-1"}, "a member, and nobody's home"
     assert not one.resize(SPARE_S + 1, 100), "its agents are on their way"
-    one.load |= {"cell-p-0": 6, "cell-p-1": 6, "cell-p-2": 0}
+    one.load |= {"cell-p-0": 6, "cell-p-1": 6}
+    heartbeat(one, "cell-p-2", 0)
     assert one.resize(SPARE_S + 2, 100)
     assert one.wanted == {"cell-p-0", "cell-p-1"}
 
@@ -115,7 +158,8 @@ def test_a_busy_cell_on_a_leaving_node_is_drained_once_its_replacement_is_up() -
     assert not one.replace_cells_on({"b": 100.0}, 2.0)
     assert owners(one) == {"cell-p-0", "cell-p-2"}
     assert not one.resize(3.0, 100), "its agents are on their way"
-    one.load |= {"cell-p-1": 0, "cell-p-2": 10}
+    heartbeat(one, "cell-p-1", 0)
+    heartbeat(one, "cell-p-2", 10)
     assert one.resize(4.0, 100)
     assert one.wanted == {"cell-p-0", "cell-p-2"}
 
@@ -124,6 +168,7 @@ def test_a_cell_without_agents_has_no_successor() -> None:
     one = grown("a")
     one.load["cell-p-0"] = 0
     assert not one.replace_cells_on({"a": 100.0}, 0.0)
+    heartbeat(one, "cell-p-0", 0)
     assert one.resize(1.0, 100)
     assert one.wanted == set()
 
@@ -150,7 +195,8 @@ def test_a_dedicated_cell_is_replaced_before_its_agent_moves() -> None:
     assert placed.locate(ADA) == second
     assert placed.locate("writer.1/r1.cyd") is None, "what Ada leaves is nobody's home"
     assert not one.resize(2.0, CELLS_MAX)
-    one.load |= {first: 0, second: 1}
+    heartbeat(one, first, 0)
+    heartbeat(one, second, 1)
     assert one.resize(3.0, CELLS_MAX)
     assert one.wanted == {second}
     one.left(first, everybody)
@@ -205,7 +251,9 @@ def test_a_cell_with_waiting_messages_gets_time_to_start() -> None:
         assert not one.resize(now, CELLS_MAX), "an autoscaler fetches a machine for it"
     one.joined("cell-p-0", "node-1", 1)
     assert not one.resize(CELL_START_S + 1, CELLS_MAX), "the mail is on its way there"
-    assert one.resize(CELL_START_S + IDLE_S + 2, CELLS_MAX)
+    one.resize(CELL_START_S + IDLE_S + 2, CELLS_MAX)
+    heartbeat(one, "cell-p-0", 0)
+    assert one.resize(CELL_START_S + IDLE_S + 3, CELLS_MAX)
 
 
 def test_a_cell_that_never_starts_is_given_up() -> None:
@@ -268,6 +316,7 @@ def test_pinned_agents_are_placed_in_their_cell_and_others_in_shared_cells() -> 
     one = pool("process")
     one.want((ADA,), (ADA,), 1.0)
     one.joined(one.pins[ADA], "node-0", 3)
+    one.grow(1)
     one.joined("cell-p-0", "node-0", 4)
     made = membership(7, {"p": one}, {})
     assert made.epoch == 7
@@ -289,7 +338,10 @@ def test_a_pool_that_names_no_density_goes_by_the_platforms_limits():
     one.joined("cell-p-0", "node-0", 1)
     assert one.members["cell-p-0"].slots == 3
     assert not one.resize(7.0, CELLS_MAX)
-    assert one.resize(7.1, CELLS_MAX), "its cells leave"
+    assert not one.is_closing
+    one.resize(7.1, CELLS_MAX)
+    heartbeat(one, "cell-p-0", 0)
+    assert one.resize(8.1, CELLS_MAX), "its cells leave"
 
 
 def test_the_longest_idle_pool_is_evicted_when_slots_run_out() -> None:
@@ -302,7 +354,11 @@ def test_the_longest_idle_pool_is_evicted_when_slots_run_out() -> None:
     make_room(pools, 30, 10.0)
     assert not any(one.resize(10.0, CELLS_MAX) for one in pools), "there is room for all"
     make_room(pools, 20, 11.0)
-    assert [one.resize(11.0, CELLS_MAX) for one in pools] == [True, False, False]
+    for one in pools:
+        one.resize(11.0, CELLS_MAX)
+        heartbeat(one, "cell-p-0", 0)
+    make_room(pools, 20, 12.0)
+    assert [one.resize(12.0, CELLS_MAX) for one in pools] == [True, False, False]
 
 
 def test_an_idle_pool_that_is_wanted_again_before_it_went_stays() -> None:

@@ -200,6 +200,10 @@ async def test_idle_cells_are_evicted_for_edited_code_and_do_not_count_as_used(h
     await edited
     assert (await root.use())["slots"] == 2
     root.tenancy.make_room()
+    root.pool.resize(0.0, 4)
+    assert root.pool.is_closing
+    for cell in root.pool.members:
+        root.pool.reported(cell, 0, is_accepting=False)
     assert root.pool.resize(0.0, 4)
     assert root.pool.wanted == set()
 
