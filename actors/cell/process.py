@@ -271,7 +271,8 @@ class CellProcess(Process):
         while True:
             before, at, used_before_s, used_s = at, time.monotonic(), used_s, runnable_s()
             busy = (used_s - used_before_s) / max(at - before, REPORT_EVERY_S)
-            if len(self.cell.threads) >= self.cell.limits.threads_max:
+            has_threads = len(self.cell.threads) < self.cell.limits.threads_max
+            if not has_threads:
                 busy = max(busy, BUSY_WITHOUT_THREADS)
             gathers = not self.site.is_control and len(self.cell.host.turns) >= MANY_TURNS
             gather_s = GATHER_S if gathers else 0.0
@@ -282,7 +283,7 @@ class CellProcess(Process):
                 is_known, bounds = await registry.beat.once(
                     self.name, self.generation, started, stopped, whole=not reported, reputation=reputation
                 )
-                reported = live if is_known else set()
+                reported = reported.union(started).difference(stopped) if is_known else set()
                 if bounds is not None:
                     reputation = bounds.revision
                     self.placement.rate(bounds.table)
@@ -290,7 +291,7 @@ class CellProcess(Process):
                 host, own = self.cell.host, self.placement.cell(self.name)
                 is_accepting = own is None or own.slots > 0
                 epoch = await orchestrator.load.once(
-                    self.name, len(host.agents), len(host.turns), busy, is_accepting
+                    self.name, len(host.agents), len(host.turns), busy, is_accepting, has_threads
                 )
                 if epoch > self.placement.epoch:
                     self._adopt(await orchestrator.membership.once())

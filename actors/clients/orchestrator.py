@@ -157,11 +157,18 @@ class OrchestratorClient(Client):
 
     @idempotent
     async def load(
-        self, cell: str, agents: int, turns: int = ..., busy: float = ..., is_accepting: bool = ...
+        self,
+        cell: str,
+        agents: int,
+        turns: int = ...,
+        busy: float = ...,
+        is_accepting: bool = ...,
+        has_threads: bool = ...,
     ) -> int:
         """Record a cell's heartbeat. Return the version of the list of cells, so that the cell can detect a missed update.
 
         `agents` includes those that wait to start. `is_accepting` is false once the cell knows that it is being drained.
+        `has_threads` is false while all its threads are in use.
         """
 
     @idempotent

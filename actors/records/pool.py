@@ -4,7 +4,8 @@
 run them.
 
     cell        name               its agents
-    shared      cell-POOL-NUMBER   any agents of the pool; a cell is added when the others have `density` agents each
+    shared      cell-POOL-NUMBER   any agents of the pool; a cell is added when the others have `density` agents each,
+                                   if it helps and has room (`root/spreading.py`)
     dedicated   cell-POOL-pDIGEST  one agent, pinned to it (`isolation: process`). The name is derived from its address, so
                                    that a restarted orchestrator finds the same cell
     node        cell-POOL-nNODE    the agents that call models and remote tools for one node (`root/node_cells.py`)
@@ -168,15 +169,18 @@ class PoolSpec(msgspec.Struct, frozen=True):
         )
 
 
-def make_room(pools: Iterable[Pool], room: int, now: float) -> None:
-    """Stop idle pools, the longest idle first, until the cells of all `pools` fit into `room` agent slots."""
+def make_room(pools: Iterable[Pool], room: int, now: float, node_slots: float = math.inf) -> None:
+    """Stop idle pools, the longest idle first, until the cells of all `pools` fit into `room` agent slots.
+
+    `node_slots` is the size of the largest node.
+    """
     holding = [pool for pool in pools if pool.wanted]
-    wanted = sum(sum(map(pool.slots, pool.wanted)) for pool in holding)
+    wanted = sum(pool.slots_within(node_slots) for pool in holding)
     for pool in sorted(holding, key=lambda pool: pool.idle_since):
         if wanted <= room:
             return
         if pool.is_idle(now):
-            wanted -= sum(map(pool.slots, pool.wanted))
+            wanted -= pool.slots_within(node_slots)
             pool.end_if_idle()
 
 
@@ -185,6 +189,8 @@ class Pool:
         self.spec = spec
         self.service: Service | None = None  # Set while the pool receives a service's calls.
         self.density = spec.density or limits.density
+        # Whether neither the plan nor the settings chose a density. The pool then gets only cells that have a processor.
+        self.has_default_density = not spec.density and self.density == DEFAULT_LIMITS.density
         self._idle_s = REPLACED_IDLE_S if spec.rehearses else limits.idle_pool_s
         self.is_replaced = False  # Whether an update replaced the pool. Declaring it again resets this.
         self.wanted: set[str] = set()
@@ -194,6 +200,8 @@ class Pool:
         self.is_closing = False  # Whether all cells are drained, because the pool is idle.
         # Cell -> the fraction of the time in which it was running or waiting for a CPU
         self.busy: dict[str, float] = {}
+        self.out_of_threads: set[str] = set()  # Cells whose threads were all in use at their last heartbeat.
+        self.is_unplaceable = False  # Whether a shared cell is larger than every node, present or future.
         # How many model calls of this pool's runs are waiting for a vendor's rate limit.
         self.waiting = 0
         self.waiting_since: float | None = None  # Since when `waiting` has been above zero without a break.
@@ -220,6 +228,10 @@ class Pool:
 
     def slots(self, cell: str) -> int:
         return 1 if cell in self.pins.values() or cell in self.successors else self.density
+
+    def slots_within(self, node_slots: float) -> int:
+        """Return the slots of the wanted cells that fit on a node of this size. Larger cells take no room from others."""
+        return sum(slots for slots in map(self.slots, self.wanted) if slots <= node_slots)
 
     # Wanted cells
 
@@ -260,8 +272,10 @@ class Pool:
 
         The pool never grows beyond `cells_max` cells.
         """
-        needed = -(-sum(self.expected.values()) // self.density)
-        return max(0, min(needed, cells_max) - len(self.serving()))
+        return max(0, min(self._cells_planned(), cells_max) - len(self.serving()))
+
+    def _cells_planned(self) -> int:
+        return -(-sum(self.expected.values()) // self.density)
 
     def wake(self, address: str, now: float) -> bool:
         """Request a cell for the agent at `address`, which has messages waiting. Return True if that request is new."""
@@ -300,14 +314,15 @@ class Pool:
         # End the empty draining cells before choosing another cell to drain. The chosen cell then lasts until the next call. So
         # other processes learn of its drain before it ends.
         ended = self._end_drained()
-        self._drain_spare(serving - self._on_leaving_nodes, self._agents(), now)
+        self._drain_spare(serving - self._on_leaving_nodes, self.agents(), now)
         return ended
 
     def cells_needed(self, cells_max: int) -> int:
         """Return how many shared cells the current agents need."""
-        return min(-(-self._agents() // self.density), cells_max)
+        return min(-(-self.agents() // self.density), cells_max)
 
-    def _agents(self) -> int:
+    def agents(self) -> int:
+        """Return the number of agents in the pool's cells, including those that wait to start."""
         return sum(load for cell, load in self.load.items() if not node_of_cell(cell))
 
     def _is_awaited(self, now: float) -> bool:
@@ -325,9 +340,35 @@ class Pool:
     def serving(self) -> set[str]:
         return self.wanted.difference(self.pins.values(), self.successors, self.node_cells) - self.draining
 
+    def starting(self) -> set[str]:
+        """Return the shared cells that are wanted, and do not run yet."""
+        return self.serving() - self.members.keys()
+
+    def reusable(self) -> set[str]:
+        """Return the draining cells that could serve again."""
+        return self.draining - self._on_leaving_nodes
+
+    def extra_cells(self) -> set[str]:
+        """Return the running cells of which one could be drained: its runs' replicas and a chosen density need fewer."""
+        running = self.serving() & self.members.keys()
+        by_density = 0 if self.has_default_density else self.cells_needed(len(running))
+        return running if len(running) > max(1, self._cells_planned(), by_density) else set()
+
+    def withdraw(self, room: int) -> bool:
+        """Give up the starting cells beyond the first `room`, but not the pool's only cell. Return whether there were any.
+
+        The replacements for the cells of a leaving node stay, since those cells are drained only after them.
+        """
+        starting = sorted(self.starting(), key=_number)
+        surplus = (
+            [] if self._on_leaving_nodes else starting[max(room, len(starting) == len(self.serving())) :]
+        )
+        self.wanted.difference_update(surplus)
+        return bool(surplus)
+
     def grow(self, count: int) -> None:
         """Add `count` serving cells: first stop draining existing cells, then create cells with the lowest free numbers."""
-        for cell in sorted(self.draining - self._on_leaving_nodes)[:count]:
+        for cell in sorted(self.reusable())[:count]:
             self.draining.discard(cell)
             count -= 1
         number = 0
@@ -452,6 +493,7 @@ class Pool:
     def left(self, cell: str, is_active: Callable[[str], bool]) -> None:
         self.members.pop(cell, None)
         self._accepting.discard(cell)
+        self.out_of_threads.discard(cell)
         self.busy.pop(cell, None)
         self.load.pop(cell, None)  # Forget the cell's agent count, so that `_end_drained` sees it as empty.
         self._unpin(cell, is_active)

@@ -5,6 +5,7 @@ Ray itself sees only the cells that are already waiting for a slot. The orchestr
     need                                              why Ray cannot see it yet
     a plan's agents will fill more cells than exist   the next cell starts only once the previous one is full
     a pool's cells are busy (`spreading.py`)          its next cell needs a node with a free processor
+    a pool has more agents than the nodes have slots  its cells are limited by the processors, and so all have room
     a run is queued for slots (`admission.py`)        a queued run has no cells yet. (A long queue first causes a
                                                       request for up to twice the cluster's current slots.)
 
@@ -31,7 +32,7 @@ from ..records.pool import Pool
 LOOK_EVERY_S = 1.0
 PATIENCE_S = 1_200.0  # How long a request to the autoscaler lasts: as long as a cell waits for a new machine.
 # `needs` returns slot counts by run id. One extra key stands for the whole run queue. That key is this prefix followed by the
-# cluster's current slot count, such as `line/2000`.
+# cluster's current slot count, such as `line/2000`. An overfull pool's request for all its nodes has this prefix too.
 LINE = "line/"
 # How long to ask the autoscaler for enough slots for all queued runs. An autoscaler that can meet the request starts adding
 # nodes within this time. Afterwards the request covers only the next run in the queue.
@@ -73,7 +74,7 @@ def needs(pools: Iterable[Pool], cells_max: int, next_in_line: Mapping[str, int]
     `next_in_line` has the same figures for queued runs, and is merged into the result.
     """
     # Count only ordinary agent slots: skip pools that run on the control node or on a special kind of node, such as `gpu`.
-    apart = [pool for pool in pools if not pool.spec.at_control and not pool.spec.node]
+    apart = [pool for pool in pools if not (pool.spec.at_control or pool.spec.node or pool.is_unplaceable)]
     # Some pools must run together on one node. Count no future cells for them, since `colocation.py` requests their node
     # itself.
     coming = {pool.spec.pool: 0 if pool.spec.together else pool.coming(cells_max) for pool in apart}

@@ -11,7 +11,9 @@ one. If such nodes exist, and all are too small for one of its cells, the run's 
 from __future__ import annotations
 
 import os
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import lru_cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -97,14 +99,27 @@ def node_capacity(home: Home, living: Iterable[Mapping[str, Any]]) -> NodeCapaci
 
 
 def slots_in_reach(home: Home, living: Iterable[Mapping[str, Any]], kind: str) -> int:
-    """Return the number of slots of a node kind on the running nodes, or the autoscaler's known maximum if that is larger."""
-    slots, config = slots_of(kind), _configuration(home) or {}
-    most = config.get("max_workers", 0)
-    types = config.get("available_node_types", {}).values()
-    coming = sum(
-        min(spec.get("max_workers", most), most) * spec.get("resources", {}).get(slots, 0) for spec in types
-    )
-    return int(max(sum(node["Resources"].get(slots, 0) for node in living), coming))
+    """Return the number of slots of a node kind on the running nodes, and on those that the autoscaler is known to add."""
+    running = [int(node["Resources"].get(slots_of(kind), 0)) for node in living]
+    return sum(running) + sum(nodes_to_add(home, running, kind) or ())
+
+
+def nodes_to_add(home: Home, running: Iterable[int], kind: str) -> list[int] | None:
+    """Return the slots of each node of a kind that the autoscaler can still add, or None if that is unknown.
+
+    `running` has the slots of each running node of that kind.
+    """
+    try:
+        config = _configuration(home)
+    except (OSError, yaml.YAMLError):
+        return None
+    if config is None:
+        return None
+    most, allowed = config.get("max_workers", 0), Counter[int]()
+    for spec in config.get("available_node_types", {}).values():
+        if slots := int(spec.get("resources", {}).get(slots_of(kind), 0)):
+            allowed[slots] += min(spec.get("max_workers", most), most)
+    return list((allowed - Counter(running)).elements())
 
 
 def to_come(configuration: Mapping[str, Any], living: int) -> NodeCapacity | None:
@@ -129,7 +144,12 @@ def _configuration(home: Home) -> Mapping[str, Any] | None:
     else:
         path = Path(os.path.expanduser(BOOTSTRAP))
     try:
-        config: Mapping[str, Any] = yaml.safe_load(path.read_text())
+        return _parsed(path.read_text())
     except FileNotFoundError:
         return {}
+
+
+@lru_cache(maxsize=1)  # The file is read every second while a pool lacks cells, and parsing it is slow.
+def _parsed(text: str) -> Mapping[str, Any]:
+    config: Mapping[str, Any] = yaml.safe_load(text) or {}
     return config

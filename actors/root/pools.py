@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import os
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -40,12 +41,12 @@ from ..records.services import rests_paused, service_of
 from ..retention.code import CodeRemover
 from ..runs.service import refuse_taken
 from ..runs.service_update import older_types
-from .capacity import slots_in_reach
+from .capacity import nodes_to_add
 from .colocation import Colocation
 from .membership import MembershipPublisher
 from .node_cells import follow_callers, may_read
 from .project_quotas import ProjectQuotas
-from .spreading import IdleCores, Spreading
+from .spreading import IdleCores, Nodes, Spreading, node_slots
 from .well_known import well_known_manifests, well_known_pool
 
 # How long a run waits for all its cells. A cloud takes about this long to start a machine.
@@ -85,7 +86,7 @@ class Pools:
 
     @cached_property
     def spreading(self) -> Spreading:
-        return Spreading(self.by_name.values())
+        return Spreading(self.by_name.values(), self.cluster.has_order)
 
     # Declarations
 
@@ -293,7 +294,7 @@ class Pools:
                     self.cluster.admit_cell,
                     partial(self._place, pool, name),
                 )
-                for name in sorted(pool.wanted)
+                for name in sorted(() if pool.is_unplaceable else pool.wanted)
             }
         )
 
@@ -359,17 +360,12 @@ class Pools:
             pool for pool in self.by_name.values() if run in pool.expected and not pool.spec.at_control
         ]:
             kind = pool.spec.node
-            reach = await asyncio.to_thread(
-                slots_in_reach, self.process.site.home, self.staying_nodes(), kind
-            )
             has_new_nodes = False
             while run in pool.runs and time.monotonic() < until and not pool.spec.together:
-                nodes, starting = self._staying(), pool.serving() - pool.members.keys()
+                to_come = [slots for slots in await self._nodes_to_add(kind) or () if slots >= pool.density]
+                nodes, starting = self._staying(), pool.starting()
                 coming, room = pool.coming(self.cells_max()), self.spreading.cells_with_room(pool, nodes)
-                to_come = max(
-                    0, reach - int(sum(node["Resources"].get(slots_of(kind), 0) for node in nodes.values()))
-                )
-                fit = max(0, self.spreading.free_slots(kind, nodes) + to_come) // pool.density
+                fit = max(0, self.spreading.cells_to_add(pool, nodes, to_come))
                 # There are two ways to get more nodes. If `is_hinted`, AIP asks the autoscaler for the slots of the new cells.
                 # The autoscaler ignores a request above its maximum. Otherwise the cells start before their nodes exist, since
                 # a cell without a node also makes the autoscaler add nodes.
@@ -424,13 +420,20 @@ class Pools:
 
     @handles(OrchestratorClient.load)
     async def _load(
-        self, cell: str, agents: int, turns: int = 0, busy: float = 0.0, is_accepting: bool = False
+        self,
+        cell: str,
+        agents: int,
+        turns: int = 0,
+        busy: float = 0.0,
+        is_accepting: bool = False,
+        has_threads: bool = True,
     ) -> int:
         for pool in self.by_name.values():
             if cell in pool.members:
                 # An agent can move to another cell while its long turn still runs here. Count that turn as load, or this cell
                 # would look empty and be stopped.
                 pool.reported(cell, agents or min(turns, 1), busy, is_accepting=is_accepting)
+                (pool.out_of_threads.discard if has_threads else pool.out_of_threads.add)(cell)
                 if turns:
                     self.mark_used()
         return self.membership.epoch
@@ -455,20 +458,34 @@ class Pools:
 
         `waiting` maps each run to the number of its calls that are waiting for a model vendor's capacity.
         """
-        draining = self._draining()
+        limit = self.cells_max()
+        kinds = {
+            pool.spec.node
+            for pool in self.by_name.values()
+            if not pool.spec.at_control
+            and (pool.wanted - pool.members.keys() or pool.cells_needed(limit) > len(pool.serving()))
+        }
+        addable = {kind: await self._nodes_to_add(kind) for kind in kinds if limit > 1}
+        draining, nodes = self._draining(), self._staying()
         self._make_room(now)
+        self.spreading.short.clear()
         self._grow_busy(now)
-        limit, nodes = self.cells_max(), self._staying()
         is_one_machine = self.cluster.has_room_here and len(nodes) < 2
         if limit > 1:  # Otherwise no pool can use an idle core.
             self._idle_cores.look(now)
         for pool in list(self.by_name.values()):
             pool.waiting = sum(calls for run, calls in waiting.items() if run in pool.runs)
-            cells_max = self.spreading.cells_max(pool, limit, nodes, now)
-            if is_one_machine:
+            to_come = addable.get(pool.spec.node, [])
+            if to_come is None:  # An unknown autoscaler is tried with one node at a time.
+                to_come = [max((pool.density, *node_slots(pool.spec.node, nodes)))]
+            cells_max = self.spreading.cells_max(pool, limit, nodes, now, to_come)
+            if is_one_machine or pool.spec.at_control:
                 cells_max = self._idle_cores.cells_max(pool, cells_max)
-            if pool.resize(now, cells_max) | pool.replace_cells_on(self.cluster.leaving, now):
+            has_changed = pool.resize(now, cells_max) | pool.replace_cells_on(self.cluster.leaving, now)
+            if has_changed | (pool.spec.node in addable and self._fit(pool, nodes, to_come)):
                 self._reconcile(pool)
+        if "" in addable:
+            self.spreading.give_way(nodes, addable[""] or ())
         if self._follow_callers() or self._draining() != draining:
             await self.membership.publish()
 
@@ -488,10 +505,24 @@ class Pools:
         ]
         for pool in self.spreading.grow_busy(pools, nodes, now):
             self._reconcile(pool)
-        # Other work is waiting for slots, so stop counting pools as busy. Their spare cells then drain and free slots.
-        if self.spreading.free_slots("", nodes) < 0:
-            for pool in self.by_name.values():
-                pool.busy.clear()
+
+    async def _nodes_to_add(self, kind: str) -> list[int] | None:
+        running = node_slots(kind, self._staying())
+        return await asyncio.to_thread(nodes_to_add, self.process.site.home, running, kind)
+
+    def _fit(self, pool: Pool, nodes: Nodes, to_come: Sequence[int]) -> bool:
+        """Stop waiting for the cells that no node has room for, or will have. Return whether the cells to start have changed."""
+        if pool.spec.at_control or not nodes or not self.membership.is_complete.is_set():
+            return False  # A cell that is still being adopted looks like a starting one.
+        was_unplaceable, largest = (
+            pool.is_unplaceable,
+            max((*node_slots(pool.spec.node, nodes), *to_come), default=0),
+        )
+        pool.is_unplaceable = not (pool.members or pool.pins) and 0 < largest < pool.density
+        has_withdrawn = bool(pool.starting()) and pool.withdraw(
+            self.spreading.cells_with_room(pool, nodes, to_come)
+        )
+        return has_withdrawn or pool.is_unplaceable != was_unplaceable
 
     def _staying(self) -> dict[str, Mapping[str, Any]]:
         return {name: node for name, node in self.cluster.living.items() if name not in self.cluster.leaving}
@@ -502,13 +533,19 @@ class Pools:
     def _make_room(self, now: float) -> None:
         """End idle cells where other work waits for their slots: within a project's quota, and on nodes of each kind."""
         self.quotas.make_room()
-        staying = self.staying_nodes()
+        staying = self._staying()
         elsewhere = [pool for pool in self.by_name.values() if not pool.spec.at_control]
         for kind in {pool.spec.node for pool in elsewhere} if staying else ():
-            room = int(sum(node["Resources"].get(slots_of(kind), 0) for node in staying))
-            if not kind and self.spreading.short:  # Leave room for a busy pool's next cell.
-                room -= max(0, max(self.spreading.short.values()) - room)
-            make_room([pool for pool in elsewhere if pool.spec.node == kind], room, now)
+            slots = node_slots(kind, staying)
+            room = sum(slots)
+            if not kind and self.spreading.short:  # Leave room for the next cell of a busy or overfull pool.
+                room -= max(0, min(self.spreading.short.values()) - room)
+            make_room(
+                [pool for pool in elsewhere if pool.spec.node == kind],
+                room,
+                now,
+                max(slots, default=math.inf),
+            )
 
     def staying_nodes(self) -> list[Mapping[str, Any]]:
         return list(self._staying().values())

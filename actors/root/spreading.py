@@ -1,25 +1,38 @@
-"""Spreads the cells of a pool over the nodes, and adds cells and nodes for a pool whose cells are busy.
+"""Decides how many cells a pool gets, spreads them over the nodes, and asks for further nodes.
 
-A cell is busy while its event loop is using or waiting for a CPU. A call that waits for a model vendor needs no CPU, so it
-never causes a new cell or node. A running turn stays in its cell, so a new cell helps only later turns.
+A pool needs a cell for every `density` agents, including the agents that wait to start. It gets those cells in one step, within
+these limits:
 
-On a single machine, a pool with the default number of agents per cell grows only under two conditions. A core must be idle
-(`IdleCores`), and one of the pool's cells must be busy for at least the fraction `LOADED` of the time. Otherwise a new cell
-would gain nothing, and its first turns would have to wait for its imports.
+    pool                          its cells                                       further nodes come because
+    default density, cluster      one for each processor. They leave a node's     the pool asks the autoscaler for a slot
+                                  last place free, unless it is their first there for each agent (`Spreading.short`)
+    default density, one machine  one for each idle core (`IdleCores`), if a
+                                  cell is busy for the fraction `LOADED`
+    chosen density, or a kind     all that fit on the nodes, or on those that     a cell waits for its slots
+                                  the autoscaler can add
+
+A cell without a processor would gain nothing, and would cost its start and the moves of agents. The exception is a pool whose
+cells have run out of threads. A starting cell that has lost its room is withdrawn. If a pool's cell has no room and no node can
+be added, another pool drains a cell that neither its replicas nor a chosen density need.
+
+A pool whose cells stay busy gets one more cell, or asks for a node. A cell is busy while its event loop is using or waiting for
+a CPU. A call that waits for a model vendor needs no CPU, so it never causes a new node. A running turn stays in its cell, so a
+new cell helps only later turns.
 """
 
 from __future__ import annotations
 
+import math
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
 from aip.base.system import idle_cpu_s
-from aip.storage.settings import DEFAULT_LIMITS
 
-from ..nodes.cluster import slots_of
+from ..nodes.cluster import SLOTS, slots_of
 from ..records.pool import Pool
+from .autoscaler_hints import LINE
 
 BUSY = 0.8  # A pool counts as busy if its cells are busy for at least this fraction of the time, on average.
 # On a single machine, a pool grows only if one of its cells is busy for this fraction of the time.
@@ -57,7 +70,7 @@ class IdleCores:
 
         A pool with a configured number of agents per cell (`density`) always gets `most`.
         """
-        if self._left is None or pool.spec.density or pool.density != DEFAULT_LIMITS.density:
+        if self._left is None or not pool.has_default_density:
             return most
         cells = len(pool.serving())
         is_loaded = any(pool.busy.get(cell, 0.0) >= LOADED for cell in pool.serving())
@@ -69,26 +82,53 @@ class IdleCores:
 @dataclass(eq=False)
 class Spreading:
     pools: Collection[Pool]
-    short: dict[str, int] = field(
-        default_factory=dict
-    )  # The cluster size, in slots, that each busy pool requests from the autoscaler.
+    has_order: Callable[[str], bool] = lambda node: False  # Whether a kill order covers a node.
+    # The cluster size, in slots, that each busy or overfull pool requests from the autoscaler.
+    short: dict[str, int] = field(default_factory=dict)
     _chosen: dict[str, str] = field(default_factory=dict)  # The nodes of cells that are starting.
     _busy_since: dict[Pool, float] = field(default_factory=dict)
 
     def free_slots(self, kind: str, nodes: Nodes) -> int:
+        slots = node_slots(kind, nodes)
         same = (pool for pool in self.pools if not pool.spec.at_control and pool.spec.node == kind)
-        return _room(kind, nodes) - sum(sum(map(pool.slots, pool.wanted)) for pool in same)
+        return sum(slots) - sum(pool.slots_within(max(slots, default=math.inf)) for pool in same)
 
-    def cells_max(self, pool: Pool, most: int, nodes: Nodes, now: float) -> int:
-        """Return how many cells a pool may request, up to `most`.
+    def cells_max(self, pool: Pool, most: int, nodes: Nodes, now: float, to_come: Sequence[int] = ()) -> int:
+        """Return how many cells a pool may have, up to `most`, and ask for the nodes that its agents lack.
 
-        While the pool's calls are waiting for a model vendor's capacity, the pool gets only cells that fit on existing nodes.
+        `to_come` has the slots of each node that the autoscaler can add.
         """
+        cells = len(pool.serving())
+        if self._is_vendor_bound(pool, now) or pool.spec.together:
+            to_come = ()
+        if pool.spec.at_control:
+            return most
+        if pool.cells_needed(most) <= cells:
+            return cells
+        if pool.spec.node or not pool.has_default_density:
+            return min(most, cells + len(pool.reusable()) + max(0, self.cells_to_add(pool, nodes, to_come)))
+        lacking = pool.agents() - cells * pool.density - self.free_slots("", nodes)
+        if lacking > 0 and any(slots >= pool.density for slots in to_come):
+            # Ray ignores a request that it cannot meet completely. The smaller request then follows the larger one.
+            room = sum(node_slots("", nodes))
+            self.short[f"{LINE}{room}/{pool.spec.pool}"] = room + min(lacking, sum(to_come))
+            self._ask_for_node(pool, nodes)
+        if self._without_room("", nodes):
+            return cells
+        return min(
+            most,
+            cells
+            + max(0, min(self._cells_that_help(pool, nodes), self.cells_to_add(pool, nodes)))
+            + len(pool.reusable()),
+        )
+
+    def _is_vendor_bound(self, pool: Pool, now: float) -> bool:
+        """Return whether the pool's calls wait for a model vendor's capacity, or may yet turn out to. No node would help them."""
         cells, since = len(pool.serving()), now if pool.waiting_since is None else pool.waiting_since
         pool.waiting_since = since if pool.waiting else None
         if pool.spec.density or pool.spec.at_control or sum(pool.load.values()) <= cells * pool.density:
             pool.vendor_bound_until = None
-            return most
+            return False
         if pool.waiting and now - since >= WAITING_FOR_S:
             # Request no new nodes for a while after the calls stop waiting. If their run has ended, its agents need time to
             # stop. Until then they would still count as load, and the pool would request nodes for them.
@@ -98,18 +138,47 @@ class Spreading:
                 other.spec.at_control and not other.runs.isdisjoint(pool.runs) for other in self.pools
             )
             pool.vendor_bound_until = now + has_vendor * GATE_WITHIN_S
-        if now >= pool.vendor_bound_until and not pool.waiting:
-            return most
-        return min(most, cells + max(0, self.free_slots(pool.spec.node, nodes)) // pool.density)
+        return now < pool.vendor_bound_until or bool(pool.waiting)
 
-    def cells_with_room(self, pool: Pool, nodes: Nodes) -> int:
+    def _cells_that_help(self, pool: Pool, nodes: Nodes) -> int:
+        """Return how many more cells would each have a processor, and leave a place on their node for another pool."""
+        own, processors, cells = (
+            Counter(member.node for member in pool.members.values()),
+            _processors("", nodes),
+            0,
+        )
+        for name, places in self._places(pool, nodes).items():
+            if places and not self.has_order(name):
+                spare = max(places - 1, not own[name])
+                cells += spare if pool.out_of_threads else min(spare, max(0, processors[name] - own[name]))
+        return cells - len(pool.starting())
+
+    def cells_to_add(self, pool: Pool, nodes: Nodes, to_come: Sequence[int] = ()) -> int:
+        """Return how many more of the pool's cells fit beside all running and starting cells. The result may be negative."""
+        slots = self.free_slots(pool.spec.node, nodes) + sum(to_come)
+        return min(self.cells_with_room(pool, nodes, to_come) - len(pool.starting()), slots // pool.density)
+
+    def cells_with_room(self, pool: Pool, nodes: Nodes, to_come: Sequence[int] = ()) -> int:
         """Return how many more of the pool's cells fit beside the running cells."""
-        free = {name: int(node["Resources"].get(slots_of(pool.spec.node), 0)) for name, node in nodes.items()}
+        return sum(self._places(pool, nodes).values()) + sum(slots // pool.density for slots in to_come)
+
+    def _places(self, pool: Pool, nodes: Nodes) -> dict[str, int]:
+        """Return how many more of the pool's cells fit on each node."""
+        needs = {resource: amount for resource, amount in _resources(pool, pool.density).items() if amount}
+        return {
+            name: max(0, min(int(free[resource] / amount) for resource, amount in needs.items()))
+            for name, free in self._free(pool, nodes).items()
+        }
+
+    def _free(self, pool: Pool, nodes: Nodes) -> dict[str, Counter[str]]:
+        """Return the resources that the running cells leave on each node that the pool may use."""
+        shared = {member.node for member in pool.members.values() if pool.spec.together}
+        free = {name: Counter(node["Resources"]) for name, node in nodes.items() if name in (shared or nodes)}
         for other in self.pools:
             for cell, member in other.members.items():
-                if member.node in free and not other.spec.at_control:
-                    free[member.node] -= other.slots(cell)
-        return sum(max(0, slots) // pool.density for slots in free.values())
+                if member.node in free:
+                    free[member.node].subtract(_resources(other, other.slots(cell)))  # type: ignore[arg-type]
+        return free
 
     def choose(self, pool: Pool, cell: str, nodes: Nodes) -> str | None:
         """Choose the node for a cell that is starting, or return None if no node has room."""
@@ -128,8 +197,9 @@ class Spreading:
                 used[node] += 0 if other.spec.at_control else other.slots(cell)
                 own[node] += other is pool
                 busy[node] += other.busy.get(cell, 0.0) >= BUSY / 2
+        processors = _processors(pool.spec.node, nodes)
         return sorted(
-            (busy[name] >= max(1, node["Resources"].get("CPU", 1)), own[name], name)
+            (busy[name] >= processors.get(name, 1), own[name], name)
             for name, node in nodes.items()
             if node["Resources"].get(slots_of(pool.spec.node), 0) - used[name] >= pool.density
         )
@@ -137,21 +207,79 @@ class Spreading:
     def grow_busy(self, pools: Collection[Pool], nodes: Nodes, now: float) -> list[Pool]:
         """Add a cell to each pool that has been busy for a while, or request a node for it. Return the pools that grew."""
         self._busy_since = {pool: self._busy_since.get(pool, now) for pool in pools if _is_busy(pool)}
-        self.short, grown = {}, []
+        grown = []
         for pool in [pool for pool, since in self._busy_since.items() if now - since >= BUSY_FOR_S]:
             has_place = any(not is_full for is_full, _, _ in self._ranked(pool, nodes))
-            if has_place and self.free_slots("", nodes) >= pool.density:
+            if has_place and self.cells_to_add(pool, nodes) > 0:
                 pool.grow(1)
                 grown.append(pool)
                 del self._busy_since[pool]
             else:
-                room = _room("", nodes)
-                self.short[f"busy/{pool.spec.pool}/{room}"] = room + pool.density
+                self._ask_for_node(pool, nodes)
         return grown
 
+    def _ask_for_node(self, pool: Pool, nodes: Nodes) -> None:
+        room = sum(node_slots("", nodes))
+        self.short[f"pool/{pool.spec.pool}/{room}"] = room + pool.density
 
-def _room(kind: str, nodes: Nodes) -> int:
-    return int(sum(node["Resources"].get(slots_of(kind), 0) for node in nodes.values()))
+    def give_way(self, nodes: Nodes, to_come: Sequence[int]) -> None:
+        """Drain an extra cell if another pool's cell waits for slots on ordinary nodes, and no node can be added for it."""
+        pools = [pool for pool in self.pools if not (pool.spec.at_control or pool.spec.node)]
+        # Slots that are about to be free come first. An idle pool ends by itself when its slots are needed.
+        if any(pool.emptying for pool in pools):
+            return
+        for waiting, slots in self._without_room("", nodes):
+            free = self._free(waiting, nodes)
+            offers = [
+                (free[node][SLOTS] + pool.density, cell, pool)
+                for pool in pools
+                for cell in pool.extra_cells()
+                if pool is not waiting
+                and (node := pool.members[cell].node) in free
+                and nodes[node]["Resources"][SLOTS] >= slots
+            ]
+            if offers and slots > max(to_come, default=0):
+                _, cell, pool = max(offers, key=lambda offer: offer[:2])
+                pool.draining.add(cell)
+                return
+
+    def _without_room(self, kind: str, nodes: Nodes) -> list[tuple[Pool, int]]:
+        """Return the pool and the slots of each starting cell that would fit on a node, if other cells were not there."""
+        largest = max(node_slots(kind, nodes), default=0)
+        return [
+            (pool, slots)
+            for pool in self.pools
+            if pool.spec.node == kind and not pool.spec.at_control
+            for slots in set(map(pool.slots, pool.wanted - pool.members.keys()))
+            if max((free[slots_of(kind)] for free in self._free(pool, nodes).values()), default=0)
+            < slots
+            <= largest
+        ]
+
+
+def node_slots(kind: str, nodes: Nodes) -> list[int]:
+    """Return the slots of each node of this kind."""
+    return [slots for node in nodes.values() if (slots := int(node["Resources"].get(slots_of(kind), 0)))]
+
+
+def _processors(kind: str, nodes: Nodes) -> dict[str, int]:
+    """Return the processors of each node of this kind. Nodes on one host, as those of `aip up --nodes`, share the host's."""
+    hosts = {
+        name: node.get("NodeManagerAddress")
+        for name, node in nodes.items()
+        if slots_of(kind) in node["Resources"]
+    }
+    sharing = Counter(hosts.values())
+    return {
+        name: max(1, int(nodes[name]["Resources"].get("CPU", 0)) // sharing[host])
+        for name, host in hosts.items()
+    }
+
+
+def _resources(pool: Pool, slots: int) -> dict[str, float]:
+    """Return the Ray resources that a cell with these slots reserves."""
+    reserved = {"CPU": pool.spec.cpu, "memory": pool.spec.memory_bytes}
+    return reserved if pool.spec.at_control else {**reserved, slots_of(pool.spec.node): slots}
 
 
 def _is_busy(pool: Pool) -> bool:

@@ -108,12 +108,12 @@ def test_busy_cells_get_a_node_and_waiting_calls_do_not() -> None:
     pool.load["cell-a-0"], pool.waiting, pool.busy["cell-a-0"] = 5_000, 4_900, 0.1
     for now in (0, 100):
         assert not any((spreading.grow_busy([pool], one, now), spreading.short))
-        assert spreading.cells_max(pool, 100, one, now) == 4
+        assert (spreading.cells_max(pool, 100, one, now, [2_000]), spreading.short) == (1, {})
     pool.busy["cell-a-0"], pool.waiting = 1.0, 0
-    assert spreading.cells_max(pool, 100, one, 200) == 100
     for now in (200, 200 + BUSY_FOR_S):
         assert not spreading.grow_busy([pool], one, now)
     assert list(spreading.short.values()) == [2_500]
+    spreading.short.clear()
     assert spreading.grow_busy([pool], two, 300) == [pool]
     assert (spreading.choose(pool, "cell-a-1", two), spreading.short) == ("node-c", {})
 
@@ -125,8 +125,9 @@ def test_bursts_that_wait_only_for_a_moment_get_a_node(waits_s, grows) -> None:
     pool.load["cell-a-0"] = 5_000
     for now in range(100):
         pool.waiting = 5_000 * (now % 10 < waits_s)
-        found.add(spreading.cells_max(pool, 100, nodes("node-b"), now))
-    assert (100 in found) is grows
+        spreading.cells_max(pool, 100, nodes("node-b"), now, [2_000])
+        found.update(spreading.short.values())
+    assert (4_000 in found) is grows
 
 
 def cells_after(idle_cores: float | None, *pools: Pool, busy: float = 1.0) -> list[int]:
