@@ -16,8 +16,8 @@ A4). The cell ends when a heartbeat says that it knows of the drain and is empty
 just begun. When the last cell of a node has ended, the autoscaler may remove the node.
 
 A pool is idle if it has no agents and no runs. Its cells are then drained after `idle_pool_s`, or at once if other agents need
-their slots. A pool is not idle while messages wait for one of its cells to start. That start may take minutes if an autoscaler has to
-add a machine.
+their slots. A pool is not idle while messages wait for one of its cells to start. That start may take minutes if an
+autoscaler has to add a machine.
 
 When a node is about to shut down, its cells are *replaced*. New cells start on other nodes first, and then the old cells are
 drained. If a new cell does not start in time, the old cell ends anyway. The old cell's agents then checkpoint, and continue

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
@@ -20,6 +21,7 @@ from aip.governance.projects.project import DEFAULT
 from aip.governance.projects.quota import PoolAgents
 from aip.orchestration.machine.run_lifecycle import BY_KILL_ORDER, ENDED
 from aip.orchestration.stored_runs import ADMISSION, last_view
+from aip.results.platform import SlotBid
 from aip.runtime.journal.disk_space import is_no_room, with_room
 from aip.runtime.state.version_routing import ALL
 from aip.runtime.stranded import Stranded, announce
@@ -39,12 +41,13 @@ from ..retention.wiring import Retention
 from ..runs.service import service_pool
 from ..runs.service_update import keyed_agents
 from .autoscaler_hints import LINE
-from .capacity import node_capacity, refuse_unplaceable, slot_requests, slots_in_reach
+from .capacity import node_capacity, refuse_unplaceable, slot_requests, slots_in_reach, warn_of_size
 from .pools import LOOK_EVERY_S, Pools, refuse_in_lockdown
 from .project_quotas import ProjectQuotas
 from .run_supervisors import RunSupervisors, journaled_bytes
 from .schedules import Schedules
 from .slot_markets import Money, SlotMarkets
+from .spreading import node_slots
 
 START_AGAIN_S = 1.0  # The delay before retrying a start that failed on a full disk.
 # How long a submission waits for its run to start, if the process for the run is already up. This saves the client from
@@ -76,7 +79,7 @@ class Runs:
         self.slot_markets = SlotMarkets(
             home, self._start, self._slots, self.money, note, is_unpaid=self.is_unpaid
         )
-        self.queue = RunQueue(home, self.slot_markets.begin, self.process.host.slots)
+        self.queue = RunQueue(home, self.slot_markets.begin, self.process.host.slots, self._largest_node)
         # One lock per idempotency key, so that a second submission waits for the outcome of the first.
         self.accepting: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._home, self._active = home, self.declarations.active
@@ -94,6 +97,20 @@ class Runs:
 
     def _slots(self, kind: str) -> int:
         return slots_in_reach(self._home, self.pools.staying_nodes(), kind)
+
+    def _largest_node(self) -> float:
+        """Return the slots of the largest ordinary node. Before the first one has joined, any cell may turn out to fit."""
+        return max(node_slots("", self.pools.cluster.living), default=math.inf)
+
+    @handles(OrchestratorClient.slots_of)
+    async def _slots_of(self, run: str) -> SlotBid | None:
+        if (row := self.slot_markets.row(run)) is not None or run not in self._active:
+            return row
+        try:
+            problem = await self.refuse_unplaceable(await asyncio.to_thread(read_spec, self._home, run))
+        except AIPError as error:  # The node that the run needs has left since its submission.
+            problem = f"{error.message}: {error.hint}"
+        return {"kind": "", "bid": None, "price": None, "problem": problem} if problem else None
 
     # New runs
 
@@ -212,7 +229,9 @@ class Runs:
             wanted.kind or wanted.together or wanted.slots > largest for wanted in slot_requests(run, density)
         ):
             nodes = (await self.pools.cluster.now()).values()
-            return refuse_unplaceable(run, await asyncio.to_thread(node_capacity, self._home, nodes), density)
+            if (offers := await asyncio.to_thread(node_capacity, self._home, nodes)) is None:
+                return warn_of_size(run, [node["Resources"] for node in nodes], density)
+            return refuse_unplaceable(run, offers, density)
         return ""
 
     # Resuming runs
@@ -397,11 +416,18 @@ Start = Callable[[str], Awaitable[None]]
 
 
 class RunQueue:
-    def __init__(self, home: Home, start: Start, capacity: Callable[[], int]) -> None:
+    def __init__(
+        self,
+        home: Home,
+        start: Start,
+        capacity: Callable[[], int],
+        largest_node: Callable[[], float] = lambda: math.inf,
+    ) -> None:
         self._home = home
         self._projects = ProjectStore(home)
         self._start = start
         self._capacity = capacity
+        self._largest_node = largest_node
         self._scheduler = FairScheduler(0)
         self._capacity_until = 0.0
         self._claimed_until: dict[str, float] = {}  # Claimed runs, and until when their place is kept.
@@ -470,6 +496,7 @@ class RunQueue:
         for run in [run for run, until in self._claimed_until.items() if until < time.monotonic()]:
             del self._claimed_until[run]
             self._scheduler.ended(run)
+        self._scheduler.node_slots = self._largest_node()
         if time.monotonic() < self._capacity_until:
             await self._start_next()
         if self._scheduler.has_waiting:

@@ -5,7 +5,8 @@ only the Ray operator has that configuration. With a fixed list of hosts, some h
 run is refused, and a run's cells wait for a node instead.
 
 A run is never refused for lack of general-purpose nodes. Such a node can be added at any time, and most clusters begin without
-one. If such nodes exist, and all are too small for one of its cells, the run's log gets a warning.
+one. If such nodes exist, and all are too small for one of its cells, the run's submitter, its log and its status get a warning.
+That cell waits for a larger node, and takes no slots from other runs meanwhile.
 """
 
 from __future__ import annotations
@@ -46,6 +47,13 @@ class SlotRequest(NamedTuple):
     slots: int
     together: bool
 
+    def problem(self, largest: int) -> str:
+        return f"cannot place {self.agents}: they want {self.slots} slots on one node, and the largest has {largest}"
+
+    @property
+    def cure(self) -> str:
+        return "lower their `density`" + (", or leave `together` out" if self.together else "")
+
 
 def refuse_unplaceable(run: RunSpec, offers: NodeCapacity | None, density: int) -> str:
     """Raise `NoSuchNode` if this run, or one that it starts, needs more slots on one node than any node has.
@@ -55,25 +63,32 @@ def refuse_unplaceable(run: RunSpec, offers: NodeCapacity | None, density: int) 
     """
     if offers is None:
         return ""
-    warning = ""
-    for request in slot_requests(run, density):
-        largest = int(max((offer.get(slots_of(request.kind), 0) for offer in offers), default=0))
-        if request.slots <= largest or not (largest or request.kind):
-            continue
-        if not largest:
+    for request, largest in _too_large(run, offers, density):
+        if request.kind and not largest:
             offer = f"--resources='{{\"{slots_of(request.kind)}\": {request.slots}}}'"
             raise NoSuchNode(
                 f"cannot place {request.agents}: there is no node of the kind {request.kind}, and none can be added",
                 hint=f"start one with `ray start {offer}`, see docs/operate/cluster.md; or remove the agent's `node` setting",
             )
-        problem = f"cannot place {request.agents}: they want {request.slots} slots on one node, and the largest has {largest}"
-        hint = "lower their `density`" + (", or leave `together` out" if request.together else "")
-        if request.kind or request.together:
-            raise NoSuchNode(problem, hint=hint)
-        warning = (
-            f"{problem}. They wait, and so do later runs: add a larger node, or cancel this run and {hint}"
-        )
-    return warning
+        if largest and (request.kind or request.together):
+            raise NoSuchNode(request.problem(largest), hint=request.cure)
+    return warn_of_size(run, offers, density)
+
+
+def warn_of_size(run: RunSpec, offers: NodeCapacity, density: int) -> str:
+    """Return a warning if some agents of this run need a larger node than those of their kind in `offers`, or else ""."""
+    for request, largest in _too_large(run, offers, density):
+        if largest:
+            return f"{request.problem(largest)}. They wait: add a larger node, or cancel this run and {request.cure}"
+    return ""
+
+
+def _too_large(run: RunSpec, offers: NodeCapacity, density: int) -> Iterator[tuple[SlotRequest, int]]:
+    """Yield each request that no node can meet, with the slots of the largest node of its kind."""
+    for request in slot_requests(run, density):
+        largest = int(max((offer.get(slots_of(request.kind), 0) for offer in offers), default=0))
+        if request.slots > largest:
+            yield request, largest
 
 
 def slot_requests(run: RunSpec, density: int) -> Iterator[SlotRequest]:

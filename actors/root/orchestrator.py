@@ -39,7 +39,7 @@ from aip.governance.kill.site import headquarters_status
 from aip.governance.policy import rollout
 from aip.governance.policy.settings import NAME as POLICY_SECTION
 from aip.orchestration.stored_runs import is_asleep
-from aip.results.platform import PlatformStatus, ProcessTree, SlotBid
+from aip.results.platform import PlatformStatus, ProcessTree
 from aip.runtime.hosting.drain import Drain, Drained, Role, Step, Work
 from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.later_versions import record_formats
@@ -493,10 +493,6 @@ class Orchestrator(Process):
     async def _wake(self, address: str) -> None:
         if run := await self.pools.wake(address):
             await self.runs.bring_back(run)
-
-    @handles(OrchestratorClient.slots_of)
-    async def _slots_of(self, run: str) -> SlotBid | None:
-        return self.runs.slot_markets.row(run)
 
     @handles(OrchestratorClient.expect)
     async def _expect(self) -> None:

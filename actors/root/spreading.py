@@ -173,11 +173,13 @@ class Spreading:
     def _free(self, pool: Pool, nodes: Nodes) -> dict[str, Counter[str]]:
         """Return the resources that the running cells leave on each node that the pool may use."""
         shared = {member.node for member in pool.members.values() if pool.spec.together}
-        free = {name: Counter(node["Resources"]) for name, node in nodes.items() if name in (shared or nodes)}
+        free: dict[str, Counter[str]] = {
+            name: Counter(node["Resources"]) for name, node in nodes.items() if name in (shared or nodes)
+        }
         for other in self.pools:
             for cell, member in other.members.items():
                 if member.node in free:
-                    free[member.node].subtract(_resources(other, other.slots(cell)))  # type: ignore[arg-type]
+                    free[member.node].subtract(_resources(other, other.slots(cell)))
         return free
 
     def choose(self, pool: Pool, cell: str, nodes: Nodes) -> str | None:

@@ -13,6 +13,7 @@ from aip.actors.records.running import find
 from ..errors import PlatformUnavailable, UsageError
 from ..orchestration.machine.run_lifecycle import ENDED
 from ..orchestration.stored_runs import (
+    admission_warnings,
     has_begun,
     last_view,
     last_view_changed,
@@ -131,9 +132,9 @@ class LiveRuns(StoredRuns):
             return view
         from aip.actors.records.run_spec import ownership
 
-        # Ask the orchestrator about node capacity only if the run needs a special kind of node. Most runs do not.
-        kinds = ownership(self._home, run_id).demand.kinds
-        slots = self._get(self._orchestrator.slots_of(run_id)) if kinds else None
+        # Ask the orchestrator about node capacity only if the run needs a special kind of node, or was accepted with a warning.
+        may_wait = ownership(self._home, run_id).demand.kinds or admission_warnings(self._home, run_id)
+        slots = self._get(self._orchestrator.slots_of(run_id)) if may_wait else None
         return {**view, "slots": slots} if slots else view
 
     def _live(self, run_id: str, after: int, wait_s: float) -> RunView | None:

@@ -61,11 +61,15 @@ class PlatformStatus(TypedDict):
 
 
 class SlotBid(TypedDict):
-    """A run's bid for capacity on one `kind` of node, and the `price` that the run pays."""
+    """A run's bid for capacity on one `kind` of node, and the `price` that the run pays.
+
+    `problem` is present only while some of the run's agents fit on no node, and gives the cause and the cure.
+    """
 
     kind: str
     bid: int | None
     price: int | None
+    problem: NotRequired[str]
 
 
 class PlannedTime(TypedDict):

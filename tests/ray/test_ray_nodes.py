@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 import signal
@@ -306,21 +307,26 @@ def test_a_lost_node_costs_no_checkpoint(cluster: Platform, pair: tuple[str, str
     assert node_of(cluster, here) != lost
 
 
-def test_a_run_that_needs_a_larger_node_says_so_and_waits_for_one(cluster, tmp_path, caplog) -> None:
+def test_a_run_that_needs_a_larger_node_says_so_and_waits_for_one_alone(cluster, tmp_path, caplog) -> None:
     (tmp_path / "agents.py").write_text(
         "import aip\n\n\nclass Large(aip.Agent):\n"
         "    @aip.capability\n    async def work(self) -> str:\n        return 'done'\n"
     )
     (tmp_path / "plan.yaml").write_text(
         "apiVersion: aip/v1\nkind: Plan\nmetadata: {name: large}\n"
-        "agents:\n  large: {use: agents:Large, density: 700}\n"
+        "agents:\n  large: {use: agents:Large, density: 7000}\n"
         "tasks:\n  work: {agent: large, capability: work}\n"
     )
     run = cluster.submit(tmp_path / "plan.yaml", {})
     (line,) = cluster.logs(run)
-    assert "they want 700 slots on one node, and the largest has 600" in line["text"]
+    assert "they want 7000 slots on one node, and the largest has 600" in line["text"]
     assert line["text"] in caplog.text
-    local_nodes.start(cluster.record, OPTIONS, 1, resources={"agent_slots": 700})
+    assert line["text"] in " ".join(CommandLine(cluster.home)("run", "show", run).split())
+    plan = (tmp_path / "plan.yaml").read_text()
+    (tmp_path / "later.yaml").write_text(plan.replace("7000", "10").replace("name: large", "name: later"))
+    assert cluster.result(cluster.submit(tmp_path / "later.yaml", {})) is not None
+    until(lambda: '"starting"' not in json.dumps(cluster.status()["tree"]))
+    local_nodes.start(cluster.record, OPTIONS, 1, resources={"agent_slots": 7000})
     *_, view = cluster.watch(run)
     assert view["state"] == "succeeded"
 

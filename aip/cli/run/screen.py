@@ -15,6 +15,7 @@ waiting and running ones are shown, and the others are counted.
 
 from __future__ import annotations
 
+import textwrap
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -99,8 +100,7 @@ def frame(view: RunView, now_s: float, width: int, height: int, ascii_only: bool
         yield budget_line(budget, ascii_only)
     for line in view.waiting:
         yield Text(text.line(line))
-    if view.slots:
-        yield Text(text.line(view.slots))
+    yield from map(Text, textwrap.wrap(text.block(view.slots), max(width, 1)))
     cleans_up = any(".clean-up" in task.name and not task.terminal for task in view.tasks)
     if view.reason and (cleans_up or (view.state in STATES_WITH_REASON and not view.gates)):
         yield Text(text.line(view.reason), STATE_STYLES[view.state])

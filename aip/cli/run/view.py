@@ -179,8 +179,8 @@ def _waiting(found: Json) -> str:
 
 
 def _slots(found: Json) -> str:
-    if not found:
-        return ""
+    if not found or "problem" in found:
+        return str(found.get("problem", ""))
     if found.get("price") is not None:
         return f"pays {dollars(found['price'])} an hour for a slot of {found['kind']}"
     bid = "" if found.get("bid") is None else f", and bids {dollars(found['bid'])} an hour"

@@ -13,12 +13,15 @@ The next run waits until it fits, and no other run overtakes it, since small run
 needs more slots than exist starts alone. Started runs are never preempted. Runs of the same code share cells, and shared slots
 count once in deciding whether a run fits. A project's share, however, counts the slots that each run would need alone.
 
+A cell that is larger than every node cannot start, so its slots do not count until such a node has joined.
+
 Source: Ghodsi et al., "Dominant Resource Fairness" (NSDI 2011), section 4.1, with one resource; the turns are those of start-time
 fair queueing (Goyal, Vin, Cheng 1996).
 """
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from dataclasses import dataclass, field
 
@@ -58,6 +61,7 @@ class FairScheduler:
 
     def __init__(self, capacity: int) -> None:
         self.capacity = capacity
+        self.node_slots: float = math.inf  # The slots of the largest node.
         self._queues: dict[str, _Queue] = {}
         # The project, slots and pools of each started run.
         self._holds: dict[str, tuple[str, int, PoolAgents]] = {}
@@ -116,7 +120,10 @@ class FairScheduler:
     @property
     def held(self) -> int:
         """The number of slots that the cells of all started runs occupy."""
-        return self._usage.slots
+        return self._slots_with({})
+
+    def _slots_with(self, pools: PoolAgents) -> int:
+        return self._usage.slots_with(pools, self.node_slots)
 
     @property
     def short(self) -> dict[str, int]:
@@ -124,7 +131,7 @@ class FairScheduler:
         if (head := self._next()) is None:
             return {}
         first = head[1].waiting[0]
-        return {first.run: self._usage.slots_with(first.pools)}
+        return {first.run: self._slots_with(first.pools)}
 
     def short_within(self, most: int) -> int:
         """Return the capacity needed for all started runs plus as many waiting runs as fit in `most` slots.
@@ -135,7 +142,7 @@ class FairScheduler:
         pools, slots = SlotUsage(), 0
         for entry in sorted(waiting, key=lambda entry: entry.number):
             pools.add(entry.pools)
-            if (needed := self._usage.slots_with(pools.pools())) > most:
+            if (needed := self._slots_with(pools.pools())) > most:
                 break
             slots = needed
         return slots
@@ -159,7 +166,7 @@ class FairScheduler:
 
     def fits(self, pools: PoolAgents) -> bool:
         """Return whether there are enough slots for the agents in `pools`. A run always fits if no other is running."""
-        return not self.held or self._usage.slots_with(pools) <= self.capacity
+        return not self.held or self._slots_with(pools) <= self.capacity
 
     @property
     def has_waiting(self) -> bool:

@@ -341,10 +341,10 @@ class SlotUsage:
             if not self._agents[pool]:
                 del self._agents[pool], self._density[pool]
 
-    def slots_with(self, pools: PoolAgents) -> int:
-        """Return the total number of slots that would be occupied if the agents in `pools` were added."""
+    def slots_with(self, pools: PoolAgents, density_max: float) -> int:
+        """Return the slots that the cells of up to `density_max` agents would occupy if the agents in `pools` were added."""
         self.add(pools)
-        slots = self.slots
+        slots = sum(self.of(pool) for pool, density in self._density.items() if density <= density_max)
         self.remove(pools)
         return slots
 

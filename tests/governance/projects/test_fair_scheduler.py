@@ -69,6 +69,17 @@ def test_a_run_larger_than_the_platform_starts_alone() -> None:
     assert sharing.start_next() == ["next"]
 
 
+def test_a_cell_larger_than_every_node_holds_up_no_run_until_a_node_has_room_for_it() -> None:
+    sharing = FairScheduler(4_000)
+    sharing.node_slots = 2_000
+    for run, density in (("earlier", 500), ("large", 5_000), ("later", 500)):
+        sharing.enqueue(run, "a", density, pools={run: (1, density)})
+    assert sharing.start_next() == ["earlier", "large", "later"]
+    assert sharing.held == 1_000
+    sharing.node_slots = 5_000
+    assert sharing.held == 6_000
+
+
 def test_cancelled_run_leaves_the_queue_and_a_recovered_run_holds_its_slots() -> None:
     sharing = FairScheduler(4)
     sharing.began("old", "a", 3)
