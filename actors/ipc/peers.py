@@ -53,8 +53,10 @@ NONCE_BYTES = 16
 HANDLES_MAX = 10_000
 RAY_ALIVE = 2  # `ActorTableData.ActorState` of Ray's gcs.proto.
 _NAME = re.compile(r"[a-z][\w.-]{0,127}\Z", re.ASCII)  # A process name is used as a socket's file name.
-# Ray's error text after `exit_actor`.
-_EXITED = re.compile(r"INTENDED_USER_EXIT.*(exit the actor|exit_actor)")
+# Ray's error texts for a call that never began: after `exit_actor`, and when gRPC had no connection on which to send it.
+_NOT_BEGUN = re.compile(
+    r"INTENDED_USER_EXIT.*(exit the actor|exit_actor)|RPC error: failed to connect to all addresses"
+)
 
 Position = tuple[str, int]  # A node, and the number of data label records that it has (`label_sync.py`).
 NodeOf = Callable[[str], str | None]
@@ -313,7 +315,8 @@ async def by_name(name: str, ask: Callable[[Any], Awaitable[Any]], host: str = "
     except ray.exceptions.RayActorError as error:
         _handles.pop(name, None)
         # An actor that exits voluntarily finishes all calls in progress. So if it exited that way, it never began this call.
-        raise (NotSent if _EXITED.search(str(error)) else CellLost)(name) from error
+        # Ray sends a call only once, and one whose connection breaks afterwards fails with another text ("Socket closed").
+        raise (NotSent if _NOT_BEGUN.search(str(error)) else CellLost)(name) from error
     except ray.exceptions.RayTaskError as error:
         cause = error.cause
         if isinstance(cause, NotOpen) or (

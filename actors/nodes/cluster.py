@@ -162,6 +162,15 @@ class ClusterNodes:
         """Return whether a kill order covers this node."""
         return self._orders is not None and any(self._orders.orders.covering([f"node:{name}"]))
 
+    def is_avoided(self, name: str) -> bool:
+        """Return whether new cells should start elsewhere: a kill order covers the node, or it may be dead.
+
+        Ray lists a dead node for some 20 s. The loss of its node agent is known much sooner.
+        """
+        agents = self._supervisor
+        is_silent = name in agents.restarts and name not in agents.living and agents.state(name) is not None
+        return is_silent or self.has_order(name)
+
     def _has_left_in_order(self, name: str, found: list[dict[str, Any]]) -> bool:
         """Return whether node `name` was shut down on purpose, and its node agent had already exited.
 

@@ -86,7 +86,7 @@ class Pools:
 
     @cached_property
     def spreading(self) -> Spreading:
-        return Spreading(self.by_name.values(), self.cluster.has_order)
+        return Spreading(self.by_name.values(), self.cluster.is_avoided)
 
     # Declarations
 
@@ -308,8 +308,8 @@ class Pools:
                 raise PlatformUnavailable(f"the cell cannot start, since its node {home_node} was lost")
             return on_node(self.cluster.living[home_node]["NodeID"])
         staying = self._staying()
-        nodes = {name: node for name, node in staying.items() if not self.cluster.has_order(name)}
-        # Leave a pool's only cell to Ray, which packs cells tightly so that nodes can become empty, but knows no kill orders.
+        nodes = {name: node for name, node in staying.items() if not self.cluster.is_avoided(name)}
+        # Leave a pool's only cell to Ray, which packs cells tightly so that nodes can become empty, but avoids no node.
         is_left_to_ray = len(nodes) == len(staying) and (len(nodes) < 2 or len(pool.serving()) < 2)
         if is_left_to_ray or pool.spec.at_control or not (node := self.spreading.choose(pool, cell, nodes)):
             return {}

@@ -82,7 +82,7 @@ class IdleCores:
 @dataclass(eq=False)
 class Spreading:
     pools: Collection[Pool]
-    has_order: Callable[[str], bool] = lambda node: False  # Whether a kill order covers a node.
+    is_avoided: Callable[[str], bool] = lambda node: False  # See `ClusterNodes.is_avoided`.
     # The cluster size, in slots, that each busy or overfull pool requests from the autoscaler.
     short: dict[str, int] = field(default_factory=dict)
     _chosen: dict[str, str] = field(default_factory=dict)  # The nodes of cells that are starting.
@@ -148,7 +148,7 @@ class Spreading:
             0,
         )
         for name, places in self._places(pool, nodes).items():
-            if places and not self.has_order(name):
+            if places and not self.is_avoided(name):
                 spare = max(places - 1, not own[name])
                 cells += spare if pool.out_of_threads else min(spare, max(0, processors[name] - own[name]))
         return cells - len(pool.starting())

@@ -25,7 +25,7 @@ class Cluster:
         self.has_threads = True
         site = SimpleNamespace(home=home, is_embedded=False, limits=DEFAULT_LIMITS)
         cluster = Mock(
-            living=self.nodes, leaving={}, has_room_here=False, has_order=self.ordered.__contains__
+            living=self.nodes, leaving={}, has_room_here=False, is_avoided=self.ordered.__contains__
         )
         membership = AsyncMock(is_complete=asyncio.Event())
         membership.is_complete.set()

@@ -18,7 +18,7 @@ from ray_kit import AGENTS, CommandLine, at_work, pids, send_away, until
 from aip.actors.launch import launcher, local_nodes
 from aip.actors.launch.ray_head import LaunchOptions
 from aip.client import Platform, connect
-from aip.errors import AIPError, Denied, Killed
+from aip.errors import AgentLost, AIPError, Denied, Killed
 from aip.governance.audit import log_path
 from aip.governance.audit.signed_log import witness_verifiers
 from aip.secret import keep_in_file
@@ -345,5 +345,31 @@ def test_new_cells_avoid_a_node_under_a_kill_order(tmp_path: Path) -> None:
         with connect(home, start=True, options=options, idle_stop_s=0) as platform:
             platform.kill(f"node:{(stopped := started('one'))}", "a test")
             assert stopped not in {started("two"), started("three")}
+    finally:
+        launcher.stop(home)
+
+
+def test_a_call_after_the_death_of_a_node_waits_for_another_and_one_that_had_begun_fails(
+    tmp_path: Path,
+) -> None:
+    """D5, N6."""
+    home = Home(tmp_path / "home")
+    try:
+        with (
+            connect(home, start=True, options=OPTIONS, idle_stop_s=0) as platform,
+            ThreadPoolExecutor(1) as thread,
+        ):
+            keeper, counter = (
+                platform.deploy(AGENTS, f"agents:{name}") for name in ("Keeper/ada", "Counter/new")
+            )
+            begun = thread.submit(
+                platform.call, keeper, "hear", {"number": 1, "seconds": 300.0}, timeout_s=200.0
+            )
+            at_work(platform, "/ada")
+            dead = node_of(platform, keeper)
+            local_nodes.kill(platform.record, local_nodes.find(platform.record, dead.removeprefix("node-")))
+            assert platform.call(counter, "add", {"amount": 1}, timeout_s=200.0) == 1
+            with pytest.raises(AgentLost):
+                begun.result()
     finally:
         launcher.stop(home)
