@@ -1,8 +1,8 @@
-"""`scripts/cluster/ray-up [--workers N] [--min-workers N] [--tls] [--plan FILE] [--json]`: a cluster from launch to end.
+"""`scripts/cluster/ray-up [--workers N] [--min-workers N] [--tls] [--plan FILE] [--trucks N] [--json]`: a cluster's whole life.
 
 From the host `desk`, by the documented commands alone: `aip cluster launch` brings up Ray on `head` and workers, over ssh;
 `aip submit --address` runs a plan there whose agents say where they are; `ray down` ends it, and the hosts are looked through
-for what is left. `--plan` has one more run there, of a plan of yours.
+for what is left. `--plan` has one more run there, of a plan of yours. `--trucks` runs `examples/fleet` there with one attempt for each task.
 Each command is printed before it runs. Exit code 0 means that all of it held; 3 that this machine cannot do it, with the reason.
 """
 
@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import sys
 import time
 from collections.abc import Callable
@@ -39,6 +40,7 @@ class Outcome:
     joined_s: float
     answered_s: float
     hosts: list[str]
+    trips: int | None
     left: dict[str, list[str]]
 
 
@@ -80,7 +82,13 @@ def prepare(host: Host) -> None:
 
 
 def run_scenario(
-    hosts: Hosts, workers: int, least: int, tls: bool, more: Path | None, say: Callable[[str], None]
+    hosts: Hosts,
+    workers: int,
+    least: int,
+    tls: bool,
+    more: Path | None,
+    trucks: int | None,
+    say: Callable[[str], None],
 ) -> Outcome:
     names = ["desk", "head", *(f"worker-{number}" for number in range(1, workers + 1))]
     desk, head, *others = machines = [hosts.add(name) for name in names]
@@ -114,6 +122,9 @@ def run_scenario(
         answer = json.loads(shell.run(f"aip submit {plan} --address http://{head.address}:8265"))
         answered_s = time.monotonic() - asked_s
         say(f"      agents answered from {', '.join(sorted(set(answer['hosts'])))} after {answered_s:.0f} s")
+        trips = drive_fleet(shell, desk, head, trucks, say) if trucks else None
+        if trucks:
+            say(f"      the workers now have {slots(shell, manifest):.0f} slots")
         if more is not None:
             began_s = time.monotonic()
             said = shell.run(f"aip submit {more} --address http://{head.address}:8265 --files brought")
@@ -127,7 +138,21 @@ def run_scenario(
     finally:
         shell.run(f"ray down -y {manifest}")
     left = until_quiet([head, *others])
-    return Outcome(launched_s, joined_s, answered_s, answer["hosts"], left)
+    return Outcome(launched_s, joined_s, answered_s, answer["hosts"], trips, left)
+
+
+def drive_fleet(shell: Shell, desk: Host, head: Host, trucks: int, say: Callable[[str], None]) -> int:
+    """Run `examples/fleet` with so many trucks in each of its ten cities, and return their trips."""
+    folder = shutil.copytree(ROOT / "examples" / "fleet", desk.root / HOME[1:] / "fleet")
+    with (folder / "plan.yaml").open("a") as plan:
+        plan.write("defaults: {retry: {attempts: 1}}\n")
+    began_s = time.monotonic()
+    said = shell.run(f"aip submit fleet/plan.yaml -i trucks={trucks} --address http://{head.address}:8265")
+    trips: int = json.loads(said)["trips"]
+    say(f"      {10 * trucks} trucks counted {trips} trips after {time.monotonic() - began_s:.0f} s")
+    if trips != 10 * trucks:
+        raise Broken("the trucks did not each count one trip")
+    return trips
 
 
 def slots(shell: Shell, manifest: str) -> float:
@@ -167,8 +192,13 @@ def until_quiet(hosts: list[Host]) -> dict[str, list[str]]:
     type=click.Path(exists=True, dir_okay=False, resolve_path=True, path_type=Path),
     help="Run this plan there, too.",
 )
+@click.option(
+    "--trucks", type=click.IntRange(1), help="Run examples/fleet there, with so many trucks in a city."
+)
 @click.option("--json", "machine", is_flag=True, help="One JSON object on stdout; the report goes to stderr.")
-def main(workers: int, min_workers: int | None, tls: bool, more: Path | None, machine: bool) -> None:
+def main(
+    workers: int, min_workers: int | None, tls: bool, more: Path | None, trucks: int | None, machine: bool
+) -> None:
     """A cluster by `ray up` on this machine, from nothing to nothing."""
 
     def say(line: str) -> None:
@@ -182,7 +212,7 @@ def main(workers: int, min_workers: int | None, tls: bool, more: Path | None, ma
     try:
         with Hosts(say) as hosts:
             least = workers if min_workers is None else min(min_workers, workers)
-            outcome = run_scenario(hosts, workers, least, tls, more, say)
+            outcome = run_scenario(hosts, workers, least, tls, more, trucks, say)
     except NotHere as error:
         click.echo(f"ray-up: {error}", err=True)
         sys.exit(CANNOT)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -27,6 +28,7 @@ pytestmark = [pytest.mark.ray, pytest.mark.apart, pytest.mark.slow]
 
 # One cell of 500 agents fits on each node.
 OPTIONS = LaunchOptions(nodes_max=2, slots_per_node=600, node_idle_s=3.0)
+FLEET = Path(__file__).parents[2] / "examples" / "fleet"
 COMES_S = 150.0  # Two Ray nodes on a busy machine; a quiet one needs ten.
 
 DEMAND = """
@@ -138,3 +140,24 @@ def test_a_platform_that_dies_while_nodes_come_leaves_none_behind(home: Home) ->
     assert stopped.left == ()
     assert not any(processes.is_alive(process) for process in born)
     assert not Path(platform.temp_dir).exists()
+
+
+@pytest.mark.nightly
+@pytest.mark.timeout(900)
+def test_ten_thousand_open_calls_bring_nodes_and_succeed_in_one_attempt(tmp_path: Path) -> None:
+    """N12. The first run begins without a node. The second shows that each truck has kept its one trip."""
+    home, plan = Home(tmp_path / "home"), shutil.copytree(FLEET, tmp_path / "fleet") / "plan.yaml"
+    plan.write_text(plan.read_text() + "defaults: {retry: {attempts: 1}}\n")
+
+    def cell_states() -> list[str]:
+        pools = [one for one in platform.status()["tree"]["children"] if one["name"].startswith("pool-")]
+        return [cell["state"] for pool in pools for cell in pool["children"]]
+
+    try:
+        with connect(home, start=True, options=LaunchOptions(nodes_max=2), idle_stop_s=0) as platform:
+            for trips in (10_000, 20_000):
+                assert platform.result(platform.submit(plan, {"trucks": 1_000}))["trips"] == trips
+            until(lambda: len(record.nodes_of(platform.record)) == 2, COMES_S)
+            until(lambda: set(cell_states()) == {"running"}, COMES_S)
+    finally:
+        launcher.stop(home)

@@ -6,6 +6,7 @@ import json
 import subprocess
 import sys
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -15,9 +16,9 @@ CANNOT = 3
 pytestmark = [pytest.mark.ray, pytest.mark.hosts, pytest.mark.timeout(1500)]
 
 
-def test_cluster_starts_over_ssh_answers_and_stops_cleanly() -> None:
+def ray_up(*options: str) -> Any:
     done = subprocess.run(
-        [sys.executable, ROOT / "scripts" / "cluster" / "ray_up.py", "--tls", "--json"],
+        [sys.executable, ROOT / "scripts" / "cluster" / "ray_up.py", *options, "--json"],
         capture_output=True,
         text=True,
         timeout=1400,
@@ -26,6 +27,15 @@ def test_cluster_starts_over_ssh_answers_and_stops_cleanly() -> None:
     if done.returncode == CANNOT:
         pytest.skip(done.stderr.strip().splitlines()[-1])
     assert done.returncode == 0, done.stderr[-3000:]
-    outcome = json.loads(done.stdout)
+    return json.loads(done.stdout)
+
+
+def test_cluster_starts_over_ssh_answers_and_stops_cleanly() -> None:
+    outcome = ray_up("--tls")
     assert set(outcome["hosts"]) == {"worker-1"}
     assert outcome["left"] == {}
+
+
+def test_ten_thousand_open_calls_succeed_in_one_attempt_on_hosts_that_the_autoscaler_adds() -> None:
+    outcome = ray_up("--workers", "2", "--min-workers", "0", "--trucks", "1000")
+    assert (outcome["trips"], outcome["left"]) == (10_000, {})
