@@ -143,5 +143,7 @@ def test_the_cell_of_replaced_code_ends_soon_after_its_last_agent() -> None:
     pool.is_replaced, pool.load[cell] = True, 1
     assert not pool.resize(60.0, 4)
     pool.load[cell] = 0
-    assert pool.resize(60.1 + REPLACED_IDLE_S, 4)
+    pool.resize(60.1 + REPLACED_IDLE_S, 4)
+    pool.reported(cell, 0, is_accepting=False)
+    assert pool.resize(61.1 + REPLACED_IDLE_S, 4)
     assert not pool.wanted
