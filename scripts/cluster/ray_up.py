@@ -2,7 +2,8 @@
 
 From the host `desk`, by the documented commands alone: `aip cluster launch` brings up Ray on `head` and workers, over ssh;
 `aip submit --address` runs a plan there whose agents say where they are; `ray down` ends it, and the hosts are looked through
-for what is left. `--plan` has one more run there, of a plan of yours. `--trucks` runs `examples/fleet` there with one attempt for each task.
+for what is left. `--plan` has one more run there, of a plan of yours.
+`--trucks` runs `examples/fleet` there with one attempt for each task.
 Each command is printed before it runs. Exit code 0 means that all of it held; 3 that this machine cannot do it, with the reason.
 """
 
