@@ -246,6 +246,10 @@ class LoadWorld(World):
             "once", updates == wanted, f"missing: {wanted - updates}, extra: {updates - wanted}"
         )
 
+    def _mail_max(self) -> int:
+        """An agent may be assigned to each cell in turn during one long turn, and then gets all their mailboxes."""
+        return self._cells_named * LIMITS.mailbox_max
+
     def _check_bounds(self) -> None:
         super()._check_bounds()
         opened = [one.name for cell in self._breakers for one in cell if one.state is not BreakerState.CLOSED]

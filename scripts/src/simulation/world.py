@@ -317,11 +317,15 @@ class World:
                         )
                         break
 
+    def _mail_max(self) -> int:
+        """A hand-over adds the old cell's mailbox to that of the new one."""
+        return 2 * LIMITS.mailbox_max
+
     def _check_bounds(self) -> None:
         for process in self.hosts:
             for activation in process.cell.host.agents.values():
                 size = len(activation.mailbox)
-                self.checker.check("O3", size <= 2 * LIMITS.mailbox_max, f"{activation.address} holds {size}")
+                self.checker.check("O3", size <= self._mail_max(), f"{activation.address} holds {size}")
             # The calls of an agent or a run wait beyond the limit, and their senders with them.
             size = sum(envelope.sender.startswith("client/") for envelope in _stalled(process))
             self.checker.check(
