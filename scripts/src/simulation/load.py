@@ -51,7 +51,7 @@ BREAKERS = BreakerConfig(window_calls=10, calls_min=4, slow_s=inf)
 RUNS_BEGIN_WITHIN_S, FAULTS_STRETCH = 8.0, 3.0
 LONG_S = 12.0, 25.0  # These turns outlast a default deadline and the wait for a hand-over.
 STUCK_S = 900.0
-SHARED = "truck/shared-0", "truck/shared-1"
+SHARED = "truck/shared-0", "truck/shared-1", "ferry/shared"
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,7 +82,7 @@ def burst(kind: str, run: str, rng: random.Random) -> list[Call]:
     def hubs(of: str, depth: int) -> tuple[Call, ...]:
         names = [f"{of}-{number}" for number in range(rng.randint(2, 4))]
         return tuple(
-            Call(f"hub/{run}-{name}", 0.0, (hubs(name, depth - 1) if depth else trucks(name, 3),))
+            Call(f"{hub}/{run}-{name}", 0.0, (hubs(name, depth - 1) if depth else trucks(name, 3),))
             for name in names
         )
 
@@ -98,7 +98,7 @@ def burst(kind: str, run: str, rng: random.Random) -> list[Call]:
                 return ((Call(shared, rng.choice([0.0, 0.3])),) * rng.randint(4, 16),)
         return ((Call(shared),),)
 
-    shared = rng.choice(SHARED)
+    shared, hub = rng.choice(SHARED), rng.choice(["hub", "hub", "ferry"])
     calls = [Call(f"depot/{run}-{number}", 0.0, groups(str(number))) for number in range(rng.randint(1, 3))]
     return [*calls, Call(shared, rng.uniform(*LONG_S))] if kind == "long" else calls
 
@@ -126,7 +126,7 @@ class Truck(Agent):
                 checker, uid, place_of(turn), inf, lambda: ctx.call(to, "work", {"uid": uid, **arguments})
             )
 
-        with checker.turn(place_of(turn), turn.envelope, turn.activation.incarnation, uid, reentrant=False):
+        with checker.turn(place_of(turn), turn.envelope, turn.activation.incarnation, uid, reentrant=self.reentrant):
             await asyncio.sleep(sleep_s)
             for number, group in enumerate(groups):
                 await asyncio.gather(*(call(f"{uid}.{number}-{n}", *one) for n, one in enumerate(group)))
@@ -136,6 +136,12 @@ class Truck(Agent):
 
 class Hub(Truck):
     """A caller between depots and trucks. Each type has its own circuit breaker."""
+
+
+class Ferry(Truck):
+    """A hub or a shared agent that handles several messages at a time."""
+
+    reentrant = True
 
 
 class Depot(Truck):
@@ -180,7 +186,7 @@ class LoadWorld(World):
         self.checker: LoadChecker = LoadChecker(loop.time)
         self.is_explicit = True
         self.runs_wanted = []
-        self.types = {type_name(kind): kind for kind in (Depot, Hub, Truck)}
+        self.types = {type_name(kind): kind for kind in (Depot, Ferry, Hub, Truck)}
         self._breakers: list[Breakers] = []
         self._updates_wanted: Counter[str] = Counter()
 
