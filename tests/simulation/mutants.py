@@ -121,7 +121,7 @@ def an_answer_is_given_twice(patch: pytest.MonkeyPatch) -> None:
 
 def a_stall_queue_loses_its_order(patch: pytest.MonkeyPatch) -> None:
     release = Stalls.release
-    patch.setattr(Stalls, "release", lambda self, recipient: release(self, recipient)[::-1])
+    patch.setattr(Stalls, "release", lambda self, *arguments: release(self, *arguments)[::-1])
 
 
 def a_full_mailbox_swallows(patch: pytest.MonkeyPatch) -> None:
