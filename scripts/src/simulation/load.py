@@ -126,7 +126,9 @@ class Truck(Agent):
                 checker, uid, place_of(turn), inf, lambda: ctx.call(to, "work", {"uid": uid, **arguments})
             )
 
-        with checker.turn(place_of(turn), turn.envelope, turn.activation.incarnation, uid, reentrant=self.reentrant):
+        with checker.turn(
+            place_of(turn), turn.envelope, turn.activation.incarnation, uid, reentrant=self.reentrant
+        ):
             await asyncio.sleep(sleep_s)
             for number, group in enumerate(groups):
                 await asyncio.gather(*(call(f"{uid}.{number}-{n}", *one) for n, one in enumerate(group)))
