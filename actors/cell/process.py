@@ -17,7 +17,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
-from aip.base.ids import project_of_pool
+from aip.base.ids import node_of_cell, project_of_pool
 from aip.base.system import runnable_s
 from aip.base.system.ownership import owned
 from aip.compute.environment import Environment
@@ -62,7 +62,7 @@ from ..guard.principal import PrincipalCheck
 from ..ipc.request import handlers_of, handles
 from ..records.health import BEAT_S
 from ..records.membership import adopt
-from ..records.pool import PoolSpec, is_sandboxed, node_of_cell
+from ..records.pool import PoolSpec, is_sandboxed
 from .watchdog import LOOK_EVERY_S, Watchdog
 
 # The class is named by a string, because importing it would load the plan parser into every cell.
@@ -290,8 +290,10 @@ class CellProcess(Process):
                 # Read these together, with no `await` between them: a drained cell is ended once they say that it is empty.
                 host, own = self.cell.host, self.placement.cell(self.name)
                 is_accepting = own is None or own.slots > 0
+                # Unsent answers, and calls that the cell passes on, keep it alive like an agent.
+                agents = len(host.agents) or int(not is_accepting and self.cell.router.has_undelivered)
                 epoch = await orchestrator.load.once(
-                    self.name, len(host.agents), len(host.turns), busy, is_accepting, has_threads
+                    self.name, agents, len(host.turns), busy, is_accepting, has_threads
                 )
                 if epoch > self.placement.epoch:
                     self._adopt(await orchestrator.membership.once())

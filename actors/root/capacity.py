@@ -128,7 +128,8 @@ def nodes_to_add(home: Home, running: Iterable[int], kind: str) -> list[int] | N
         config = _configuration(home)
     except (OSError, yaml.YAMLError):
         return None
-    if config is None:
+    # A Ray that AIP has joined may have an autoscaler whose configuration is elsewhere.
+    if config is None or (not config and (record := read_record(home)) is not None and record.is_guest):
         return None
     most, allowed = config.get("max_workers", 0), Counter[int]()
     for spec in config.get("available_node_types", {}).values():

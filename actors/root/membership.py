@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from aip.base.ids import pool_of
+from aip.base.ids import node_of_cell, pool_of
 from aip.errors import AIPError
 from aip.runtime.delivery.placement import CellRecord, Membership
 from aip.runtime.ports import CellLost, NotSent
@@ -21,7 +21,7 @@ from ..clients.cell import CellClient
 from ..clients.orchestrator import OrchestratorClient
 from ..ipc.peers import Peers
 from ..ipc.request import handles
-from ..records.pool import Pool, node_of_cell
+from ..records.pool import Pool
 
 CLIENT_LEASE_S = 15.0
 PUSH_TIMEOUT_S = 5.0

@@ -14,7 +14,7 @@ from typing import Any
 
 import msgspec
 
-from aip.base.ids import is_well_known, pool_of, project_of, project_of_pool
+from aip.base.ids import is_well_known, node_of_cell, pool_of, project_of, project_of_pool
 from aip.errors import AIPError, Corrupt, NotFound, PlatformUnavailable, UsageError
 from aip.governance.kill import ENDING, LEVEL_RULES, KillCheck, KillOrder, Treatment
 from aip.governance.kill.check import refusal
@@ -35,7 +35,7 @@ from ..clients.run import run_process
 from ..ipc.request import TIMEOUT_S, handles
 from ..nodes.cluster import ClusterNodes, slots_of
 from ..records.declarations import Declarations, Kind
-from ..records.pool import CELL_START_S, Pool, PoolSpec, make_room, node_of_cell
+from ..records.pool import CELL_START_S, Pool, PoolSpec, make_room
 from ..records.run_spec import PoolUse, RunSpec, read_spec
 from ..records.services import rests_paused, service_of
 from ..retention.code import CodeRemover

@@ -16,8 +16,8 @@ from __future__ import annotations
 import asyncio
 import functools
 import inspect
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from contextlib import asynccontextmanager, nullcontext, suppress
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -44,7 +44,7 @@ _NOT_LOGGED = {"aip.not_logged": True}
 async def read(turn: Turn) -> Any:
     """Return a copy of the state, without any unsaved update."""
     memory, lock = _memory(turn)
-    async with lock:
+    async with _holding(turn, lock):
         return loaded(turn.instance, turn.agent, _stored(memory))
 
 
@@ -82,7 +82,7 @@ async def update(
         return changed, packed
 
     async def apply() -> Any:
-        async with lock:
+        async with _holding(turn, lock):
             if mark in memory.updates:
                 await _save(turn, memory, _stored(memory))
                 return typed_values.unpack(memory.updates[mark]) if branches else memory.updates[mark]
@@ -129,7 +129,7 @@ async def _commit(
 ) -> Any:
     """Change the state, and keep it locked until the outcome of its commit is known, also if the caller is cancelled."""
     memory, lock = _memory(turn)
-    await lock.acquire()
+    await _acquire(turn, lock)
     before = memory.declared
 
     def unlock(commit: asyncio.Task[None] | None) -> None:
@@ -171,9 +171,24 @@ async def _save_again(turn: Turn) -> None:
     The checkpoint holds an update's result only until that update has been recorded.
     """
     memory, lock = _memory(turn)
-    async with lock:
+    async with _holding(turn, lock):
         with suppress(AIPError):  # This is only cleanup, which the next `ctx.update` also does.
             await _save(turn, memory, _stored(memory))
+
+
+async def _acquire(turn: Turn, lock: asyncio.Lock) -> None:
+    """Wait for the agent's other updates. In a cell's own process, that time does not use up a default deadline."""
+    with getattr(turn, "in_queue", nullcontext)():
+        await lock.acquire()
+
+
+@asynccontextmanager
+async def _holding(turn: Turn, lock: asyncio.Lock) -> AsyncIterator[None]:
+    await _acquire(turn, lock)
+    try:
+        yield
+    finally:
+        lock.release()
 
 
 def _memory(turn: Turn) -> tuple[Memory, asyncio.Lock]:

@@ -52,7 +52,7 @@ async def test_first_calls_share_their_ray_calls_and_syncs(trucks, tmp_path, mon
         class Handle:
             """The shard's Ray actor, as a cell calls it."""
 
-            class serve_encoded:  # noqa: N801
+            class serve_encoded:
                 remote = staticmethod(lambda request: asyncio.ensure_future(shard.serve_encoded(request)))
 
             _get_local_state = staticmethod(lambda: peers.RAY_ALIVE)

@@ -17,7 +17,7 @@ from ray_kit import kill9, pids, until
 
 from aip.actors.launch import launcher
 from aip.actors.launch.ray_head import LaunchOptions
-from aip.actors.records.pool import node_of_cell
+from aip.base.ids import node_of_cell
 from aip.client import Platform, connect
 from aip.models.chat import Request
 from aip.models.config import ModelConfig

@@ -216,6 +216,11 @@ class FrameSender:
         # Bypass the loop's task factory, which is meant for agents' tasks (`context_propagation.py`).
         self._pumps[destination] = self._tasks.keep(asyncio.Task(self._pump(destination, outbox)))
 
+    def is_unanswered(self, destination: str, item: Item) -> bool:
+        """Return whether this item waits for its frame, or for that frame's acknowledgement."""
+        outbox = self.outboxes.get(destination)
+        return outbox is not None and any(item is sent for sent in (*outbox.in_flight, *outbox.queue))
+
     def is_congested(self, destination: str) -> bool:
         """Return whether more than a frame of items waits for this cell."""
         outbox = self.outboxes.get(destination)

@@ -62,12 +62,13 @@ class Overtaken(Undelivered):
 class Stall:
     """Messages to one receiver that wait for room in its mailbox, or for its cell."""
 
-    __slots__ = ("due", "missed", "queue", "refusals", "swept_at", "timer")
+    __slots__ = ("due", "missed", "offered", "queue", "refusals", "swept_at", "timer")
 
     def __init__(self) -> None:
         self.queue: deque[Envelope] = deque()
         # The extensions of deadlines since the last offer, which the messages that come back from it have missed.
         self.missed: list[Callable[[Envelope], Envelope]] = []
+        self.offered: tuple[str, Envelope] | None = None  # The cell and the last message of the latest offer.
         self.refusals = 0
         self.due = 0.0
         self.swept_at = 0.0
@@ -107,9 +108,9 @@ class Stalls:
     def any(self) -> bool:
         return bool(self._by_recipient)
 
-    def overdue(self, now: float) -> list[str]:
+    def overdue(self, now: float) -> list[tuple[str, Stall]]:
         """Return the receivers whose retry time has passed, which happens when the frame with their messages was lost."""
-        return [recipient for recipient, stall in self._by_recipient.items() if stall.due <= now]
+        return [(recipient, stall) for recipient, stall in self._by_recipient.items() if stall.due <= now]
 
     @property
     def room(self) -> bool:
@@ -550,8 +551,9 @@ class Router:
     def retry_overdue(self, now: float) -> None:
         if not len(self.calls):
             self._detours.clear()
-        for recipient in self.stalls.overdue(now):
-            self._offer_again(recipient)
+        for recipient, stall in self.stalls.overdue(now):
+            if not (stall.offered and self.frames.is_unanswered(*stall.offered)):
+                self._offer_again(recipient)
 
     def _offer_again(self, recipient: str) -> None:
         if self._is_abandoned:
@@ -574,7 +576,8 @@ class Router:
                 self.route(envelope)
         else:
             stall = self.stalls.put_back(recipient, [])
-            stall.due, stall.missed = now + BACKOFF.max_s, []  # The frame may be lost.
+            stall.due = now + BACKOFF.max_s  # The frame may be lost.
+            stall.offered, stall.missed = (owner, waiting[-1]), []
             for envelope in waiting:
                 self.forward(owner, envelope)
 
@@ -659,6 +662,11 @@ class Router:
                 waiting.remove(future)
             if not waiting and self.waiting_senders.get(envelope.recipient) is waiting:
                 del self.waiting_senders[envelope.recipient]
+
+    @property
+    def has_undelivered(self) -> bool:
+        """Whether a backlog or an outbox holds something that the end of this cell could lose."""
+        return self.stalls.any or any(outbox.busy for outbox in self.frames.outboxes.values())
 
     async def stop(self) -> None:
         """Fail the open calls, return the backlog to its senders, and flush the outboxes."""

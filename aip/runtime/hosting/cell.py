@@ -24,7 +24,7 @@ import random
 from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from concurrent.futures import Executor
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, cast
 from weakref import WeakValueDictionary
@@ -340,22 +340,15 @@ class Cell:
             if (refusal := self.router.route(envelope)) is not None:
                 raise refusal
             if self.router.frames.outboxes or self.router.stalls.any:
-                await self._hold_sender(envelope)
+                with self.in_queue(envelope.causation):
+                    await self.router.wait_for_room(envelope)
+                    await self.router.wait_for_outbox(envelope.recipient)
         except AIPError as raised:
             error = raised
             raise
         finally:
             now = self.clock()
             self.guard.settle(envelope, now, now - started, error)
-
-    async def _hold_sender(self, tell: Envelope) -> None:
-        waiting = self.host.queue_time.held
-        waiting[tell.id] = tell
-        try:
-            await self.router.wait_for_room(tell)
-            await self.router.wait_for_outbox(tell.recipient)
-        finally:
-            del waiting[tell.id]
 
     async def dispatch_stream(self, envelope: Envelope) -> AsyncGenerator[bytes, None]:
         """Yield the parts of a stream as they arrive. Ending the iteration early cancels the stream at its source."""
@@ -435,17 +428,13 @@ class Cell:
 
     async def _await_trial(self, envelope: Envelope, refusal: AIPError) -> tuple[Envelope, AIPError | None]:
         """Hold a call until the test calls of its circuit have ended. Return it with its new deadline, and the guard's answer."""
-        began, waiting, again = self.clock(), self.host.queue_time.held, cast("AIPError | None", refusal)
+        began, again = self.clock(), cast("AIPError | None", refusal)
         left_s = min(self.limits.call_timeout_s, max(envelope.deadline, envelope.deadline_max) - began)
         lock = self._trials.setdefault(refusal.details["circuit"], asyncio.Lock())
-        waiting[envelope.id] = envelope
-        try:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(left_s), lock:
-                    while _is_on_trial(again := self.guard.admit(envelope, self.clock())):  # noqa: ASYNC110
-                        await asyncio.sleep(TRIAL_LOOK_S)
-        finally:
-            del waiting[envelope.id]
+        with self.in_queue(envelope.causation), suppress(TimeoutError):
+            async with asyncio.timeout(left_s), lock:
+                while _is_on_trial(again := self.guard.admit(envelope, self.clock())):  # noqa: ASYNC110
+                    await asyncio.sleep(TRIAL_LOOK_S)
         return postponed(envelope, self.clock() - began), again
 
     def note_refusal(self, envelope: Envelope, refusal: AIPError, **more: str) -> None:
@@ -632,6 +621,10 @@ class Cell:
             limit.reschedule((limit.when() or 0.0) + by_s)
         if turn.reported is not turn.envelope:  # The agent has called itself, so extend the calling turn too.
             self.postpone(turn.envelope.causation, since, until)
+
+    def in_queue(self, message: str) -> AbstractContextManager[None]:
+        """Stop the default deadline of the turn that handles `message` during the enclosed wait."""
+        return self.host.queue_time.holding(message)
 
     def _is_orphaned(self, envelope: Envelope) -> bool:
         """Return whether the message's calling process is gone, judged by the cell and generation in the message id."""

@@ -43,7 +43,7 @@ from ...errors import (
 )
 from .. import codec
 from ..agent_error import agent_error, log_exception
-from ..delivery.calls import Durations, deadlock
+from ..delivery.calls import Durations, agent_lost, deadlock
 from ..delivery.frame_auth import BROKER, CLIENT
 from ..delivery.mailbox import PASSED_ON, Delivery, Mailbox, is_late
 from ..delivery.placement import EpochWaiter
@@ -139,10 +139,6 @@ class Host:
         self._leaving: dict[
             Activation, float
         ] = {}  # The agents that stop once they are idle, each after a time.
-
-    @property
-    def waiting_starts(self) -> int:
-        return self.run_queue.waiting_starts
 
     # Mail -----------------------------------------------------------------------------------------------------------
 
@@ -722,11 +718,9 @@ class Host:
         if activation is None:
             self._router.send(claim.claimant, HandOver(claim.agent, 0, (), {}))
             return
-        locator = self._cell.locator
-        if claim.epoch < locator.epoch and locator.locate(claim.agent) == self._cell.name:
-            self._router.send(
-                claim.claimant, Busy(claim.agent, 0)
-            )  # The agent has moved back, as the claimant will learn.
+        if self._cell.locator.locate(claim.agent) == self._cell.name:
+            # One of the two cells has an older membership. The next one ends the claim, or moves the agent.
+            self._router.send(claim.claimant, Busy(claim.agent, 0))
             return
         if activation.reentrant and activation.state is State.ACTIVE and activation.is_at_work:
             self._leaving[activation] = self._cell.clock() + HAND_OVER_WAIT_S
@@ -778,8 +772,7 @@ class Host:
                 heard |= {sender: max(last, heard.get(sender, last)) for sender, last in given.seen.items()}
                 if len(self._heard) > self._cell.limits.pairs_max:
                     del self._heard[next(iter(self._heard))]
-            for envelope in given.mail:
-                self._router.route(envelope)
+            self._router.reroute(list(given.mail))
             return
         self._restore_mail(activation, given)
         self._serve_soon(activation)
@@ -841,7 +834,7 @@ class Host:
         running = {turn.task for turn in activation.turns if turn.task is not None}
         while running:
             _, running = await asyncio.wait(running, timeout=HAND_OVER_WAIT_S)
-            if self.closing:  # The process ends anyway, and the callers of these turns then get `AgentLost`.
+            if self.closing:  # The process ends anyway (`stop_all`).
                 break
         instance = activation.instance
         assert instance is not None
@@ -870,6 +863,9 @@ class Host:
     async def stop_all(self) -> None:
         self.closing = self.claims.is_closing = True
         await asyncio.gather(*map(self.stop, list(self.agents.values())))
+        # The callers of the remaining turns may try again in another cell.
+        for turn in list(self.turns.values()):
+            turn.stop(agent_lost(turn.agent, self._cell.name))
 
     def drop(self, activation: Activation, error: AIPError) -> None:
         """End an outdated incarnation at once, and forward its queued messages to the newer one."""

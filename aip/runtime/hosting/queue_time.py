@@ -1,9 +1,9 @@
 """Stops the default deadlines of the calls that wait in a cell's queues (semantics D1′).
 
-A call waits in a mailbox, in its sender's backlog, for a thread, or for the test calls of a circuit. The cell looks at these
-queues now and then, and gives each call in them the time since its last look. So a call that does not wait costs nothing. The
-caller learns the new deadline from a `Waited`, passes it on to its own callers, and does not count a timeout against the
-recipient's circuit. A written time limit gets that notice too, but does not move.
+A call waits in a mailbox, in its sender's backlog, for a thread, for the updates of a reentrant agent's other turns, or for the
+test calls of a circuit. The cell looks at these queues now and then, and gives each call in them the time since its last look.
+So a call that does not wait costs nothing. The caller learns the new deadline from a `Waited`, passes it on to its own callers,
+and does not count a timeout against the recipient's circuit. A written time limit gets that notice too, but does not move.
 
 A wait must be able to end. So the deadline runs while a kill order holds the call back, while the agent has no cell, and behind
 a turn without a deadline that has run for longer than a call may.
@@ -11,8 +11,9 @@ a turn without a deadline that has run for longer than a call may.
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable, Mapping
+from collections import Counter, deque
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 
 import msgspec
 
@@ -35,8 +36,20 @@ class QueueTime:
         self._pause_s_max = cell.limits.call_timeout_s / LOOKS_PER_TIMEOUT
         self._looked_at = self._due_at = cell.clock()
         self._waiting: set[str] = set()  # The agents whose mail may be waiting.
-        # The messages whose senders are held back, by id: calls to a half-open circuit, and tells to a full queue.
-        self.held: dict[str, Envelope] = {}
+        self._held: Counter[str] = (
+            Counter()
+        )  # The turns that wait in another queue, by the id of their message.
+
+    @contextmanager
+    def holding(self, turn: str) -> Iterator[None]:
+        """Count the enclosed wait of the turn with this message id as time in a queue."""
+        self._held[turn] += 1
+        try:
+            yield
+        finally:
+            self._held[turn] -= 1
+            if not self._held[turn]:
+                del self._held[turn]
 
     def watch(self, agent: str) -> None:
         self._waiting.add(agent)
@@ -78,8 +91,9 @@ class QueueTime:
             if agent.reentrant or not any(map(is_stuck, agent.turns)):
                 _replace_each(agent.mailbox.queue, stand_still)
         router.stand_still(stand_still)
-        for envelope in self.held.values():
-            cell.postpone(envelope.causation, since, now)
+        for message in self._held:
+            cell.postpone(message, since, now)
+        notices += len(self._held)
         if not (cell.threads and all(map(is_stuck, cell.threads))):
             notices += cell.threads.stand_still(lambda turn: cell.postpone(turn.envelope.id, since, now))
         self._due_at = now + min(max(PAUSE_S_MIN, notices * PAUSE_PER_CALL_S), pause_s_max)

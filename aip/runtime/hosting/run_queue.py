@@ -52,10 +52,6 @@ class RunQueue:
     def __bool__(self) -> bool:
         return bool(self._lanes)
 
-    @property
-    def waiting_starts(self) -> int:
-        return sum(len(waiting) for lane, waiting in self._lanes.items() if lane)
-
     def admits(self, activation: Activation) -> bool:
         """Return whether the agent may begin a turn now. Otherwise queue it, and pass it to `serve` later."""
         if activation.is_queued:

@@ -14,7 +14,7 @@ import hashlib
 import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from concurrent.futures import Future
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeGuard, cast
 
@@ -146,6 +146,7 @@ class CellPort(Protocol):
     def dispatch_stream(self, envelope: Envelope) -> AsyncGenerator[bytes, None]: ...
     def note_refusal(self, envelope: Envelope, refusal: AIPError) -> None: ...
     def postpone(self, message: str, since: float, until: float) -> None: ...
+    def in_queue(self, message: str) -> AbstractContextManager[None]: ...
     def fence_out(self, activation: Activation, error: AIPError) -> None: ...
 
 
@@ -304,6 +305,9 @@ class CellTurn:
         if not self.envelope.deadline:
             return float("inf")
         return max(0.0, self.envelope.deadline - self.cell.clock())
+
+    def in_queue(self) -> AbstractContextManager[None]:
+        return self.cell.in_queue(self.envelope.id)
 
     def data_dir(self) -> Path:
         if self.activation.kind.data_dir is None:
