@@ -740,7 +740,7 @@ class Host:
     def handed_over(self, given: HandOver) -> None:
         """Receive an agent's queued messages from the cell that hosted it before.
 
-        The messages go into the agent's mailbox in two cases: this cell requested them, or the agent has not started here yet.
+        The messages go into the agent's mailbox in two cases: this cell requested them, or the agent takes no turns here.
         Otherwise they are routed again.
         """
         if self.claims.answered(given):
@@ -762,11 +762,8 @@ class Host:
         ours = given.mail and self._cell.locator.locate(given.agent) == self._cell.name and not self.closing
         if activation is None and ours and kind is not None:
             activation = self._add(given.agent, kind, given.mail[0])
-        if (
-            activation is None
-            or activation.state not in (State.NEW, State.STARTING)
-            or activation.incarnation
-        ):
+        # An agent that is stopping begins no turn, so the mail still gets its place ahead of later messages.
+        if activation is None or (activation.incarnation and activation.state is not State.STOPPING):
             if activation is None and given.seen and not given.mail:
                 heard = self._heard.setdefault(given.agent, {})
                 heard |= {sender: max(last, heard.get(sender, last)) for sender, last in given.seen.items()}
