@@ -17,7 +17,7 @@ import os
 import random
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
@@ -51,11 +51,12 @@ from ..clients.audit import APPEND_WITHIN_S, AuditClient
 from ..clients.node import NodeClient
 from ..clients.orchestrator import OrchestratorClient
 from ..ipc.label_sync import LabelSync
-from ..ipc.link import Endpoint, Handler
+from ..ipc.link import Endpoint, Handler, handler_of
 from ..ipc.paths import NodePaths
-from ..ipc.peers import NotOpen, Peers, Position
+from ..ipc.peers import BATCH, NotOpen, Peers, Position
 from ..ipc.platform_keys import credentials_of, is_admitted, link_key, write_client_key
 from ..ipc.request import Client, handlers_of, handles
+from ..ipc.shared_calls import Call, answer_all
 from ..records.frozen import Patience, end_frozen, keep_watching, succeed
 from ..records.health import BEAT_S, HealthPage, Pulse, read_pulses
 from ..records.platform import processes_lock_path
@@ -80,6 +81,7 @@ class _RayRequest(NamedTuple):
 
 
 _request = msgspec.msgpack.Decoder(_RayRequest)
+_calls = msgspec.msgpack.Decoder(list[Call])
 
 P = TypeVar("P")
 
@@ -256,6 +258,22 @@ class Process:
     async def serve(
         self, method: str, payload: bytes, seal: bytes = b"", position: Position | None = None, name: str = ""
     ) -> tuple[bytes, Position]:
+        endpoint = await self._enter(method, payload, seal, position, name)
+        return await handler_of(endpoint.handlers, method)(payload), self.label_sync.position()
+
+    async def serve_batch(self, request: bytes) -> AsyncIterator[bytes]:
+        """Handle the requests that share one call through Ray, and yield groups of their answers (`ipc/shared_calls.py`)."""
+        batch = _request.decode(request)
+        endpoint = await self._enter(*batch)
+        if batch.method != BATCH:
+            raise NotFound(f"{batch.method!r} is not a batch of requests")
+        async for group in answer_all(endpoint.handlers, _calls.decode(batch.payload)):
+            yield msgspec.msgpack.encode((group, self.label_sync.position()))
+
+    async def _enter(
+        self, method: str, payload: bytes, seal: bytes, position: Position | None, name: str
+    ) -> Endpoint:
+        """Authenticate a call through Ray, fetch its sender's data labels, and return the endpoint that serves it."""
         if not self._opened:
             raise NotOpen(f"{self.name} is not open yet")
         # `NotOpen` tells the sender to retry with the process that replaces this one, as GOAWAY does on a socket
@@ -269,9 +287,6 @@ class Process:
         except PeerNotAuthenticated as refusal:
             self._refuse(refusal)
             raise
-        handler = endpoint.handlers.get(method)
-        if handler is None:
-            raise NotFound(f"{self.name} has no method {method!r}")
         if position is not None and method != NodeClient.sightings.name:
             try:
                 await self.label_sync.catch_up(position)
@@ -279,8 +294,7 @@ class Process:
                 raise NotOpen(f"{self.name} cannot fetch the data labels of {position[0]}") from error
             if self.endpoint_of(name or self.name) is not endpoint:
                 raise NotOpen(f"{name} shut down while the request was waiting")
-        answer = await handler(payload)
-        return answer, self.label_sync.position()
+        return endpoint
 
     async def serve_encoded(self, request: bytes) -> bytes:
         """Call `serve` with an encoded request, and return the encoded reply.

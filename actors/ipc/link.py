@@ -192,13 +192,10 @@ class _ServerConnection(_PacketProtocol):
         self.write(request, FAIL, b"", _records.encode(to_record(self._refusal)))
 
     async def _handle(self, request: int, method: str, payload: bytes) -> None:
-        handler = self._handlers.get(method)
         try:
-            if handler is None:
-                raise NotFound(f"no method {method!r} here: this process has no handler of that name")
-            answer = await handler(payload)
+            answer = await handler_of(self._handlers, method)(payload)
         except Exception as error:  # noqa: BLE001 - every handler error is sent to the caller
-            self.write(request, FAIL, b"", _records.encode(_record_of(error)))
+            self.write(request, FAIL, b"", _records.encode(record_of(error)))
         else:
             self.write(request, ANSWER, b"", answer, self.unanswered == 1)
         finally:
@@ -206,7 +203,14 @@ class _ServerConnection(_PacketProtocol):
             self._tasks.discard(asyncio.current_task(self._loop))
 
 
-def _record_of(error: Exception) -> ErrorRecord:
+def handler_of(handlers: Mapping[str, Handler], method: str) -> Handler:
+    if (handler := handlers.get(method)) is None:
+        raise NotFound(f"no method {method!r} here: this process has no handler of that name")
+    return handler
+
+
+def record_of(error: Exception) -> ErrorRecord:
+    """Return a handler's error as it is sent to the caller."""
     if isinstance(error, OSError):
         from aip.runtime.journal.disk_space import typed  # Imported late: every command imports this module.
 

@@ -9,6 +9,8 @@ shared process has its own socket too, but Ray calls go to the shared process (`
     node agents                      the node that they manage
     clients, and all others          the control node
 
+Concurrent requests to one process on another node share their Ray calls (`shared_calls.py`).
+
 Clients do not connect to Ray. The control node's agent forwards the requests between clients and other nodes (`relay`).
 
 The receiver always knows which process sent a request (`aip/runtime/delivery/peer_identity.py`). A socket connection
@@ -25,8 +27,10 @@ import time
 import zlib
 from collections.abc import Awaitable, Callable
 from contextvars import Context
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
+from weakref import WeakValueDictionary
 
 import msgspec
 
@@ -38,12 +42,14 @@ from aip.storage.settings import DEFAULT_LIMITS
 
 from .link import Connection, client_prover
 from .paths import CONTROL
+from .shared_calls import Answered, Call, OnAnswer, SharedCalls, outcome_of
 
 if TYPE_CHECKING:
     from .label_sync import LabelSync
 
 # The names of two node agent methods: one forwards a request, and the other returns the node's data labels.
 RELAY, SIGHTINGS = "relay", "sightings"
+BATCH = "batch"  # The method under which a batch of requests is signed.
 NAMESPACE = "aip"
 CLIENT = "client-"
 RUN, RUN_HOST = "run-", "runs-"
@@ -88,6 +94,7 @@ _encode = msgspec.msgpack.Encoder().encode
 _relayed = msgspec.msgpack.Decoder(Relayed)
 _carried = msgspec.msgpack.Decoder(Carried)
 _served = msgspec.msgpack.Decoder(tuple[bytes, Position])
+_answered = msgspec.msgpack.Decoder(tuple[list[Answered], Position])
 # Actor handles by name, cached because creating one is a large part of a call's cost. As in Ray's own name cache, a handle
 # stays until its actor is known to be dead.
 _handles: dict[str, Any] = {}
@@ -126,6 +133,8 @@ class Peers:
         self._is_abandoned = False
         self._connections: dict[str, Connection] = {}
         self._opening: dict[str, asyncio.Future[Connection]] = {}
+        # The references are weak, so that the entry of a process disappears with its last open request.
+        self._shared: WeakValueDictionary[str, SharedCalls] = WeakValueDictionary()
 
     async def request(self, name: str, method: str, payload: bytes = b"") -> bytes:
         """Send a request once and return the answer. Raises `NotSent`, `CellLost`, or the peer's own typed error."""
@@ -250,20 +259,47 @@ class Peers:
         prover = self._prover or client_prover(self._sockets)
         if prover is None:
             raise NotSent(name)
-        seal = prover.seal(name, method, payload, self._clock(), os.urandom(NONCE_BYTES))
         if self._prover is not None and self.label_sync is not None and not name.startswith(CLIENT):
-            host = host_of(name, self.run_hosts) if name.startswith(RUN) else ""
-            answer, position = await through_ray(
-                name, method, payload, seal, self.label_sync.position(), host
-            )
-            if method != SIGHTINGS:
-                await self.label_sync.catch_up(position)
-            return answer
+            if method == SIGHTINGS:  # Batches wait for the answer to this request.
+                return await self._send_one(name, method, payload)
+            if (calls := self._shared.get(name)) is None:
+                calls = self._shared[name] = SharedCalls(
+                    name, partial(self._send_one, name), partial(self._send_many, name)
+                )
+            return await calls.request(method, payload)
+        seal = prover.seal(name, method, payload, self._clock(), os.urandom(NONCE_BYTES))
         relayed = _encode(Relayed(name, method, payload, seal))
         carried = _carried.decode(await self.request(CONTROL, RELAY, relayed))
         if carried.answer is not None:
             return carried.answer
         raise CellLost(name) if carried.sent else NotSent(name)
+
+    async def _send_one(self, name: str, method: str, payload: bytes) -> bytes:
+        assert self.label_sync is not None
+        answer, position = await through_ray(name, method, payload, *self._signed(name, method, payload))
+        if method != SIGHTINGS:
+            await self.label_sync.catch_up(position)
+        return answer
+
+    async def _send_many(self, name: str, calls: list[Call], on_answer: OnAnswer) -> None:
+        async def receive(group: list[Answered], position: Position) -> None:
+            assert self.label_sync is not None
+            await self.label_sync.catch_up(position)
+            for answered in group:
+                if isinstance(outcome := outcome_of(answered, name), NotOpen):
+                    _handles.pop(name, None)  # A run may have left the process that hosted it.
+                    outcome = NotSent(name)
+                on_answer(answered.place, outcome)
+
+        payload = _encode(calls)
+        await batch_through_ray(name, payload, *self._signed(name, BATCH, payload), receive)
+
+    def _signed(self, name: str, method: str, payload: bytes) -> tuple[bytes, Position, str]:
+        """Return the `seal`, `position` and `host` of a call through Ray."""
+        assert self._prover is not None
+        assert self.label_sync is not None
+        seal = self._prover.seal(name, method, payload, self._clock(), os.urandom(NONCE_BYTES))
+        return seal, self.label_sync.position(), host_of(name, self.run_hosts) if name.startswith(RUN) else ""
 
     def forget(self, name: str) -> None:
         connection = self._connections.pop(name, None)
@@ -295,6 +331,24 @@ async def through_ray(
     """
     request = _encode((method, payload, seal, position, *([name] if host else [])))
     return _served.decode(await by_name(name, lambda actor: actor.serve_encoded.remote(request), host))
+
+
+async def batch_through_ray(
+    name: str,
+    payload: bytes,
+    seal: bytes,
+    position: Position,
+    host: str,
+    receive: Callable[[list[Answered], Position], Awaitable[None]],
+) -> None:
+    """Like `through_ray`, for a batch of requests. Call `receive` with each group of answers."""
+    request = _encode((BATCH, payload, seal, position, name))
+
+    async def ask(actor: Any) -> None:
+        async for item in actor.serve_batch.remote(request):
+            await receive(*_answered.decode(await item))
+
+    await by_name(name, ask, host)
 
 
 async def by_name(name: str, ask: Callable[[Any], Awaitable[Any]], host: str = "") -> Any:
