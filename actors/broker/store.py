@@ -13,7 +13,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from aip.base.ids import PROJECT, plain_type, sender_of
+from aip.base.ids import PROJECT, plain_type, sender_of, type_of
 from aip.base.system.listing import folders_in
 from aip.errors import (
     AIPError,
@@ -45,6 +45,7 @@ from ..base.process import Process
 from ..clients.broker import BrokerClient
 from ..clients.broker_partition import PartitionClient
 from ..clients.client_cell import ClientCell, OnDemandCell
+from ..ipc.paths import CONTROL
 from ..ipc.platform_keys import prover_of
 from ..ipc.request import handles
 from .guard import ATTEMPT_S, BrokerGuard, TypeCache
@@ -93,6 +94,7 @@ class MessageStore:
         project.messages.may_be_durable = self.types.may_be_durable
         project.messages.addresses = lambda: self.guard.placement.addresses
         project.admission.is_blocked = self._is_blocked
+        project.admission.remote_cells = self._remote_cells
         project.messages.trail.on_row = self._has_trail.set
         # A crash may have lost the audit entries for the most recently ended messages, so have them written at startup.
         self._has_trail.set()
@@ -230,10 +232,19 @@ class MessageStore:
     def lacks_process(self, recipient: str) -> bool:
         """Return whether an agent has no cell, or its service has no process."""
         placement = self.guard.placement
-        public = placement.addresses.public(recipient)
-        service, name = placement.addresses.served(public, recipient)
-        own = service.own_address(name, public.partition("/")[2]) if service else recipient
-        return None in (placement.locate(recipient), placement.locate(own))
+        return None in (placement.locate(recipient), placement.locate(self._own_address(recipient)))
+
+    def _remote_cells(self, recipient: str) -> int:
+        membership = self.guard.placement.membership
+        pool = membership.types.get(type_of(self._own_address(recipient)), "")
+        return sum(cell.node != CONTROL for cell in membership.pools.get(pool, ()))
+
+    def _own_address(self, recipient: str) -> str:
+        """Return the address of the agent to which a service forwards the messages for `recipient`, or else `recipient`."""
+        addresses = self.guard.placement.addresses
+        public = addresses.public(recipient)
+        service, name = addresses.served(public, recipient)
+        return service.own_address(name, public.partition("/")[2]) if service else recipient
 
     def _client(self) -> ClientCell:
         name = f"{CLIENT}{os.getpid()}-{self._broker.rng.getrandbits(24):06x}"

@@ -15,6 +15,9 @@ before the real start, so attempts that waited for a process or in a mailbox can
 third row is flow control: a backlog is fed to the agents as fast as they take it up, however long its work then lasts. No
 ticket times out while its whole service waits for a process, for slots or for the end of a kill order.
 
+A cell on another node needs several Ray calls for an attempt, and only attempts that arrive together share these. So the third
+row does not apply while fewer than `STARTING_MAX` attempts for each such cell of the lane have yet to start.
+
 The fourth row bounds the memory of a backlog, but must not block messages that wait for each other. So a full lane in which no
 attempt ends gets `RUNNING_STEP` further places, as often as necessary. It keeps them until it runs less than `RUNNING_MAX` again.
 
@@ -59,6 +62,8 @@ RUNNING_MAX = (
 # At this pace, all messages that a project can hold start within the hour that the first attempt may take.
 RUNNING_STEP, STUCK_S = 1_000, 10.0
 STARTING_MAX = 64
+# Further cells add no attempts, since these already keep the broker and the shard busy.
+REMOTE_CELLS_MAX = 16
 # An attempt that has not started after this time waits for a process or in a mailbox, and so causes no load.
 STARTING_S = 1.0
 # A person's request has to pass the attempts that are on their way. So for `ATTENDED_S` after one, there are fewer of them.
@@ -107,6 +112,7 @@ class _Key(_Group):
 class _Lane(_Group):
     limits: MessageLimits = _UNLIMITED
     service: Service | None = None
+    recipient: str = ""  # The recipient of the newest message. It stands for the lane's agent type.
     has_own: bool = False  # Whether the service's own agents have sent any of the lane's messages.
     waiting: int = 0
     keys: dict[str, _Key] = field(default_factory=dict)  # The keys with waiting or running messages.
@@ -147,6 +153,8 @@ class Admission:
         self.on_ticket: Callable[[Line, Ticket], None] = lambda line, ticket: None
         # Returns whether a service's agent type can start no attempt now, so that further attempts would only wait there.
         self.is_blocked: Callable[[Service, str], bool] = lambda service, kind: False
+        # Returns how many cells outside the control node host the agents of a recipient's type.
+        self.remote_cells: Callable[[str], int] = lambda recipient: 0
         self.is_held = False  # If true, no further ticket is given.
         self.waiting: dict[Line, Message] = {}  # Lanes may also hold outdated messages, which are not here.
         self._unsorted: list[Message] = []
@@ -277,7 +285,7 @@ class Admission:
         if (lane := self._lanes.get(lane_name)) is None:
             lane = self._lanes[lane_name] = _Lane(lane_name)
         lane.limits = service.limits.get(name, _UNLIMITED) if service and not message.cancels else _UNLIMITED
-        lane.service = service
+        lane.service, lane.recipient = service, message.recipient
         lane.has_own |= bool(service and message.run == service.run and not message.cancels)
         self._list_if_paused(message, bool(service and service.is_paused))
         key_name = f"{lane_name} {key_of(message, agent, lane.limits.key)}"
@@ -321,8 +329,11 @@ class Admission:
         """Give tickets while the lane has room. Return the time at which it may have room again without any news."""
         while lane.due and lane.due[0][0] <= now:
             lane.turns[heapq.heappop(lane.due)[1]] = None
+        remote_max = STARTING_MAX * min(self.remote_cells(lane.recipient), REMOTE_CELLS_MAX)
+        if remote_max and lane.service and self.is_blocked(lane.service, lane.name):
+            remote_max = 0
         while lane.turns:
-            if (free_at := self._lane_free_at(lane, now)) > now:
+            if (free_at := self._lane_free_at(lane, now, remote_max)) > now:
                 return free_at
             if (key := lane.keys.get(lane.turns.popitem(last=False)[0])) is None or key.first is None:
                 continue
@@ -341,14 +352,15 @@ class Admission:
             self._offer(lane, key)
         return lane.due[0][0] if lane.due else math.inf
 
-    def _lane_free_at(self, lane: _Lane, now: float) -> float:
+    def _lane_free_at(self, lane: _Lane, now: float, remote_max: int) -> float:
         # A paused service refuses every attempt. A few messages try all the same, so that their senders see the error.
         # The messages and timers of its own agents do not pass the service, so they must wait here.
         is_paused = lane.service and lane.service.is_paused
         if is_paused and (lane.has_own or lane.limits != _UNLIMITED or lane.waiting > STARTING_MAX):
             return math.inf
-        starting_max = ATTENDED_STARTING_MAX if now < self._way_at + ATTENDED_S else STARTING_MAX
-        while len(lane.starting) >= starting_max:
+        is_attended = now < self._way_at + ATTENDED_S
+        starting_max = ATTENDED_STARTING_MAX if is_attended else STARTING_MAX
+        while len(lane.starting) >= starting_max and (is_attended or lane.reserved >= remote_max):
             id, given_at = next(iter(lane.starting.items()))
             if abs(now - given_at) < STARTING_S:  # The ticket may be newer than `now`, or the clock set back.
                 return given_at + STARTING_S

@@ -10,7 +10,15 @@ from simulation.clock import VirtualLoop
 
 from aip.errors import AgentFailed, PlatformUnavailable
 from aip.messaging import Delivery, Message, Messages, views
-from aip.messaging.admission import ATTENDED_STARTING_MAX, RUNNING_MAX, STARTING_MAX, WAY_S, Admission, key_of
+from aip.messaging.admission import (
+    ATTENDED_STARTING_MAX,
+    REMOTE_CELLS_MAX,
+    RUNNING_MAX,
+    STARTING_MAX,
+    WAY_S,
+    Admission,
+    key_of,
+)
 from aip.messaging.failures import STALLED_AFTER_S
 from aip.messaging.start_times import StartTimes, start_record
 from aip.messaging.states import ENDED
@@ -273,10 +281,34 @@ def test_a_clock_that_moves_between_two_tickets_does_not_open_the_window(count):
     run(main())
 
 
-@pytest.mark.parametrize("count", [300, 3_000])
-def test_a_blocked_service_gets_one_window_of_attempts_however_long_it_waits(count):
+@pytest.mark.parametrize(
+    ("cells", "is_attended", "window"),
+    [
+        (0, False, STARTING_MAX),
+        (8, False, 8 * STARTING_MAX),
+        (100, False, REMOTE_CELLS_MAX * STARTING_MAX),
+        (8, True, ATTENDED_STARTING_MAX),
+    ],
+)
+def test_each_cell_on_another_node_gets_a_window_of_attempts(cells, is_attended, window):
+    async def main():
+        shop = Shop(work_s=0.0, wake_s=0.5)
+        shop.admission.remote_cells = lambda recipient: cells
+        if is_attended:
+            shop.admission.make_way()
+        shop.send("a", 2_000)
+        await asyncio.sleep(0.4)
+        assert sum(progress.state == "working" for _, progress in shop.messages.listed()) == window
+        await shop.drained()
+
+    run(main())
+
+
+@pytest.mark.parametrize(("count", "cells"), [(300, 0), (3_000, 8)])
+def test_a_blocked_service_gets_one_window_of_attempts_however_long_it_waits(count, cells):
     async def main():
         shop = Shop(work_s=0.0)
+        shop.admission.remote_cells = lambda recipient: cells
         until = shop.loop.time() + 600
         shop.wake_s = lambda: max(0.0, until - shop.loop.time())
         shop.admission.is_blocked = lambda service, kind: kind == "shop.mailer@" and shop.loop.time() < until
