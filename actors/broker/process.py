@@ -173,6 +173,7 @@ class Broker(Process):
                 if project.notifying.done():
                     project.notifying = self.task(project.notifications.run())
                 project.updates.forget_unwatched()
+                project.copied = {id: ids for id, ids in project.copied.items() if id in project.messages}
             self.task(self._take_resolved())
             if any(project.messages.has_sleepers() for project in self.store.projects.values()):
                 self.task(self._stay())
@@ -290,7 +291,7 @@ class Broker(Process):
             except AIPError:
                 self.store.project(message.tenant).admission.started(message.id, counts=False)
                 raise
-            if message.run:
+            if message.run and message.budget.startswith(f"{message.run}/"):
                 await asyncio.to_thread(check_payer, self.site.home, message)
             project, payload = self.store.project(message.tenant), message.payload
             is_turn, chat = message.id in project.messages.chats, message.chat
@@ -388,13 +389,16 @@ class Broker(Process):
         """Send a copy of a message to each subscriber of its topic.
 
         Return an encoded list with each subscriber's address, and its copy's id or the error. Each copy has an idempotency key,
-        so a retry sends no duplicates.
+        so a retry sends no duplicates. A project that lacks room forgets ended copies with their keys, so the broker also
+        remembers which copies it has made.
         """
-        topics = self.store.project(message.tenant).messages.topics
-        subscribers = topics.recipients(message.recipient, self.store.guard.placement.addresses.public)
-        await self.store.types.read(subscriber.to for subscriber in subscribers)
+        project, public = self.store.project(message.tenant), self.store.guard.placement.addresses.public
+        subscribers = project.messages.topics.recipients(message.recipient, public)
+        copied = project.copied.setdefault(message.id, {})
+        unserved = [subscriber for subscriber in subscribers if subscriber.to not in copied]
+        await self.store.types.read(subscriber.to for subscriber in unserved)
         copies: list[Message | AIPError] = []
-        for subscriber in subscribers:
+        for subscriber in unserved:
             copy = authority.message(
                 message.sender,
                 subscriber.to,
@@ -409,16 +413,22 @@ class Broker(Process):
             if message.planned and isinstance(checked, Message):
                 checked = msgspec.structs.replace(checked, scheduled_at=message.planned)
             copies.append(checked)
-        answer, left = list[dict[str, str]](), None
-        for subscriber, result in zip(subscribers, await self.store.keep(copies), strict=True):
+        errors, left = dict[str, str](), None
+        for subscriber, result in zip(unserved, await self.store.keep(copies), strict=True):
             if isinstance(result, str):
-                answer.append({"to": subscriber.to, "message": result})
+                copied[subscriber.to] = result
             else:
-                answer.append({"to": subscriber.to, "error": result.message})
+                errors[subscriber.to] = result.message
                 left = result if result.retryable else left
         if left is not None:
             raise left
-        return codec.encode(answer)
+        project.copied.pop(message.id, None)
+        return codec.encode(
+            [
+                {"to": to, "message": copied[to]} if to in copied else {"to": to, "error": errors[to]}
+                for to in (subscriber.to for subscriber in subscribers)
+            ]
+        )
 
 
 def _as_sent_by(client: str, message: Message, payload: bytes, approved: Sequence[Grant]) -> Grants:
@@ -439,7 +449,7 @@ def _as_sent_by(client: str, message: Message, payload: bytes, approved: Sequenc
 def check_payer(home: Home, message: Message) -> None:
     """Raise `BudgetExceeded` if the run that pays for a message has ended."""
     run = message.run
-    if message.budget.startswith(f"{run}/") and has_ended(home, run):
+    if has_ended(home, run):
         raise BudgetExceeded(
             f"run {run} has ended, and with it the budget that pays for this message",
             hint="`aip messages retry` sends it at your own expense",

@@ -60,6 +60,8 @@ class ProjectMessages:
         self.messages = Messages()
         self.waits = WaitIndex(self.messages)
         self.event_queues: set[str] = set()  # The event queues to check for waiting messages and runs.
+        # For each message to a topic that is partly published, the id of each subscriber's copy.
+        self.copied: dict[str, dict[str, str]] = {}
         self.waits.on_event_wait, self._has_event_news = self.look_at, has_event_news
         self.updates = Updates(self.messages, broker.clock)
         # Set at the next change, if any request is waiting for one.

@@ -14,7 +14,7 @@ from ..errors import UsageError
 from ..runtime.journal.records import Record
 from .addresses import unversioned
 
-SUBSCRIPTIONS_MAX = 1_000  # The maximum number of subscribers per topic. Each gets a copy of every message.
+SUBSCRIPTIONS_MAX = 10_000  # The maximum number of subscribers per topic. Each gets a copy of every message.
 TOPICS_MAX = 10_000  # The maximum number of topics with subscribers in one project.
 
 Written = tuple[int, bytes]
@@ -39,6 +39,9 @@ class Topics:
 
     def __init__(self) -> None:
         self._by_topic: dict[str, dict[str, Subscription]] = {}
+        # For each topic, the addresses under which each subscriber has subscribed. It is built on demand with `_public`.
+        self._addresses: dict[str, dict[str, list[str]]] = {}
+        self._public: Public = str
 
     def of(self, topic: str) -> list[Subscription]:
         return list(self._by_topic.get(topic, {}).values())
@@ -69,8 +72,18 @@ class Topics:
         return [(UNSUBSCRIBED, _encode((topic, entry.to))) for entry in self.of_subscriber(topic, to, public)]
 
     def of_subscriber(self, topic: str, to: str, public: Public = str) -> list[Subscription]:
-        meant = unversioned(public(to))
-        return [entry for entry in self.of(topic) if unversioned(public(entry.to)) == meant]
+        if (subscribers := self._by_topic.get(topic)) is None:
+            return []
+        if public != self._public:
+            self._addresses, self._public = {}, public
+        if topic not in self._addresses:
+            self._addresses[topic] = {}
+            for entry in subscribers.values():
+                self._addresses_of(topic, entry.to).append(entry.to)
+        return [subscribers[address] for address in self._addresses[topic].get(unversioned(public(to)), ())]
+
+    def _addresses_of(self, topic: str, to: str) -> list[str]:
+        return self._addresses[topic].setdefault(unversioned(self._public(to)), [])
 
     def apply(self, record: Record) -> None:
         if record.kind == SUBSCRIBED:
@@ -78,8 +91,16 @@ class Topics:
         elif record.kind == UNSUBSCRIBED:
             topic, to = _names.decode(record.payload)
             del self._by_topic[topic][to]
+            if topic in self._addresses:
+                (addresses := self._addresses_of(topic, to)).remove(to)
+                if not addresses:
+                    del self._addresses[topic][unversioned(self._public(to))]
             if not self._by_topic[topic]:
                 del self._by_topic[topic]
+                self._addresses.pop(topic, None)
 
     def add(self, subscription: Subscription) -> None:
-        self._by_topic.setdefault(subscription.topic, {})[subscription.to] = subscription
+        topic, to = subscription.topic, subscription.to
+        if topic in self._addresses and to not in self._by_topic[topic]:
+            self._addresses_of(topic, to).append(to)
+        self._by_topic.setdefault(topic, {})[to] = subscription

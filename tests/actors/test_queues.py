@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -51,6 +52,27 @@ async def test_each_subscriber_of_a_topic_gets_a_message_of_its_own(
         assert len(await sender.ask("messages")) == 4
         await sender.ask("unsubscribe", topic="topic/news", to=ECHO)
         assert len(await sender.ask("subscriptions", topic="topic/news")) == 2
+
+
+async def test_copies_that_do_not_fit_into_the_project_together_are_each_made_once(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Q9. Later copies take the room of those that have ended, whose idempotency keys are then forgotten."""
+    monkeypatch.setattr("aip.messaging.messages.SIZE_BYTES_MAX", 45_000)
+    monkeypatch.setattr("aip.messaging.messages.RETRY_AFTER_S", 0.01)
+    monkeypatch.setattr("aip.messaging.retries.BACKOFF", Backoff(initial_s=0.2, max_s=0.2))
+    queues, got = [f"queue/{number}" for number in range(9)], Counter[str]()
+    async with sending(tmp_path, monkeypatch) as sender:
+        for queue in queues:
+            await sender.ask("subscribe", topic="topic/news", to=queue)
+        id = await sender.send("topic/news", "x" * 10_000)
+        while len(got) < len(queues) and max(got.values(), default=1) == 1:
+            for queue in queues:
+                for taken in await sender.ask("take", queue=queue):
+                    got[queue] += 1
+                    await sender.ask("settle", id=taken["message"], lease=taken["lease"])
+        assert got == Counter(queues)
+        assert [copy["to"] for copy in (await sender.until(id, "done"))["answer"]] == queues
 
 
 async def test_consumers_wait_for_messages_and_their_leases_outlive_the_broker(

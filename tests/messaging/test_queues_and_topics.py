@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from collections import Counter
+from unittest.mock import Mock
 
 import pytest
 
@@ -170,3 +171,27 @@ def test_released_events_return_to_their_places_also_after_a_restart() -> None:
         assert (messages.claims, messages.waiting()) == ({(queue, "wait of m-a"): "m-a"}, {queue: 3})
     desk.write(*desk.messages.outdated(KEPT_S + 10))
     assert sorted(desk.messages.dead_letters) == ["m-b", "m-c", "m-d"]
+
+
+def test_a_subscription_does_not_look_at_the_other_subscribers() -> None:
+    known, public = Topics(), Mock(side_effect=str)
+    for number in range(10_000):
+        for kind, payload in known.subscribe(Subscription("topic/news", f"a/{number}"), public):
+            known.apply(Record(0, 0, kind, payload))
+        assert public.call_count <= 4 * (number + 1)
+    assert len(known.recipients("topic/news")) == 10_000
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_a_subscriber_is_found_under_all_its_addresses_while_services_change(seed: int) -> None:
+    known, rng, public = Topics(), random.Random(seed), str
+    for _ in range(300):
+        topic, to = rng.choice(["topic/a", "topic/b"]), f"{rng.choice('ab')}/{rng.choice('xX')}"
+        if rng.random() < 0.2:
+            public = rng.choice([str, str.lower])
+        alike = [entry for entry in known.of(topic) if public(entry.to) == public(to)]
+        assert known.of_subscriber(topic, to, public) == alike
+        wanted = Subscription(topic, to, rng.choice(["", "hear"]))
+        is_ending = rng.random() < 0.4
+        for written in known.unsubscribe(topic, to, public) if is_ending else known.subscribe(wanted, public):
+            known.apply(Record(0, 0, *written))
