@@ -106,6 +106,7 @@ class BreakerConfig:
         "refused",
         "user",
         "undelivered.cancelled",
+        "undelivered.upgraded",  # The caller follows the agent to its new address.
         "effect",
         "state",
         "model.rate_limited",

@@ -24,6 +24,7 @@ from aip.errors import (
     PlanInvalid,
     PlatformUnavailable,
     UnknownCapability,
+    Upgraded,
 )
 from aip.orchestration.breaker import BreakerCheck, BreakerConfig, Breakers, BreakerState, Judgement
 from aip.runtime.envelope import Envelope, Kind
@@ -60,6 +61,7 @@ def elsewhere(error: AIPError) -> AgentFailed:
         (MailboxFull("full"), Judgement.FAILURE),
         (PlatformUnavailable("no platform"), Judgement.FAILURE),
         (Cancelled("the caller left"), Judgement.IGNORED),
+        (Upgraded("it has another address"), Judgement.IGNORED),
         (Denied("policy"), Judgement.IGNORED),
         (Killed("fence"), Judgement.IGNORED),
         (CircuitOpen("further down"), Judgement.IGNORED),
