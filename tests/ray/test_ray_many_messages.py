@@ -18,10 +18,12 @@ from aip.actors.launch.ray_head import LaunchOptions
 from aip.client import Platform, connect
 from aip.storage.settings import Home
 
-pytestmark = [pytest.mark.ray, pytest.mark.apart, pytest.mark.slow]
-
 WITHIN_S = 900.0
+
+pytestmark = [pytest.mark.ray, pytest.mark.apart, pytest.mark.slow, pytest.mark.timeout(2 * WITHIN_S)]
+
 AGENTS = '''
+import asyncio
 import os
 from contextlib import suppress
 from dataclasses import dataclass
@@ -78,11 +80,20 @@ class Truck(aip.Agent):
     async def drive(self, ctx: aip.Context) -> int:
         return await ctx.update(add_trip)
 
+    @aip.capability
+    async def crawl(self, ctx: aip.Context) -> int:
+        await asyncio.sleep(2)  # Its callers look for a deadlock meanwhile.
+        return await ctx.update(add_trip)
+
+
+class Van(Truck):
+    """No service has this class."""
+
 
 class Depot(aip.Agent):
     @aip.capability
-    async def send_out(self, key: str, ctx: aip.Context) -> int:
-        return await ctx.call(f"truck/{key}", "drive")
+    async def send_out(self, to: str, how: str, ctx: aip.Context) -> int:
+        return await ctx.call(to, how)
 '''
 SERVICE = """
 apiVersion: aip/v2
@@ -96,17 +107,19 @@ apiVersion: aip/v2
 kind: Plan
 metadata: {name: tours}
 inputs:
-  keys: {type: array}
+  vehicles: {type: array}
+  how: {type: string}
 agents:
   depot: {use: "hauliers:Depot", replicas: 64}
   truck: {use: "hauliers:Truck"}
+  van: {use: "hauliers:Van"}
 tasks:
   tour:
-    for_each: "${{ inputs.keys }}"
+    for_each: "${{ inputs.vehicles }}"
     agent: depot
     capability: send_out
     retry: {attempts: 1}
-    with: {key: "${{ item }}"}
+    with: {to: "${{ item }}", how: "${{ inputs.how }}"}
 outputs:
   trips: "${{ tasks.tour.outputs }}"
 """
@@ -115,6 +128,7 @@ outputs:
 @dataclass
 class Cluster:
     platform: Platform
+    home: Home
     folder: Path
     counted: Path
 
@@ -123,6 +137,10 @@ class Cluster:
             {"target": f"haulage.truck/{key}", "message": message, "capability": capability} for key in keys
         )
         assert [id for id in ids if not isinstance(id, str)] == []
+
+    def tour(self, vehicles: list[str], how: str) -> list[int]:
+        run = self.platform.submit(self.folder / "tours.yaml", {"vehicles": vehicles, "how": how})
+        return self.platform.result(run)["trips"]
 
     def reports(self, path: Path, count: int) -> Counter[str]:
         """Wait until `count` trucks have reported and no message is open, and return how often each has reported."""
@@ -148,7 +166,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         try:
             with connect(home, start=True, options=LaunchOptions(nodes=2), idle_stop_s=0) as platform:
                 platform.submit(folder / "service.yaml", {})
-                yield Cluster(platform, folder, counted)
+                yield Cluster(platform, home, folder, counted)
         finally:
             launcher.stop(home)
 
@@ -172,9 +190,7 @@ def test_each_of_many_agents_does_its_work_once(cluster: Cluster, tmp_path: Path
     count, platform, path = 10_000 if thorough else 300, cluster.platform, tmp_path / "reports"
     keys = [f"{shape}-{number}" for number in range(count)]
     if shape == "for_each":
-        # These trucks are twins of the service's, so each call is also sent on to another address.
-        run = platform.submit(cluster.folder / "tours.yaml", {"keys": keys})
-        assert platform.result(run)["trips"] == [1] * count
+        assert cluster.tour([f"van/{key}" for key in keys], "drive") == [1] * count
         return
     if shape == "topic":
         for key in keys:
@@ -183,3 +199,10 @@ def test_each_of_many_agents_does_its_work_once(cluster: Cluster, tmp_path: Path
     else:
         cluster.send_each(keys, "remind", path=str(path), at=time.time() + count / 150)
     assert cluster.reports(path, count) == Counter(keys)
+
+
+def test_a_for_each_reaches_the_agents_of_a_service_without_a_refusal(cluster: Cluster):
+    """The plan's trucks are twins of the service's, so each call is sent on to another address."""
+    assert cluster.tour([f"truck/twin-{number}" for number in range(128)], "crawl") == [1] * 128
+    log = b"".join(path.read_bytes() for path in (cluster.home.root / "audit").rglob("*") if path.is_file())
+    assert (b'"agent.started"' in log, b'"border.refused"' in log) == (True, False)

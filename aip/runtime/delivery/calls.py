@@ -292,7 +292,8 @@ class OpenCalls:
         new = [*takewhile(lambda call: not call.is_indexed, reversed(self._calls.values()))]
         for call in reversed(new):
             call.is_indexed, envelope = True, call.envelope
-            if envelope.chain:
+            # A service forwards calls as its run, which no agent calls, and whose probes a cell would refuse.
+            if envelope.chain and not envelope.sender.startswith("run/"):
                 self._by_sender.setdefault(envelope.sender, {})[envelope.id] = None
                 heappush(self._probes, (call.started_at + PROBE_AFTER_S, envelope.id, envelope.sender))
 
