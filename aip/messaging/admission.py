@@ -16,7 +16,7 @@ third row is flow control: a backlog is fed to the agents as fast as they take i
 ticket times out while its whole service waits for a process, for slots or for the end of a kill order.
 
 A cell on another node needs several Ray calls for an attempt, and only attempts that arrive together share these. So the third
-row does not apply while fewer than `STARTING_MAX` attempts for each such cell of the lane have yet to start.
+row does not apply while fewer than `STARTING_PER_CELL` attempts for each such cell of the lane have yet to start.
 
 The fourth row bounds the memory of a backlog, but must not block messages that wait for each other. So a full lane in which no
 attempt ends gets `RUNNING_STEP` further places, as often as necessary. It keeps them until it runs less than `RUNNING_MAX` again.
@@ -63,7 +63,7 @@ RUNNING_MAX = (
 RUNNING_STEP, STUCK_S = 1_000, 10.0
 STARTING_MAX = 64
 # Further cells add no attempts, since these already keep the broker and the shard busy.
-REMOTE_CELLS_MAX = 16
+STARTING_PER_CELL, REMOTE_CELLS_MAX = 128, 8
 # An attempt that has not started after this time waits for a process or in a mailbox, and so causes no load.
 STARTING_S = 1.0
 # A person's request has to pass the attempts that are on their way. So for `ATTENDED_S` after one, there are fewer of them.
@@ -329,7 +329,7 @@ class Admission:
         """Give tickets while the lane has room. Return the time at which it may have room again without any news."""
         while lane.due and lane.due[0][0] <= now:
             lane.turns[heapq.heappop(lane.due)[1]] = None
-        remote_max = STARTING_MAX * min(self.remote_cells(lane.recipient), REMOTE_CELLS_MAX)
+        remote_max = STARTING_PER_CELL * min(self.remote_cells(lane.recipient), REMOTE_CELLS_MAX)
         if remote_max and lane.service and self.is_blocked(lane.service, lane.name):
             remote_max = 0
         while lane.turns:

@@ -15,6 +15,7 @@ from aip.messaging.admission import (
     REMOTE_CELLS_MAX,
     RUNNING_MAX,
     STARTING_MAX,
+    STARTING_PER_CELL,
     WAY_S,
     Admission,
     key_of,
@@ -285,8 +286,8 @@ def test_a_clock_that_moves_between_two_tickets_does_not_open_the_window(count):
     ("cells", "is_attended", "window"),
     [
         (0, False, STARTING_MAX),
-        (8, False, 8 * STARTING_MAX),
-        (100, False, REMOTE_CELLS_MAX * STARTING_MAX),
+        (3, False, 3 * STARTING_PER_CELL),
+        (100, False, REMOTE_CELLS_MAX * STARTING_PER_CELL),
         (8, True, ATTENDED_STARTING_MAX),
     ],
 )
