@@ -55,6 +55,12 @@ async def test_first_calls_share_their_ray_calls_and_syncs(trucks, tmp_path, mon
             class serve_encoded:
                 remote = staticmethod(lambda request: asyncio.ensure_future(shard.serve_encoded(request)))
 
+            class serve_batch:
+                @staticmethod
+                async def remote(request):
+                    async for item in shard.serve_batch(request):
+                        yield asyncio.sleep(0, item)
+
             _get_local_state = staticmethod(lambda: peers.RAY_ALIVE)
 
         monkeypatch.setitem(peers._handles, ShardClient.process, Handle)
