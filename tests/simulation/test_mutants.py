@@ -41,7 +41,7 @@ ROWS_OF: dict[mutants.Mutant, set[str]] = {
 # Where to look first: the seed that noticed when all were last searched in order. Any other of them does as well.
 LAST_NOTICED_AT: dict[mutants.Mutant, int] = {
     mutants.a_frame_is_taken_twice: 2,
-    mutants.a_mailbox_takes_what_comes_late: 40,
+    mutants.a_mailbox_takes_what_comes_late: 4367,
     mutants.a_hand_over_drops_the_mail: 74,
     mutants.an_activation_starts_without_its_state: 3,
     mutants.a_fenced_incarnation_still_counts: 221,
