@@ -25,7 +25,8 @@ from .stage import Stage
 CONTROL_NODE = "node-0"
 READ_EVERY_S, NAME_EVERY_S, IDLE_S = 0.1, 4.0, 2.0
 # A platform has finished the work that follows a load when it uses less than this share of a core for a second.
-QUIET_CORES, QUIET_WITHIN_S = 0.25, 30
+# The bound must lie well above the idle use of several nodes.
+QUIET_CORES, QUIET_WITHIN_S = 0.5, 30
 
 
 class Name(NamedTuple):
