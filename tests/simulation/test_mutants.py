@@ -44,7 +44,7 @@ LAST_NOTICED_AT: dict[mutants.Mutant, int] = {
     mutants.a_mailbox_takes_what_comes_late: 4367,
     mutants.a_hand_over_drops_the_mail: 74,
     mutants.an_activation_starts_without_its_state: 3,
-    mutants.a_fenced_incarnation_still_counts: 221,
+    mutants.a_fenced_incarnation_still_counts: 425,
     mutants.an_order_is_looked_at_by_the_sender_only: 53,
     mutants.an_order_is_never_read_again: 11,
     mutants.a_lost_frame_is_nobodys_business: 2,
