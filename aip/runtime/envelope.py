@@ -108,6 +108,9 @@ class Waited(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="D"):
     deadline: float
     since: float
     until: float
+    behind: tuple[
+        str, ...
+    ] = ()  # The queue in which it waits, and those for which the turn ahead of it waits.
 
 
 class Credit(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="W"):

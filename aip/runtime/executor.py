@@ -262,7 +262,8 @@ class Threads:
                 try:
                     await places.acquire()
                 finally:
-                    self._waits.pop(patience, None)
+                    if self._waits.pop(patience, None) and turn is not None:
+                        turn.behind = ()
         except TimeoutError:
             raise DeadlineExceeded(
                 f"all {self._limit} threads for blocking code were busy during the whole wait, with {_named(self._at_work)}",

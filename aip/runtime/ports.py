@@ -167,6 +167,7 @@ class RunningTurn(Protocol):
     task: asyncio.Task[Any] | None
     stopped: AIPError | None
     waited_until: float  # The end of the latest wait that has stopped the deadline, or else the turn's start.
+    behind: tuple[str, ...]  # The queues of that wait (`Waited`).
 
     def remaining_s(self) -> float: ...
     def stop(self, error: AIPError) -> None: ...

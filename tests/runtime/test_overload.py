@@ -47,6 +47,16 @@ class Truck(aip.Agent):
         time.sleep(seconds)
         return 1
 
+    @aip.capability(effect=True)
+    def pay(self, seconds: float) -> int:
+        return self.load(seconds)
+
+    @aip.capability(durable=True)
+    async def order(self, seconds: float, ctx: aip.Context) -> int:
+        await ctx.step("look", time.sleep, seconds / 2)
+        await ctx.effect("order", time.sleep, seconds / 2)
+        return 1
+
 
 class Depot(aip.Agent):
     @aip.capability
@@ -81,6 +91,28 @@ class Office(aip.Agent):
     async def ask(self, work: str, given: dict, ctx: aip.Context) -> object:
         """Call a depot under the default deadline, which a client's call does not have."""
         return await ctx.call("depot/a", work, given)
+
+
+class Switchboard(aip.Agent):
+    reentrant = True
+
+    @aip.capability
+    async def connect(self, to: str, ctx: aip.Context) -> None:
+        await ctx.call(to, "ring", {"other": to})
+
+
+class Caller(aip.Agent):
+    @aip.capability
+    async def ring(self, other: str, ctx: aip.Context) -> None:
+        await asyncio.sleep(1)
+        await ctx.call(f"switchboard/{other.partition('/')[2]}", "connect", {"to": other})
+
+    @aip.capability
+    async def start(self, count: int, ctx: aip.Context) -> list[str]:
+        calls = (
+            ctx.call(f"caller/{n}", "ring", {"other": f"caller/{(n + 1) % count}"}) for n in range(count)
+        )
+        return [end.code for end in await asyncio.gather(*calls, return_exceptions=True)]
 
 
 class Opening(aip.Agent):
@@ -183,11 +215,11 @@ def test_a_written_limit_passes_in_a_queue_and_opens_no_circuit(queue, cells, li
     virtual(story())
 
 
-@pytest.mark.parametrize("cells", [1, 3])
-async def test_time_in_the_queue_for_a_thread_does_not_use_up_a_default_deadline(cells):
+@pytest.mark.parametrize(("work", "cells"), [("load", 3), ("pay", 1), ("order", 1)])
+async def test_time_in_the_queue_for_a_thread_does_not_use_up_a_default_deadline(work, cells):
     async with Fleet(cells, LIMITS.but(threads_max=1, call_timeout_s=3.0)) as fleet:
         trucks = [str(number) for number in range(40 * cells)]
-        assert await fleet.ask("dispatch", trucks=trucks, seconds=0.1, work="load") == [1] * len(trucks)
+        assert await fleet.ask("dispatch", trucks=trucks, seconds=0.1, work=work) == [1] * len(trucks)
 
 
 def test_an_agent_that_hangs_still_fails_its_calls_and_opens_its_circuit(virtual):
@@ -211,6 +243,16 @@ def test_a_full_queue_holds_the_sender_of_tells_back_and_loses_none(cells, virtu
         async with Fleet(cells) as fleet:
             assert await fleet.ask("notify", count=500, seconds=1) == 501
             assert not fleet.p.audit.of("tell.failed")
+
+    virtual(story())
+
+
+@pytest.mark.parametrize("cells", [1, 3])
+@pytest.mark.parametrize("count", [2, 100])
+def test_a_deadlock_that_no_probe_finds_ends_at_its_deadline(count, cells, virtual):
+    async def story():
+        async with aip.testing.platform(Caller, Switchboard, cells=cells) as p:
+            assert DeadlineExceeded.code in await p.call("caller/first", "start", count=count, timeout_s=180)
 
     virtual(story())
 

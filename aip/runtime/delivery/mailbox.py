@@ -34,11 +34,12 @@ class Mailbox:
     def __len__(self) -> int:
         return len(self.queue)
 
-    def put(self, envelope: Envelope) -> Delivery:
+    def put(self, envelope: Envelope, is_forced: bool = False) -> Delivery:
+        """Append a message. One that `is_forced` comes from another mailbox, and gets a place even in a full one."""
         sender = envelope.sender
         if is_late(envelope, self.seen):
             return Delivery.LATE
-        if len(self.queue) >= self._size_max:
+        if len(self.queue) >= self._size_max and not is_forced:
             return Delivery.FULL
         self.queue.append(envelope)
         if envelope.sequence == PASSED_ON:

@@ -531,7 +531,7 @@ class Cell:
                 if (call := self._call_at(source, item.id)) is not None:
                     call.has_waited = True
                     call.envelope = postponed(call.envelope, item.deadline - call.envelope.deadline)
-                    self.postpone(call.envelope.causation, item.since, item.until)
+                    self.postpone(call.envelope.causation, item.since, item.until, item.behind)
             case Credit():
                 self.host.credit(item.id, item.number)
             case Cancel():
@@ -603,7 +603,7 @@ class Cell:
         self.router.moved()
         self.host.moved(gone)
 
-    def postpone(self, message: str, since: float, until: float) -> None:
+    def postpone(self, message: str, since: float, until: float, behind: tuple[str, ...] = ()) -> None:
         """Extend default deadlines by the time that a turn has waited for a queue or a model vendor (D1′).
 
         `message` is the id of the turn's message, and the wait lasted from `since` to `until`. The extension applies to the
@@ -613,14 +613,17 @@ class Cell:
         # Overlapping waits count only once.
         if turn is None or (by_s := until - max(since, turn.waited_until)) <= 0:
             return
-        turn.waited_until = until
+        turn.waited_until, turn.behind = until, behind
+        before = turn.envelope.deadline
         envelope = turn.envelope = postponed(turn.envelope, by_s)
-        if envelope.deadline:
-            self.router.send(envelope.origin, Waited(envelope.id, envelope.deadline, since, until))
-        if (limit := turn.time_limit) is not None and not limit.expired():
-            limit.reschedule((limit.when() or 0.0) + by_s)
+        if before:
+            by_s = envelope.deadline - before
+            self.router.send(envelope.origin, Waited(envelope.id, envelope.deadline, since, until, behind))
+        for limit in turn.time_limits:
+            if not limit.expired():
+                limit.reschedule((limit.when() or 0.0) + by_s)
         if turn.reported is not turn.envelope:  # The agent has called itself, so extend the calling turn too.
-            self.postpone(turn.envelope.causation, since, until)
+            self.postpone(turn.envelope.causation, since, until, behind)
 
     def in_queue(self, message: str) -> AbstractContextManager[None]:
         """Stop the default deadline of the turn that handles `message` during the enclosed wait."""

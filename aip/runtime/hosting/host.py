@@ -599,10 +599,11 @@ class Host:
         self.turns[turn.envelope.id] = turn
         self._cell.ticker.wake()
         try:
-            async with asyncio.timeout(self._cell.limits.call_timeout_s) as turn.time_limit:
+            async with asyncio.timeout(self._cell.limits.call_timeout_s) as limit:
                 # Set `CURRENT` inside the timeout block. Otherwise the timer would capture the turn, and keep the agent in
                 # memory.
                 CURRENT.set(turn)
+                turn.time_limits = (limit,)
                 if written_by:
                     version = written_by.partition("@")[2]
                     turn.restored = await instance.on_upgrade(turn.restored, version)
@@ -614,7 +615,7 @@ class Host:
             raise turn.stopped from None
         finally:
             self.turns.pop(turn.envelope.id, None)
-            turn.time_limit = None
+            turn.time_limits = ()
             await turn.uncancel()
 
     def _check_intensity(self, address: str) -> None:
@@ -740,8 +741,8 @@ class Host:
     def handed_over(self, given: HandOver) -> None:
         """Receive an agent's queued messages from the cell that hosted it before.
 
-        The messages go into the agent's mailbox in two cases: this cell requested them, or the agent takes no turns here.
-        Otherwise they are routed again.
+        The messages go into the agent's mailbox if this cell requested them, or if one of the two cells has not started the
+        agent. Otherwise they are routed again.
         """
         if self.claims.answered(given):
             return
@@ -762,8 +763,15 @@ class Host:
         ours = given.mail and self._cell.locator.locate(given.agent) == self._cell.name and not self.closing
         if activation is None and ours and kind is not None:
             activation = self._add(given.agent, kind, given.mail[0])
-        # An agent that is stopping begins no turn, so the mail still gets its place ahead of later messages.
-        if activation is None or (activation.incarnation and activation.state is not State.STOPPING):
+        if activation is not None and activation.incarnation > given.incarnation == 0:
+            # The other cell was still waiting for the agent, so its mail is newer than the mail here.
+            for envelope in given.mail:
+                if activation.mailbox.put(envelope, is_forced=True) is Delivery.LATE:
+                    self._router.refuse_late(envelope)
+            self.queue_time.watch(given.agent)
+            self._serve_soon(activation)
+            return
+        if activation is None or activation.incarnation:
             if activation is None and given.seen and not given.mail:
                 heard = self._heard.setdefault(given.agent, {})
                 heard |= {sender: max(last, heard.get(sender, last)) for sender, last in given.seen.items()}
@@ -833,6 +841,10 @@ class Host:
             _, running = await asyncio.wait(running, timeout=HAND_OVER_WAIT_S)
             if self.closing:  # The process ends anyway (`stop_all`).
                 break
+        if is_move and activation.state is State.STOPPING and self._has_moved_back(activation):
+            activation.state = State.ACTIVE
+            self._serve_soon(activation)
+            return
         instance = activation.instance
         assert instance is not None
         turn = CellTurn(cell, activation, _lifecycle_message(activation, cell.name, None))
@@ -856,6 +868,11 @@ class Host:
             return  # The agent was fenced in the meantime.
         self._remove(activation)
         self._send_mail_on(activation)
+
+    def _has_moved_back(self, activation: Activation) -> bool:
+        locator = self._cell.locator
+        is_owned = locator.locate(activation.address) == self._cell.name
+        return is_owned and not (self.closing or locator.addresses.forwarded(activation.address, ""))
 
     async def stop_all(self) -> None:
         self.closing = self.claims.is_closing = True

@@ -6,7 +6,8 @@ So a call that does not wait costs nothing. The caller learns the new deadline f
 and does not count a timeout against the recipient's circuit. A written time limit gets that notice too, but does not move.
 
 A wait must be able to end. So the deadline runs while a kill order holds the call back, while the agent has no cell, and behind
-a turn without a deadline that has run for longer than a call may.
+a turn without a deadline that has run for longer than a call may. It also runs behind a turn that itself waits for the same
+queue, through any number of others. That is a deadlock which no probe finds, such as one through a reentrant agent or a service.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from __future__ import annotations
 from collections import Counter, deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from functools import partial
 
 import msgspec
 
@@ -23,6 +25,7 @@ from ..turns.activation import Activation
 from ..turns.turn import CellPort
 
 LOOKS_PER_TIMEOUT = 8  # The least number of looks within a default deadline.
+BEHIND_MAX = 64  # A longer line of queues, each of which waits for the next, counts as a circle.
 PAUSE_S_MIN = 0.25
 PAUSE_PER_CALL_S = (
     0.0005  # A notice takes about 30 µs, so this keeps notices below a tenth of the loop's time.
@@ -73,29 +76,35 @@ class QueueTime:
         fence, router, pause_s_max, notices = cell.guard.fence, cell.router, self._pause_s_max, 0
         holds = fence.holds()
 
-        def stand_still(envelope: Envelope) -> Envelope:
+        def stand_still(envelope: Envelope, ahead: tuple[str, ...] = ()) -> Envelope:
             nonlocal notices, pause_s_max
             if envelope.deadline and not (holds and fence.waits(envelope, now)):
                 envelope, notices = postponed(envelope, now - since), notices + 1
-                router.send(envelope.origin, Waited(envelope.id, envelope.deadline, since, now))
+                behind = (envelope.recipient, *ahead)
+                router.send(envelope.origin, Waited(envelope.id, envelope.deadline, since, now, behind))
                 if envelope.deadline_max > envelope.deadline > now:
                     pause_s_max = min(pause_s_max, (envelope.deadline - now) / 2)
             return envelope
 
-        def is_stuck(turn: RunningTurn) -> bool:
-            return not turn.envelope.deadline and now - turn.waited_until > cell.limits.call_timeout_s
+        def is_stuck(turn: RunningTurn, queue: str) -> bool:
+            is_endless = not turn.envelope.deadline and now - turn.waited_until > cell.limits.call_timeout_s
+            return is_endless or queue in turn.behind or len(turn.behind) >= BEHIND_MAX
 
         waiting = (agent for agent in map(self._agents.get, self._waiting) if agent and agent.mailbox.queue)
         self._waiting = {agent.address for agent in waiting}
         for agent in [self._agents[address] for address in sorted(self._waiting)]:
-            if agent.reentrant or not any(map(is_stuck, agent.turns)):
-                _replace_each(agent.mailbox.queue, stand_still)
+            ahead = None if agent.reentrant else next(iter(agent.turns), None)
+            if ahead is None or not is_stuck(ahead, agent.address):
+                _replace_each(agent.mailbox.queue, partial(stand_still, ahead=ahead.behind if ahead else ()))
         router.stand_still(stand_still)
         for message in self._held:
             cell.postpone(message, since, now)
         notices += len(self._held)
-        if not (cell.threads and all(map(is_stuck, cell.threads))):
-            notices += cell.threads.stand_still(lambda turn: cell.postpone(turn.envelope.id, since, now))
+        threads = f"the threads of {cell.name}"
+        if not (cell.threads and all(is_stuck(turn, threads) for turn in cell.threads)):
+            notices += cell.threads.stand_still(
+                lambda turn: cell.postpone(turn.envelope.id, since, now, (threads,))
+            )
         self._due_at = now + min(max(PAUSE_S_MIN, notices * PAUSE_PER_CALL_S), pause_s_max)
 
 

@@ -28,7 +28,7 @@ import logging
 import os
 import sys
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -542,12 +542,13 @@ async def _act(
     ADMIT_EFFECT.set(admit)
     try:
         async with asyncio.timeout(min(turn.remaining_s(), 1e9) if timeout_s is None else timeout_s) as time:
-            if inspect.iscoroutinefunction(action):
-                result = action()
-            else:
-                result = await turn.cell.threads.run(CURRENT.get(), blocking, check)
-            with _judged():
-                return await result if inspect.isawaitable(result) else result
+            with turn.moving(time) if timeout_s is None else nullcontext():
+                if inspect.iscoroutinefunction(action):
+                    result = action()
+                else:
+                    result = await turn.cell.threads.run(CURRENT.get(), blocking, check)
+                with _judged():
+                    return await result if inspect.isawaitable(result) else result
     # The action may have turned its cancellation into another error.
     except (Exception, asyncio.CancelledError) as error:
         if not time.expired():

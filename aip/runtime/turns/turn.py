@@ -12,7 +12,7 @@ import contextlib
 import functools
 import hashlib
 import logging
-from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from contextvars import ContextVar
@@ -145,7 +145,7 @@ class CellPort(Protocol):
     async def dispatch_tell(self, envelope: Envelope) -> None: ...
     def dispatch_stream(self, envelope: Envelope) -> AsyncGenerator[bytes, None]: ...
     def note_refusal(self, envelope: Envelope, refusal: AIPError) -> None: ...
-    def postpone(self, message: str, since: float, until: float) -> None: ...
+    def postpone(self, message: str, since: float, until: float, behind: tuple[str, ...] = ()) -> None: ...
     def in_queue(self, message: str) -> AbstractContextManager[None]: ...
     def fence_out(self, activation: Activation, error: AIPError) -> None: ...
 
@@ -160,6 +160,7 @@ class CellTurn:
         "acts",
         "agent",
         "begun",
+        "behind",
         "cell",
         "client_call",
         "credited",
@@ -179,7 +180,7 @@ class CellTurn:
         "started",
         "stopped",
         "task",
-        "time_limit",
+        "time_limits",
         "waited_until",
         "wake",
     )
@@ -199,6 +200,7 @@ class CellTurn:
         self.has_failed = False  # True once a capability that is not durable has ended in an error or a wait.
         self.restored: Any = None
         self.started = self.waited_until = cell.clock()
+        self.behind: tuple[str, ...] = ()
         self.stopped: AIPError | None = None
         self.begun = False
         self.runs_unrecorded = False  # True once the code of a non-durable capability has started.
@@ -206,7 +208,7 @@ class CellTurn:
         self.on_thread: Callable[[], None] | None = (
             None  # Called on the cell's loop when the turn gets a thread.
         )
-        self.time_limit: asyncio.Timeout | None = None  # Takes the place of a deadline in `on_start`.
+        self.time_limits: tuple[asyncio.Timeout, ...] = ()  # The default limits that move with the deadline.
         self.credited = 0
         self.wake: asyncio.Event | None = None
         self.parts: dict[str, None] = {}  # The budget accounts that `ctx.split` created in this turn.
@@ -305,6 +307,16 @@ class CellTurn:
         if not self.envelope.deadline:
             return float("inf")
         return max(0.0, self.envelope.deadline - self.cell.clock())
+
+    @contextlib.contextmanager
+    def moving(self, limit: asyncio.Timeout) -> Iterator[None]:
+        """Let a default time limit stand still while this turn's deadline does (D1′)."""
+        turn = self.whole if isinstance(self, PartTurn) else self
+        turn.time_limits += (limit,)
+        try:
+            yield
+        finally:
+            turn.time_limits = tuple(other for other in turn.time_limits if other is not limit)
 
     def in_queue(self) -> AbstractContextManager[None]:
         return self.cell.in_queue(self.envelope.id)
