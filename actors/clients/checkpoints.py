@@ -92,8 +92,8 @@ class ShardCheckpoints:
     async def count_tries(self, agent: str, incarnation: int, key: str, at_least: int) -> int:
         return (await self._submit(CountTries(agent, incarnation, key, at_least))).count
 
-    async def read_acts(self, agent: str, incarnation: int, key: str) -> list[Act]:
-        return (await self._submit(ReadActs(agent, incarnation, key))).acts
+    async def read_acts(self, agent: str, incarnation: int, key: str, attempt: str = "") -> list[Act]:
+        return (await self._submit(ReadActs(agent, incarnation, key, attempt))).acts
 
     async def add_acts(
         self, agent: str, incarnation: int, to: Attempted, acts: list[Act], syncs: bool

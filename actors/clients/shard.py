@@ -54,6 +54,7 @@ class CountTries(HolderRequest, frozen=True):
 
 class ReadActs(HolderRequest, frozen=True):
     key: str
+    attempt: str = ""
 
 
 class AddActs(HolderRequest, frozen=True):

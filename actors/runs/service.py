@@ -285,7 +285,7 @@ class NoCheckpoints:
     async def count_tries(self, agent: str, incarnation: int, key: str, at_least: int) -> int:
         raise _stateless(agent)
 
-    async def read_acts(self, agent: str, incarnation: int, key: str) -> list[Act]:
+    async def read_acts(self, agent: str, incarnation: int, key: str, attempt: str = "") -> list[Act]:
         raise _stateless(agent)
 
     async def add_acts(

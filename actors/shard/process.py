@@ -187,7 +187,9 @@ class CheckpointShard(Process):
                 records = table.decide_acts(agent, incarnation, request.to, request.acts)
                 syncs = request.syncs or bool(records and self.replicas is not None)
             case ReadActs():
-                answer = HolderAnswer(acts=table.acts(agent, incarnation, request.key))
+                table.check(agent, incarnation)
+                _only(agent, table.holder(agent))  # The read takes the log from other attempts.
+                answer = HolderAnswer(acts=table.acts(agent, incarnation, request.key, request.attempt))
             case CountTries():
                 count, counted = table.decide_count(agent, incarnation, request.key, request.at_least)
                 records, answer, syncs = [counted], HolderAnswer(count), bool(request.at_least)

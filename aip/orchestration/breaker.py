@@ -106,6 +106,7 @@ class BreakerConfig:
         "refused",
         "user",
         "undelivered.cancelled",
+        "undelivered.superseded",  # Another attempt of the caller has taken its work over.
         "undelivered.upgraded",  # The caller follows the agent to its new address.
         "effect",
         "state",

@@ -281,3 +281,9 @@ def redirected(envelope: Envelope, moved: Upgraded | None) -> Envelope:
     if (run := moved.details.get(FOR_TWIN)) and (FOR_TWIN, run) not in labels:
         labels = ((FOR_TWIN, run), *(label for label in labels if label[0] != FOR_TWIN))
     return msgspec.structs.replace(envelope, recipient=moved.details["address"], labels=labels)
+
+
+def postponed(envelope: Envelope, by_s: float) -> Envelope:
+    """Return the message with a later deadline, as far as that may move."""
+    deadline = min(envelope.deadline + by_s, envelope.deadline_max)
+    return msgspec.structs.replace(envelope, deadline=deadline) if deadline > envelope.deadline else envelope

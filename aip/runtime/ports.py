@@ -140,8 +140,8 @@ class Checkpoints(Protocol):
         If the stored count is below `at_least`, first increase it durably to `at_least`.
         """
 
-    async def read_acts(self, agent: str, incarnation: int, key: str) -> list[Act]:
-        """Return the entries of one of the agent's logs of acts."""
+    async def read_acts(self, agent: str, incarnation: int, key: str, attempt: str = "") -> list[Act]:
+        """Return the entries of one of the agent's logs of acts. With an `attempt`, the log takes no new act of any other."""
 
     async def add_acts(
         self, agent: str, incarnation: int, to: Attempted, acts: list[Act], syncs: bool

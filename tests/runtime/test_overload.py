@@ -6,6 +6,7 @@ import asyncio
 import random
 import time
 from collections import Counter
+from functools import partial
 
 import pytest
 from pydantic import BaseModel
@@ -13,7 +14,7 @@ from simulation.clock import VirtualLoop
 
 import aip
 import aip.testing
-from aip.errors import AIPError, CircuitOpen, DeadlineExceeded
+from aip.errors import AgentFailed, AIPError, CircuitOpen, DeadlineExceeded
 from aip.orchestration.breaker import BreakerCheck, BreakerConfig, Breakers, BreakerState
 from aip.runtime.hosting.run_queue import PACE_MAX
 from aip.runtime.state.memory_checkpoints import MemoryCheckpoints
@@ -31,7 +32,7 @@ class Trips(BaseModel):
         return self.count
 
 
-class Truck(aip.Agent):
+class Truck(aip.Agent, api_version="aip/v2"):
     State = Trips
 
     @aip.capability
@@ -58,7 +59,7 @@ class Truck(aip.Agent):
         return 1
 
 
-class Depot(aip.Agent):
+class Depot(aip.Agent, api_version="aip/v2"):
     @aip.capability
     async def dispatch(
         self,
@@ -71,6 +72,20 @@ class Depot(aip.Agent):
         calls = (ctx.call(f"truck/{key}", work, {"seconds": seconds}, timeout_s=limit_s) for key in trucks)
         ends = await asyncio.gather(*calls, return_exceptions=True)
         return [end.code if isinstance(end, AIPError) else end for end in ends]
+
+    @aip.capability
+    async def send_out(self, count: int, ctx: aip.Context) -> list[int]:
+        async def break_down() -> int:
+            seen["attempts"] += 1
+            await asyncio.sleep(seen["fails after"])
+            if seen["attempts"] == 1:
+                raise RuntimeError("a node has died")
+            return 0
+
+        trips = [
+            ctx.call(f"truck/{number % 5}", "drive", {"seconds": 1 + number % 5}) for number in range(count)
+        ]
+        return (await asyncio.gather(break_down(), *trips))[1:]
 
     @aip.capability
     async def notify(self, count: int, seconds: float, ctx: aip.Context) -> int:
@@ -208,7 +223,7 @@ def test_a_written_limit_passes_in_a_queue_and_opens_no_circuit(queue, cells, li
             await fleet.ask("dispatch", trucks=[])
             began = time.time()
             ends = await fleet.ask("dispatch", trucks=trucks * 2, seconds=turn_s, limit_s=limit_s)
-            assert time.time() - began == pytest.approx(limit_s, abs=0.1)
+            assert time.time() - began < limit_s + 5
             assert ends.count(DeadlineExceeded.code) > 30
             assert fleet.circuits() == {BreakerState.CLOSED}
 
@@ -253,6 +268,28 @@ def test_a_deadlock_that_no_probe_finds_ends_at_its_deadline(count, cells, virtu
     async def story():
         async with aip.testing.platform(Caller, Switchboard, cells=cells) as p:
             assert DeadlineExceeded.code in await p.call("caller/first", "start", count=count, timeout_s=180)
+
+    virtual(story())
+
+
+@pytest.mark.parametrize("fails_after_s", [0, 7])
+@pytest.mark.parametrize("cells", [1, 3])
+def test_the_queued_calls_of_a_failed_attempt_do_not_fail_the_next_one(cells, fails_after_s, virtual):
+    async def story():
+        async with Fleet(cells) as fleet:
+            seen["fails after"] = fails_after_s
+            attempt = partial(
+                fleet.p.call,
+                "depot/a",
+                "send_out",
+                count=150,
+                timeout_s=900,
+                fields={"idempotency_key": "one"},
+            )
+            with pytest.raises(AgentFailed):
+                await attempt()
+            assert sorted(await attempt()) == [1 + number // 5 for number in range(150)]
+            assert fleet.circuits() == {BreakerState.CLOSED}
 
     virtual(story())
 

@@ -72,6 +72,7 @@ from ..envelope import (
     Waited,
     decode_frame,
     encode,
+    postponed,
     redirected,
 )
 from ..executor import Tasks, Threads
@@ -96,7 +97,6 @@ from ..turns.caller_log import LogReader, send_to_callers
 from ..turns.services import TurnServices
 from ..turns.turn import CellTurn, Extension
 from .host import Host
-from .queue_time import postponed
 
 if TYPE_CHECKING:
     from ...agent import Context
@@ -287,11 +287,12 @@ class Cell:
         Resending is safe: the old version raises `Upgraded` before doing any work, and the idempotency key stays the same.
         """
         for _ in range(MOVES_MAX):
+            began = self.clock()
             try:
                 return await self.dispatch(envelope, listener, log)
             except Upgraded as moved:
                 envelope = msgspec.structs.replace(
-                    redirected(envelope, moved),
+                    redirected(postponed(envelope, self.clock() - began), moved),
                     id=self.new_id(),
                     sequence=PASSED_ON,
                     idempotency_key=envelope.idempotency_key or envelope.id,
@@ -600,6 +601,8 @@ class Cell:
             for turn in list(self.host.turns.values()):
                 if turn.envelope.origin == cell and self._is_orphaned(turn.envelope):
                     turn.stop(Cancelled("the caller's process ended"))
+        if gone:
+            self.host.cancel_waiting(lambda envelope: envelope.origin in gone and self._is_orphaned(envelope))
         self.router.moved()
         self.host.moved(gone)
 

@@ -437,6 +437,13 @@ class Host:
             # The agent has moved, and its queued messages with it, so forward the cancellation to its new cell.
             self._router.send(owner, Cancel(call_id, recipient, reason))
 
+    def cancel_waiting(self, is_orphaned: Callable[[Envelope], bool]) -> None:
+        """Remove the calls from all mailboxes whose caller's process has ended."""
+        for activation in self.agents.values():
+            for envelope in [*filter(is_orphaned, activation.mailbox.queue)]:
+                activation.mailbox.queue.remove(envelope)
+                self._router.answer(envelope, error=Cancelled("the caller's process ended"))
+
     def enforce(self, now: float, has_new_orders: bool = True) -> None:
         """Stop the running turns that are past their deadline or covered by a kill order, and retry held-back messages."""
         fence = self._cell.guard.fence

@@ -17,9 +17,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 
-import msgspec
-
-from ..envelope import Envelope, Waited
+from ..envelope import Envelope, Waited, postponed
 from ..ports import RunningTurn
 from ..turns.activation import Activation
 from ..turns.turn import CellPort
@@ -111,9 +109,3 @@ class QueueTime:
 def _replace_each(queue: deque[Envelope], change: Callable[[Envelope], Envelope]) -> None:
     for _ in range(len(queue)):
         queue.append(change(queue.popleft()))
-
-
-def postponed(envelope: Envelope, by_s: float) -> Envelope:
-    """Return the message with a later deadline, as far as that may move."""
-    deadline = min(envelope.deadline + by_s, envelope.deadline_max)
-    return msgspec.structs.replace(envelope, deadline=deadline) if deadline > envelope.deadline else envelope

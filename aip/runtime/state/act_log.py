@@ -7,7 +7,8 @@ records of the work's agent, and so follows upgrades, erasure and retention as t
     aip.acts:CAPABILITY:WORK#N    the entries of the full page N
 
 An attempt reads the log once, at its start. A call of an earlier attempt may still be on its way then, and add an entry later.
-So the log refuses a new act of any attempt that has not seen all acts of the others.
+So the log refuses a new act of any attempt that has not seen all acts of the others. If the earlier attempts have
+ended, the new one takes the log over by reading it. It is then their late calls that are refused.
 """
 
 from __future__ import annotations
@@ -57,8 +58,8 @@ def read(find: Find, key: str) -> list[Act]:
     return [act for _, act in _entries(find, key, head)]
 
 
-def added(find: Find, to: Attempted, acts: list[Act]) -> list[tuple[str, bytes]]:
-    """Return the ledger's keys and values that add `acts` to a log. Raises `Superseded`.
+def added(find: Find, to: Attempted, acts: list[Act], reader: str = "") -> list[tuple[str, bytes]]:
+    """Return the ledger's keys and values that add `acts` to a log, which `reader` may have taken over. Raises `Superseded`.
 
     A log does not begin with a success or a wait that has no data, since these matter only after an act.
     """
@@ -70,6 +71,9 @@ def added(find: Find, to: Attempted, acts: list[Act]) -> list[tuple[str, bytes]]
     if head.size_bytes > LOG_BYTES_MAX:
         return []
     if made := [act for act in acts if act.status == "made"]:
+        if reader not in ("", to.attempt):
+            _check_logged(_entries(find, to.key, head), made)
+            return []
         if head.writer != to.attempt and head.count != to.known and _is_behind(find, to, head, made):
             return []
         head.writer = to.attempt
@@ -92,9 +96,14 @@ def _is_behind(find: Find, to: Attempted, head: _Head, made: list[Act]) -> bool:
     calls = {act.id for act in made if act.what.startswith("call ")}
     if {act.id for _, act in unseen} <= own | calls:
         return False
-    if len(calls) == len(made) and calls <= {act.id for _, act in entries if act.status == "made"}:
-        return True
-    raise Superseded("another attempt at this work has acted meanwhile, so this one makes no further act")
+    _check_logged(entries, made)
+    return True
+
+
+def _check_logged(entries: list[tuple[str, Act]], made: list[Act]) -> None:
+    logged = {act.id for _, act in entries if act.status == "made"}
+    if not all(act.what.startswith("call ") and act.id in logged for act in made):
+        raise Superseded("another attempt at this work has acted meanwhile, so this one makes no further act")
 
 
 def _entries(find: Find, key: str, head: _Head) -> list[tuple[str, Act]]:

@@ -44,8 +44,8 @@ class MemoryCheckpoints:
         self._apply(record)
         return count
 
-    async def read_acts(self, agent: str, incarnation: int, key: str) -> list[Act]:
-        return self.table.acts(agent, incarnation, key)
+    async def read_acts(self, agent: str, incarnation: int, key: str, attempt: str = "") -> list[Act]:
+        return self.table.acts(agent, incarnation, key, attempt)
 
     async def add_acts(
         self, agent: str, incarnation: int, to: Attempted, acts: list[Act], syncs: bool

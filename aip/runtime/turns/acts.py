@@ -45,7 +45,7 @@ from ...errors import (
 from ..durable.keyless import KEYLESS, is_derived
 from ..durable.open_calls import OpenCall
 from ..durable.state_marks import Stored, memory_of
-from ..envelope import Envelope, Kind
+from ..envelope import Envelope, Kind, postponed
 from ..ports import Act, Attempted
 from ..state.act_log import log_key
 from ..transcripts import typed_values
@@ -106,9 +106,11 @@ class Acts:
     async def load(self) -> None:
         turn = self._turn
         entries: list[Act] = []
+        # If this is the agent's only turn, then the earlier attempts have ended, although their calls may still wait in a queue.
+        attempt = self._log.attempt if turn.activation.turns.keys() == {turn} else ""
         for work in (self.work, *ids_as_twin(turn, turn.sent)):  # The agent's twin may have begun the work.
             key = log_key(turn.envelope.capability, work)
-            reading = turn.cell.checkpoints.read_acts(turn.agent, turn.activation.incarnation, key)
+            reading = turn.cell.checkpoints.read_acts(turn.agent, turn.activation.incarnation, key, attempt)
             if entries := await _fenced(turn, reading):
                 self.work, self._log = work, msgspec.structs.replace(self._log, key=key, known=len(entries))
                 break
@@ -216,7 +218,7 @@ class Acts:
                 envelope = msgspec.structs.replace(envelope, idempotency_key=key)
         asked = self.ask(id, f"call {capability}", key.encode())
         call = OpenCall("" if is_own else envelope.recipient, capability, envelope.payload, key)
-        is_sent = False
+        is_sent, began = False, turn.cell.clock()
         if (is_keyless or self.earlier.has_answered(id)) and self.earlier.owed(asked) is not None:
             with suppress(StepsDiverged), self.waiting(asked, call):
                 return await send(self.labelled(envelope, asked))
@@ -224,9 +226,11 @@ class Acts:
             is_sent = True
         if is_sent or (is_keyless and self.writes_ahead and self._unwritten):
             await self.write()
-            # Other messages may have been sent meanwhile, which this one must not seem to precede.
+            # Other messages may have been sent meanwhile, which this one must not seem to precede. Its default time begins now.
             envelope = msgspec.structs.replace(
-                envelope, id=turn.cell.new_id(), sequence=turn.activation.next_sequence()
+                postponed(envelope, turn.cell.clock() - began),
+                id=turn.cell.new_id(),
+                sequence=turn.activation.next_sequence(),
             )
         try:
             with self.waiting(asked, call):

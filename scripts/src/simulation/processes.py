@@ -363,8 +363,8 @@ class CheckpointShard(Process):
         await self._commit.durable()
         return count
 
-    async def read_acts(self, agent: str, incarnation: int, key: str) -> list[Act]:
-        return self.table.acts(agent, incarnation, key)
+    async def read_acts(self, agent: str, incarnation: int, key: str, attempt: str = "") -> list[Act]:
+        return self.table.acts(agent, incarnation, key, attempt)
 
     async def add_acts(
         self, agent: str, incarnation: int, to: Attempted, acts: list[Act], syncs: bool
@@ -465,8 +465,10 @@ class ShardCheckpoints:
             await self._requests.submit(lambda shard: shard.count_tries(agent, incarnation, key, at_least))
         )
 
-    async def read_acts(self, agent: str, incarnation: int, key: str) -> list[Act]:
-        return list(await self._requests.submit(lambda shard: shard.read_acts(agent, incarnation, key)))
+    async def read_acts(self, agent: str, incarnation: int, key: str, attempt: str = "") -> list[Act]:
+        return list(
+            await self._requests.submit(lambda shard: shard.read_acts(agent, incarnation, key, attempt))
+        )
 
     async def add_acts(
         self, agent: str, incarnation: int, to: Attempted, acts: list[Act], syncs: bool

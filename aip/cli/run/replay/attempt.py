@@ -287,8 +287,8 @@ class RecordedEffects:
     async def count_tries(self, agent: str, incarnation: int, key: str, at_least: int) -> int:
         return await self._inner.count_tries(agent, incarnation, key, at_least)
 
-    async def read_acts(self, agent: str, incarnation: int, key: str) -> list[Act]:
-        return await self._inner.read_acts(agent, incarnation, key)
+    async def read_acts(self, agent: str, incarnation: int, key: str, attempt: str = "") -> list[Act]:
+        return await self._inner.read_acts(agent, incarnation, key, attempt)
 
     async def add_acts(
         self, agent: str, incarnation: int, to: Attempted, acts: list[Act], syncs: bool
