@@ -35,11 +35,12 @@ from aip.errors import (
     Killed,
     NotFound,
     PlatformUnavailable,
+    UsageError,
 )
 from aip.file import LEFT_OUT
 from aip.governance.effects.connector import KeyedSemaphore
 from aip.governance.projects import DEFAULT
-from aip.messaging import Message, joined, queues, restored
+from aip.messaging import Message, Messages, joined, queues, restored
 from aip.messaging.addresses import is_url
 from aip.messaging.chat_output import LEFT_OUT_MAX
 from aip.messaging.delivery import PartlyRead
@@ -101,6 +102,8 @@ EXPIRE_PAUSE_S = 0.1  # The pause between two batches, which lets other work and
 LEAVE_AFTER_S = 30.0  # The client cell disconnects after this long without a waiting message.
 # The requests whose work goes before any backlog, since a person waits for it.
 OF_PEOPLE = BrokerClient.chat_send.name, BrokerClient.decide.name, BrokerClient.answer.name
+
+COPIES = "copies"  # The detail of an unfinished publication's error that counts the copies made so far.
 
 
 class Broker(Process):
@@ -394,7 +397,7 @@ class Broker(Process):
         """
         project, public = self.store.project(message.tenant), self.store.guard.placement.addresses.public
         subscribers = project.messages.topics.recipients(message.recipient, public)
-        copied = project.copied.setdefault(message.id, {})
+        copied = project.copied.get(message.id, {})
         unserved = [subscriber for subscriber in subscribers if subscriber.to not in copied]
         await self.store.types.read(subscriber.to for subscriber in unserved)
         copies: list[Message | AIPError] = []
@@ -413,7 +416,9 @@ class Broker(Process):
             if message.planned and isinstance(checked, Message):
                 checked = msgspec.structs.replace(checked, scheduled_at=message.planned)
             copies.append(checked)
-        errors, left = dict[str, str](), None
+        if message.id not in project.copied:
+            _check_copies(project.messages, message, copies)
+        errors, left, project.copied[message.id] = dict[str, str](), None, copied
         for subscriber, result in zip(unserved, await self.store.keep(copies), strict=True):
             if isinstance(result, str):
                 copied[subscriber.to] = result
@@ -421,6 +426,7 @@ class Broker(Process):
                 errors[subscriber.to] = result.message
                 left = result if result.retryable else left
         if left is not None:
+            left.details[COPIES] = len(copied)
             raise left
         project.copied.pop(message.id, None)
         return codec.encode(
@@ -428,6 +434,17 @@ class Broker(Process):
                 {"to": to, "message": copied[to]} if to in copied else {"to": to, "error": errors[to]}
                 for to in (subscriber.to for subscriber in subscribers)
             ]
+        )
+
+
+def _check_copies(messages: Messages, message: Message, copies: Sequence[Message | AIPError]) -> None:
+    """Raise `UsageError` if a publication was interrupted by a restart, and some of its copies have been forgotten."""
+    error = messages.get(message.id)[1].error
+    made = error.details.get(COPIES, 0) if error else 0
+    if made > sum(isinstance(copy, Message) and bool(messages.with_key(copy.key)) for copy in copies):
+        raise UsageError(
+            f"{made} subscribers had this message when the broker restarted, and the project had no room to remember which",
+            hint="`aip messages retry` sends it to all subscribers again; publish a link instead of large data",
         )
 
 

@@ -75,6 +75,26 @@ async def test_copies_that_do_not_fit_into_the_project_together_are_each_made_on
         assert [copy["to"] for copy in (await sender.until(id, "done"))["answer"]] == queues
 
 
+async def test_a_restart_stops_a_publication_whose_copies_are_forgotten(tmp_path, monkeypatch):
+    monkeypatch.setattr("aip.messaging.messages.SIZE_BYTES_MAX", 45_000)
+    monkeypatch.setattr("aip.messaging.messages.RETRY_AFTER_S", 0.01)
+    monkeypatch.setattr("aip.messaging.retries.BACKOFF", Backoff(initial_s=0.2, max_s=0.2))
+    queues, got = [f"queue/{number}" for number in range(20)], Counter[str]()
+    async with sending(tmp_path, monkeypatch) as sender:
+        for queue in queues:
+            await sender.ask("subscribe", topic="topic/news", to=queue)
+        id = await sender.send("topic/news", "x" * 10_000)
+        while len(got) < 7:
+            for queue in queues:
+                for taken in await sender.ask("take", queue=queue):
+                    got[queue] += 1
+                    await sender.ask("settle", id=taken["message"], lease=taken["lease"])
+        await sender.kill()
+        await sender.start()
+        assert "when the broker restarted" in (await sender.until(id, "failed"))["error"]["message"]
+        assert [await sender.ask("take", queue=queue) for queue in got] == [[]] * len(got)
+
+
 async def test_consumers_wait_for_messages_and_their_leases_outlive_the_broker(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
