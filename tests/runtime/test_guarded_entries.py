@@ -12,10 +12,10 @@ ROOT = Path(__file__).parents[2]
 AGENTS = {"instance", "agent", "self", "kind"}  # Variables for which `handle` is that of an agent.
 KNOWN = {
     # Turns, which only a mailbox and `Cell.dispatch_own` start.
-    "aip/runtime/hosting/host.py:_incarnate:instance",
+    "aip/runtime/hosting/starts.py:incarnate:instance",
     "aip/runtime/hosting/host.py:_next_turn:turn",
-    "aip/runtime/hosting/host.py:_incarnate:turn",
-    "aip/runtime/hosting/host.py:_import:turn",
+    "aip/runtime/hosting/starts.py:incarnate:turn",
+    "aip/runtime/hosting/starts.py:_import:turn",
     "aip/runtime/hosting/host.py:stop:turn",
     "aip/runtime/hosting/host.py:_run:perform",
     "aip/runtime/hosting/cell.py:dispatch_own:turn",

@@ -10,7 +10,7 @@ import pytest
 
 import aip
 from aip.errors import UserError
-from aip.runtime.hosting import host
+from aip.runtime.hosting import starts
 from aip.runtime.turns.agent_type import AgentType
 from aip.testing import platform
 
@@ -65,7 +65,7 @@ async def test_other_agents_work_while_a_module_is_imported(slow: AgentType, tmp
 async def test_hanging_import_is_a_user_error(
     slow: AgentType, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(host, "IMPORT_S_MAX", 0.05)
+    monkeypatch.setattr(starts, "IMPORT_S_MAX", 0.05)
     async with platform(slow) as p:
         with pytest.raises(UserError, match="was not imported within"):
             await p.call("slow/a", "ask")

@@ -14,11 +14,12 @@ from open_fence import OpenFence
 
 from aip.governance.kill import KillCheck
 from aip.orchestration.machine.run_driver import RunDriver
+from aip.runtime.delivery.backlog import Stalls
 from aip.runtime.delivery.calls import OpenCalls
 from aip.runtime.delivery.frames import FrameReceiver
 from aip.runtime.delivery.mailbox import Delivery, Mailbox
 from aip.runtime.delivery.placement import Placement
-from aip.runtime.delivery.router import Router, Stalls
+from aip.runtime.delivery.router import Router
 from aip.runtime.envelope import Envelope, HandOver
 from aip.runtime.guard.checks import Guard
 from aip.runtime.hosting.host import Host

@@ -19,11 +19,11 @@ from collections.abc import Awaitable, Callable, Mapping
 from enum import IntEnum
 from functools import cached_property
 from math import inf
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING
 
 import msgspec
 
-from ...base.ids import FOR_TWIN, is_standing, is_well_known, levels_below, project_of, type_of
+from ...base.ids import FOR_TWIN, is_standing, is_well_known, levels_below, type_of
 from ...errors import (
     PARTLY_DONE,
     AgentFailed,
@@ -39,19 +39,15 @@ from ...errors import (
     Sleeping,
     Upgraded,
     UserError,
-    from_record,
 )
-from .. import codec
 from ..agent_error import agent_error, log_exception
 from ..delivery.calls import Durations, agent_lost, deadlock
 from ..delivery.frame_auth import BROKER, CLIENT
 from ..delivery.mailbox import PASSED_ON, Delivery, Mailbox, is_late
 from ..delivery.placement import EpochWaiter
 from ..envelope import Busy, Cancel, Claim, Envelope, HandOver, Kind, redirected
-from ..guard.authority import Authority
-from ..guard.sessions import plan_rules
 from ..outages import PROBED
-from ..ports import Activated, AgentQuota, PlatformCheckpoints
+from ..ports import AgentQuota
 from ..state.canary import Tally
 from ..turns.activation import Activation, State
 from ..turns.turn import CURRENT, CellPort, CellTurn, note_refusal
@@ -60,16 +56,11 @@ from .claims import HAND_OVER_WAIT_S, Claims
 from .queue_time import QueueTime
 from .run_queue import RunQueue
 from .spare_agents import SpareAgents
+from .starts import Starts, defines, lifecycle_message
 
 if TYPE_CHECKING:  # A client's cell has no agents, so it avoids these imports.
-    from ...agent import Agent
     from ..turns.agent_type import AgentType
 
-# How long an upgraded agent waits for its old version to finish a turn. The old version's incarnation is then revoked. The wait
-# is long because model calls take minutes.
-PREDECESSOR_WAIT_S = 300.0
-PREDECESSOR_RETRY_S = 0.2
-IMPORT_S_MAX = 600.0  # Some libraries take minutes to import from a cold network disk.
 # The platform's internal clients, whose calls are still accepted during a drain. The broker stops sending on its own. The
 # client named `sales` relays paid calls between projects, and a running turn may be waiting for such a call.
 INNER_CLIENTS = (BROKER, f"{CLIENT}-sales-")
@@ -108,7 +99,7 @@ class Host:
     ) -> None:
         self._cell = cell
         self._router = cell.router
-        self._epochs = epochs
+        self._starts = Starts(cell, self, epochs)
         self._quota = quota
         self.types = dict(types)
         self.agents: dict[str, Activation] = {}
@@ -130,15 +121,12 @@ class Host:
         self._paying: Counter[str] = Counter()  # The number of running turns that charge each account.
         # Agents whose messages a kill order held back at the last check.
         self._held: set[str] = set()
-        self._imports: dict[str, asyncio.Future[None]] = {}  # The class imports in progress, by agent type.
-        self._importing = asyncio.Lock()
         self._failed_starts: dict[str, deque[float]] = {}  # The times of recent failed starts, by address.
         self.claims = Claims(cell)
         self.run_queue = RunQueue(self._begin, cell.limits.starts_max, backlog)
         self.queue_time = QueueTime(cell, self.agents)
-        self._leaving: dict[
-            Activation, float
-        ] = {}  # The agents that stop once they are idle, each after a time.
+        # The agents that stop once they are idle, each after a time.
+        self._leaving: dict[Activation, float] = {}
 
     # Mail -----------------------------------------------------------------------------------------------------------
 
@@ -337,12 +325,6 @@ class Host:
 
         return perform
 
-    @cached_property
-    def _base_class(self) -> type[Agent]:
-        from ...agent import Agent
-
-        return Agent
-
     async def _run(self, turn: CellTurn) -> None:
         """Run a turn until it is answered, and settle its spending."""
         cell, activation, envelope = self._cell, turn.activation, turn.envelope
@@ -499,7 +481,7 @@ class Host:
             self._check_intensity(activation.address)
             if self._quota is not None:
                 await self._quota.admit(activation.address, activation.run)
-            await self._incarnate(activation)
+            await self._starts.incarnate(activation)
         except Fenced:
             self._remove(activation)
             self._send_mail_on(activation, later=True)
@@ -513,117 +495,6 @@ class Host:
         _release(activation.started)
         self._cell.audit.note("agent.started", activation.address, {"incarnation": activation.incarnation})
         return True
-
-    async def _incarnate(self, activation: Activation) -> None:
-        """Acquire an incarnation and the previous owner's queued messages, create the instance, and call `on_start`."""
-        cell, address = self._cell, activation.address
-        kind = activation.kind
-        if kind.cls is None:
-            if successor := await cell.successor(
-                address
-            ):  # Code that was replaced may no longer be importable.
-                raise _upgraded(address, successor)
-            if (loading := self._imports.get(kind.name)) is None:
-                loading = self._imports[kind.name] = asyncio.ensure_future(self._import(activation))
-                loading.add_done_callback(lambda _: self._imports.pop(kind.name))
-            await asyncio.shield(loading)  # Agents of one type share a single import.
-        force, until = False, cell.clock() + PREDECESSOR_WAIT_S
-        while (granted := await self._ask_incarnation(activation, force)).held_by:
-            # Wait until this cell's list of live cells is recent enough, since an older list might omit the cell that holds the
-            # agent.
-            await self._epochs.reached(granted.epoch, HAND_OVER_WAIT_S)
-            if cell.locator.epoch < granted.epoch:
-                raise PlatformUnavailable(
-                    f"cannot start {address} yet: {cell.name} has an outdated list of live cells"
-                )
-            if granted.predecessor:
-                await self._wait_for_predecessor(granted.predecessor, granted.held_by, until)
-                continue
-            force = await self._claim(activation, granted.held_by)
-            owner = cell.locator.locate(address)
-            if owner is not None and owner != cell.name:
-                # The agent's messages are forwarded to `owner`, in order.
-                raise Fenced(f"cannot start {address} here: it has moved to {owner}")
-        if granted.successor:
-            raise _upgraded(address, granted.successor)
-        if granted.refusal:
-            raise from_record(granted.refusal)
-        activation.incarnation, activation.logging = granted.incarnation, granted.logging
-        activation.twin, activation.renamed_from = granted.twin, granted.renamed_from
-        activation.instance = instance = activation.kind.make()
-        activation.reentrant = type(instance).reentrant
-        cause = activation.mailbox.queue[0] if activation.mailbox.queue else None
-        activation.plan_rules = plan_rules(cause) if cause and activation.run else ""
-        turn = CellTurn(cell, activation, _lifecycle_message(activation, cell.name, cause))
-        if granted.state is not None:
-            turn.restored = codec.decode(granted.state)
-            # Durable work stores its own bookkeeping in a checkpoint. Remove that, so that the agent gets only its state. A
-            # sandboxed agent removes the bookkeeping inside its sandbox.
-            if not getattr(instance, "_is_sandboxed", False):
-                from ..durable.state_marks import restored
-
-                turn.restored = restored(instance, turn.restored)
-        if granted.incarnation == 1 and cause is not None and cause.capability == "aip.start":
-            cell.guard.fence.record_spawn(cause.sender, address)
-        refusal = cell.guard.fence.enters(turn.envelope, cell.clock())
-        if refusal is not None:
-            raise refusal  # A kill order covers the agent or the agent that spawned it.
-        has_state = hasattr(instance, "State") and turn.is_explicit
-        if has_state or type(instance).on_start is not self._base_class.on_start:
-            await turn.load_rules()
-            await self._on_start(turn, instance, granted.written_by)
-        else:
-            _declare_state(instance, turn.restored)
-
-    async def _import(self, activation: Activation) -> None:
-        """Import the agent's class in a thread, since some modules take minutes, and the other agents go on meanwhile.
-
-        Imports run one at a time, because modules that import each other can fail if two threads start from different ends.
-        """
-        loop = asyncio.get_running_loop()
-
-        def load() -> None:
-            asyncio.set_event_loop(loop)  # Some modules request the event loop at import time.
-            try:
-                activation.kind.load()
-            finally:
-                # Unset the loop, since this thread is reused for blocking code, which may run a loop of its own.
-                asyncio.set_event_loop(None)
-
-        turn = CellTurn(self._cell, activation, _lifecycle_message(activation, self._cell.name, None))
-        try:
-            async with asyncio.timeout(IMPORT_S_MAX), self._importing:
-                await self._cell.threads.run(turn, load)
-        except TimeoutError:
-            raise UserError(
-                f"{activation.kind.entry} was not imported within {IMPORT_S_MAX:g} s",
-                hint="load models and data in `on_start`, not while the module is imported",
-            ) from None
-
-    async def _on_start(self, turn: CellTurn, instance: Agent, written_by: str) -> None:
-        """Call `on_start` in a turn of its own, so that a kill order reaches it."""
-        turn.task, turn.begun = asyncio.current_task(), True
-        self.turns[turn.envelope.id] = turn
-        self._cell.ticker.wake()
-        try:
-            async with asyncio.timeout(self._cell.limits.call_timeout_s) as limit:
-                # Set `CURRENT` inside the timeout block. Otherwise the timer would capture the turn, and keep the agent in
-                # memory.
-                CURRENT.set(turn)
-                turn.time_limits = (limit,)
-                if written_by:
-                    version = written_by.partition("@")[2]
-                    turn.restored = await instance.on_upgrade(turn.restored, version)
-                _declare_state(instance, turn.restored)
-                await instance.on_start(turn.context)
-        except asyncio.CancelledError:
-            if turn.stopped is None:
-                raise
-            raise turn.stopped from None
-        finally:
-            self.turns.pop(turn.envelope.id, None)
-            turn.time_limits = ()
-            await turn.uncancel()
 
     def _check_intensity(self, address: str) -> None:
         failed = self._failed_starts.get(address)
@@ -671,14 +542,6 @@ class Host:
         else:
             self._router.answer(envelope, error=moved)
 
-    async def _ask_incarnation(self, activation: Activation, force: bool) -> Activated:
-        cell, address, answer = self._cell, activation.address, None
-        if cell.locator.addresses.paused_owner(address):
-            answer = await cast(PlatformCheckpoints, cell.checkpoints).make_way(address)
-        answer = answer or await cell.checkpoints.activate(address, cell.name, cell.locator.epoch, force)
-        self.run_queue.end_start(activation)  # What follows may wait for other agents.
-        return answer
-
     async def _release_incarnation(self, activation: Activation) -> None:
         try:
             await self._cell.checkpoints.release(activation.address, activation.incarnation)
@@ -686,39 +549,6 @@ class Host:
             self._cell.audit.note("agent.stop_failed", activation.address, {"error": error.message[:500]})
 
     # Hand-over ------------------------------------------------------------------------------------------------------
-
-    async def _wait_for_predecessor(self, predecessor: str, holder: str, until: float) -> None:
-        """Wait briefly for `predecessor`, the agent's older version, to stop. Once `until` has passed, revoke its incarnation.
-
-        The older version runs in the cell `holder`. This cell cannot request a hand-over from `holder`, since such requests
-        stay within one pool of cells (B3).
-        """
-        cell = self._cell
-        if self.closing:
-            # No turn has begun, so the agent's messages are forwarded to the next cell that hosts it.
-            raise Fenced(
-                f"cannot start: {cell.name} is stopping, and the older version {predecessor} is busy"
-            )
-        if cell.locator.generation(holder) is not None and cell.clock() < until:
-            await asyncio.sleep(PREDECESSOR_RETRY_S)
-            return
-        answer = await cell.checkpoints.activate(predecessor, cell.name, cell.locator.epoch, True)
-        # The forced activation normally grants nothing. It grants an incarnation only if the upgrade was just rolled back.
-        # Release that incarnation, so that the older version can run again.
-        if answer.incarnation:
-            await cell.checkpoints.release(predecessor, answer.incarnation)
-
-    async def _claim(self, activation: Activation, holder: str) -> bool:
-        """Request the agent and its queued messages from its current cell. Return whether to take it from the shard by force."""
-        cell = self._cell
-        if holder == cell.name or cell.locator.generation(holder) is None:
-            return True
-        hand_over, was_busy = await self.claims.claim(activation, holder)
-        if hand_over is None:
-            cell.audit.note("agent.hand_over_timeout", activation.address, {"holder": holder})
-            return True
-        self._restore_mail(activation, hand_over)
-        return not was_busy  # After a long wait, a third cell may hold the agent.
 
     def claimed(self, claim: Claim) -> None:
         """Handle another cell's claim on an agent: hand it over between its turns, and answer `Busy` until then (A4)."""
@@ -786,10 +616,10 @@ class Host:
                     del self._heard[next(iter(self._heard))]
             self._router.reroute(list(given.mail))
             return
-        self._restore_mail(activation, given)
+        self.restore_mail(activation, given)
         self._serve_soon(activation)
 
-    def _restore_mail(self, activation: Activation, given: HandOver) -> None:
+    def restore_mail(self, activation: Activation, given: HandOver) -> None:
         self._behind.add(activation.address)
         self.queue_time.watch(activation.address)
         for envelope in activation.mailbox.restore(given.mail, given.seen):
@@ -854,11 +684,11 @@ class Host:
             return
         instance = activation.instance
         assert instance is not None
-        turn = CellTurn(cell, activation, _lifecycle_message(activation, cell.name, None))
+        turn = CellTurn(cell, activation, lifecycle_message(activation, cell.name, None))
         turn.task = asyncio.current_task()
         CURRENT.set(turn)
         try:
-            if type(instance).on_stop is not self._base_class.on_stop:
+            if defines(instance, "on_stop"):
                 async with asyncio.timeout(HAND_OVER_WAIT_S):
                     await turn.load_rules()
                     await instance.on_stop(turn.context)
@@ -972,26 +802,6 @@ def _failure(raised: BaseException, error: AIPError) -> Exception | None:
     return raised if isinstance(raised, Exception) else error
 
 
-def _upgraded(address: str, successor: str) -> Upgraded:
-    return Upgraded(f"{address} was upgraded, and now runs as {successor}", address=successor)
-
-
 def _release(future: asyncio.Future[None] | None) -> None:
     if future is not None and not future.done():
         future.set_result(None)
-
-
-def _declare_state(instance: Agent, restored: object) -> None:
-    if hasattr(instance, "State"):
-        from ..durable.state_marks import declare
-
-        declare(instance, restored)
-
-
-def _lifecycle_message(activation: Activation, cell: str, cause: Envelope | None) -> Envelope:
-    """Build the synthetic message that gives `on_start` and `on_stop` their context."""
-    agent = activation.address
-    first = Authority.of(cause) if cause else Authority(project_of(agent))
-    return first.for_start(agent, activation.run, activation.plan_rules).envelope(
-        f"{agent}#{activation.incarnation}", Kind.TELL, agent, agent, "aip.lifecycle", b"\xc0", origin=cell
-    )
