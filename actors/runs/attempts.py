@@ -26,6 +26,7 @@ from aip.governance.policy.approval import refuse_unanswerable
 from aip.orchestration.machine import run_messages as msg
 from aip.orchestration.machine.added_tasks import added_specs, not_yet_added
 from aip.orchestration.machine.decision import grants_for
+from aip.orchestration.machine.run_events import UNPLACED
 from aip.orchestration.machine.run_state import Run
 from aip.orchestration.machine.run_tasks import MESSAGES_CLEAN_UP, Attempt
 from aip.orchestration.parse import check
@@ -33,7 +34,7 @@ from aip.orchestration.parse.plan_file import added_source
 from aip.orchestration.parse.problem import invalid
 from aip.orchestration.plan import TaskSpec
 from aip.runtime import codec
-from aip.runtime.delivery.calls import Listener
+from aip.runtime.delivery.calls import UNSENT, Listener
 from aip.runtime.delivery.router import Overtaken
 from aip.runtime.envelope import WAITED_S_MAX, causes_label
 from aip.runtime.guard.authority import Authority
@@ -96,7 +97,7 @@ class RunAttempts:
 
     async def _call_agent(self, dispatch: msg.Dispatch) -> None:
         active = self._active
-        lease, name = dispatch.lease, dispatch.attempt
+        lease, name, sent = dispatch.lease, dispatch.attempt, list[str]()
         try:
             if active.needs_cells and active.machine.run.tasks[dispatch.task].spec.heartbeat_s is None:
                 with contextlib.suppress(TimeoutError):  # Wait at most a tenth of the attempt's time.
@@ -106,10 +107,12 @@ class RunAttempts:
                         await active.until_cells()
             await self._shared.gate.until_open()
             value = await active.values.stored(
-                await across_full_disk(self._shared.gate, lambda: self._send(dispatch))
+                await across_full_disk(self._shared.gate, lambda: self._send(dispatch, sent))
             )
-        except asyncio.CancelledError:
-            error = to_record(Cancelled(f"attempt {name} was cancelled"))
+        except asyncio.CancelledError as cancelled:
+            is_unsent = not sent or (len(sent) == 1 and vars(cancelled).get(UNSENT))
+            details: dict[str, Any] = {UNPLACED: True} if is_unsent else {}
+            error = to_record(Cancelled(f"attempt {name} was cancelled", **details))
             active.driver.submit(msg.Failed(name, lease, error, active.accounts.spent_by(dispatch)))
         except AIPError as failed:
             active.check_kill_order()
@@ -137,7 +140,8 @@ class RunAttempts:
         else:
             active.driver.submit(msg.Succeeded(name, lease, value, spent))
 
-    async def _send(self, dispatch: msg.Dispatch) -> bytes:
+    async def _send(self, dispatch: msg.Dispatch, sent: list[str]) -> bytes:
+        """Call the attempt's agent, and add the id of each message to `sent`."""
         active = self._active
         capability = dispatch.capability or ""
         address = await self._address(dispatch, capability)
@@ -182,6 +186,7 @@ class RunAttempts:
             ),
             **fields,
         )
+        sent.append(envelope.id)
         try:
             return await active.cell.follow(envelope, self._listener(dispatch)) or b"\xc0"
         except Overtaken as late:
@@ -195,7 +200,7 @@ class RunAttempts:
             if not declined or declined.keys() <= dispatch.answers.keys():
                 raise
             again = msgspec.structs.replace(dispatch, answers={**dispatch.answers, **declined})
-        return await self._send(again)
+        return await self._send(again, sent)
 
     async def _address(self, dispatch: msg.Dispatch, capability: str) -> str:
         active = self._active

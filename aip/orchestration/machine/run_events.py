@@ -40,9 +40,8 @@ from ..artifact import ArtifactRef
 from ..vote import Tally
 from .run_lifecycle import RunState, TaskState
 
-UNPLACED = (
-    "unplaced"  # This detail of an error marks an attempt whose time ran out while its agent had no process.
-)
+# This detail of an error marks an attempt that timed out while its agent had no process, or was cancelled before it reached one.
+UNPLACED = "unplaced"
 
 JOURNAL_VERSION = 1
 

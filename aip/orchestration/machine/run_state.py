@@ -30,7 +30,7 @@ from typing import Any, NamedTuple, NoReturn
 
 import msgspec
 
-from ...errors import BudgetExceeded, Corrupt, ErrorRecord, Sleeping
+from ...errors import BudgetExceeded, Cancelled, Corrupt, ErrorRecord, Sleeping
 from ...runtime.waits import AnyWait, ApprovalWait, QuestionWait
 from ..artifact import ArtifactRef
 from ..budget import AMOUNT_MAX, UNITS_MAX, Ledger, account_of, add, positive
@@ -777,7 +777,11 @@ class Run:
         assert units is not None
         if event.agent and (last := self.unfinished.get((attempt.task.number, attempt.unit))) is not None:
             self.unfinished[attempt.task.number, attempt.unit] = last._replace(found=event.agent)
-        if attempt.task.spec.plan and self.children.attempt_failed(attempt, event.error, event.spent):
+        if event.error.code == Cancelled.code and event.error.details.get(ev.UNPLACED):
+            # Work that has never reached its agent needs no clean-up, which might wait for a process in vain.
+            if (last := self.unfinished.get((attempt.task.number, attempt.unit))) and last.is_first:
+                del self.unfinished[attempt.task.number, attempt.unit]
+        elif attempt.task.spec.plan and self.children.attempt_failed(attempt, event.error, event.spent):
             self.unfinished.pop((attempt.task.number, attempt.unit), None)
         if event.again_at_s is None:
             self._work_ended(attempt.task, attempt.unit)

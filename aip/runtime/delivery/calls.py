@@ -45,6 +45,7 @@ NEVER = float("inf")
 PAUSE_PER_CALL_S = 1e-6
 PROBE_AFTER_S = 1.0  # A call that has waited this long is probed for a deadlock.
 LATE_HINT = "allow more time (--timeout, timeout_s): an agent that is not in memory has to start first"
+UNSENT = "aip_unsent"  # The attribute of a cancellation that says whether its call had yet to reach a cell.
 BUCKETS = 64  # The last histogram bucket begins at 2^62 µs, beyond any real duration.
 
 

@@ -46,7 +46,7 @@ from ...errors import (
 from ...storage.settings import DEFAULT_LIMITS, Limits
 from .. import codec
 from ..batcher import Batcher
-from ..delivery.calls import Durations, Listener, PendingCall, receipt_check
+from ..delivery.calls import LATE_HINT, UNSENT, Durations, Listener, PendingCall, receipt_check
 from ..delivery.frames import FrameReceiver
 from ..delivery.live_text import LiveText
 from ..delivery.mailbox import PASSED_ON
@@ -272,7 +272,8 @@ class Cell:
         except AIPError as raised:
             error = raised
             raise
-        except asyncio.CancelledError:
+        except asyncio.CancelledError as cancelled:
+            vars(cancelled)[UNSENT] = not call.cell
             error = Cancelled("the caller was cancelled")
             self.calls.cancel(call, "the caller was cancelled")
             raise
@@ -458,7 +459,8 @@ class Cell:
         self.calls.close(envelope.id)
         if call.has_waited and isinstance(error, DeadlineExceeded):
             error.details["waited"] = True
-            error.hint = "it waited in a queue, or for a model or a tool server: allow more time, or leave the time limit out"
+            if error.hint in (LATE_HINT, DeadlineExceeded.default_hint):
+                error.hint = "it waited in a queue, or for a model or a tool server: allow more time, or leave the time limit out"
         if call.parts is None:  # Streams are not timed, since their reader sets the pace.
             self.took.add(now - call.started_at)
         self.guard.settle(envelope, now, now - call.started_at, error)

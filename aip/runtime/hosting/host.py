@@ -53,7 +53,7 @@ from ..turns.activation import Activation, State
 from ..turns.turn import CURRENT, CellPort, CellTurn, note_refusal
 from ..waits import WAITS
 from .claims import HAND_OVER_WAIT_S, Claims
-from .queue_time import QueueTime
+from .queue_time import QueueTime, has_timed_out
 from .run_queue import RunQueue
 from .spare_agents import SpareAgents
 from .starts import Starts, defines, lifecycle_message
@@ -346,6 +346,7 @@ class Host:
             if _is_from_client(envelope) and not isinstance(error, WAITS) and turn.has_come_to_act:
                 error = copy.copy(error)  # One error may stop several turns.
                 error.details[PARTLY_DONE] = True
+        activation.timeouts = activation.timeouts + 1 if error and has_timed_out(turn) else 0
         # From here on, the turn cannot be stopped and its answer is sent.
         self.turns.pop(envelope.id, None)
         if self.on_trial:

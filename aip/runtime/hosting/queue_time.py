@@ -5,9 +5,9 @@ test calls of a circuit. The cell looks at these queues now and then, and gives 
 So a call that does not wait costs nothing. The caller learns the new deadline from a `Waited`, passes it on to its own callers,
 and does not count a timeout against the recipient's circuit. A written time limit gets that notice too, but does not move.
 
-A wait must be able to end. So the deadline runs while a kill order holds the call back, while the agent has no cell, and behind
-a turn without a deadline that has run for longer than a call may. It also runs behind a turn that itself waits for the same
-queue, through any number of others. That is a deadlock which no probe finds, such as one through a reentrant agent or a service.
+A wait must be able to end. So the deadline runs while a kill order holds the call back, while the agent has no cell or keeps
+timing out, and behind a turn without a deadline that has run for longer than a call may. It also runs behind a turn that itself
+waits for the same queue, through any number of others. That is a deadlock which no probe finds, such as one through a service.
 """
 
 from __future__ import annotations
@@ -20,10 +20,11 @@ from functools import partial
 from ..envelope import Envelope, Waited, postponed
 from ..ports import RunningTurn
 from ..turns.activation import Activation
-from ..turns.turn import CellPort
+from ..turns.turn import CellPort, CellTurn
 
 LOOKS_PER_TIMEOUT = 8  # The least number of looks within a default deadline.
 BEHIND_MAX = 64  # A longer line of queues, each of which waits for the next, counts as a circle.
+TIMEOUTS_MAX = 2  # An agent counts as hanging once this many of its turns in a row have timed out.
 PAUSE_S_MIN = 0.25
 PAUSE_PER_CALL_S = (
     0.0005  # A notice takes about 30 µs, so this keeps notices below a tenth of the loop's time.
@@ -92,7 +93,7 @@ class QueueTime:
         self._waiting = {agent.address for agent in waiting}
         for agent in [self._agents[address] for address in sorted(self._waiting)]:
             ahead = None if agent.reentrant else next(iter(agent.turns), None)
-            if ahead is None or not is_stuck(ahead, agent.address):
+            if ahead is None or not (agent.timeouts >= TIMEOUTS_MAX or is_stuck(ahead, agent.address)):
                 _replace_each(agent.mailbox.queue, partial(stand_still, ahead=ahead.behind if ahead else ()))
         router.stand_still(stand_still)
         for message in self._held:
@@ -104,6 +105,16 @@ class QueueTime:
                 lambda turn: cell.postpone(turn.envelope.id, since, now, (threads,))
             )
         self._due_at = now + min(max(PAUSE_S_MIN, notices * PAUSE_PER_CALL_S), pause_s_max)
+
+
+def has_timed_out(turn: CellTurn) -> bool:
+    """Return whether a turn that has failed has used up a default deadline. Its caller's clock may be slightly ahead."""
+    envelope = turn.envelope
+    return (
+        turn.stopped is not None
+        and envelope.deadline_max > envelope.deadline
+        and turn.remaining_s() < PAUSE_S_MIN
+    )
 
 
 def _replace_each(queue: deque[Envelope], change: Callable[[Envelope], Envelope]) -> None:

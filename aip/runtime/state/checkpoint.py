@@ -52,7 +52,7 @@ from __future__ import annotations
 
 import re
 from bisect import bisect_left
-from collections import Counter, OrderedDict
+from collections import Counter
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -102,7 +102,6 @@ EFFECTS_KEPT_MAX = 4_096
 WHOLE_BYTES = 256  # A state up to this size is journaled in full, since a delta would save nothing.
 # An upgrade becomes final this long after it has reached all agents. Their older states are kept until then.
 RETURN_S = 86_400.0
-READERS_MAX = 50_000  # These take about 15 MB.
 FORGOTTEN_AT_ONCE = 1_000  # The maximum number of runs, and of agents, in one `ForgetRecord`.
 
 MADE = "made"
@@ -162,8 +161,8 @@ class CheckpointTable:
         self.doubts: dict[str, Doubt] = {}  # The effects in doubt by id, oldest first.
         self.closed_doubts: dict[str, Doubt] = {}  # The latest doubts that have ended, by id.
         self._doubted: dict[str, set[str]] = {}  # The ids of the effects in doubt, by idempotency key.
-        # The attempt that has taken over each log of acts. Losing this can only fail that attempt, so it is not stored.
-        self._readers: OrderedDict[tuple[str, str], str] = OrderedDict()
+        # For each held agent, the latest attempt to take logs of acts over, and their keys. Its loss only fails that attempt.
+        self._readers: dict[str, tuple[str, tuple[str, ...]]] = {}
 
     @property
     def store(self) -> AgentStore:
@@ -277,11 +276,9 @@ class CheckpointTable:
 
     def acts(self, agent: str, incarnation: int, key: str, attempt: str = "") -> list[Act]:
         self.check(agent, incarnation)
-        self._readers.pop((agent, key), None)
+        reader, keys = self._readers.pop(agent, ("", ()))
         if attempt:
-            self._readers[agent, key] = attempt
-            if len(self._readers) > READERS_MAX:
-                self._readers.popitem(last=False)
+            self._readers[agent] = attempt, (*keys, key) if reader == attempt else (key,)
         return act_log.read(lambda key: (self._entry(agent, key) or ("", None))[1], key)
 
     def decide_acts(self, agent: str, incarnation: int, to: Attempted, acts: list[Act]) -> list[EffectRecord]:
@@ -297,8 +294,9 @@ class CheckpointTable:
 
         for to, acts in additions:
             if (keeper := self._keeper(to.agent)) in self._agents and to.key.startswith(act_log.PREFIX):
+                reader, keys = self._readers.get(keeper, ("", ()))
                 for key, value in act_log.added(
-                    partial(find, keeper), to, acts, self._readers.get((keeper, to.key), "")
+                    partial(find, keeper), to, acts, reader if to.key in keys else ""
                 ):
                     values[keeper, key] = value
         return [EffectRecord(keeper, key, "done", value) for (keeper, key), value in values.items()]
@@ -760,6 +758,7 @@ class CheckpointTable:
             self._blank_doubts(set(record.agents).__contains__)
             for agent, incarnation in self._agents.forget(record.runs, record.agents):
                 self._forgotten.add(agent, incarnation)
+                self._readers.pop(agent, None)
                 self.archive.forget(agent)
             self._succession.forget(set(record.runs))
             return
@@ -785,6 +784,7 @@ class CheckpointTable:
             case ReleaseRecord():
                 stored.cell, stored.forgets = "", False
                 self._agents.released(stored)
+                self._readers.pop(record.agent, None)
             case EffectRecord(status="failed"):
                 stored.effects.pop(record.key, None)
             case EffectRecord():

@@ -64,6 +64,7 @@ class Activation:
     reentrant: bool = False  # Copied from the agent's class once the instance exists.
     server: asyncio.Task[None] | None = None
     is_queued: bool = False  # Whether the agent waits for its next turn in the cell's `RunQueue`.
+    timeouts: int = 0  # How many turns in a row have used up a default deadline.
     holds_start: bool = False  # Whether it counts against `limits.starts_max`.
     started: asyncio.Future[None] | None = None  # Resolved when STARTING ends. Created lazily.
     gone: asyncio.Future[None] | None = None  # Resolved when the state becomes GONE. Created lazily.

@@ -1,4 +1,4 @@
-"""Overload makes work wait, and never fails it (semantics D1′, O3, O8). Time is the simulator's, except where threads work."""
+"""Overload makes work wait, and never fails it (semantics D1′, O3, O8, O9). Time is virtual, except where threads work."""
 
 from __future__ import annotations
 
@@ -235,6 +235,17 @@ async def test_time_in_the_queue_for_a_thread_does_not_use_up_a_default_deadline
     async with Fleet(cells, LIMITS.but(threads_max=1, call_timeout_s=3.0)) as fleet:
         trucks = [str(number) for number in range(40 * cells)]
         assert await fleet.ask("dispatch", trucks=trucks, seconds=0.1, work=work) == [1] * len(trucks)
+
+
+def test_the_calls_to_an_agent_that_hangs_do_not_take_a_deadline_each(virtual):
+    async def story():
+        async with Fleet(2) as fleet:
+            began = time.time()
+            with pytest.raises(DeadlineExceeded):
+                await fleet.ask("dispatch", trucks=["one"] * 15, seconds=70_000)
+            assert time.time() - began < 4 * LIMITS.call_timeout_s
+
+    virtual(story())
 
 
 def test_an_agent_that_hangs_still_fails_its_calls_and_opens_its_circuit(virtual):
