@@ -635,7 +635,7 @@ class Host:
                 self.stop_when_idle(activation)
 
     def stop_when_idle(self, activation: Activation) -> None:
-        """Stop an agent once it has no work, whoever has sent that."""
+        """Stop an agent once it has no turn and no mail."""
         if activation.is_at_work:
             self._leaving.setdefault(activation, 0.0)
             self._cell.ticker.wake()
@@ -768,9 +768,8 @@ class Host:
             if owner == cell.name:
                 activation.claimed_by = ""
             if has_moved and activation.state is State.NEW and activation.server is None:
-                self._remove(
-                    activation
-                )  # Its mail leaves at once, ahead of this cell's later messages to it.
+                # Its mail leaves at once, ahead of this cell's later messages to it.
+                self._remove(activation)
                 self._send_mail_on(activation)
             elif is_twin or (has_moved and not self._leaving.get(activation)):
                 cell.tasks.start(self.stop(activation, is_move=not is_twin))

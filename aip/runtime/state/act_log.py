@@ -7,8 +7,8 @@ records of the work's agent, and so follows upgrades, erasure and retention as t
     aip.acts:CAPABILITY:WORK#N    the entries of the full page N
 
 An attempt reads the log once, at its start. A call of an earlier attempt may still be on its way then, and add an entry later.
-So the log refuses a new act of any attempt that has not seen all acts of the others. If the earlier attempts have
-ended, the new one takes the log over by reading it. It is then their late calls that are refused.
+So the log refuses a new act of any attempt that has not seen all acts of the others. If the earlier attempts have ended, the
+new one takes the log over by reading it. The log then refuses their late calls instead.
 """
 
 from __future__ import annotations
