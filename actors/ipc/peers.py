@@ -42,10 +42,10 @@ from aip.storage.settings import DEFAULT_LIMITS
 
 from .link import Connection, client_prover
 from .paths import CONTROL
-from .shared_calls import Answered, Call, OnAnswer, SharedCalls, outcome_of
 
 if TYPE_CHECKING:
     from .label_sync import LabelSync
+    from .shared_calls import Answered, Call, OnAnswer, SharedCalls
 
 # The names of two node agent methods: one forwards a request, and the other returns the node's data labels.
 RELAY, SIGHTINGS = "relay", "sightings"
@@ -94,7 +94,6 @@ _encode = msgspec.msgpack.Encoder().encode
 _relayed = msgspec.msgpack.Decoder(Relayed)
 _carried = msgspec.msgpack.Decoder(Carried)
 _served = msgspec.msgpack.Decoder(tuple[bytes, Position])
-_answered = msgspec.msgpack.Decoder(tuple[list[Answered], Position])
 # Actor handles by name, cached because creating one is a large part of a call's cost. As in Ray's own name cache, a handle
 # stays until its actor is known to be dead.
 _handles: dict[str, Any] = {}
@@ -263,6 +262,8 @@ class Peers:
             if method == SIGHTINGS:  # Batches wait for the answer to this request.
                 return await self._send_one(name, method, payload)
             if (calls := self._shared.get(name)) is None:
+                from .shared_calls import SharedCalls  # Imported late: a client uses only sockets.
+
                 calls = self._shared[name] = SharedCalls(
                     name, partial(self._send_one, name), partial(self._send_many, name)
                 )
@@ -282,6 +283,8 @@ class Peers:
         return answer
 
     async def _send_many(self, name: str, calls: list[Call], on_answer: OnAnswer) -> None:
+        from .shared_calls import outcome_of
+
         async def receive(group: list[Answered], position: Position) -> None:
             assert self.label_sync is not None
             await self.label_sync.catch_up(position)
@@ -342,11 +345,13 @@ async def batch_through_ray(
     receive: Callable[[list[Answered], Position], Awaitable[None]],
 ) -> None:
     """Like `through_ray`, for a batch of requests. Call `receive` with each group of answers."""
+    from .shared_calls import decode_answers
+
     request = _encode((BATCH, payload, seal, position, name))
 
     async def ask(actor: Any) -> None:
         async for item in actor.serve_batch.remote(request):
-            await receive(*_answered.decode(await item))
+            await receive(*decode_answers(await item))
 
     await by_name(name, ask, host)
 

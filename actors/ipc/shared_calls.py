@@ -19,6 +19,8 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequenc
 from contextvars import Context
 from typing import NamedTuple
 
+import msgspec
+
 from aip.errors import ErrorRecord, from_record
 from aip.runtime.batcher import Batcher
 from aip.runtime.ports import CellLost, NotSent
@@ -38,6 +40,9 @@ class Answered(NamedTuple):
     place: int
     outcome: bytes | ErrorRecord | None
 
+
+# Decodes a group of answers, and the `Position` of their sender (`peers.py`).
+decode_answers = msgspec.msgpack.Decoder(tuple[list[Answered], tuple[str, int]]).decode
 
 OnAnswer = Callable[[int, bytes | Exception], None]
 _Waiting = tuple[Call, asyncio.Future[bytes]]

@@ -108,9 +108,8 @@ class Waited(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="D"):
     deadline: float
     since: float
     until: float
-    behind: tuple[
-        str, ...
-    ] = ()  # The queue in which it waits, and those for which the turn ahead of it waits.
+    # The queue in which the call waits, and those for which the turn ahead of it waits.
+    behind: tuple[str, ...] = ()
 
 
 class Credit(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="W"):

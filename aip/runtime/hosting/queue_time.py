@@ -38,9 +38,8 @@ class QueueTime:
         self._pause_s_max = cell.limits.call_timeout_s / LOOKS_PER_TIMEOUT
         self._looked_at = self._due_at = cell.clock()
         self._waiting: set[str] = set()  # The agents whose mail may be waiting.
-        self._held: Counter[str] = (
-            Counter()
-        )  # The turns that wait in another queue, by the id of their message.
+        # The turns that wait in another queue, by the id of their message.
+        self._held: Counter[str] = Counter()
 
     @contextmanager
     def holding(self, turn: str) -> Iterator[None]:
