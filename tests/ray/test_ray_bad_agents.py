@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from ray_kit import until
 
-from aip.errors import AIPError, CircuitOpen, DeadlineExceeded, MailboxFull
+from aip.errors import AIPError, DeadlineExceeded
 from aip.storage.settings import DEFAULT_LIMITS as LIMITS
 
 pytestmark = pytest.mark.ray
@@ -49,27 +49,22 @@ def test_call_to_a_hanging_agent_ends_at_its_deadline(platform):
         platform.call(platform.deploy(BAD, "agents:Bad/hanging"), "hang", timeout_s=0.5)
 
 
-def test_a_flood_fills_one_mailbox_to_its_limit_and_what_is_too_much_is_turned_away(
+def test_a_flood_fills_one_mailbox_to_its_limit_and_the_rest_waits_with_its_sender(
     platform, deploy, bad, tmp_path
 ):
-    """O3: 1,000 wait in the mailbox and 10,000 with their senders; who comes then is told at once, until the circuit opens."""
+    """O3: 1,000 calls wait in the mailbox, and an agent's further ones wait beyond the limit for clients."""
     neighbour = deploy("agents:Counter/beside-a-flood")
-    target = f"{bad.rpartition('/')[0]}/full"
-    # The sender's cell can turn calls away before the first one has activated the agent.
+    target, enough = f"{bad.rpartition('/')[0]}/full", tmp_path / "enough"
     platform.call(target, "hold")
-    refused = tmp_path / "refused"
-    flood = {"target": target, "messages": ROOM + TOO_MANY, "room": ROOM, "refused": str(refused)}
+    flood = {"target": target, "messages": ROOM + TOO_MANY, "until": str(enough)}
     with concurrent.futures.ThreadPoolExecutor(1) as pool:
         flooding = pool.submit(platform.call, bad, "flood", flood, timeout_s=280)
-        until(refused.exists)
         try:
             until(lambda: platform.agent(target)["mailbox"] == LIMITS.mailbox_max)
             assert platform.call(neighbour, "where"), "the neighbour answers while nothing of the flood moves"
         finally:
-            Path(f"{refused}.enough").touch()
-    ended = flooding.result()
-    assert ended.keys() == {"held", MailboxFull.code, CircuitOpen.code}
-    assert ended["held"] == ROOM, "all others were turned away, and nobody else was"
+            enough.touch()
+    assert flooding.result() == {"held": ROOM + TOO_MANY}
     assert platform.call(target, "hold") is None, "and it is a mailbox like any other afterwards"
 
 

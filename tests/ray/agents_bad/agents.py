@@ -34,21 +34,17 @@ class Bad(aip.Agent):
         return "x" * (9 << 20)
 
     @aip.capability
-    async def flood(
-        self, target: str, messages: int, room: int, refused: str, ctx: aip.Context
-    ) -> dict[str, int]:
-        """More calls than there is room for; how each ended. Leaves a file where those without room were turned away."""
+    async def flood(self, target: str, messages: int, until: str, ctx: aip.Context) -> dict[str, int]:
+        """Make more calls than a mailbox holds, and count how they end."""
         ended: Counter[str] = Counter()
 
         async def ask() -> None:
             try:
-                await ctx.call(target, "hold", {"until": f"{refused}.enough"}, timeout_s=250)
+                await ctx.call(target, "hold", {"until": until}, timeout_s=250)
             except aip.AIPError as error:
                 ended[error.code] += 1
             else:
                 ended["held"] += 1
-            if ended.total() == messages - room:
-                Path(refused).touch()
 
         async with asyncio.TaskGroup() as calls:
             for _ in range(messages):
