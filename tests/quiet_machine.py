@@ -34,7 +34,7 @@ LISTED = {
     "ray/test_kill_on_ray.py::test_a_cell_whose_agent_holds_on_after_its_kill_is_ended_and_its_neighbours_come_back": (
         "its cell has to be ended before the agent lets go after 29 s"
     ),
-    "ray/test_ray_bad_agents.py::test_a_flood_fills_one_mailbox_to_its_limit_and_what_is_too_much_is_turned_away": (
+    "ray/test_ray_bad_agents.py::test_a_flood_fills_one_mailbox_to_its_limit_and_the_rest_waits_with_its_sender": (
         "an agent has to send 12,000 calls before the watchdog ends its cell after 30 s"
     ),
     "ray/test_ray_bypass.py::test_through_ray_only_a_fresh_seal_of_a_running_process_is_accepted": (
