@@ -109,7 +109,7 @@ class Attempted(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Logged(msgspec.Struct, frozen=True, array_like=True):
-    """What a `ctx.update` stores in one commit with its state (`turns/updates.py`)."""
+    """The entries that a `ctx.update` stores in one commit with its state (`turns/updates.py`)."""
 
     entries: list[tuple[Attempted, list[Act]]]  # The additions to the logs of the work and of its callers.
     counter: str = (

@@ -1,4 +1,4 @@
-"""What a stateful agent's first call costs from a cell on another node, in Ray calls, syncs and records of the shard."""
+"""Counts the Ray calls, syncs and records of the shard for first calls of stateful agents on another node."""
 
 from __future__ import annotations
 

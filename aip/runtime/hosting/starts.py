@@ -169,7 +169,7 @@ class Starts:
         if cell.locator.addresses.paused_owner(address):
             answer = await cast(PlatformCheckpoints, cell.checkpoints).make_way(address)
         answer = answer or await cell.checkpoints.activate(address, cell.name, cell.locator.epoch, force)
-        self._host.run_queue.end_start(activation)  # What follows may wait for other agents.
+        self._host.run_queue.end_start(activation)  # The rest of the start may wait for other agents.
         return answer
 
     async def _wait_for_predecessor(self, predecessor: str, holder: str, until: float) -> None:
