@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import AbstractContextManager, AsyncExitStack, nullcontext
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -15,7 +16,7 @@ from aip.governance.effects.connector import KeyedSemaphore
 from aip.governance.effects.request_auth import Stamp, signed, stamp_of
 from aip.governance.kill import KillCheck
 from aip.runtime import codec
-from aip.runtime.envelope import Envelope
+from aip.runtime.envelope import WAITED_S_MAX, Envelope
 from aip.runtime.ports import Clock
 from aip.storage.settings import Home
 
@@ -130,14 +131,20 @@ class StampedEffects:
         request: Any,
         key: str,
         until: float,
+        in_queue: AbstractContextManager[None] | None = None,
     ) -> Any:
         # Start the gateway before signing the request, since the signature's timestamp could expire during the start.
         await self._gateway.start()
         body = codec.encode(request)
+        began = self._clock()
+        latest = (max(cause.deadline, cause.deadline_max) or until + WAITED_S_MAX) if in_queue else until
         try:
-            async with asyncio.timeout(until - self._clock()) as waiting, self._places.acquire(connector):
+            async with asyncio.timeout(latest - began) as waiting, AsyncExitStack() as place:
+                with in_queue or nullcontext():
+                    await place.enter_async_context(self._places.acquire(connector))
                 # The timeout covered only the wait for the semaphore. The gateway has its own timeout for the effect.
                 waiting.reschedule(None)
+                until = min(until + self._clock() - began, latest)
                 self._count += 1
                 # The signed stamp contains the time, so create it only after waiting for the semaphore.
                 stamp = stamp_of(
@@ -162,7 +169,9 @@ class StampedEffects:
         except TimeoutError:
             if not waiting.expired():
                 raise
-            raise DeadlineExceeded(f"not done: it timed out while queued for {connector}") from None
+            raise DeadlineExceeded(
+                f"not done: it timed out while queued for {connector}", waited=True
+            ) from None
 
     def _issued_for(self, stamp: Stamp) -> Stamp:
         """Return `stamp` with `issued` set to the number of the newest kill order at the time the signing key was issued.

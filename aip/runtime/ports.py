@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any, Literal, Protocol
 
 import msgspec
@@ -339,8 +340,12 @@ class Effects(Protocol):
         request: Any,
         key: str,
         until: float,
+        in_queue: AbstractContextManager[None] | None = None,
     ) -> Any:
-        """Perform the effect and return its result. Raises `EffectInDoubt`, or another typed error if nothing was done."""
+        """Perform the effect and return its result. Raises `EffectInDoubt`, or another typed error if nothing was done.
+
+        `in_queue` is given if `until` is a default. It encloses the wait for the connector, which then does not count (D1′).
+        """
 
 
 class Clock(Protocol):

@@ -8,6 +8,7 @@ import itertools
 import json
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any, ClassVar
 
 import msgspec
@@ -461,6 +462,7 @@ class LocalEffects:
         request: Any,
         key: str,
         until: float,
+        in_queue: AbstractContextManager[None] | None = None,
     ) -> Any:
         body = codec.encode(request)
         self._count += 1

@@ -6,7 +6,9 @@ import asyncio
 import random
 import time
 from collections import Counter
+from contextlib import nullcontext
 from functools import partial
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from pydantic import BaseModel
@@ -14,8 +16,10 @@ from simulation.clock import VirtualLoop
 
 import aip
 import aip.testing
+from aip.actors.clients import effects
 from aip.errors import AgentFailed, AIPError, CircuitOpen, DeadlineExceeded
 from aip.orchestration.breaker import BreakerCheck, BreakerConfig, Breakers, BreakerState
+from aip.runtime.envelope import Envelope
 from aip.runtime.hosting.run_queue import PACE_MAX
 from aip.runtime.state.memory_checkpoints import MemoryCheckpoints
 from aip.storage.settings import DEFAULT_LIMITS
@@ -386,3 +390,31 @@ def test_an_agent_that_works_for_another_caller_is_released_only_when_it_is_idle
             assert fleet.p.checkpoints.table.incarnation("truck/one") == 1
 
     virtual(story())
+
+
+@pytest.mark.parametrize("is_default", [True, False])
+def test_only_a_written_limit_passes_while_an_effect_waits_for_its_connector(
+    is_default, virtual, monkeypatch
+):
+    async def slow_gateway(stamp_and_body):
+        left_s.append(stamp_and_body[0].deadline - time.time())
+        await asyncio.sleep(25)
+        return b"\x01"
+
+    monkeypatch.setattr(effects, "AT_ONCE", 2)
+    monkeypatch.setattr(effects, "cell_stamp_key", lambda *_: b"key")
+    monkeypatch.setattr(effects, "signed", lambda stamp, *_: stamp)
+    check, left_s = Mock(**{"orders.epoch": 0, "credential.return_value": None}), []
+    facts = {"names": lambda _: (), "left": lambda _: (), "reputation": lambda *_: 1.0}
+    stamped = effects.StampedEffects(Mock(), Mock(), "cell", 1, int, check, time.time, **facts)
+    stamped._gateway = Mock(start=AsyncMock(), **{"effect.within.return_value": slow_gateway})
+    until = time.time() + 60
+    cause = Envelope("m", 0, "a/b", "a/c", "pay", b"", deadline=until, deadline_max=until + 86_400)
+
+    async def story():
+        in_queue = nullcontext() if is_default else None
+        pay = (stamped.perform(cause, "a/c", 1, "bank", {}, str(n), until, in_queue) for n in range(10))
+        return await asyncio.gather(*pay, return_exceptions=True)
+
+    assert virtual(story()).count(1) == (10 if is_default else 6)
+    assert min(left_s) == pytest.approx(60 if is_default else 10, abs=0.1)

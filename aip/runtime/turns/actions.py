@@ -579,6 +579,7 @@ class Actions:
                 request,
                 (key or turn.idempotency_key) + await sharing(turn, key or turn.idempotency_key),
                 until,
+                turn.in_queue() if timeout_s is None else None,
             )
         except Fenced as error:
             turn.cell.fence_out(activation, error)
