@@ -418,3 +418,23 @@ def test_only_a_written_limit_passes_while_an_effect_waits_for_its_connector(
 
     assert virtual(story()).count(1) == (10 if is_default else 6)
     assert min(left_s) == pytest.approx(60 if is_default else 10, abs=0.1)
+
+
+def test_a_tell_returns_although_others_keep_the_backlog_of_its_receiver_full(virtual):
+    async def story():
+        async with Fleet(1) as fleet:
+
+            async def keep_calling():
+                while True:
+                    await fleet.p.call("truck/one", "drive", seconds=1, timeout_s=80_000)
+
+            callers = [asyncio.ensure_future(keep_calling()) for _ in range(LIMITS.mailbox_max + 10)]
+            await asyncio.sleep(5)
+            try:
+                async with asyncio.timeout(3 * LIMITS.call_timeout_s):
+                    await fleet.p.tell("truck/one", "drive")
+            finally:
+                for caller in callers:
+                    caller.cancel()
+
+    virtual(story())

@@ -103,6 +103,10 @@ class Stalls:
         stall = self._by_recipient.get(recipient)
         return stall.queue[0].id if stall is not None and stall.queue else ""
 
+    def holds(self, envelope: Envelope) -> bool:
+        stall = self._by_recipient.get(envelope.recipient)
+        return stall is not None and envelope in stall.queue
+
     def withdraw(self, envelope: Envelope) -> bool:
         """Remove a message whose sender has stopped waiting. Return False if it has already been sent."""
         stall = self._by_recipient.get(envelope.recipient)

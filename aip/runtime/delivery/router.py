@@ -506,10 +506,11 @@ class Router:
             while not future.done():
                 head = self.stalls.head(envelope.recipient)
                 await asyncio.wait([future], timeout=self._limits.call_timeout_s)
-                if not future.done() and head == self.stalls.head(envelope.recipient):
-                    if self.stalls.withdraw(envelope):
-                        raise MailboxFull(f"no room in the mailbox of {envelope.recipient}")
-                    return
+                if not self.stalls.holds(envelope):
+                    return  # The tell has left, and the messages of others may keep the backlog from ever emptying.
+                if head == self.stalls.head(envelope.recipient):
+                    self.stalls.withdraw(envelope)
+                    raise MailboxFull(f"no room in the mailbox of {envelope.recipient}")
         except asyncio.CancelledError:
             self.stalls.withdraw(envelope)
             raise

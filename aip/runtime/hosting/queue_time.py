@@ -26,9 +26,8 @@ LOOKS_PER_TIMEOUT = 8  # The least number of looks within a default deadline.
 BEHIND_MAX = 64  # A longer line of queues, each of which waits for the next, counts as a circle.
 TIMEOUTS_MAX = 2  # An agent counts as hanging once this many of its turns in a row have timed out.
 PAUSE_S_MIN = 0.25
-PAUSE_PER_CALL_S = (
-    0.0005  # A notice takes about 30 µs, so this keeps notices below a tenth of the loop's time.
-)
+# A notice takes about 30 µs, so this keeps notices below a tenth of the loop's time.
+PAUSE_PER_CALL_S = 0.0005
 
 
 class QueueTime:
