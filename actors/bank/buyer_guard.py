@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
+from functools import partial
 from typing import Any
 
 from aip.base.ids import new_id, sender_of, well_known
-from aip.errors import AIPError, ApprovalNeeded, BulkheadFull, Denied
+from aip.errors import AIPError, ApprovalNeeded, Denied
 from aip.runtime import codec
 from aip.runtime.envelope import Envelope, Kind
-from aip.runtime.guard.checks import JUDGEMENTS_MAX, Callee, Guard, Judge, Recall
+from aip.runtime.guard.checks import Callee, Guard, Recall, admit_and_count, check_rules
 
 from ..base.process import Process
 from ..clients.rule_memory import RuleMemoryClient
@@ -58,7 +59,7 @@ class BuyerGuard:
             if guard.judge is None or not guard.judge.applies(envelope):
                 return None
             callee = Callee(lambda: arguments, is_call=True, acts_once=True)
-            return await _apply_rules(guard.judge, envelope, callee)
+            return await admit_and_count(partial(check_rules, guard.judge, envelope, callee), "buy")
         except AIPError as error:
             refusal = error
             if isinstance(error, ApprovalNeeded):
@@ -95,15 +96,3 @@ class BuyerGuard:
 
 def _address(offer: str, tenant: str) -> str:
     return f"{well_known('offer', tenant)}/{offer.replace('/', '.')}"
-
-
-async def _apply_rules(judge: Judge, purchase: Envelope, callee: Callee) -> Recall | None:
-    """Raise the refusal of a rule, or else add the purchase to the rules' running totals."""
-    for _ in range(JUDGEMENTS_MAX):
-        recall = await judge.recall(purchase, callee, "") if judge.remembers(purchase) else None
-        judge.judge(purchase, callee._replace(recall=recall))
-        if recall is None or await recall.reserve():
-            return recall
-    raise BulkheadFull(
-        "other purchases kept changing the running totals that the rules check", hint="try again"
-    )

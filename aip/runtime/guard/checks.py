@@ -13,7 +13,7 @@ An effect that an agent performs itself (`ctx.effect("name", function)`) is chec
 `EffectCheck`. It acquires no permits.
 
 The `Judge` applies rules on arguments later, in the recipient, since only the recipient knows the arguments' defaults and
-types.
+types. `admit_and_count` joins its verdict to the rules' running totals, for every kind of call.
 
 A cell does not trust another cell's guard. When a message arrives, the receiver checks the kill orders itself, and repeats the
 checks listed in `again`. So tampering with one guard gains nothing in other cells.
@@ -21,10 +21,10 @@ checks listed in `again`. So tampering with one guard gains nothing in other cel
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol, runtime_checkable
 
-from ...errors import AIPError
+from ...errors import AIPError, ApprovalNeeded, BulkheadFull, Refused
 from ..envelope import Envelope
 from ..waits import RuleTotal
 
@@ -201,6 +201,34 @@ class Judge(Protocol):
 
     def label(self, envelope: Envelope) -> None:
         """Record that the sender of this message reads untrusted text."""
+
+
+async def admit_and_count(check: Callable[[], Awaitable[Recall | None]], capability: str) -> Recall | None:
+    """Admit a call of `capability`, and add its amounts to the running totals that rules limit.
+
+    `check` fetches the totals and raises if the call may not start. Otherwise it returns the call's `Recall`, or None if no
+    stateful rule applies. It runs again whenever a concurrent call has changed a verdict before the amounts were added.
+    """
+    for _ in range(JUDGEMENTS_MAX):
+        recall = await check()
+        if recall is None or await recall.reserve():
+            return recall
+    raise BulkheadFull(
+        f"other calls kept changing the running totals that the rules check for {capability}",
+        hint="try again",
+    )
+
+
+async def check_rules(judge: Judge, call: Envelope, callee: Callee) -> Recall | None:
+    """Raise a rule's refusal of a call that no turn handles. For such a call, this is the `check` of `admit_and_count`."""
+    recall = await judge.recall(call, callee, "") if judge.remembers(call) else None
+    try:
+        judge.judge(call, callee._replace(recall=recall))
+    except Refused as refusal:
+        if recall is not None:
+            await recall.refused(asks=isinstance(refusal, ApprovalNeeded))
+        raise
+    return recall
 
 
 class Guard:
