@@ -38,6 +38,7 @@ import msgspec
 from pydantic import BaseModel, ConfigDict, Field, NonNegativeInt, PositiveFloat, field_validator
 
 from aip.agent import Agent, Context, turn_of
+from aip.base.versions import VERSIONS
 from aip.compute.sandbox import (
     Demand,
     HostFeatures,
@@ -50,7 +51,7 @@ from aip.compute.sandbox import (
 )
 from aip.compute.working_copy import working_copy
 from aip.errors import DeadlineExceeded, Unavailable, UnknownCapability
-from aip.runtime.terms import API_VERSIONS, PLAIN, STATED_VERSION, V2, Approval, Terms
+from aip.runtime.terms import API_VERSIONS, PLAIN, STATED_VERSION, Approval, Terms
 
 from .records.pool import SANDBOXED, SANDBOXED_REENTRANT
 
@@ -164,7 +165,7 @@ class Sandboxed(Agent):
         self._known = KnownManifest.model_validate(self.config.manifest)
         vars(self)["keeps_conversation"] = self.config.manifest.get("keeps_conversation") is True
         if (stated := self.config.manifest.get("api_version")) in API_VERSIONS:
-            vars(self)[STATED_VERSION], turn_of(ctx).keys.is_explicit = stated, stated == V2
+            vars(self)[STATED_VERSION], turn_of(ctx).keys.behaviours = stated, VERSIONS[stated]
         self._losses = LossCounter()
         self._is_loss_counted = False  # Whether the sandbox's latest death was already added to `_losses`.
         self._starting = asyncio.Lock()

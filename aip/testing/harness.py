@@ -19,6 +19,7 @@ from typing import Any
 from ..agent import agent_of, type_name
 from ..agent.folders import agent_name, folders_of, workspace_of
 from ..base.ids import PLAN_RULES, SERVED_BY, WORKSPACE, WORKSPACE_CLASS
+from ..base.versions import UNSTATED, flagged
 from ..documents.folder import version_of
 from ..errors import UsageError
 from ..models.profiles.catalogue import with_listed
@@ -105,7 +106,9 @@ def _warn_of_version(kinds: Sequence[AgentType]) -> None:
         for kind in kinds
         if kind.cls is not None
         and not (
-            kind.is_explicit or hasattr(kind.cls, STATED_VERSION) or kind.cls.__module__.startswith("aip.")
+            kind.behaviours is not UNSTATED
+            or hasattr(kind.cls, STATED_VERSION)
+            or kind.cls.__module__.startswith("aip.")
         )
     ]
     if not names:
@@ -200,7 +203,7 @@ async def platform(
         kinds = [copy.copy(kind) for kind in with_folder_agents(kinds)]
         for kind in kinds:
             kind.data_dir = kind.data_dir or data
-            kind.is_explicit |= settings.is_explicit
+            kind.behaviours = flagged(True) if settings.is_explicit else kind.behaviours
             kind.refuses_ungoverned |= (
                 settings.refuses_ungoverned if ungoverned is NOT_GIVEN else ungoverned == "refuse"
             )

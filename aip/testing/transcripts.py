@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from ..agent import Agent
+from ..base.versions import VERSIONS
 from ..errors import AIPError, InvalidPayload, NotFound, UsageError
 from ..models.input.model_tools import references
 from ..runtime import codec
@@ -57,7 +58,7 @@ async def play(
         kind = copy.copy(kind)
         # The transcript was recorded under `aip/v2`, so play it under that version too. Each version records a framework's
         # context in its own format.
-        kind.is_explicit = True
+        kind.behaviours = VERSIONS[V2]
     cls, address = kind.load(), f"{kind.name}/any"
     if unknown := sorted(set(live) - cls.capabilities.keys()):
         raise UsageError(f"invalid `live` argument: {cls.__name__} has no capability {unknown[0]!r}")

@@ -32,6 +32,7 @@ from ...agent import Agent, Capability, Context, Principal, manifest, unknown_ca
 from ...agent.files import answer_with_files, load_files
 from ...agent.method_calls import admitted
 from ...base.system.log_taps import keep_enabled, printed_record, tap, without_log_files
+from ...base.versions import flagged
 from ...errors import (
     AgentFailed,
     AIPError,
@@ -570,7 +571,7 @@ class GuestTurn:
         self.sender = about.sender
         self.run = about.run
         self.idempotency_key = about.idempotency_key
-        self.keys = keys or TurnKeys(about.idempotency_key, None, about.is_explicit, _inference)
+        self.keys = keys or TurnKeys(about.idempotency_key, None, flagged(about.is_explicit), _inference)
         self.is_explicit, self.for_model, self.work = about.is_explicit, about.for_model, about.work
         self.is_durable, self.is_older = about.is_durable, about.is_older
         self.ran_methods_in_place = about.ran_methods_in_place

@@ -30,6 +30,7 @@ from typing import Any, NoReturn, cast
 
 import msgspec
 
+from ...base.versions import flagged
 from ...errors import (
     AgentLost,
     AIPError,
@@ -210,7 +211,7 @@ class Recorder:
         if before.attempts:
             begun = msgspec.structs.replace(begun, at_s=clock(), arguments=None, is_retry=drops)
         before.apply(begun)
-        turn.keys.is_explicit = before.attempts[0].is_explicit
+        turn.keys.behaviours = flagged(before.attempts[0].is_explicit)
         turn.keys.cancelled_before = {
             step.begun.capability for step in before.steps.values() if step.cancelled_s is not None
         }

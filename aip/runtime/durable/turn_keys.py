@@ -16,6 +16,7 @@ from contextvars import ContextVar
 from dataclasses import astuple, dataclass
 from typing import TYPE_CHECKING, Any, Protocol
 
+from ...base.versions import Behaviours
 from ...errors import AIPError, EventTimeout, UsageError
 from .api_versions import Action as Action
 from .api_versions import Inference, Line, Perform, StepRules
@@ -178,6 +179,7 @@ class TurnKeys:
         "_rules",
         "adapter",
         "at_end",
+        "behaviours",
         "branches",
         "cancelled_before",
         "cancelled_tools",
@@ -188,7 +190,6 @@ class TurnKeys:
         "has_ended_waits",
         "history",
         "inference",
-        "is_explicit",
         "key",
         "made",
         "misuse",
@@ -204,13 +205,12 @@ class TurnKeys:
         self,
         idempotency_key: str,
         task: asyncio.Task[Any] | None,
-        is_explicit: bool,
+        behaviours: Behaviours,
         inference: Callable[[], Inference],
     ) -> None:
         self.key = idempotency_key
-        # True under the rules of `aip/v2`. The recorder overrides it for durable work, which keeps the rules that it began
-        # with.
-        self.is_explicit = is_explicit
+        # The recorder overrides these for durable work, which keeps the version that it began with.
+        self.behaviours = behaviours
         self.inference = inference  # This function loads the rules of `aip/v1`.
         self._rules: StepRules | None = None
         # An optional callback that is awaited after the durable capability returns, to save the agent's state again.
@@ -248,12 +248,18 @@ class TurnKeys:
         self.adapter: Any = None
 
     @property
+    def is_explicit(self) -> bool:
+        return not self.behaviours.infers_steps
+
+    @property
     def rules(self) -> StepRules:
         if self._rules is None:
             # Imported lazily, since most turns have no step or effect.
             from .explicit_steps import ExplicitSteps
 
-            self._rules = ExplicitSteps(self) if self.is_explicit else self.inference().steps(self)
+            self._rules = (
+                self.inference().steps(self) if self.behaviours.infers_steps else ExplicitSteps(self)
+            )
         return self._rules
 
     def broken(self, error: AIPError) -> AIPError:
@@ -262,7 +268,7 @@ class TurnKeys:
         The error is remembered because code that catches it, as `gather(return_exceptions=True)` does, could skip a side effect
         or take another path.
         """
-        if self.is_explicit:
+        if self.behaviours.misuse_is_final:
             self.misuse, self.refusal = self.misuse or error, self.refusal or error
         return error
 

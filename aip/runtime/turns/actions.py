@@ -75,7 +75,7 @@ LIMIT_RENEWED = (
     "%s sleeps past the %g s of its call, and that limit begins anew when it wakes; "
     "for a deadline that lasts, race the call against ctx.sleep with ctx.first"
 )
-UNSEEN = "the person will not see the answer to this message to `%s`: only under aip/v2 does it appear in their chat"
+UNSEEN = "the person will not see the answer to this message to `%s`: only from aip/v2 on does it appear in their chat"
 
 
 class _Done:
@@ -303,7 +303,7 @@ class Actions:
             target == turn.agent
             and capability in OPENING
             and "conversation" in turn.labels
-            and not turn.is_explicit
+            and not turn.behaviours.chats_show_own_messages
         ):
             Context(cast(Any, turn)).log.warning(UNSEEN, capability)
         if not (new.timer and new.timer.cancels):
@@ -478,7 +478,11 @@ class Actions:
             activation.spawned += 1
             parent = turn.agent.partition("/")[2]
             # Outside of runs, agents of different types may have the same key, and must not share their children.
-            if turn.is_explicit and is_standing(turn.agent) and base_type(name) != base_type(turn.agent):
+            if (
+                turn.behaviours.separates_children
+                and is_standing(turn.agent)
+                and base_type(name) != base_type(turn.agent)
+            ):
                 parent += f".{zlib.crc32(base_type(turn.agent).encode()):08x}"
             child = key or f"{parent}.{activation.incarnation}-{activation.spawned}"
         address = check_address(f"{name}/{child}")

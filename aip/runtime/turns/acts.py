@@ -348,11 +348,16 @@ class Acts:
 
 
 def acts_of(turn: CellTurn) -> Acts | None:
-    """Return the log of the work that `turn` does; None unless a user's capability runs under `aip/v2`, and may run again."""
+    """Return the log of the work that `turn` does; None unless a user's capability has `logs_acts`, and may run again."""
     turn = _whole(turn)
     if turn.running is None or _is_in_on_failure(turn):
         return None
-    if turn.acts is None and turn.is_explicit and turn.envelope.kind != Kind.TELL and turn.is_authors:
+    if (
+        turn.acts is None
+        and turn.behaviours.logs_acts
+        and turn.envelope.kind != Kind.TELL
+        and turn.is_authors
+    ):
         turn.acts = Acts(turn, turn.running.durable and turn.cell.steps is not None)
     acts: Acts | None = turn.acts
     return acts

@@ -12,6 +12,7 @@ from types import ModuleType
 from typing import Any
 
 from ...agent import Agent, agent_of, configuration
+from ...base.versions import UNSTATED, Behaviours, flagged
 from ...errors import UserError
 from ..agent_error import copy_hint, own_line
 from ..thread_hooks import hook_pools
@@ -35,10 +36,19 @@ class AgentType:
     refuses_ungoverned: bool = False  # Whether the plan has `ungoverned: refuse`.
     repeated_tools: tuple[str, ...] | None = None  # The plan's `repeat_framework_tools`.
     has_plan_rules: bool = False  # Whether the plan has rules. The agent then refuses calls that bypass them.
-    is_explicit: bool = False  # True if the plan has `apiVersion: aip/v2`, false under `aip/v1`.
+    behaviours: Behaviours = UNSTATED  # Those of the plan's `apiVersion`.
     # Called before the agent's class is imported. It applies the plan's environment, or loads the class into `cls` itself.
     before_import: Callable[[], None] | None = None
     reproduction: str = ""  # A shell command that reproduces this import, for error hints.
+
+    @property
+    def is_explicit(self) -> bool:
+        """The former way to choose between two versions, kept for tests that set it on a result of `aip.testing.configured`."""
+        return not self.behaviours.infers_steps
+
+    @is_explicit.setter
+    def is_explicit(self, value: bool) -> None:
+        self.behaviours = flagged(value)
 
     def make(self) -> Agent:
         """Create a configured instance. Raises `UserError` if the code or its configuration is invalid."""

@@ -110,7 +110,9 @@ def _call_of(turn: CellTurn, has_acted: bool) -> ClientCall | None:
             msgspec.structs.replace(message, payload=b""),
             "its arguments were too large to record",
         )
-    elif turn.recorder is None and not (turn.is_explicit and envelope.idempotency_key and turn.is_authors):
+    elif turn.recorder is None and not (
+        turn.behaviours.logs_acts and envelope.idempotency_key and turn.is_authors
+    ):
         refusal = "it has no record of what it has done, and would do that again"
     return ClientCall(
         id,

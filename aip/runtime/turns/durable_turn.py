@@ -282,7 +282,11 @@ class DurableTurn:
         asked.is_exact = action is None
         asked.terms = action and Terms(approval=needs, schema=function and function.schema)
         acts = function is not None and not (function.only_delegates or function.only_admits)
-        is_effect = acts and turn.keys.is_explicit and bool(unlisted([capability], turn.repeated_tools))
+        is_effect = (
+            acts
+            and turn.behaviours.framework_tools_are_effects
+            and bool(unlisted([capability], turn.repeated_tools))
+        )
         # The code may have cancelled an equal call, as a time-out of a graph's node does. That call's outcome is unknown.
         call, cancelled = (capability, asked.payload), turn.keys.cancelled_tools
         asked.follows_cancelled = is_effect and cancelled.pop(call, False)
@@ -618,7 +622,9 @@ class DurableTurn:
     def _known_by(self, asked: StepRequest, *values: Any, **more: Any) -> None:
         """Give the step `asked` a fingerprint of `values`. A replay recognises a step without a function by this fingerprint."""
         fingerprint = self.keys.rules.fingerprint({"": values})
-        if self.keys.is_explicit and asked.event:  # Stop a replay that waits for a different event.
+        if (
+            self.keys.behaviours.replays_strictly and asked.event
+        ):  # Stop a replay that waits for a different event.
             more["values"] = msgspec.structs.replace(asked.origin.values or Values(), given=fingerprint)
         asked.origin = msgspec.structs.replace(asked.origin, fingerprint=fingerprint, **more)
 
@@ -638,7 +644,7 @@ class DurableTurn:
                 except ApprovalNeeded as needed:
                     raise self._unapproved(needed) from None
                 except StepsDiverged as stop:
-                    if self.keys.is_explicit and asked.origin.values:
+                    if not self.keys.behaviours.infers_steps and asked.origin.values:
                         raise at_line(stop, key, asked.origin.values.where) from None
                     raise
 

@@ -41,7 +41,8 @@ async def under_given_key(turn: CellTurn, spec: Capability | None) -> Envelope:
     if spec is not None and spec.context_parameter is None and not spec.terms.effect:
         return envelope
     if sender.startswith("client/") and not (
-        turn.is_explicit and await is_first(turn, f"aip.sender:{key}", sender.encode())
+        turn.behaviours.messages_keep_client_keys
+        and await is_first(turn, f"aip.sender:{key}", sender.encode())
     ):
         return envelope
     turn.has_given_key = True
@@ -53,7 +54,11 @@ async def sharing(turn: CellTurn, key: str) -> str:
     if key.startswith(ACROSS_RUNS) and not is_standing(turn.agent):
         return SHARED + await turn.cell.services.plan_name(turn.agent.partition("/")[2].partition(".")[0])
     # Each replica starts and stops by itself, so the effects of `on_start` and `on_stop` are its own.
-    return SHARED if is_further_replica(turn.agent) and turn.is_explicit and not turn.is_lifecycle else ""
+    return (
+        SHARED
+        if turn.behaviours.replicas_share_effects and is_further_replica(turn.agent) and not turn.is_lifecycle
+        else ""
+    )
 
 
 @asynccontextmanager
@@ -63,7 +68,7 @@ async def keyed_effect(turn: CellTurn, name: str, key: str | None) -> AsyncItera
     await turn.stand_for_twin(turn.agent)
     key = await _ledger_key(turn, name, key)
     turn.check_may_act(name, key or turn.idempotency_key)
-    if KEYLESS in turn.idempotency_key and turn.is_explicit and (is_keyless or not key):
+    if KEYLESS in turn.idempotency_key and not turn.behaviours.infers_steps and (is_keyless or not key):
         _warn_of_second_caller(turn, name, key or turn.idempotency_key)
     async with acting(turn, id_of(name, key) if key else "", f"effect {name}", is_logged=is_keyless):
         yield key

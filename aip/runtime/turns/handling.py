@@ -281,7 +281,7 @@ async def _handle(
 
 async def _invoke(turn: CellTurn, instance: Agent, spec: Capability, given: Any) -> bytes:
     if turn.envelope.for_model:
-        spec = spec.for_model(turn.is_explicit)
+        spec = spec.for_model(turn.behaviours.tools_follow_pydantic)
     arguments = spec.bind(given)
     for name in spec.file_parameters:
         await load_files(Actions(turn), arguments.get(name))

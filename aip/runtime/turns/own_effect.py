@@ -214,7 +214,7 @@ async def _perform(
         await end(None, "effect.refused", code=refusal.code)
         raise refusal
 
-    is_final = turn.is_explicit and not idempotent
+    is_final = turn.behaviours.errors_are_final and not idempotent
 
     async def end_raised(why: str) -> None:
         try:
@@ -366,7 +366,7 @@ async def _was_in_doubt(turn: CellTurn, key: str, arguments: bytes) -> bool:
 
     Such a result has no arguments to compare, so it belongs to the first that asks. Work without steps may ask again with others.
     """
-    if not turn.is_explicit or len(arguments) != DIGEST_BYTES:
+    if not turn.behaviours.effects_compare_arguments or len(arguments) != DIGEST_BYTES:
         return True
     work = (turn.idempotency_key or turn.envelope.id).encode()
     is_restarted = await is_first(turn, f"work in doubt {key}", work) and turn.recorder is None
@@ -587,7 +587,11 @@ async def of_capability(
 
     # A key that a person has chosen may come with a call and with a message, which must then ask for the same.
     given = b""
-    if turn.is_explicit and turn.envelope.idempotency_key and KEYLESS not in turn.idempotency_key:
+    if (
+        turn.behaviours.effects_compare_arguments
+        and turn.envelope.idempotency_key
+        and KEYLESS not in turn.idempotency_key
+    ):
         given = digest_of_value(codec.decode(turn.sent)) + (_SENT if turn.has_given_key else _CALLED)
 
     async def perform(key: str) -> Any:
@@ -596,5 +600,7 @@ async def of_capability(
 
     # Take the lock before the effect is recorded as begun, or a crash while waiting for the lock would leave it in doubt.
     async with turn.alone():
-        done = await (perform("") if turn.is_explicit else turn.keys.rules.effect(name, action, perform))
+        done = await (
+            turn.keys.rules.effect(name, action, perform) if turn.behaviours.infers_steps else perform("")
+        )
     return turn.reply(done)

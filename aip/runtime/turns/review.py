@@ -324,7 +324,7 @@ class Review:
         note = note or (f" (Corrected by {last.by})" if last else "")
         arguments = self._validated(codec.decode(envelope.payload))
         totals = self._recall.totals() if self._recall else ()
-        if totals and (self._turn.is_explicit or plan_rules(envelope)):
+        if totals and (self._turn.behaviours.sums_bind_approvals or plan_rules(envelope)):
             totals = tuple(total._replace(is_binding=True) for total in totals)
         show = None if self._spec else lambda: bytes_as_links(arguments)[0]
 

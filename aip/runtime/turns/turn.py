@@ -32,6 +32,7 @@ from ...base.ids import (
     served_parts,
     type_of,
 )
+from ...base.versions import VERSIONS, Behaviours
 from ...errors import AIPError, ApprovalNeeded, Fenced, InputDeclined, NotFound, UsageError
 from .. import codec
 from ..addresses import of_same_code
@@ -48,7 +49,7 @@ from ..guard.question import Question
 from ..guard.sessions import agent_session
 from ..outages import RESTARTS, outside_cause
 from ..ports import Audit, PlatformCheckpoints
-from ..terms import STATED_VERSION, V2
+from ..terms import STATED_VERSION
 from .activation import Activation
 
 if TYPE_CHECKING:
@@ -227,19 +228,23 @@ class CellTurn:
     @property
     def keys(self) -> TurnKeys:
         if self._keys is None:
-            self._keys = TurnKeys(self.idempotency_key, self.task, self.is_explicit, self.cell.inference)
+            self._keys = TurnKeys(self.idempotency_key, self.task, self.behaviours, self.cell.inference)
         return self._keys
 
     @property
     def is_explicit(self) -> bool:
-        """Whether this turn follows the rules of `aip/v2`.
+        return not self.behaviours.infers_steps
+
+    @property
+    def behaviours(self) -> Behaviours:
+        """The behaviours of this turn's `apiVersion`.
 
         The version comes from the work's recorded steps, or else from the agent's class, or else from the plan.
         """
         if self._keys is not None:
-            return self._keys.is_explicit
+            return self._keys.behaviours
         stated = getattr(self.activation.instance, STATED_VERSION, "")
-        return stated == V2 if stated else self.activation.kind.is_explicit
+        return VERSIONS[stated] if stated else self.activation.kind.behaviours
 
     @property
     def reported(self) -> Envelope:
@@ -336,7 +341,7 @@ class CellTurn:
     @property
     def repeated_tools(self) -> tuple[str, ...] | None:
         listed = self.activation.kind.repeated_tools
-        return () if listed is None and self.is_explicit else listed
+        return () if listed is None and self.behaviours.framework_tools_are_effects else listed
 
     @property
     def recording(self) -> Recorder | Player | None:
@@ -617,7 +622,7 @@ class CellTurn:
             if address := book.resolve(target, self.agent):
                 return address
         except UsageError as error:
-            if self.is_explicit:
+            if self.behaviours.refuses_outside_addresses:
                 raise
             _log.warning("%s is an agent outside the service (%s): %s", target, error.message, error.hint)
         if self.run and "@" in self.agent and kind != WORKSPACE and kind.partition(".")[0] not in SERVERS:

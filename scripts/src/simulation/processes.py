@@ -15,6 +15,7 @@ from typing import Any, Protocol, TypeVar, cast
 import msgspec
 
 from aip.agent import Agent
+from aip.base.versions import VERSIONS
 from aip.errors import AIPError, Cancelled, PlatformUnavailable, to_record
 from aip.governance.kill import KillCheck
 from aip.orchestration.machine import run_events as ev
@@ -196,7 +197,7 @@ class CellProcess(Process):
             name,
             generation,
             types={
-                kind: AgentType(kind, "", cls=cls, is_explicit=is_explicit)
+                kind: AgentType(kind, "", cls=cls, behaviours=VERSIONS["aip/v2" if is_explicit else "aip/v1"])
                 for kind, cls in types.items()
                 if hosts
             },

@@ -1,0 +1,157 @@
+"""The table of behaviours: what each `apiVersion` means.
+
+    if turn.behaviours.errors_are_final: ...
+
+A behaviour is a row, and a version is a column. Code asks for the row that it depends on, and never compares a version's name.
+Each version extends the one before it, as with Rails' `load_defaults`. Rows are no feature switches: no setting selects one.
+
+A change that would break a right program gets a row. Its default is the behaviour of the oldest version, and the newest version
+sets the other value. A released version never changes. docs/reference/aip-v1.md prints the table.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+
+
+def _row(sentence: str, *, oldest: bool = False) -> bool:
+    return field(default=oldest, repr=False, metadata={"doc": sentence})
+
+
+@dataclass(frozen=True, slots=True)
+class Behaviours:
+    """The behaviours of one `apiVersion`. The sentence of each row says what happens where it is true."""
+
+    version: str  # The name, for records and messages.
+
+    # Replay
+    infers_steps: bool = _row(
+        "AIP reads the source to tell which step, effect or call is which, and whether an equal one is a retry.",
+        oldest=True,
+    )
+    replays_strictly: bool = _row(
+        "A replay stops if the code skips, replaces or reorders a recorded step without declaring the change."
+    )
+    declares_state: bool = _row(
+        "Durable code changes its agent only through `State` and `ctx.update`, not through attributes or checkpoints."
+    )
+    declares_contexts: bool = _row(
+        "A replay restores only the fields of a framework's context, and a chat keeps only those with `aip.Kept`."
+    )
+    misuse_is_final: bool = _row(
+        "A turn that has broken a rule of durable code fails, even if it catches the error."
+    )
+    timeouts_outlast_waits: bool = _row(
+        "A time-out around a wait keeps its deadline, and does not start again with each attempt."
+    )
+    cancels_called_work: bool = _row(
+        "Work that gives up a call also cancels the durable work that the call has started."
+    )
+
+    # Effects and keys
+    errors_are_final: bool = _row(
+        "An effect that raises anything but `EffectFailed` is in doubt, and does not run again by itself."
+    )
+    effects_compare_arguments: bool = _row(
+        "An effect's record holds a digest of its function and arguments, which a repeat must match."
+    )
+    framework_tools_are_effects: bool = _row(
+        "A framework's tool runs at most once, unless `repeat_framework_tools` lists it."
+    )
+    refuses_method_calls: bool = _row(
+        "A capability with an effect or an approval cannot be called as a plain method."
+    )
+    logs_acts: bool = _row(
+        "Work that is not durable keeps a log of its acts, so that a further attempt does not repeat them."
+    )
+    messages_keep_client_keys: bool = _row(
+        "A client's idempotency key names the same work in a message as in a call."
+    )
+    replicas_share_effects: bool = _row("All replicas of an agent share the records of its effects.")
+    keys_bind_arguments: bool = _row(
+        "A client's idempotency key that comes again with other arguments is refused; "
+        "older versions return the first result, and aip/v2 warns."
+    )
+    sums_bind_approvals: bool = _row(
+        "An approval is bound to the sums that its approver saw, also in a plan without rules."
+    )
+
+    # Agents
+    chats_show_own_messages: bool = _row(
+        "The answer to a message that an agent sends to itself from a chat appears in that chat."
+    )
+    separates_children: bool = _row("Agents of different types with the same key spawn different children.")
+    refuses_outside_addresses: bool = _row(
+        "A service's agent cannot use an address that would reach a namesake outside the service."
+    )
+    tools_follow_pydantic: bool = _row(
+        "A model's tool call gets its own copy of mutable defaults, and a result with pydantic's field aliases."
+    )
+    shares_embedding_models: bool = _row(
+        "An OpenAI client with the environment's key gets its embeddings from the plan's model of that name."
+    )
+    refuses_writes_to_code: bool = _row(
+        "Every write into the deployed copy of the project is refused, not only an effect's write to a project file."
+    )
+
+    # Plans
+    has_safe_defaults: bool = _row(
+        "A setting that the plan omits has its strict default, as for `ungoverned`, `untrusted` and a trigger's `role`."
+    )
+    llm_agents_follow_plan: bool = _row("An `LLMAgent` has the version and the settings of its plan.")
+    rules_bind_child_runs: bool = _row(
+        "A plan's rules also bind the runs of its tasks and schedules, and the agents that its agents spawn."
+    )
+    refuses_dead_settings: bool = _row(
+        "A rules file that the plan does not name, or a trigger's filter that never matches, is an error."
+    )
+    retries_keep_effects: bool = _row(
+        "A retry keeps the records of effects, and a further attempt of a task resumes its child run."
+    )
+    checks_updates: bool = _row(
+        "An update plays waiting work back first, and is refused if it would break any."
+    )
+
+
+_V1 = Behaviours("aip/v1")
+_V2 = replace(
+    _V1,
+    version="aip/v2",
+    infers_steps=False,
+    replays_strictly=True,
+    declares_state=True,
+    declares_contexts=True,
+    misuse_is_final=True,
+    timeouts_outlast_waits=True,
+    cancels_called_work=True,
+    errors_are_final=True,
+    effects_compare_arguments=True,
+    framework_tools_are_effects=True,
+    refuses_method_calls=True,
+    logs_acts=True,
+    messages_keep_client_keys=True,
+    replicas_share_effects=True,
+    sums_bind_approvals=True,
+    chats_show_own_messages=True,
+    separates_children=True,
+    refuses_outside_addresses=True,
+    tools_follow_pydantic=True,
+    shares_embedding_models=True,
+    refuses_writes_to_code=True,
+    has_safe_defaults=True,
+    llm_agents_follow_plan=True,
+    rules_bind_child_runs=True,
+    refuses_dead_settings=True,
+    retries_keep_effects=True,
+    checks_updates=True,
+)
+_V3 = replace(_V2, version="aip/v3", keys_bind_arguments=True)
+
+VERSIONS = {behaviours.version: behaviours for behaviours in (_V1, _V2, _V3)}
+# Code and records that name no version have the oldest one.
+UNSTATED = _V1
+
+
+def flagged(is_explicit: object) -> Behaviours:
+    """Return the behaviours of a record from the time of two versions, whose flag `is_explicit` told them apart."""
+    return _V2 if is_explicit else _V1
