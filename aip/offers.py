@@ -29,6 +29,8 @@ from .errors import InvalidPayload
 from .governance.projects import DEFAULT
 from .orchestration.plan import BID, USD_MICRO
 from .runtime import codec
+from .runtime.terms import Terms
+from .runtime.turns.actions import cell_turn
 from .storage.settings import Home
 
 BIDS_MAX = 10_000  # The number of bids that each agent remembers. The oldest are dropped first.
@@ -60,6 +62,14 @@ class Offer(Agent):
     async def on_stop(self, ctx: Context) -> None:
         self._bank.peers.close()
 
+    def terms_of(self, capability: str) -> Terms:
+        """Declare that a purchase acts once for its key, so that a rule's running total counts it once.
+
+        Args:
+            capability: Any name but `bid` is a purchase.
+        """
+        return Terms(acts_once=capability != BID)
+
     async def handle(self, capability: str, arguments: dict[str, Any], ctx: Context) -> Any:
         """Buy one call of the offered agent. Every capability name except `bid` maps to the offer's single capability."""
         if capability == BID:
@@ -79,6 +89,7 @@ class Offer(Agent):
                 price_max=most,
                 depth=int(ctx.labels.get(DEPTH, "0")),
             )
+            cell_turn(ctx).keys.effects_begun += 1  # A purchase whose answer is lost stays in the totals.
             sold = await self._bank.purchase(order)
             held.settle(usd_micro=sold["usd_micro"])
         return sold["answer"]

@@ -34,7 +34,6 @@ from aip.economy.bank import Entry, Settlement, account_of
 from aip.errors import AIPError, NotFound, UsageError
 from aip.governance.effects.proxy import Proxy
 from aip.governance.effects.vault import Vault
-from aip.governance.projects.project import ANYONE
 from aip.protocols.x402.errors import FacilitatorFailed, PaymentNeeded, SettlementInDoubt
 from aip.protocols.x402.payment import Outcome, Payment, State
 from aip.protocols.x402.settings import NAME, FacilitatorSettings
@@ -47,7 +46,7 @@ from ..clients.bank import BankClient
 from ..ipc.request import handles
 from ..records.live_settings import LiveSettings
 from .books import StoredBooks
-from .sales import Sales
+from .sales import Sale, Sales
 
 if TYPE_CHECKING:
     from aip.protocols.x402.facilitator import Facilitator
@@ -112,42 +111,39 @@ class PaidCalls:
             )
         self._in_use.add(base)
         try:
-            return await self._buy(offer, base, Payment(**payment), facilitator, arguments, timeout_s)
+            signed = Payment(**payment)
+            sale = await self._sales.sale(offer, f"payer:{signed.payer}", arguments, signed.id, timeout_s)
+            return await self._buy(sale, base, signed, facilitator)
         finally:
             self._in_use.discard(base)
 
-    async def _buy(
-        self,
-        offer: str,
-        base: str,
-        payment: Payment,
-        facilitator: str,
-        arguments: Mapping[str, Any],
-        timeout_s: float,
-    ) -> Sold:
-        seller, sold = self._sales.projects.page().offer(offer, ANYONE)
-        bank, books, id = self._bank, self._books, self._sales.attempt(base)
+    async def _buy(self, sale: Sale, base: str, payment: Payment, facilitator: str) -> Sold:
+        bank, books, sales, id = self._bank, self._books, self._sales, self._sales.attempt(base)
         if (answered := self._answered.get(id)) is not None:
             with suppress(TimeoutError):
                 await asyncio.wait_for(answered.wait(), SENT_WITHIN_S)
-        before, buyer = books.settlements.get(id), f"payer:{payment.payer}"
-        call = hashlib.sha256(msgspec.msgpack.encode([offer, arguments], order="deterministic")).digest()
+        offer, price, before = sale.offer, sale.sold.usd_micro, books.settlements.get(id)
+        call = hashlib.sha256(msgspec.msgpack.encode([offer, sale.arguments], order="deterministic")).digest()
         if before is None:
-            if books.paid(id):
+            # A failed call of an effect may have acted, and the agent would answer other arguments with its result.
+            is_effect = (await sales.stakes.declared(sale.kind, sale.sold.capability)).is_effect
+            if books.paid(id) or (is_effect and sales.has_failed_for_other(base, call)):
                 raise _used()
-            if payment.usd_micro != sold.usd_micro:
+            if payment.usd_micro != price:
                 raise PaymentNeeded("the price has changed", hint="pay the new price", reason="amount")
-            timeout_s = min(timeout_s, payment.left_s(bank.clock(), SETTLE_S))
+            sale = sale._replace(timeout_s=min(sale.timeout_s, payment.left_s(bank.clock(), SETTLE_S)))
             await self._facilitator(facilitator).verify(payment.request, payment.payer)
             now = bank.clock()
-            account, until = account_of(seller.name), now + timeout_s + SETTLE_S
-            books.write(books.hold(Entry(id, now, ACCOUNT, account, sold.usd_micro, offer, until=until)))
+            account, until = account_of(sale.seller.name), now + sale.timeout_s + SETTLE_S
+            books.write(books.hold(Entry(id, now, ACCOUNT, account, price, offer, until, call)))
             try:
-                pending = Settlement(
-                    id, now, facilitator, payment.request, offer, payment.payer, payment.network, call
+                settlement = books.settle(
+                    Settlement(
+                        id, now, facilitator, payment.request, offer, payment.payer, payment.network, call
+                    )
                 )
-                settlement = books.settle(pending)
-                answer = await self._sales.call(offer, seller, sold, buyer, arguments, timeout_s, payment.id)
+                with sales.running(sale):
+                    sales.keep(id, answer := await sales.call(sale))
             except BaseException:
                 books.write(books.void(id, bank.clock()))
                 raise
@@ -158,7 +154,7 @@ class PaidCalls:
                 raise _used()
             if id in books.held:
                 await self._settled(id)
-            answer = await self._sales.call(offer, seller, sold, buyer, arguments, timeout_s, payment.id)
+            answer = await sales.repeat(sale, id, {"buyer": payment.payer, "id": id})
         self._answered[id] = asyncio.Event()
         transaction = self._asked.get(id, _Asked()).word
         return {"answer": answer, "usd_micro": payment.usd_micro, "transaction": transaction, "sale": id}

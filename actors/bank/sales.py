@@ -1,6 +1,6 @@
 """Sales: one project calls an agent of another project, and pays for the call.
 
-    offer → price → hold the buyer's money → call the agent, as a client of the seller's project → pay, or free the money
+    offer → its agent → the key's record → price → rules → hold the money → call the agent → pay, or free the money
 
 Projects cannot reach each other's agents (B7), so a sold call is a new call within the seller's project. That project pays for
 its agent's work from its own quota, and receives the price. The buyer's name is the agent's key, so buyers share no state.
@@ -9,6 +9,8 @@ Anonymous clients buy through `paid_calls.py`.
 Guarantees
   - An answer is returned only after it is paid for. A call that fails costs nothing.
   - The same idempotency key is never paid twice. After a crash, money that was held but not paid is released.
+  - The repeat of a paid key needs no approval and counts in no running total. A buyer whom a rule denies gets no answer.
+  - An offer whose agent is ambiguous sells nothing (`resolve_offered`).
   - A project that a kill order pauses or stops buys nothing.
   - A seller with a stake pays for broken promises (`stakes.py`).
 """
@@ -18,24 +20,26 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import os
-import time
-from collections.abc import Awaitable, Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, nullcontext, suppress
+from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
 from aip.base.formats.amounts import dollars
-from aip.base.ids import CALLS, project_account
+from aip.base.ids import CALLS, project_account, sender_of, well_known
 from aip.base.system.sized_cache import SizedCache
 from aip.economy.bank import Entry, account_of
-from aip.errors import AIPError, PlatformUnavailable, Refused, UsageError
+from aip.errors import AIPError, ApprovalNeeded, Denied, PlatformUnavailable, Refused, UsageError
 from aip.governance.kill import Level
 from aip.governance.kill.check import refusal
 from aip.governance.projects import ProjectStore
-from aip.governance.projects.project import Offer, Project
+from aip.governance.projects.project import ANYONE, Offer, Project
 from aip.results.bank import Sold
 from aip.runtime import codec
+from aip.runtime.delivery.placement import Membership, Placement
 from aip.runtime.guard.credential import Claims
 
 from ..base.process import Process
@@ -44,7 +48,7 @@ from ..clients.client_cell import ASK_TIMEOUT_S, ClientCell, OnDemandCell
 from ..clients.registry import RegistryClient
 from ..ipc.platform_keys import credentials_of
 from ..ipc.request import handles
-from ..records.name_resolution import resolve_type
+from ..records.name_resolution import resolve_offered
 from .books import StoredBooks
 from .buyer_guard import BuyerGuard
 from .stakes import PromiseBroken, Stakes
@@ -57,7 +61,8 @@ ANSWERS_BYTES_MAX = 32 * 2**20
 ANSWER_OVERHEAD_BYTES = 300  # The memory that a cached answer takes beside its bytes.
 ATTEMPTS_MAX = 1_000  # The maximum number of attempts with one idempotency key.
 TYPES_FOR_S = 1.0  # Agent types are cached this long, so a new version is sold after at most this delay.
-TYPES_MAX = 10_000  # The maximum number of cached agent types.
+NO_WAITING = "the policy wants an approval of this purchase, for which the request cannot wait"
+IN_A_PLAN = "buy in a plan, with an `aip.offers:Offer` agent"
 
 
 class PriceTooHigh(Refused):
@@ -67,6 +72,21 @@ class PriceTooHigh(Refused):
     default_hint = "raise price_max, or see `aip project show` for the price"
 
 
+class Sale(NamedTuple):
+    """One request for a sold call."""
+
+    offer: str  # PROJECT/NAME
+    seller: Project
+    sold: Offer
+    kind: str  # The type of the offered agent.
+    person: Claims  # The buyer in the seller's project, such as `project:beta` or `payer:0x…`.
+    buyer: str  # The buyer's name, such as `beta`, which is the key of its agent.
+    arguments: Mapping[str, Any]
+    key: str
+    timeout_s: float
+    depth: int
+
+
 class Sales:
     def __init__(self, bank: Process, books: StoredBooks) -> None:
         self._bank = bank
@@ -74,11 +94,13 @@ class Sales:
         self.projects = ProjectStore(bank.site.home)
         self.cell = OnDemandCell(self._client)
         self.stakes = Stakes(bank, books, self.projects)
-        self._guard = BuyerGuard(bank)
+        self._placement = Placement(Membership(0))  # A repeat updates it from that of the cell.
+        self._guard = BuyerGuard(bank, self._placement.known)
         # Paid answers by payment id. Without them, each repeat of a paid call would get new work for nothing.
         self._answers = SizedCache[str, bytes](ANSWERS_BYTES_MAX)
         self._running: dict[str, asyncio.Task[Any] | None] = {}  # The task of each sale in progress.
-        self._types: dict[tuple[str, str], tuple[str, float]] = {}  # (name, project) -> (type, expiry time)
+        # The types of offered agents by name, plan and project, each with its expiry time.
+        self._types: dict[tuple[str, str, str], tuple[str, float]] = {}
 
     async def buy(
         self,
@@ -99,102 +121,169 @@ class Sales:
         """
         if depth >= DEPTH_MAX:
             raise UsageError(f"too many nested sales: the limit is {DEPTH_MAX}")
-        seller, sold = self.projects.page().offer(offer, buyer)
-        tenant = self.projects.page().project(buyer).tenant
-        # The sold call belongs to the seller's project, so the guard does not see an order on the buyer.
-        for order in self._bank.kill_check.orders.covering([f"tenant:{buyer}"]):
-            if order.level is not Level.THROTTLE:
-                self._guard.note_refusal(offer, tenant, by, killed := refusal(order))
-                raise killed
-        counted = None
-        if credential:
-            counted = await self._guard.check(offer, tenant, arguments, key, by, credential, timeout_s)
-        timeout_s = min(timeout_s, TIMEOUT_S_MAX)
-        alike = await self._of_same_effect(offer, seller, sold)
-        name = _name(buyer, offer, key)
-        id, is_paid = self._payment(name)
+        sale = await self.sale(offer, account_of(buyer), arguments, key, min(timeout_s, TIMEOUT_S_MAX), depth)
+        alike = await self._of_same_effect(sale)
+        tenant, counted = self.projects.page().project(buyer).tenant, None
+        address = f"{well_known('offer', tenant)}/{offer.replace('/', '.')}"
+        id, is_paid = self._payment(_name(buyer, offer, key))
         call = hashlib.sha256(msgspec.msgpack.encode(arguments, order="deterministic")).digest()[:16]
-        for other in () if is_paid else alike:
-            if self._has_used(_name(buyer, other, key), call):
-                raise UsageError(
-                    f"this idempotency key was used for {other}, which sells the same effect as {offer}",
-                    hint="use a new key for each call",
-                )
-        if not is_paid and price_max is not None and sold.usd_micro > price_max:
-            raise PriceTooHigh(f"{offer} costs {dollars(sold.usd_micro)}, more than {dollars(price_max)}")
-        if is_paid and self._books.paid_for_other(id, call):
-            raise UsageError(
-                f"this idempotency key has paid for a call of {offer} with other arguments",
-                hint="use a new key for each call, and the same arguments when you repeat one",
+        self._check_key(sale, id, alike, call)
+        if not is_paid and price_max is not None and sale.sold.usd_micro > price_max:
+            raise PriceTooHigh(
+                f"{offer} costs {dollars(sale.sold.usd_micro)}, more than {dollars(price_max)}"
             )
-        if is_paid and (kept := self._answers.get(id)) is not None:
-            await self._books.journal.durable()
-            return {"answer": codec.decode(kept), "usd_micro": 0}
-        about = {"buyer": buyer, "tenant": tenant, "by": by, "id": id}
-        if is_paid:  # A repeated call only fetches the paid answer again, so no penalty applies.
-            sold = msgspec.structs.replace(sold, stake=0)
-            # A crash between the payment and its answer may have lost the entry `bank.sale`.
-            self._bank.feed.note(
-                "bank.sale_repeated", offer, about | {"paid_usd_micro": self._books.paid(id)}
-            )
-        books, now, account = self._books, self._bank.clock(), account_of(buyer)
-        pays, stake = sold.usd_micro > 0 and not is_paid, None
-        if pays:
-            until = now + timeout_s + GRACE_S
-            price = Entry(id, now, account, account_of(seller.name), sold.usd_micro, offer, until, call)
-            stake = self.stakes.back(offer, sold, buyer, id, until) if sold.stake else None
+        with nullcontext() if is_paid else self.running(sale):
             try:
-                books.write([*books.hold(price), *(books.hold(stake) if stake else ())])
-            except Refused as refused:
-                self._guard.note_refusal(offer, tenant, by, refused)
+                # The sold call belongs to the seller's project, so its guard does not see an order on the buyer.
+                for order in self._bank.kill_check.orders.covering([f"tenant:{buyer}"]):
+                    if order.level is not Level.THROTTLE:
+                        raise refusal(order)
+                if credential:
+                    counted = await self._guard.check(
+                        sender_of(by), address, "buy", arguments, timeout_s, is_repeat=is_paid,
+                        id=id, idempotency_key=key, credential=credential, tenant=tenant,
+                    )  # fmt: skip
+                stake = None if is_paid else self._hold(sale, id, call)
+            except AIPError as error:
+                refused = Denied(NO_WAITING, hint=IN_A_PLAN) if isinstance(error, ApprovalNeeded) else error
+                detail = {
+                    "code": refused.code,
+                    "person": by,
+                    "tenant": tenant,
+                    "id": id,
+                    "sender": sender_of(by),
+                }
+                self._bank.feed.note("message.refused", address, detail)
                 if counted is not None:
                     await counted.failed(waits=False, has_acted=False)
-                raise
+                raise refused from None
+            about = {"buyer": buyer, "tenant": tenant, "by": by, "id": id}
+            if is_paid:
+                return {"answer": await self.repeat(sale, id, about), "usd_micro": 0}
+            answer = await self._call_and_pay(sale, id, stake, about)
+        await self._books.journal.durable()
+        return {"answer": answer, "usd_micro": sale.sold.usd_micro}
+
+    async def sale(
+        self,
+        offer: str,
+        account: str,
+        arguments: Mapping[str, Any],
+        key: str,
+        timeout_s: float,
+        depth: int = 0,
+    ) -> Sale:
+        """Look up an offer and its agent for the buyer `account`. Raises `NotFound`, or `UsageError` if it is ambiguous."""
+        role, _, buyer = account.partition(":")
+        seller, sold = self.projects.page().offer(offer, ANYONE if role == "payer" else buyer)
+        kind, until = self._types.get(agent := (sold.agent, sold.plan, seller.tenant), ("", 0.0))
+        if (now := self._bank.clock()) > until:
+            types = await RegistryClient(self._bank.peers, timeout_s=ASK_TIMEOUT_S).types()
+            kind = resolve_offered(sold.agent, sold.plan, types, seller.tenant)
+            self._types = {other: known for other, known in self._types.items() if known[1] > now}
+            self._types[agent] = kind, now + TYPES_FOR_S
+        person = Claims(account, ("operator",), (), seller.tenant)
+        return Sale(offer, seller, sold, kind, person, buyer, arguments, key, timeout_s, depth)
+
+    def _check_key(self, sale: Sale, id: str, alike: list[str], call: bytes) -> None:
+        """Raise `UsageError` if the key belongs to another call, whose result this one could get as its own."""
+        if (is_paid := self._books.paid(id)) and self._books.paid_for_other(id, call):
+            raise UsageError(
+                f"this idempotency key has paid for a call of {sale.offer} with other arguments",
+                hint="use a new key for each call, and the same arguments when you repeat one",
+            )
+        for other in () if is_paid else alike:
+            name = _name(sale.buyer, other, sale.key)
+            if self._payment(name)[1] or self.has_failed_for_other(name, call):
+                raise UsageError(
+                    f"this idempotency key was used for another call of {other}, which sells the same effect",
+                    hint="use a new key for each call",
+                )
+
+    def has_failed_for_other(self, name: str, call: bytes) -> bool:
+        """Return whether the sale `name` has failed for other arguments, whose effect may still have happened."""
+        return self._books.paid(first := f"{name}.1") == 0 and self._books.paid_for_other(first, call)
+
+    async def _of_same_effect(self, sale: Sale) -> list[str]:
+        """Return the seller's offers of this capability, if it is an effect and so runs only once under a key."""
+        is_effect = (await self.stakes.declared(sale.kind, sale.sold.capability)).is_effect
+        return [
+            f"{sale.seller.name}/{name}"
+            for name, terms in (sale.seller.offers.items() if is_effect else ())
+            if (terms.agent, terms.capability) == (sale.sold.agent, sale.sold.capability)
+        ]
+
+    def _hold(self, sale: Sale, id: str, call: bytes) -> Entry | None:
+        """Reserve the price, and the seller's possible penalty. Return the entry of the penalty, if there is one."""
+        books, sold, now = self._books, sale.sold, self._bank.clock()
+        until = now + sale.timeout_s + GRACE_S
+        price = Entry(
+            id, now, sale.person.person, account_of(sale.seller.name), sold.usd_micro, sale.offer, until, call
+        )
+        stake = self.stakes.back(sale.offer, sold, sale.buyer, id, until) if sold.stake else None
+        if sold.usd_micro:
+            books.write([*books.hold(price), *(books.hold(stake) if stake else ())])
+        return stake
+
+    async def _call_and_pay(self, sale: Sale, id: str, stake: Entry | None, about: dict[str, str]) -> Any:
+        """Call the agent, and then pay or release the held price and the held stake."""
+        books, price = self._books, sale.sold.usd_micro
 
         def end(paid: int, lost: int = 0) -> None:
-            """Pay or release the held price and the held stake."""
-            if pays:
+            if price:
                 now = self._bank.clock()
                 books.write([*books.post(id, paid, now), *(books.post(stake.id, lost, now) if stake else ())])
 
         try:
-            answer = await self.call(offer, seller, sold, account, arguments, timeout_s, key, depth, name)
+            answer = await self.call(sale)
         except PromiseBroken as broken:
-            lost = stake.usd_micro if stake else 0
-            end(0, lost)
-            await self.stakes.settle(offer, buyer, by, id, lost, broken)
+            end(0, lost := stake.usd_micro if stake else 0)
+            await self.stakes.settle(sale.offer, sale.buyer, about["by"], id, lost, broken)
             raise
         except BaseException:
             end(0)
             raise
-        end(sold.usd_micro)
-        if pays or is_paid:
-            kept = codec.encode(answer, self._bank.site.limits)
-            self._answers.put(id, kept, len(kept) + ANSWER_OVERHEAD_BYTES)
-        if pays:
-            # The entry comes first, since the sale stays paid if the buyer gives up during the wait.
-            self._bank.feed.note("bank.sale", offer, about | {"usd_micro": sold.usd_micro})
-            await self._books.journal.durable()
-        return {"answer": answer, "usd_micro": 0 if is_paid else sold.usd_micro}
+        end(price)
+        if price:
+            self.keep(id, answer)
+            # The entry comes before the wait for the disk, since the sale stays paid if the buyer gives up meanwhile.
+            self._bank.feed.note("bank.sale", sale.offer, about | {"usd_micro": price})
+        return answer
 
-    def _has_used(self, name: str, call: bytes) -> bool:
-        """Return whether the sale `name` is paid, or has failed for other arguments, whose effect may still have happened."""
-        first = f"{name}.1"
-        has_failed = self._books.paid(first) == 0
-        return self._payment(name)[1] or (has_failed and self._books.paid_for_other(first, call))
+    def keep(self, id: str, answer: Any) -> None:
+        """Keep the answer of the payment `id` for its repeats."""
+        kept = codec.encode(answer, self._bank.site.limits)
+        self._answers.put(id, kept, len(kept) + ANSWER_OVERHEAD_BYTES)
 
-    async def _of_same_effect(self, offer: str, seller: Project, sold: Offer) -> list[str]:
-        """Return the seller's other offers of this capability, if it is an effect and so runs only once under a key."""
-        others = [
-            other
-            for name, terms in seller.offers.items()
-            if (terms.agent, terms.capability) == (sold.agent, sold.capability)
-            and (other := f"{seller.name}/{name}") != offer
-        ]
-        if not others:
-            return []
-        declared = await self.stakes.declared(await self._newest(sold.agent, seller.tenant), sold.capability)
-        return others if declared.is_effect else []
+    async def repeat(self, sale: Sale, id: str, about: Mapping[str, str]) -> Any:
+        """Return the answer of the paid call `id` again.
+
+        The agent is called only if the answer is not kept, or if the seller's side seems to deny the buyer now. The agent's
+        own guard then decides, since only it knows the defaults of the arguments.
+        """
+        await self._books.journal.durable()
+        if (kept := self._answers.get(id)) is not None:
+            async with self.cell as cell:
+                self._placement.offer(cell.placement.membership)
+                credential = cell.credential(sale.person, (), sale.timeout_s)
+            with suppress(Refused):
+                await self._guard.check(
+                    cell.address, f"{sale.kind}/{sale.buyer}", sale.sold.capability, sale.arguments, sale.timeout_s,
+                    is_repeat=True, id=id, credential=credential, tenant=sale.seller.tenant,
+                )  # fmt: skip
+                return codec.decode(kept)
+        self._payment(
+            _name(sale.buyer, sale.offer, sale.key)
+        )  # It raises if another repeat calls the agent already.
+        # A crash between the payment and its answer may have lost the entry `bank.sale`.
+        self._bank.feed.note(
+            "bank.sale_repeated", sale.offer, {**about, "paid_usd_micro": self._books.paid(id)}
+        )
+        with self.running(sale):  # This call only fetches the paid answer again, so no penalty applies.
+            self.keep(
+                id, answer := await self.call(sale._replace(sold=msgspec.structs.replace(sale.sold, stake=0)))
+            )
+        return answer
 
     @handles(BankClient.quote)
     async def _quote(self, offer: str, buyer: str) -> int:
@@ -223,64 +312,52 @@ class Sales:
                 return id
         raise UsageError(f"{ATTEMPTS_MAX} calls with this idempotency key have failed", hint="use a new key")
 
-    async def call(
-        self,
-        offer: str,
-        seller: Project,
-        sold: Offer,
-        buyer: str,
-        arguments: Mapping[str, Any],
-        timeout_s: float,
-        key: str,
-        depth: int = 0,
-        name: str = "",
-    ) -> Any:
-        """Call the offered agent for a buyer such as `project:beta`, and return its answer.
+    @contextmanager
+    def running(self, sale: Sale) -> Iterator[None]:
+        """Mark a sale as in progress. A `give_up` request for it then cancels the current task."""
+        self._running[name := _name(sale.buyer, sale.offer, sale.key)] = asyncio.current_task()
+        try:
+            yield
+        finally:
+            del self._running[name]
 
-        `name` is the id of the sale, if the caller already has it. A `give_up` request for this sale cancels the call.
-        """
-        tenant, buyer_name = seller.tenant, buyer.partition(":")[2]
-        pays = tenant or seller.quota.usd_a_day is not None
-        name = name or _name(buyer_name, offer, key)
-        self._running[name] = asyncio.current_task()
+    async def call(self, sale: Sale) -> Any:
+        """Call the offered agent, and return its answer."""
+        tenant, sold = sale.seller.tenant, sale.sold
+        pays = tenant or sale.seller.quota.usd_a_day is not None
         try:
             async with self.cell as cell:
-                address = f"{await self._newest(sold.agent, tenant)}/{buyer_name}"
-
-                def call(timeout_s: float) -> Awaitable[Any]:
-                    return cell.call(
-                        address,
-                        sold.capability,
-                        arguments,
-                        timeout_s,
-                        person=Claims(buyer, ("operator",), (), tenant),
-                        tenant=tenant,
-                        budget=f"{project_account(tenant)}/{CALLS}" if pays else "",
-                        idempotency_key=f"{buyer_name} {key}",
-                        labels=(("person", buyer), ("offer", offer), (DEPTH, str(depth + 1))),
-                    )
-
+                call = partial(
+                    cell.call,
+                    f"{sale.kind}/{sale.buyer}",
+                    sold.capability,
+                    sale.arguments,
+                    person=sale.person,
+                    tenant=tenant,
+                    budget=f"{project_account(tenant)}/{CALLS}" if pays else "",
+                    idempotency_key=f"{sale.buyer} {sale.key}",
+                    labels=(
+                        ("person", sale.person.person),
+                        ("offer", sale.offer),
+                        (DEPTH, str(sale.depth + 1)),
+                    ),
+                )
                 if not sold.stake:
-                    return await call(timeout_s)
-                return await self.stakes.judged(offer, sold, buyer, address, arguments, timeout_s, call)
+                    return await call(sale.timeout_s)
+                return await self.stakes.judged(
+                    sale.offer,
+                    sold,
+                    sale.person.person,
+                    f"{sale.kind}/{sale.buyer}",
+                    sale.arguments,
+                    sale.timeout_s,
+                    call,
+                )
         except AIPError as error:
             # The buyer learns why the call has failed, but not the seller's code.
             for detail in ("traceback", "location"):
                 error.details.pop(detail, None)
             raise
-        finally:
-            del self._running[name]
-
-    async def _newest(self, name: str, tenant: str) -> str:
-        """Return the newest version of the agent type with this name."""
-        newest, until = self._types.get((name, tenant), ("", 0.0))
-        if time.monotonic() > until:
-            types = await RegistryClient(self._bank.peers, timeout_s=ASK_TIMEOUT_S).types()
-            newest = resolve_type(name, types, tenant)
-            if len(self._types) >= TYPES_MAX:
-                self._types.clear()
-            self._types[name, tenant] = newest, time.monotonic() + TYPES_FOR_S
-        return newest
 
     def _client(self) -> ClientCell:
         bank = self._bank

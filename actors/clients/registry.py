@@ -39,11 +39,18 @@ class RegistryClient(Client):
 
     @idempotent
     async def declare(
-        self, name: str, pool: str, manifest: dict[str, Any], in_plans_only: bool = ..., behind: str = ...
+        self,
+        name: str,
+        pool: str,
+        manifest: dict[str, Any],
+        in_plans_only: bool = ...,
+        behind: str = ...,
+        plans: dict[str, list[str]] | None = ...,
     ) -> None:
         """Register the versioned agent type `name`, and make it the newest version of that type.
 
-        If `behind` names another version, that version stays the newest, and `name` runs as a canary.
+        If `behind` names another version, that version stays the newest, and `name` runs as a canary. `plans` is added to
+        the type's `TypeRecord.plans`.
         """
 
     @idempotent

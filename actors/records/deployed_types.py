@@ -28,6 +28,8 @@ class TypeRecord(msgspec.Struct, frozen=True):
     manifest: dict[str, Any]
     at: float
     in_plans_only: bool = True  # True if only plans use this type, and the class was never deployed alone.
+    # The plans whose runs have brought this type, each with the names that it gives to such agents.
+    plans: dict[str, list[str]] = {}
 
 
 class DeployedTypes:

@@ -52,19 +52,40 @@ def resolve_type(name: str, types: Sequence[Type], project: str) -> str:
     meant = [entry for entry in newest if base_type(entry["type"]) == name]
     meant = meant or [entry for entry in newest if name in _names(entry)]
     if not meant and len(newest) > 1:
-        labels = (
-            " or ".join([*_names(entry)[-1:], base_type(entry["type"])]) for entry in newest[:SHOWN_MAX]
-        )
-        choices = ", ".join(labels) + (", …" if len(newest) > SHOWN_MAX else "")
-        raise UsageError(
-            f"ambiguous name: {len(newest)} agents are of the class {name}: {choices}",
-            hint="call one by its own name",
-        )
+        raise _ambiguous(name, newest)
     return str((meant or newest)[-1]["type"])
+
+
+def resolve_offered(name: str, plan: str, types: Sequence[Type], project: str) -> str:
+    """Resolve the agent of an offer like `resolve_type`, and only among the types of `plan` if that is set.
+
+    Without `plan`, raise `UsageError` if the name means different types in different plans. Otherwise any plan could take
+    over the sales of another by bringing a newer agent of that name.
+    """
+    by_plan: dict[str, list[Type]] = {}
+    for entry in (entry for entry in types if project_of(entry["type"]) == project):
+        for known, names in entry["plans"].items():
+            by_plan.setdefault(known, []).append({**entry, "names": names})
+    meant = {known: found[-1]["type"] for known, own in by_plan.items() if (found := _with_name(own, name))}
+    if not plan and len(set(meant.values())) > 1:
+        raise UsageError(
+            f"ambiguous offer: agents named {name} come from the plans {', '.join(sorted(meant))}",
+            hint=f"the seller chooses one plan: aip project offer PROJECT NAME {name}.CAPABILITY --plan {min(meant)}",
+        )
+    return resolve_type(name, by_plan.get(plan, ()) if plan else types, project)
 
 
 def unknown(name: str) -> NotFound:
     return NotFound(f"no agent type {name!r} is deployed", hint="see `aip agents list`")
+
+
+def _ambiguous(name: str, types: Sequence[Type]) -> UsageError:
+    labels = (" or ".join([*_names(entry)[-1:], base_type(entry["type"])]) for entry in types[:SHOWN_MAX])
+    choices = ", ".join(labels) + (", …" if len(types) > SHOWN_MAX else "")
+    return UsageError(
+        f"ambiguous name: {len(types)} agents are of the class {name}: {choices}",
+        hint="call one by its own name",
+    )
 
 
 def _with_name(types: Sequence[Type], name: str) -> Sequence[Type]:

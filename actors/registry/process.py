@@ -64,6 +64,9 @@ LEASE_S = 5.0  # Five missed heartbeats.
 # `find` returns at most this many running agents, plus at most this many agents that are not running. That is enough for load
 # balancing, since callers refresh their list every few seconds.
 FOUND_MAX = 64
+PLANS_MAX = (
+    100  # The registry remembers this many plans of one type, since any number of plans may share a model.
+)
 
 
 class _Lease(msgspec.Struct):
@@ -103,15 +106,24 @@ class Registry(Process):
 
     @handles(RegistryClient.declare)
     async def _declare(
-        self, name: str, pool: str, manifest: dict[str, Any], in_plans_only: bool = True, behind: str = ""
+        self,
+        name: str,
+        pool: str,
+        manifest: dict[str, Any],
+        in_plans_only: bool = True,
+        behind: str = "",
+        plans: dict[str, list[str]] | None = None,
     ) -> None:
         self._membership = None
         self._declared += 1
-        record = self._types.get(name)
-        in_plans_only = in_plans_only and (record is None or record.in_plans_only)
-        wanted = pool, manifest, in_plans_only
-        if record is None or (record.pool, record.manifest, record.in_plans_only) != wanted:
-            record = TypeRecord(name, pool, manifest, time.time(), in_plans_only)
+        old = self._types.get(name) or TypeRecord(name, "", {}, 0.0)
+        wanted = pool, manifest, in_plans_only and old.in_plans_only
+        # A further plan does not make the type newer.
+        at = old.at if (old.pool, old.manifest, old.in_plans_only) == wanted else time.time()
+        record = TypeRecord(
+            name, pool, manifest, at, wanted[2], dict([*(old.plans | (plans or {})).items()][:PLANS_MAX])
+        )
+        if record != old:
             self._journal.append((TYPE_DECLARED, msgspec.msgpack.encode(record)))
             self._types[name] = record
             self._records.declared(name)
@@ -326,6 +338,7 @@ class Registry(Process):
                 "capabilities": sorted(record.manifest["capabilities"]),
                 "names": [*membership.names.get(record.name, ())],
                 "contained": record.pool in membership.contained,
+                "plans": record.plans,
             }
             rows.append({**row, "schemas": record.manifest["capabilities"]} if schemas else row)
         return rows

@@ -116,7 +116,10 @@ class Pools:
             self._read_service(pool, spec.run)  # A person may have continued the run with new code.
         older = older_types(spec)
         await asyncio.gather(
-            *(self._add(use, older, spec.run, is_for_tasks=not spec.serves) for use in spec.pools)
+            *(
+                self._add(use, older, spec.run, is_for_tasks=not spec.serves, plan=spec.plan)
+                for use in spec.pools
+            )
         )
         self._follow_callers()
 
@@ -127,6 +130,7 @@ class Pools:
         run: str = "",
         *,
         is_for_tasks: bool = False,
+        plan: str = "",
     ) -> None:
         """Declare a pool, register its types, and keep one of its cells warm."""
         self.mark_used()
@@ -156,7 +160,16 @@ class Pools:
         self._reconcile(pool)  # Start cells now, in parallel with the registration below.
         declare = RegistryClient(self.process.peers).declare
         await asyncio.gather(
-            *(declare(name, declared.pool, manifest, bool(run)) for name, manifest in use.manifests.items())
+            *(
+                declare(
+                    name,
+                    declared.pool,
+                    manifest,
+                    bool(run),
+                    plans={plan: [*declared.names.get(name, ())]} if plan else None,
+                )
+                for name, manifest in use.manifests.items()
+            )
         )
 
     def _pool(self, spec: PoolSpec) -> Pool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -18,6 +19,7 @@ from .framework.session import Json, Session, person
 
 if TYPE_CHECKING:
     from ..governance.projects import Project, ProjectStore
+    from ..governance.projects.project import Offer
 
 KEY_LIFE_S = 90 * 86_400.0  # The default lifetime of a key, so that forgotten keys expire.
 ALL_USERS = "limit the sum of all users with `limits.budget.per_day` in the plan of each offered service"
@@ -147,8 +149,11 @@ def show(session: Session, name: str) -> None:
         for sold, offer in result["offers"].items():
             price = text.amount("usd_micro", offer["usd_micro"])
             whom = ", also to anonymous clients" if offer["anyone"] else ""
+            plan = f" of the plan {offer['plan']}" if offer["plan"] else ""
             stake = f", with a stake of {text.amount('usd_micro', offer['stake'])}" if offer["stake"] else ""
-            write(f"sells    {sold}  {offer['agent']}.{offer['capability']}  {price} a call{stake}{whom}")
+            write(
+                f"sells    {sold}  {offer['agent']}.{offer['capability']}{plan}  {price} a call{stake}{whom}"
+            )
         for key in keys:
             used = "  in a browser" if key["console"] else "  deploys trusted code" * key["deploys"]
             used += "  names its users" * ("names_users" in key) + " and approvers" * (
@@ -454,6 +459,7 @@ def _revoke(session: Session, name: str, key_id: str) -> None:
     aip project offer acme translate translator.translate --price 0.002 --to beta
     aip project offer acme translate translator.translate --price 0.002 --to anyone
     aip project offer acme translate translator.translate --price 0.002 --stake 5 --within 2s
+    aip project offer acme translate translator.translate --price 0.002 --plan letters
     aip project offer acme translate --withdraw
     """,
 )
@@ -472,6 +478,12 @@ def _revoke(session: Session, name: str, key_id: str) -> None:
     "--stake", type=DOLLARS, default=0, help="Pay ten times the price for bad answers, out of this amount."
 )
 @click.option("--within", type=DURATION, help="With --stake: an answer that takes longer counts as bad.")
+@click.option(
+    "--plan",
+    default="",
+    metavar="NAME",
+    help="Sell this plan's agent, if several plans have one of that name.",
+)
 @click.option("--withdraw", is_flag=True, help="Withdraw the offer.")
 def offer(
     session: Session,
@@ -482,6 +494,7 @@ def offer(
     buyers: tuple[str, ...],
     stake: int,
     within: float | None,
+    plan: str,
     withdraw: bool,
 ) -> None:
     """Sell calls of a project's agents to other projects, or to anyone (docs/advanced.md)."""
@@ -509,7 +522,8 @@ def offer(
         offers = {key: other for key, other in seller.offers.items() if key != check_name(name)}
         if not withdraw:
             projects = () if anyone else tuple(page.project(buyer).name for buyer in buyers)
-            offers[name] = Offer(agent, capability, price, projects, anyone, stake, within or 0.0)
+            offers[name] = Offer(agent, capability, price, projects, anyone, stake, within or 0.0, plan)
+            _refuse_ambiguous(session, offers[name], seller.tenant)
         elif name not in seller.offers:
             raise NotFound(f"{project} has no offer {name!r}", hint=f"see `aip project show {project}`")
         updated = page.put(msgspec.structs.replace(seller, offers=offers))
@@ -519,8 +533,6 @@ def offer(
             platform.get(platform.bank.stake(f"{project}/{name}", stake, person()))
     outcome = "is no longer sold" if withdraw else f"costs {text.amount('usd_micro', price)} a call"
     show_value(session, _plain(updated)["offers"], lambda: session.say(f"{project}/{name} {outcome}"))
-    if not withdraw:
-        session.say(f"buyers reach the project's newest agent named {agent}, from whichever plan it comes")
     if "." in capability:
         session.say(
             f"it sells the capability {capability} of the agent {agent}; name a service's agent without its service"
@@ -529,6 +541,21 @@ def offer(
         session.say(
             "anonymous clients can buy it when gateway.yaml has `payments` (docs/advanced.md#sell-to-anyone)"
         )
+
+
+def _refuse_ambiguous(session: Session, sold: Offer, tenant: str) -> None:
+    """Raise `UsageError` if the offer's agent is ambiguous. An agent that is not deployed yet may be offered."""
+    from aip.actors.records.deployed_types import deployed_types
+    from aip.actors.records.name_resolution import resolve_offered
+
+    from ..storage.stores import REGISTRY
+
+    types = [
+        {"type": name, "plans": record.plans}
+        for name, record in deployed_types(REGISTRY.at(session.home)).items()
+    ]
+    with suppress(NotFound):
+        resolve_offered(sold.agent, sold.plan, types, tenant)
 
 
 def _store(session: Session) -> ProjectStore:

@@ -15,6 +15,7 @@ class TypeRow(TypedDict):
     capabilities: list[str]
     names: list[str]
     contained: bool
+    plans: dict[str, list[str]]  # The plans that have brought this type, and their names for its agents.
     schemas: NotRequired[dict[str, Any]]
 
 

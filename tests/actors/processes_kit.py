@@ -46,7 +46,7 @@ from aip.gateway import service
 from aip.gateway.app import application
 from aip.gateway.transport.listen import Endpoint
 from aip.governance.audit import Batch
-from aip.governance.policy import rollout
+from aip.governance.policy import followers, rollout
 from aip.governance.policy.engine import RegorusEngine
 from aip.governance.projects import DEFAULT, ProjectStore, Role
 from aip.governance.projects.project import mint
@@ -365,6 +365,13 @@ def activate_policy(home: Home) -> None:
     """Give a home the shipped policy as a copy: each activation would run all of its tests."""
     if not rollout.folder(home).exists():
         shutil.copytree(rollout.folder(Home(Path(_home_with_policy().name))), rollout.folder(home))
+
+
+async def in_force(home: Home, folder: Path) -> None:
+    """Activate the policy in a folder, and wait until each process has it."""
+    rollout.activate(home, folder)
+    while followers.behind(home, rollout.load_versions(rollout.folder(home)).number):
+        await asyncio.sleep(0.02)
 
 
 @asynccontextmanager

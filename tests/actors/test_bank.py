@@ -13,7 +13,7 @@ from unittest.mock import AsyncMock, Mock, patch
 
 import msgspec
 import pytest
-from processes_kit import POOL, Log, Processes, Waiter, processes
+from processes_kit import POOL, Echo, Log, Processes, Waiter, in_force, processes
 from skipped_deadlines import DEADLINE_S, expired
 
 import aip.testing
@@ -27,10 +27,12 @@ from aip.actors.clients.proxy_ledger import ProxyLedger
 from aip.actors.ipc.platform_keys import credentials_of
 from aip.actors.ipc.request import handlers_of
 from aip.actors.root.ledger import LedgerKeeper
+from aip.agent import manifest
 from aip.base.formats.json_schema import UntrustedSchema
 from aip.economy.bank import Entry, NoFunds, Payment
 from aip.errors import (
     AIPError,
+    Denied,
     InvalidPayload,
     Killed,
     NotFound,
@@ -495,9 +497,92 @@ async def test_a_failed_purchase_of_an_effect_moves_to_another_offer_only_unchan
         pytest.raises(AIPError, match="lost"),
     ):
         await shop("slow", "1")
-    with pytest.raises(UsageError, match="sells the same effect"):
-        await shop("fast", "1", arguments={"n": 8})
+    for offer in ("slow", "fast"):
+        with pytest.raises(UsageError, match="sells the same effect"):
+            await shop(offer, "1", arguments={"n": 8})
     assert await shop("fast", "1") == {"answer": 7, "usd_micro": 6}
+
+
+def activate_rule(client: Client, tmp_path: Path, rule: str) -> Awaitable[Any]:
+    """Put one rule in force, and wait until the processes have it."""
+    (folder := tmp_path / "rules").mkdir(exist_ok=True)
+    (folder / "rules.yaml").write_text(f"base: laptop\nrules: [{{name: cap, {rule}}}]")
+    return in_force(client.made.site.home, folder)
+
+
+FULL = "total: {of: args.n, by: person}, when: total > 3, then: deny"
+
+
+@pytest.mark.parametrize("capability", ["offer.buy", "echo.echo"])
+@pytest.mark.parametrize(
+    ("rule", "repeated"),
+    [(FULL, 0), ("then: approval", 0), ("when: args.n > 3, then: deny", "refused.policy")],
+)
+async def test_only_a_plain_denial_refuses_the_repeat_of_a_paid_key(
+    client: Client, order, tmp_path, capability, rule, repeated
+) -> None:
+    assert await order("a", arguments={"n": 4}) == 4
+    await activate_rule(client, tmp_path, f"capability: {capability}, {rule}")
+    assert await order("a", arguments={"n": 4}) == repeated
+    assert await order("b", arguments={"n": 4}) != 4
+    assert (await client.ask("statement", project="beta"))["usd_micro"] == 96
+
+
+async def test_a_repeat_and_a_refused_key_count_in_no_total(client: Client, order, tmp_path) -> None:
+    assert await order("a", arguments={"n": 3}) == 4
+    await activate_rule(client, tmp_path, f"capability: offer.buy, {FULL}")
+    orders = ("a", 3), ("a", 2), ("b", 3)
+    assert [await order(key, arguments={"n": n}) for key, n in orders] == [0, "user.usage", 4]
+
+
+async def test_repeats_of_a_paid_key_may_overlap(client: Client, shop) -> None:
+    await client.pay(OWNER, "project:beta", 10)
+    await shop("echo", "1")
+    assert await asyncio.gather(shop("echo", "1"), shop("echo", "1")) == [{"answer": 7, "usd_micro": 0}] * 2
+
+
+async def test_a_rule_counts_the_purchase_of_an_agent_once_for_its_key(
+    client: Client, shop, monkeypatch, tmp_path
+) -> None:
+    await client.pay(OWNER, "project:beta", 10)
+    monkeypatch.setattr(offers, "find", lambda home: home)
+    monkeypatch.setattr(offers, "sockets_of", lambda record: Path(client.made.site.sockets))
+    monkeypatch.setattr(offers, "project_of", lambda address: "beta")
+    echo = aip.testing.configured(offers.Offer, "echo", offer="default/echo", price_max="0.000009")
+    (folder := tmp_path / "rules").mkdir()
+    (folder / "rules.yaml").write_text(f"base: laptop\nrules: [{{capability: work, {FULL}}}]")
+    async with aip.testing.platform(echo, policy=folder) as p:
+        assert [await p.call("echo/1", "work", n=3, fields={"idempotency_key": "a"}) for _ in range(2)] == [
+            3,
+            3,
+        ]
+        with pytest.raises(Denied):
+            await p.call("echo/1", "work", n=1, fields={"idempotency_key": "b"})
+    assert (await client.ask("statement", project="beta"))["usd_micro"] == 6
+
+
+async def test_an_ambiguous_offer_sells_nothing_until_it_names_its_plan(
+    client: Client, shop, monkeypatch
+) -> None:
+    monkeypatch.setattr("aip.actors.bank.sales.TYPES_FOR_S", -1.0)
+    await client.pay(OWNER, "project:beta", 10)
+    declare, described = client.cell.registry.declare, manifest(Echo)
+    await declare(f"echo@{POOL}", POOL, described, plans={"shop": ["echo"]})
+    await declare(f"echo@{POOL}", POOL, described, plans={"same-code": []})
+    assert (await shop("echo", "1"))["usd_micro"] == 4
+    await declare("echo@ffffffffffff", "ffffffffffff", described, plans={"trial": ["echo"]})
+    with pytest.raises(UsageError, match="from the plans same-code, shop, trial") as refused:
+        await shop("echo", "2")
+    assert "--plan" in refused.value.hint
+    books = client.banks[-1].books
+    assert (len(books.ended), books.held) == (2, {})
+    with ProjectStore(client.made.site.home).changed(lambda changes: None) as page:
+        page.put(
+            msgspec.structs.replace(
+                page.project("default"), offers={"echo": Offer("echo", "echo", 4, plan="shop")}
+            )
+        )
+    assert await shop("echo", "2") == {"answer": 7, "usd_micro": 4}
 
 
 async def test_a_purchase_without_funds_counts_in_no_total(client: Client, order, tmp_path) -> None:

@@ -10,20 +10,25 @@ from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock, patch
 
 import httpx2
 import msgspec
 import pytest
-from processes_kit import Processes, Waiter, processes
+from processes_kit import POOL, Echo, Processes, Waiter, in_force, processes
 from x402_facilitator import Answer, Facilitator, Wallet, decoded, encoded, serving
 
 from aip import secret
 from aip.actors.bank import paid_calls
 from aip.actors.bank.process import Bank
+from aip.actors.bank.stakes import Declared
 from aip.actors.clients.bank import BankClient
 from aip.actors.clients.client_cell import ClientCell
 from aip.actors.ipc.platform_keys import credentials_of
+from aip.agent import manifest
+from aip.base.formats.json_schema import UntrustedSchema
 from aip.base.system.private_file import write_private
+from aip.errors import AgentLost
 from aip.gateway import settings
 from aip.gateway.access import auth
 from aip.gateway.service import Service
@@ -165,8 +170,7 @@ async def test_an_answer_that_the_gateway_did_not_send_can_be_fetched(
 
     payment = ADA.pay(await shop.terms())
     monkeypatch.setattr(paid_calls, "SENT_WITHIN_S", 0.05)
-    with monkeypatch.context() as patch:
-        patch.setattr(shop.gateway, "sent", dies)
+    with patch.object(shop.gateway, "sent", dies):
         assert (await shop.call(payment)).status_code == 200
     assert (await shop.call(payment, n=4)).status_code == 402
     assert (await shop.call(payment)).status_code == 200
@@ -175,6 +179,46 @@ async def test_an_answer_that_the_gateway_did_not_send_can_be_fetched(
     )  # This time the gateway reports that it has sent the answer.
     assert (await shop.call(payment)).status_code == 402
     assert shop.moved() == (2_000, 2_000)
+
+
+@pytest.mark.parametrize(
+    ("rule", "status"),
+    [
+        ("total: {of: args.n, by: person}, when: total > 2, then: deny", 200),
+        ("then: approval", 200),
+        ("then: deny", 403),
+    ],
+)
+async def test_only_a_plain_denial_refuses_the_repeat_of_a_paid_call(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, rule: str, status: int
+) -> None:
+    payment = ADA.pay(await shop.terms())
+    monkeypatch.setattr(paid_calls, "SENT_WITHIN_S", 0.05)
+    monkeypatch.setattr(shop.gateway, "sent", AsyncMock())
+    assert (await shop.call(payment)).status_code == 200
+    (folder := tmp_path / "rules").mkdir()
+    (folder / "rules.yaml").write_text(f"base: laptop\nrules: [{{capability: echo.echo, {rule}}}]")
+    await in_force(shop.made.site.home, folder)
+    assert (await shop.call(payment)).status_code == status
+    assert (await shop.call(ADA.pay(await shop.terms()))).status_code != 200
+    assert shop.moved() == (2_000, 2_000)
+
+
+async def test_a_payment_that_failed_at_an_effect_is_usable_only_for_the_same_arguments(shop: Shop) -> None:
+    shop.banks[-1]._sales.stakes._declared[f"echo@{POOL}", "echo"] = Declared(UntrustedSchema({}), True)
+    payment = ADA.pay(await shop.terms())
+    with patch.object(ClientCell, "call", side_effect=AgentLost("lost")):
+        assert (await shop.call(payment)).json()["code"] == AgentLost.code
+    assert (await shop.call(payment, n=4)).json()["details"]["reason"] == "used"
+    assert (await shop.call(payment)).json() == {"answer": 3, "usd_micro": 2_000}
+
+
+async def test_an_ambiguous_offer_takes_no_payment(shop: Shop) -> None:
+    for pool, plan in ((POOL, "shop"), ("ffffffffffff", "trial")):
+        await shop.cell.registry.declare(f"echo@{pool}", pool, manifest(Echo), plans={plan: []})
+    refused = await shop.call(ADA.pay(await shop.terms()))
+    assert "from the plans shop, trial" in refused.text
+    assert not shop.facilitator.asked
 
 
 async def test_underpaid_forged_or_expired_payments_move_no_money(shop: Shop) -> None:

@@ -6,11 +6,19 @@ import json
 from pathlib import Path
 from typing import Any
 
+import msgspec
+import pytest
 from click.testing import CliRunner
 
+from aip.actors.records.deployed_types import FORM, TYPE_DECLARED, TypeRecord
+from aip.actors.records.name_resolution import resolve_offered
 from aip.cli.main import aip
+from aip.errors import UsageError
 from aip.governance.projects import ProjectStore
 from aip.governance.projects.project import Offer
+from aip.runtime.journal.disk import DiskStorage
+from aip.runtime.journal.log import Journal
+from aip.storage import stores
 from aip.storage.settings import Home
 
 
@@ -56,3 +64,49 @@ def test_a_public_offer_needs_a_price(tmp_path: Path) -> None:
     assert ProjectStore(Home(tmp_path)).page().project("acme").offers["echo"].anyone
     assert "also to anonymous clients" in typed("show", "acme")[1]
     assert typed("create", "anyone")[0] == 2
+
+
+def test_an_ambiguous_offer_is_refused_until_it_names_its_plan(tmp_path: Path) -> None:
+    journal = Journal(DiskStorage(stores.REGISTRY.at(Home(tmp_path)), "test"), form=FORM)
+    for pool, plan in (("0" * 12, "letters"), ("1" * 12, "trial")):
+        record = TypeRecord(f"llm-agent@{pool}", pool, {}, 0.0, plans={plan: ["translator"]})
+        journal.append(TYPE_DECLARED, msgspec.msgpack.encode(record))
+    journal.sync()
+    journal.close()
+    offer = ["--home", str(tmp_path), "project", "offer", "default", "translate", "translator.ask"]
+    refused = CliRunner().invoke(aip, offer)
+    assert refused.exit_code == 2
+    assert "from the plans letters, trial" in refused.output
+    assert "--plan letters" in refused.output
+    assert not ProjectStore(Home(tmp_path)).page().project("default").offers
+    assert CliRunner().invoke(aip, [*offer, "--plan", "letters"]).exit_code == 0
+    assert ProjectStore(Home(tmp_path)).page().project("default").offers["translate"].plan == "letters"
+
+
+def row(kind: str, **plans: list[str]) -> dict[str, Any]:
+    return {"type": kind, "plans": plans, "names": [name for names in plans.values() for name in names]}
+
+
+@pytest.mark.parametrize(
+    ("types", "plan", "sold"),
+    [
+        ([row("echo@1", a=[]), row("echo@2", a=[])], "", "echo@2"),  # A newer release of one plan.
+        ([row("echo@1", a=[]), row("echo@2", a=[], b=[])], "", "echo@2"),  # Two plans with the same code.
+        ([row("echo@1"), row("echo@2", a=[])], "", "echo@2"),  # An earlier release recorded no plan.
+        ([row("echo@1", a=[]), row("other@2", b=[])], "", "echo@1"),
+        ([row("echo@1", a=[]), row("echo@acme.2", b=[])], "", "echo@1"),
+        ([row("echo@1", a=[]), row("echo@2", b=[])], "", None),
+        ([row("echo@1", a=[], b=[]), row("echo@2", b=[])], "", None),
+        ([row("llm@1", a=["echo"]), row("echo@2", b=[])], "", None),
+        ([row("llm@1", a=["echo"]), row("echo@2", b=[])], "a", "llm@1"),
+        ([row("echo@1", a=[]), row("echo@2", a=[]), row("echo@3", b=[])], "a", "echo@2"),
+    ],
+)
+def test_an_offer_is_ambiguous_if_plans_differ_on_its_agent(
+    types: list[Any], plan: str, sold: str | None
+) -> None:
+    if sold is None:
+        with pytest.raises(UsageError, match="ambiguous offer: agents named echo come from the plans a, b"):
+            resolve_offered("echo", plan, types, "")
+    else:
+        assert resolve_offered("echo", plan, types, "") == sold

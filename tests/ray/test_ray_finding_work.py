@@ -68,6 +68,11 @@ def test_each_client_finds_the_same_work(market: Platform, link: str, home: Home
     assert asyncio.run(awaited()) == [greeting]
 
 
+def test_the_registry_knows_the_plan_that_has_brought_an_agent(market: Platform) -> None:
+    """An offer needs this to tell the agents of two plans apart."""
+    assert any(row["plans"].get("market") == ["order"] for row in market.types())
+
+
 @contained
 def test_an_agent_in_a_sandbox_knows_its_key(running: Platform, tmp_path: Path) -> None:
     plan = write_shop(tmp_path, "booth")

@@ -123,6 +123,7 @@ class Offer(msgspec.Struct, frozen=True):
     stake: int = 0  # The seller's deposit in micro-dollars, which pays penalties (`actors/bank/stakes.py`).
     # The promised response time, or 0 for no promise. A late answer costs the seller a penalty, as an invalid one does.
     within_s: float = 0.0
+    plan: str = ""  # The plan that brings `agent`. It is needed if several plans have an agent of that name.
 
     def is_for(self, buyer: str) -> bool:
         """Return whether `buyer`, which is a project's name or `ANYONE`, may buy this offer."""
