@@ -51,7 +51,7 @@ from aip.compute.sandbox import (
 )
 from aip.compute.working_copy import working_copy
 from aip.errors import DeadlineExceeded, Unavailable, UnknownCapability
-from aip.runtime.terms import API_VERSIONS, PLAIN, STATED_VERSION, Approval, Terms
+from aip.runtime.terms import PLAIN, STATED_VERSION, Approval, Terms
 
 from .records.pool import SANDBOXED, SANDBOXED_REENTRANT
 
@@ -164,7 +164,7 @@ class Sandboxed(Agent):
     async def on_start(self, ctx: Context) -> None:
         self._known = KnownManifest.model_validate(self.config.manifest)
         vars(self)["keeps_conversation"] = self.config.manifest.get("keeps_conversation") is True
-        if (stated := self.config.manifest.get("api_version")) in API_VERSIONS:
+        if (stated := self.config.manifest.get("api_version")) in VERSIONS:
             vars(self)[STATED_VERSION], turn_of(ctx).keys.behaviours = stated, VERSIONS[stated]
         self._losses = LossCounter()
         self._is_loss_counted = False  # Whether the sandbox's latest death was already added to `_losses`.

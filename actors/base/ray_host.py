@@ -100,7 +100,10 @@ class RayHost(ProcessHost):
                 sys.path.insert(0, code_root)
             environment = Environment(**(pool.environment or {}))
             CopyGuard(
-                code_root, bool(pool.is_explicit), environment.workdir, environment.scratch_files
+                code_root,
+                pool.behaviours.refuses_writes_to_code,
+                environment.workdir,
+                environment.scratch_files,
             ).install()
         loop = asyncio.get_running_loop()
         # This executor has spare threads, so that a hanging `asyncio.to_thread` call can be abandoned.

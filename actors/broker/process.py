@@ -26,6 +26,7 @@ from typing import Any
 import msgspec
 
 from aip.base.ids import TOPIC, plain_type, type_of, unversioned
+from aip.base.versions import stated_in
 from aip.errors import (
     AIPError,
     ApprovalNeeded,
@@ -58,7 +59,6 @@ from aip.runtime.journal.disk_space import with_room
 from aip.runtime.new_message import CHAT, GIVEN_KEY, SCHEDULED_AT
 from aip.runtime.ports import CellLost, NotSent
 from aip.runtime.service_limits import NOT_STARTED, REPORT_START, STARTED
-from aip.runtime.terms import V2
 from aip.runtime.transcripts.lifetime import FIRST_DUE, ServiceEnded
 from aip.runtime.waits import CANCEL
 from aip.storage.settings import Home
@@ -322,7 +322,7 @@ class Broker(Process):
                 await self.store.types.read([message.recipient])
                 manifest = self.store.types.manifest(type_of(message.recipient))
                 payload = project.turns.arguments(message, manifest)
-                if manifest.get("api_version") == V2:
+                if stated_in(manifest).chats_show_own_messages:
                     chat = f"{message.conversation} {unversioned(message.recipient)}"
                 labels += [(RECEIPTS, "call"), *history_refs.labels(payload)]
                 labels += project.turns.labels(message.id) if is_turn else []

@@ -20,7 +20,6 @@ from typing import Any
 from aip.base.ids import node_of_cell, project_of_pool
 from aip.base.system import runnable_s
 from aip.base.system.ownership import owned
-from aip.base.versions import flagged
 from aip.compute.environment import Environment
 from aip.compute.working_copy import kept_copy
 from aip.errors import AIPError, NotFound
@@ -330,7 +329,7 @@ class CellProcess(Process):
                 refuses_ungoverned=bool(self.pool.refuses_ungoverned),
                 has_plan_rules=bool(self.pool.has_plan_rules),
                 repeated_tools=self.pool.tools_to_repeat,
-                behaviours=flagged(self.pool.is_explicit),
+                behaviours=self.pool.behaviours,
                 before_import=self._enter_environment,
                 reproduction="aip plan check --clean-env plan.yaml"
                 if self._code_root and self.pool.names

@@ -137,7 +137,7 @@ def _own_rules(spec: RunSpec) -> bytes:
         parse,
     )  # Imported late: the import is slow, and most runs have no rules.
 
-    if not parse(spec.plan_source, spec.plan_file, DEFAULT_LIMITS).is_explicit:
+    if not parse(spec.plan_source, spec.plan_file, DEFAULT_LIMITS).behaviours.rules_bind_child_runs:
         return spec.rules
     agents: dict[str, tuple[str, ...]] = {}
     outside = {kind for use in spec.pools for kind in use.spec.outside}

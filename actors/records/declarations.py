@@ -233,5 +233,6 @@ def _schedules_above_20(kind: int, payload: bytes) -> tuple[int, bytes]:
 # Each format version keeps an older AIP from misreading the journal. Version 3 adds snapshots: an older AIP would mistake the
 # records after a snapshot for the full state. Version 4 omits the idempotency keys of ended runs: an older AIP would repeat
 # those runs. Version 5 adds pools of `aip/v2` plans: an older AIP would run their agents under the rules of `aip/v1`.
-# Version 6 adds failed runs and the dropped times of schedules, which an older AIP would forget.
-FORM = Form((Lift(record=_schedules_above_20), *(Lift(),) * 4))
+# Version 6 adds failed runs and the dropped times of schedules, which an older AIP would forget. Version 7 adds pools that
+# name their `apiVersion`: an older AIP would run their agents under the rules of `aip/v2`.
+FORM = Form((Lift(record=_schedules_above_20), *(Lift(),) * 5))

@@ -36,6 +36,7 @@ import msgspec
 
 from aip.base.former_names import current
 from aip.base.ids import node_of_cell
+from aip.base.versions import VERSIONS, ApiVersion, Behaviours, flagged
 from aip.runtime.addresses import Service
 from aip.runtime.delivery.placement import CellRecord
 from aip.storage.settings import DEFAULT_LIMITS, Limits
@@ -103,9 +104,14 @@ class PoolSpec(msgspec.Struct, frozen=True):
     repeated_tools: tuple[str, ...] | msgspec.UnsetType = (
         msgspec.UNSET
     )  # The plan's `repeat_framework_tools`.
-    is_explicit: bool | msgspec.UnsetType = msgspec.UNSET  # Whether the plan uses the `aip/v2` format.
+    is_explicit: bool | msgspec.UnsetType = msgspec.UNSET  # Set from `aip/v2` on; see `behaviours`.
     # The fields of the plan's `Environment` (`aip/compute/environment.py`).
     environment: dict[str, Any] | msgspec.UnsetType = msgspec.UNSET
+    api_version: ApiVersion | msgspec.UnsetType = msgspec.UNSET  # Set from `aip/v3` on.
+
+    @property
+    def behaviours(self) -> Behaviours:
+        return VERSIONS[self.api_version] if self.api_version else flagged(self.is_explicit)
 
     @property
     def tools_to_repeat(self) -> tuple[str, ...] | None:

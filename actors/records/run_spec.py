@@ -12,6 +12,7 @@ import msgspec
 
 from aip.base.ids import KEY, SERVED_BY, key_of, served_key
 from aip.base.system.private_file import sync_folder
+from aip.base.versions import Behaviours, newest
 from aip.errors import Corrupt, NotFound, UsageError
 from aip.governance.projects import Demand, Role
 from aip.orchestration.stored_runs import SPEC_FILE
@@ -133,6 +134,10 @@ class RunSpec(msgspec.Struct, frozen=True):
         """The run whose task has started this run, or ""."""
         parent = self.idempotency_key.partition("\0")[0]
         return parent if self.submitted_by == f"run/{parent}" else ""
+
+    def behaviours_of(self, kind: str) -> Behaviours:
+        """Return the behaviours that the agent type `kind` has from its pool."""
+        return newest(*(use.spec.behaviours for use in self.pools if kind in use.spec.types))
 
     def manifests(self) -> dict[str, dict[str, Any]]:
         """Return each agent's manifest, by the agent's name in the plan."""

@@ -162,7 +162,7 @@ class ChildRuns:
         if (
             has_other_inputs
             or (start.resumes and stored.plan_source != wanted.plan_source)
-            or (not active.plan.is_explicit and start.number > number)
+            or (not active.plan.behaviours.retries_keep_effects and start.number > number)
         ):
             if not await asyncio.to_thread(has_made_effects, home, child):
                 await self._cancel(child)

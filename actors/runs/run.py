@@ -301,7 +301,7 @@ class ActiveRun:
         """
         manifests = self.spec.manifests()
         return not self.spec.rehearsal and (
-            agent not in manifests or may_be_durable(manifests[agent], capability, self.plan.is_explicit)
+            agent not in manifests or may_be_durable(manifests[agent], capability, self.plan.behaviours)
         )
 
     @property

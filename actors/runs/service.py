@@ -24,6 +24,7 @@ import msgspec
 
 from aip.agent import Agent, Context
 from aip.base.ids import CALLER, FOR_TWIN, PLAN_RULES, WORKSPACE, base_type, plain_type, project_of
+from aip.base.versions import statement
 from aip.errors import (
     AgentLost,
     AIPError,
@@ -47,7 +48,6 @@ from aip.runtime.guard.approval import APPROVED, Grants
 from aip.runtime.guard.sessions import PLAN_SETTING, RELAYED, declared_data, with_data
 from aip.runtime.hosting.cell import Cell
 from aip.runtime.ports import Act, Activated, Attempted, EffectGrant, Logged
-from aip.runtime.terms import V2
 from aip.runtime.transcripts.lifetime import FIRST_DUE, ONLY_CONTINUE, ServiceEnded
 from aip.runtime.turns.agent_type import AgentType
 from aip.runtime.turns.caller_log import LogReader
@@ -86,8 +86,7 @@ def service_pool(spec: RunSpec) -> PoolUse | None:
     if WORKSPACE in spec.types:
         manifests = {name: {**manifest, "takes_any_file": True} for name, manifest in manifests.items()}
     for name, manifest in manifests.items():  # The broker knows an agent's rules only from its manifest.
-        if any(use.spec.is_explicit and spec.types[name] in use.spec.types for use in spec.pools):
-            manifests[name] = {"api_version": V2, **manifest}
+        manifests[name] = statement(spec.behaviours_of(spec.types[name])) | manifest
     pool_spec = PoolSpec(
         pool,
         dict.fromkeys(kinds.values(), SERVICE),

@@ -202,11 +202,11 @@ class AdaptedAgent(Agent):
             keep = None
             if has_log and history is not None and turn.context is not ctx:
                 keep = await self._resume(ctx, turn)
-                if declared(type(turn.context), KEPT) or not turn.keys.is_explicit:
+                if declared(type(turn.context), KEPT) or not turn.keys.behaviours.declares_contexts:
                     # Later turns of the chat must wait for this turn. If they finished first, this turn would overwrite their
                     # saved state.
                     yield {"keeps_order": True}
-            elif history and declared(type(turn.context), KEPT) and turn.keys.is_explicit:
+            elif history and declared(type(turn.context), KEPT) and turn.keys.behaviours.declares_contexts:
                 raise UsageError(
                     f"{type(turn.context).__name__} has fields that are `aip.Kept`, but AIP does not store this chat",
                     hint="talk to the agent in a conversation that AIP stores, or load those fields from a database",
@@ -265,10 +265,11 @@ class AdaptedAgent(Agent):
     async def save(self, ctx: Context, state: dict[str, Any]) -> None:
         checkpoint = {**state, KEPT_KEY: self._kept} if self._kept else state
         turn = turn_of(ctx)
-        # `is_explicit` means that the plan has `apiVersion: aip/v2`. That version forbids `ctx.checkpoint` in durable code, so
-        # use the internal `turn.checkpoint`.
+        # Durable code that declares its state may not call `ctx.checkpoint`, so use the internal `turn.checkpoint`.
         await (
-            turn.checkpoint(marked(self, checkpoint)) if turn.keys.is_explicit else ctx.checkpoint(checkpoint)
+            turn.checkpoint(marked(self, checkpoint))
+            if turn.keys.behaviours.declares_state
+            else ctx.checkpoint(checkpoint)
         )
 
     def failures(self) -> Table:

@@ -14,9 +14,10 @@ from types import MappingProxyType
 from typing import Any, ClassVar, Literal
 
 from ..base.ids import type_name
+from ..base.versions import VERSIONS
 from ..errors import UnknownCapability, UsageError
 from ..runtime.codec import validated
-from ..runtime.terms import API_VERSIONS, PLAIN, STATED_VERSION, Terms
+from ..runtime.terms import PLAIN, STATED_VERSION, Terms
 from .context import Context
 from .contract import Capability, Mark
 from .folders import folders_of, recalls, workspace_of
@@ -132,9 +133,9 @@ class Agent:
 
 
 def _state_version(kind: type[Agent], given: str | None) -> None:
-    if given is not None and given not in API_VERSIONS:
+    if given is not None and given not in VERSIONS:
         raise UsageError(
-            f"{kind.__name__}: api_version={given!r} is unknown", hint=f"write {' or '.join(API_VERSIONS)}"
+            f"{kind.__name__}: api_version={given!r} is unknown", hint=f"write {' or '.join(VERSIONS)}"
         )
     stated = {getattr(base, STATED_VERSION, None) for base in kind.__bases__} | {given}
     if len(stated - {None}) > 1:

@@ -170,7 +170,7 @@ class Context:
         """
         turn, given, target = _unbroken(self._turn), sent(arguments or {}), target and ids.escaped(target)
         try:
-            if idempotency_key or not turn.is_explicit or _has_no_effects(target, capability):
+            if idempotency_key or turn.behaviours.infers_steps or _has_no_effects(target, capability):
                 return await turn.call(target, capability, given, timeout_s, idempotency_key)
             return await turn.keys.rules.call(
                 target, capability, given, lambda key: turn.call(target, capability, given, timeout_s, key)
@@ -189,7 +189,7 @@ class Context:
         """
         turn, given = _unbroken(self._turn), sent(arguments or {})
         with turn.keys.counting():
-            if idempotency_key or not turn.is_explicit:
+            if idempotency_key or turn.behaviours.infers_steps:
                 return await turn.call_own(
                     capability, given, idempotency_key or turn.keys.next_key(capability)
                 )
@@ -712,7 +712,11 @@ class Context:
                 hint="put them into the request; the options are key, idempotent and timeout_s",
             )
         given = getattr(action, "digest", b"") if args or kwargs else b""
-        given = keys.rules.fingerprint(action) if keys.is_explicit and callable(action) else given
+        given = (
+            keys.rules.fingerprint(action)
+            if keys.behaviours.effects_compare_arguments and callable(action)
+            else given
+        )
         perform = performer(self._turn, name, action, idempotent, timeout_s, given)
         with keys.counting():
             return await (perform(key) if key else keys.rules.effect(name, action, perform, idempotent))
@@ -893,7 +897,7 @@ def _unbroken(turn: Turn) -> Turn:
     User code may have caught the error the first time. Durable turns are not checked here, since they get the same check when
     their steps are recorded.
     """
-    if turn.is_explicit and not turn.is_durable and turn.keys.misuse is not None:
+    if turn.behaviours.misuse_is_final and not turn.is_durable and turn.keys.misuse is not None:
         raise turn.keys.misuse
     return turn
 

@@ -132,8 +132,8 @@ class Capability:
     _gives_files: bool = False
     _is_for_model: bool = False
     _defaults: Mapping[str, Any] = field(default_factory=dict)  # Parameter defaults other than `Field`s.
-    # Whether the rules of `aip/v2` apply. Only `for_model` sets this, in its copy.
-    _is_explicit: bool = False
+    # The behaviour `tools_follow_pydantic`. Only `for_model` sets this, in its copy.
+    _follows_pydantic: bool = False
     # A `Receiver`, if the arguments have models or dataclasses.
     _receiver: Any = field(default=None, repr=False)
 
@@ -232,15 +232,14 @@ class Capability:
             self._build()
         return replace(self, _gives=_any_value())
 
-    def for_model(self, is_explicit: bool) -> Capability:
+    def for_model(self, follows_pydantic: bool) -> Capability:
         """Return a copy of this capability for tool calls by a model.
 
-        If `is_explicit` is true, the copy follows `aip/v2`. If it is false, the copy follows `aip/v1`. Under `aip/v1`, calls
-        share mutable default values, and pydantic's field aliases are ignored.
+        Unless `follows_pydantic` is true, calls share mutable default values, and pydantic's field aliases are ignored.
         """
         if self._takes is None:
             self._build()
-        return replace(self, _is_for_model=True, _is_explicit=is_explicit)
+        return replace(self, _is_for_model=True, _follows_pydantic=follows_pydantic)
 
     def gives_files(self, result: Any) -> bool:
         """Return whether the capability's validated `result` may contain an `aip.File`."""
@@ -253,7 +252,7 @@ class Capability:
         bound: dict[str, Any] = validated(self._takes, arguments, self.name, "takes")
         if self._receiver is not None:
             self._receiver.check(arguments, bound, f"{self.name} takes")
-        if self._is_explicit:
+        if self._follows_pydantic:
             for name, default in self._defaults.items():
                 if name not in bound and not isinstance(default, Hashable):
                     bound[name] = copy.deepcopy(default)
@@ -271,7 +270,7 @@ class Capability:
         if self._is_for_model:
             from .model_values import for_model, without_numpy
 
-            return for_model(self._checked(without_numpy(result)), by_alias=self._is_explicit)
+            return for_model(self._checked(without_numpy(result)), by_alias=self._follows_pydantic)
         return sent(self._checked(result))
 
     def _checked(self, result: Any) -> Any:

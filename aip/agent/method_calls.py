@@ -175,12 +175,12 @@ class _GuardedCall:
         if not terms.is_guarded:  # A subclass has redeclared the capability without effect or approval.
             return None
         call = cls(turn, function, name, terms, spec if agent is turn.instance else None, args, kwargs)
-        if not call.is_admitted and (turn.is_explicit or guesses.is_collecting()):
+        if not call.is_admitted and (turn.behaviours.refuses_method_calls or guesses.is_collecting()):
             place, text = (
                 guesses.callers_line(),
                 f"{name} is called as a method, which bypasses its effect or its approval",
             )
-            if turn.is_explicit:
+            if turn.behaviours.refuses_method_calls:
                 hint = f"write `await ctx.call_own({name!r}, {{…}})`"
                 raise turn.keys.broken(UsageError(f"{place}: {text}", hint=hint))
             guesses.note_guess(place, f"{name} is called as a method", guesses.CALL_OWN)

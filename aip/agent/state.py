@@ -78,7 +78,9 @@ async def update(
             )
         changed = draft.stored()
         results.append(result)
-        packed = typed_values.pack(result) if branches else _logged(result) if turn.is_explicit else None
+        packed = (
+            typed_values.pack(result) if branches else _logged(result) if turn.behaviours.logs_acts else None
+        )
         return changed, packed
 
     async def apply() -> Any:
@@ -216,7 +218,7 @@ def is_state(instance: object, agent: str, other: Stored) -> bool:
 def check_checkpoint(turn: Turn) -> None:
     """Raise `UsageError` if `ctx.checkpoint` would overwrite the agent's declared `State`."""
     kind = type(turn.instance)
-    if hasattr(kind, "State") and (turn.keys.is_explicit or memory_of(turn.instance).updating):
+    if hasattr(kind, "State") and (turn.keys.behaviours.declares_state or memory_of(turn.instance).updating):
         error = UsageError(
             f"{callers_line()}: {kind.__name__} declares a State, which a checkpoint would replace",
             hint="change it with `ctx.update`; an agent whose conversation AIP keeps in its checkpoint can have no State",

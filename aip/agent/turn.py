@@ -12,6 +12,7 @@ from ..errors import Denied
 if TYPE_CHECKING:
     from pathlib import Path
 
+    from ..base.versions import Behaviours
     from ..runtime.durable.turn_keys import TurnKeys
     from ..runtime.guard.question import Question
     from ..runtime.terms import Approval, Function
@@ -38,7 +39,7 @@ class Turn(Protocol):
     @property
     def is_durable(self) -> bool: ...
     @property
-    def is_explicit(self) -> bool: ...
+    def behaviours(self) -> Behaviours: ...
     @property
     def work(self) -> str: ...
     @property

@@ -11,7 +11,12 @@ sets the other value. A released version never changes. docs/reference/aip-v1.md
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
+from typing import Any, Literal
+
+# Stored records have this type, so that a release refuses the record of a version that it lacks.
+ApiVersion = Literal["aip/v1", "aip/v2", "aip/v3"]
 
 
 def _row(sentence: str, *, oldest: bool = False) -> bool:
@@ -22,7 +27,7 @@ def _row(sentence: str, *, oldest: bool = False) -> bool:
 class Behaviours:
     """The behaviours of one `apiVersion`. The sentence of each row says what happens where it is true."""
 
-    version: str  # The name, for records and messages.
+    version: ApiVersion  # The name, for records and messages.
 
     # Replay
     infers_steps: bool = _row(
@@ -147,11 +152,30 @@ _V2 = replace(
 )
 _V3 = replace(_V2, version="aip/v3", keys_bind_arguments=True)
 
-VERSIONS = {behaviours.version: behaviours for behaviours in (_V1, _V2, _V3)}
-# Code and records that name no version have the oldest one.
-UNSTATED = _V1
+VERSIONS: dict[str, Behaviours] = {behaviours.version: behaviours for behaviours in (_V1, _V2, _V3)}
+UNSTATED = _V1  # Code and records that name no version have the oldest one.
+
+
+def newest(*given: Behaviours) -> Behaviours:
+    return max((UNSTATED, *given), key=list(VERSIONS.values()).index)
+
+
+def stated_in(record: Mapping[str, object], default: Behaviours = UNSTATED) -> Behaviours:
+    """Return the version that a manifest or an exported attempt states. User code may have written any value there."""
+    return VERSIONS.get(str(record.get("api_version")), default)
+
+
+def statement(behaviours: Behaviours) -> dict[str, str]:
+    """Return the entries with which a manifest states a version. The oldest version needs none."""
+    return {} if behaviours is UNSTATED else {"api_version": behaviours.version}
 
 
 def flagged(is_explicit: object) -> Behaviours:
     """Return the behaviours of a record from the time of two versions, whose flag `is_explicit` told them apart."""
     return _V2 if is_explicit else _V1
+
+
+def hashed_fields(behaviours: Behaviours) -> dict[str, Any]:
+    """Return the fields with which a pool records its version. They are hashed into addresses, so they must never change."""
+    flag = {} if behaviours is _V1 else {"is_explicit": True}
+    return flag if behaviours is _V2 else flag | statement(behaviours)

@@ -426,7 +426,7 @@ class Platform(LocalConnection, PlatformAPI):
         """
         if update and self.watches_updates:
             self._check_update(spec)
-        if not spec.rehearsal and (spec.plans or any(not use.spec.code_root for use in spec.pools)):
+        if not spec.rehearsal:
             from .deployment.builtin_agents import continue_own_agents
 
             continue_own_agents(self, spec)

@@ -47,7 +47,7 @@ def retry_effects(home: Home, run_id: str, task: str, *, all: bool, fresh: bool)
         "total": len(effects),
         "why_not_kept": why_not_kept,
     }
-    if run.plan.is_explicit:
+    if run.plan.behaviours.retries_keep_effects:
         result["keeps_by_default"] = True
     return result
 

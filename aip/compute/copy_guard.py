@@ -66,14 +66,14 @@ class CopyGuard:
     def __init__(
         self,
         copy: str,
-        is_explicit: bool,
+        refuses_all: bool,
         workdir: str,
         scratch_files: Sequence[str],
         warn: Callable[[str], None] = _log.warning,
     ) -> None:
         self._copy = os.path.realpath(copy)
         self._origin = origin_of(Path(copy))
-        self._is_explicit = is_explicit
+        self._refuses_all = refuses_all
         self._scratch_files = [os.path.normpath(pattern) for pattern in scratch_files]
         self._warn = warn
         self._warned: set[str] = set()
@@ -189,7 +189,7 @@ class CopyGuard:
 
     def _is_refused(self, name: str) -> bool:
         return self._origin is not None and (
-            self._is_explicit or (IS_IN_EFFECT.get() and self._is_in_project(name))
+            self._refuses_all or (IS_IN_EFFECT.get() and self._is_in_project(name))
         )
 
     def _is_in_project(self, name: str) -> bool:

@@ -183,7 +183,7 @@ class LLMAgent(Agent):
             raise UsageError(
                 f"{kind.__name__} has no model", hint="name one of the plan's models: `model: writer`"
             )
-        if config.memory.turns_max and hasattr(kind, "State") and turn_of(ctx).keys.is_explicit:
+        if config.memory.turns_max and hasattr(kind, "State") and turn_of(ctx).keys.behaviours.declares_state:
             raise UsageError(
                 f"{kind.__name__} declares a State, which conflicts with `memory.turns_max`: both use the agent's one checkpoint",
                 hint="leave one of them out: a chat needs no `memory.turns_max`",

@@ -13,6 +13,7 @@ from enum import IntEnum, StrEnum
 from typing import TYPE_CHECKING, Any
 
 from ..base.ids import ACROSS_RUNS
+from ..base.versions import UNSTATED, Behaviours
 from ..runtime.backoff import Backoff
 from ..runtime.service_limits import MessageLimits
 from .expressions.expression import Template
@@ -339,7 +340,7 @@ class Plan:
     schedules: tuple[tuple[Schedule, Mapping[str, Any]], ...] = ()
     typed_triggers: tuple[Trigger, ...] = ()
     trigger_positions: Mapping[str, Position] = field(default_factory=dict)
-    is_explicit: bool = False  # True if the plan has `apiVersion: aip/v2`, whose defaults are stricter.
+    behaviours: Behaviours = UNSTATED  # Those of the plan's `apiVersion`.
     refuses_ungoverned: bool = False
     # The tools of agent frameworks that are safe to repeat after a crash or an error (`repeat_framework_tools`).
     repeated_tools: tuple[str, ...] | None = None

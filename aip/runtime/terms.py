@@ -13,8 +13,6 @@ if TYPE_CHECKING:
     from datetime import datetime, timedelta
 
 APPROVER = re.compile(r"(user|role):[^\s:=]{1,128}\Z")
-# A plan's `apiVersion` also selects the runtime rules for its agents.
-V1, V2 = API_VERSIONS = "aip/v1", "aip/v2"
 STATED_VERSION = "_aip_api_version"  # The class attribute that holds an agent's declared API version.
 # The warning for classes, named in place of `%s`, that get `aip/v1` without anyone having chosen it.
 UNSTATED_VERSION = (

@@ -19,7 +19,7 @@ from typing import Any
 from ..agent import agent_of, type_name
 from ..agent.folders import agent_name, folders_of, workspace_of
 from ..base.ids import PLAN_RULES, SERVED_BY, WORKSPACE, WORKSPACE_CLASS
-from ..base.versions import UNSTATED, flagged
+from ..base.versions import VERSIONS, newest
 from ..documents.folder import version_of
 from ..errors import UsageError
 from ..models.profiles.catalogue import with_listed
@@ -27,7 +27,7 @@ from ..models.profiles.names import with_defaults
 from ..runtime.executor import executor_of
 from ..runtime.guard.checks import Check, Permit
 from ..runtime.guard.sessions import PLAN_SETTING
-from ..runtime.terms import API_VERSIONS, STATED_VERSION, UNSTATED_VERSION
+from ..runtime.terms import STATED_VERSION, UNSTATED_VERSION
 from ..runtime.turns.agent_type import AgentType
 from ..runtime.turns.context_propagation import contain
 from ..storage.settings import DEFAULT_LIMITS, Home, Limits
@@ -106,7 +106,7 @@ def _warn_of_version(kinds: Sequence[AgentType]) -> None:
         for kind in kinds
         if kind.cls is not None
         and not (
-            kind.behaviours is not UNSTATED
+            not kind.behaviours.infers_steps
             or hasattr(kind.cls, STATED_VERSION)
             or kind.cls.__module__.startswith("aip.")
         )
@@ -146,7 +146,7 @@ async def platform(
         things: Agent classes, functions, `configured` agents and scripted models. Each overrides a plan's agent of its name.
         plan: The path of a plan, which supplies the agents, version, budget and settings. The plan's models answer only from
             scripts, and its tool servers and remote agents are left out.
-        api_version: The version whose rules and defaults apply if there is no plan: `aip/v2` or `aip/v1`. Without either,
+        api_version: The version whose rules and defaults apply if there is no plan, such as `aip/v2`. Without either,
             a class that states no version of its own gets `aip/v1`, with a warning.
         cells: The number of cells over which the agents are spread, all in this process.
         limits: The runtime's limits; by default those of a platform without settings.
@@ -171,9 +171,9 @@ async def platform(
         )
     if ungoverned not in ("allow", "refuse"):
         raise UsageError(f"ungoverned={ungoverned!r} is invalid: write 'allow' or 'refuse'")
-    if api_version is not None and (plan is not None or api_version not in API_VERSIONS):
+    if api_version is not None and (plan is not None or api_version not in VERSIONS):
         raise UsageError(
-            f"api_version={api_version!r} is not allowed: write {' or '.join(API_VERSIONS)}, or omit it if you pass a plan"
+            f"api_version={api_version!r} is not allowed: write {' or '.join(VERSIONS)}, or omit it if you pass a plan"
         )
 
     @cache
@@ -203,7 +203,7 @@ async def platform(
         kinds = [copy.copy(kind) for kind in with_folder_agents(kinds)]
         for kind in kinds:
             kind.data_dir = kind.data_dir or data
-            kind.behaviours = flagged(True) if settings.is_explicit else kind.behaviours
+            kind.behaviours = newest(kind.behaviours, settings.behaviours)
             kind.refuses_ungoverned |= (
                 settings.refuses_ungoverned if ungoverned is NOT_GIVEN else ungoverned == "refuse"
             )

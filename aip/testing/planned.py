@@ -41,7 +41,7 @@ def opened(
     try:
         kinds = _kinds_of(plan, folder, given)
         settings = Settings(
-            plan.is_explicit,
+            plan.behaviours,
             plan.refuses_ungoverned,
             untrusted,
             plan.repeated_tools,

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
+from ..base.versions import UNSTATED, VERSIONS, Behaviours
 from ..runtime.addresses import Service
-from ..runtime.terms import V2
 
 
 class _Default(str):
@@ -19,7 +19,7 @@ NOT_GIVEN = _Default("allow")
 
 
 class Settings(NamedTuple):
-    is_explicit: bool = False
+    behaviours: Behaviours = UNSTATED
     refuses_ungoverned: bool = False
     untrusted: str = ""  # The plan's `untrusted:` setting.
     repeated_tools: tuple[str, ...] | None = None
@@ -30,4 +30,5 @@ class Settings(NamedTuple):
 
     @classmethod
     def of_version(cls, api_version: str | None) -> Settings:
-        return cls(True, True, "approval", is_service=True) if api_version == V2 else cls()
+        given = VERSIONS[api_version] if api_version else UNSTATED
+        return cls(given, True, "approval", is_service=True) if given.has_safe_defaults else cls(given)

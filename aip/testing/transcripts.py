@@ -13,14 +13,13 @@ from pathlib import Path
 from typing import Any
 
 from ..agent import Agent
-from ..base.versions import VERSIONS
+from ..base.versions import UNSTATED, newest, stated_in
 from ..errors import AIPError, InvalidPayload, NotFound, UsageError
 from ..models.input.model_tools import references
 from ..runtime import codec
 from ..runtime.durable.blocked_io import Watch, watching
 from ..runtime.durable.playback import Player, checked_transcript, is_of_older_release
 from ..runtime.durable.recorder import StepRequest
-from ..runtime.terms import V1, V2
 from ..runtime.turns.agent_type import AgentType
 from .harness import configured, platform
 
@@ -53,12 +52,9 @@ async def play(
         block_io: Refuse the I/O described above and fail the test, instead of warning.
     """
     saved = _read(transcript)
-    kind = agent if isinstance(agent, AgentType) else configured(agent)
-    if any(attempt.get("api_version") == V2 for attempt in saved.get("attempts", ())):
-        kind = copy.copy(kind)
-        # The transcript was recorded under `aip/v2`, so play it under that version too. Each version records a framework's
-        # context in its own format.
-        kind.behaviours = VERSIONS[V2]
+    kind = copy.copy(agent) if isinstance(agent, AgentType) else configured(agent)
+    # Play the transcript under the version of its recording, since versions record a framework's context differently.
+    kind.behaviours = newest(kind.behaviours, *map(stated_in, saved.get("attempts", ())))
     cls, address = kind.load(), f"{kind.name}/any"
     if unknown := sorted(set(live) - cls.capabilities.keys()):
         raise UsageError(f"invalid `live` argument: {cls.__name__} has no capability {unknown[0]!r}")
@@ -67,7 +63,11 @@ async def play(
     player.exempts_live, blocked = True, list[str]()
     with watching(Watch(blocked.append, (tempfile.gettempdir(),), asyncio.get_running_loop(), block_io)):
         async with platform(
-            kind, *_described(kind, steps), api_version=V1, answers=answers, approver=lambda _: True
+            kind,
+            *_described(kind, steps),
+            api_version=UNSTATED.version,
+            answers=answers,
+            approver=lambda _: True,
         ) as p:
             p.play(player)
             try:

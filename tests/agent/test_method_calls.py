@@ -266,7 +266,9 @@ async def test_work_that_an_earlier_release_has_begun_goes_on_with_the_steps_of_
             older.setattr(
                 recorder,
                 "Attempt",
-                lambda *given: msgspec.structs.replace(attempt(*given), has_method_calls=False),
+                lambda *given: msgspec.structs.replace(
+                    attempt(*given), recording=recorder.Recording.FRAMEWORKS
+                ),
             )
             await p.call("desk/a", "cancel_order", fields=fields)
         p.skip_time = True

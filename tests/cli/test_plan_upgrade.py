@@ -64,7 +64,7 @@ def settings(text):
     return (
         plan.refuses_ungoverned,
         dict(plan.labels),
-        plan.repeated_tools or ("*",) * (not plan.is_explicit),
+        plan.repeated_tools or ("*",) * (not plan.behaviours.framework_tools_are_effects),
         roles,
     )
 
@@ -113,7 +113,7 @@ def test_a_plan_in_any_layout_keeps_its_meaning(seed):
     text = rng.choice([text, text.rstrip("\n")]).replace("\n", rng.choice(["\n", "\r\n"]))
     data = rng.choice([text.encode(), codecs.BOM_UTF8 + text.encode(), text.encode("utf-16")])
     after = upgraded(data, "plan.yaml").text
-    assert parse(after, "plan.yaml").is_explicit
+    assert parse(after, "plan.yaml").behaviours.version == "aip/v2"
     assert settings(after) == settings(data)
 
 

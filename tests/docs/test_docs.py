@@ -76,7 +76,7 @@ OTHER_PROGRAMS = {
     "useradd",
 }
 # Names in documents that look like files and modules: the version of plans, paths of a policy, attributes of spans.
-NO_FILES = {"aip/v1", "aip/v2", "aip/blocked/data.yaml", "aip/decision"}
+NO_FILES = {"aip/v1", "aip/v2", "aip/v3", "aip/blocked/data.yaml", "aip/decision"}
 NO_MODULES = {"aip.plan.output", "aip.run.id", "aip.spent.UNIT"}
 
 

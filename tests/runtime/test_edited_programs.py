@@ -282,7 +282,11 @@ async def test_work_finishes_that_an_older_release_has_continued_after_an_edit(m
     world.acts.clear()
     async with platform(*(configured(Desk, f"desk@00000000000{number}") for number in (1, 2))) as p:
         with monkeypatch.context() as older:
-            older.setattr(recorder, "Attempt", lambda *fields: Attempt(*fields[:-1]))
+            older.setattr(
+                recorder,
+                "Attempt",
+                lambda *fields: Attempt(*fields[:-2], recorder.Recording.METHOD_CALLS, fields[-1]),
+            )
             await attempt(p, 1, old)
             p.answers["go"] = True
             await attempt(p, 2, new)

@@ -145,7 +145,7 @@ def as_b1c29a8d_wrote_it(p) -> None:
     digest = hashlib.sha256(begun.key.encode()).digest()[:16]
     replace = msgspec.structs.replace
     older = (
-        replace(entries[0], is_ordered=False),
+        replace(entries[0], recording=transcript.Recording.OUTCOMES),
         replace(begun, lane=None, digest=digest),
         ended,
         entries[-1],

@@ -356,7 +356,9 @@ async def test_work_that_an_earlier_release_began_changes_nothing_twice(bank) ->
     (log,) = bank.p.steps.table.logs.values()
     first, *others = map(transcript.decode_entry, log.entries)
     kept = (one for one in others if not isinstance(one, transcript.StateNoted))
-    log.entries[:] = map(transcript.encode_entry, (msgspec.structs.replace(first, has_notes=False), *kept))
+    log.entries[:] = map(
+        transcript.encode_entry, (msgspec.structs.replace(first, recording=transcript.Recording.ORDER), *kept)
+    )
     for name in ("go", "again"):
         await bank.waits(program)
         bank.p.answers[name] = True

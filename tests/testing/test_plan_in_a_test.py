@@ -105,7 +105,7 @@ async def test_a_given_agent_stands_in_for_that_of_its_name(plan):
 
 async def test_a_bad_plan_or_a_second_version_is_refused(plan):
     for options, error in [
-        ({"plan": plan("aip/v3")}, PlanInvalid),
+        ({"plan": plan("aip/v0")}, PlanInvalid),
         ({"plan": "no-such-plan.yaml"}, UsageError),
         ({"plan": "plan.yaml", "api_version": "aip/v2"}, UsageError),
         ({"api_version": "v2"}, UsageError),

@@ -262,10 +262,12 @@ class TurnLimits:
         self.loop = TurnLoop(self.keys.task.get_loop())
         self._budget = dict(budget or {})
         self.contexts: ContextRules = (
-            DeclaredContexts(ctx) if self.keys.is_explicit else self.keys.inference().contexts(ctx)
+            DeclaredContexts(ctx)
+            if self.keys.behaviours.declares_contexts
+            else self.keys.inference().contexts(ctx)
         )
         self._raised = RaisedTools(
-            getattr(turn, "repeated_tools", None) if self.keys.is_explicit else None,
+            getattr(turn, "repeated_tools", None) if self.keys.behaviours.errors_are_final else None,
             lambda: (call.raised for call in (self.running.lineage() if self.running else ())),
             turn.is_durable,
         )

@@ -120,7 +120,9 @@ def _setup(plan: Plan, path: Path, outer: Setup | None = None) -> Setup:
     """Return the setup for importing a plan's code. A sub-plan without its own environment uses `outer`, its parent's setup."""
     from ...compute.inspection import Setup
 
-    setup = (outer or Setup(""))._replace(plan_file=str(path.absolute()), is_explicit=plan.is_explicit)
+    setup = (outer or Setup(""))._replace(
+        plan_file=str(path.absolute()), refuses_writes=plan.behaviours.refuses_writes_to_code
+    )
     if (declared := plan.environment) is None:
         return setup
     from ...client.deployment.environment import known_values, workdir_of
@@ -208,7 +210,7 @@ def effect_warnings(session: Session, plan: Plan, path: Path) -> list[Problem]:
     def plans() -> Iterator[tuple[Plan, Manifests]]:
         setup = _setup(plan, path)
         yield plan, manifests(plan, path, session.client, setup)
-        if plan.is_explicit:
+        if plan.behaviours.rules_bind_child_runs:
             yield from _inner_plans(plan, path, path, session.client, setup, {path.resolve()})
 
     return misread_effects(plan, path.parent, plans)

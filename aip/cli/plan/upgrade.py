@@ -27,6 +27,7 @@ from ..framework.session import Session
 from .check import PLAN, parse_file, read_file
 
 if TYPE_CHECKING:
+    from ...base.versions import Behaviours
     from ...runtime.durable.api_versions import Guess
     from ...storage.settings import Home
 
@@ -92,14 +93,14 @@ def upgrade(session: Session, path: Path, dry_run: bool, tests: Path | None, no_
             {task.plan for task in (*plan.tasks.values(), *plan.closing.values()) if task.plan}
         ),
     }
-    show_value(session, result, lambda: _render(session, result, plan.is_explicit))
+    show_value(session, result, lambda: _render(session, result, plan.behaviours))
     click.get_current_context().exit(ExitCode.FAILED if guesses or outcome == FAILED else ExitCode.OK)
 
 
-def _render(session: Session, result: dict[str, Any], was_explicit: bool) -> None:
+def _render(session: Session, result: dict[str, Any], before: Behaviours) -> None:
     done = (
-        "has aip/v2 already"
-        if was_explicit
+        f"has {before.version} already"
+        if not before.infers_steps
         else "now has aip/v2"
         if result["written"]
         else "would get aip/v2"
@@ -182,7 +183,7 @@ def _recorded(home: Home, plan: str) -> Iterator[list[Guess]]:
                     Transcript(map(decode_entry, log.entries)),
                     f"{row['agent']}.{row['capability']}",
                 )
-                if transcript.attempts and not transcript.attempts[0].is_explicit:
+                if transcript.attempts and transcript.behaviours.infers_steps:
                     yield list(guesses_in(transcript, log.work.idempotency_key, work))
         before = page["next"]
 

@@ -41,6 +41,7 @@ from aip.actors.root.well_known import well_known_pool
 from ...base.formats.amounts import dollars
 from ...base.ids import OWN_CODE, SERVED_BY, WELL_KNOWN, WORKSPACE, council_of, new_id
 from ...base.system.sized_cache import SizedCache
+from ...base.versions import UNSTATED, hashed_fields
 from ...compute.bundle import pack, removed_if_refused, send_to_holder, warn_once
 from ...compute.inspection import Setup
 from ...errors import NotFound, PlanInvalid, UsageError
@@ -246,7 +247,7 @@ def _admitted(
     if refused := list(rule(plan)):
         raise invalid(file, refused)
     path = str(folder / Path(file).name) if is_local else file
-    environment, setup = code.environment, Setup(path, plan.is_explicit)
+    environment, setup = code.environment, Setup(path, plan.behaviours.refuses_writes_to_code)
     if plan.environment is not None:
         from .environment import refuse_local_files, stored_environment
 
@@ -256,7 +257,7 @@ def _admitted(
     if environment is not None:
         setup = Setup(
             path,
-            plan.is_explicit,
+            setup.refuses_writes,
             environment.variables(home),
             environment.workdir,
             environment.scratch_files,
@@ -641,7 +642,7 @@ def single(
         environment = Environment(**like.environment)
         setup = Setup(
             "",
-            bool(like.is_explicit),
+            like.behaviours.refuses_writes_to_code,
             environment.variables(home),
             environment.workdir,
             environment.scratch_files,
@@ -703,7 +704,9 @@ def _pools(
         together = (
             f"{project}/{bundle.digest[:12]}" if plan.together and code is bundle and not agent.data else ""
         )
-        has_plans_rules = code is bundle or (plan.is_explicit and agent.use in LLM_AGENTS)
+        has_plans_rules = code is bundle or (
+            plan.behaviours.llm_agents_follow_plan and agent.use in LLM_AGENTS
+        )
         spec = _pool_of(agent, code, project, together, plan if has_plans_rules else None)
         pool = spec.pool
         kind = types[name] = _kind(agent, manifests[name]["type"], pool, code)
@@ -787,9 +790,9 @@ def _pool_of(
         node=agent.node,
         together="" if has_workdir else together,
         has_plan_rules=_has_plan_rules(agent, like) or msgspec.UNSET,
-        is_explicit=bool(like and like.is_explicit) or msgspec.UNSET,
         refuses_ungoverned=bool(like and like.refuses_ungoverned) or msgspec.UNSET,
         repeated_tools=msgspec.UNSET if like is None or like.repeated_tools is None else like.repeated_tools,
+        **hashed_fields(like.behaviours if like else UNSTATED),
     )
     return _named(code, spec, project)
 

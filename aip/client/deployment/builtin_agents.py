@@ -5,6 +5,9 @@ The type name of such an agent contains the digest of AIP's code. Updating AIP t
 
 Instead, the state is carried over when a plan first uses the new type. The new type is then registered as the successor of all
 older types with the same settings. A user's class may need a migration, so its new version only gets a warning.
+
+A type name also depends on the plan's `apiVersion`. If a plan moves between versions from `aip/v2` on, and nothing else
+differs, the state is carried over in the same way, also for a user's class.
 """
 
 from __future__ import annotations
@@ -24,21 +27,26 @@ if TYPE_CHECKING:
 
 
 def continue_own_agents(platform: Platform, spec: RunSpec) -> None:
-    """Let the built-in agents in `spec` that have a `key` inherit the state that they had under earlier versions of AIP."""
-    keyed = list(_keyed(spec, are_own=True))
+    """Let the built-in agents in `spec` that have a `key` inherit the state that they had under earlier versions of AIP.
+
+    Any agent with a `key` inherits the state that it had under another `apiVersion`.
+    """
+    own = dict(_keyed(spec, are_own=True))
+    keyed = own | dict(_keyed(spec, are_own=False))
     if not keyed:
         return
     standing = platform.get(platform.shard.standing())
     pools = platform.get(platform.orchestrator.declared())
-    for kind, pool in keyed:
+    for kind, pool in keyed.items():
         older = [
             other
             for declared in reversed(pools)
-            if _settings(declared) == _settings(pool)
+            if (kind in own and _settings(declared) == _settings(pool))
+            or (kind not in standing and _has_moved(kind, declared, pool))
             for other, entry in declared.types.items()
             if other != kind and base_type(other) == base_type(kind) and entry == pool.types[kind]
         ]
-        if not any(other in standing for other in older):
+        if not older or base_type(kind) not in map(base_type, standing):
             continue
         in_charge, _ = platform.get(platform.shard.versions(successor=kind, older=older, share=100))
         if set(in_charge.values()) != {kind}:
@@ -48,13 +56,16 @@ def continue_own_agents(platform: Platform, spec: RunSpec) -> None:
 
 def fresh_start_warnings(platform: Platform, spec: RunSpec) -> list[str]:
     """Return a warning for each agent with a `key` whose edited code is about to start without its state and effect records."""
-    kinds = dict.fromkeys(kind for kind, _ in _keyed(spec, are_own=False))
+    kinds = dict(_keyed(spec, are_own=False))
     standing, warnings = platform.get(platform.shard.standing()) if kinds else (), []
     for kind in (kind for kind in kinds if kind not in standing):
         versions = (other for other in standing if base_type(other) == base_type(kind))
         older = [other for other in versions if project_of(other) == project_of(kind)]
         upgrades = platform.get(platform.shard.upgrades()) if older else {}
-        if any(other not in upgrades for other in older):
+        if any(other not in upgrades for other in older) and not any(
+            _has_moved(kind, declared, kinds[kind])
+            for declared in platform.get(platform.orchestrator.declared())
+        ):
             warnings.append(
                 f"the code of {plain_type(kind)} has changed, so its agents with a `key` start without their state, and "
                 "may repeat effects under keys that they have used; run `aip upgrade` first to keep both"
@@ -77,6 +88,18 @@ def _keyed(spec: RunSpec, *, are_own: bool) -> Iterator[tuple[str, PoolSpec]]:
                 yield kind, use.spec
     for inner in spec.plans.values():
         yield from _keyed(inner, are_own=are_own)
+
+
+def _has_moved(kind: str, before: PoolSpec, pool: PoolSpec) -> bool:
+    """Return whether the pool `before` has the type `kind` of `pool` under another `apiVersion`, and is otherwise equal."""
+    # The configuration of a sandboxed type names its code.
+    former = f"{kind.partition('@')[0]}@{before.pool}"
+    return (
+        before.api_version != pool.api_version
+        and _settings(msgspec.structs.replace(before, api_version=pool.api_version)) == _settings(pool)
+        and (before.types.get(former), before.configs.get(former))
+        == (pool.types[kind], pool.configs.get(kind))
+    )
 
 
 def _settings(pool: PoolSpec) -> PoolSpec:

@@ -69,7 +69,12 @@ def inner_plans(specs: Iterable[RunSpec]) -> Iterator[tuple[Plan, Manifests]]:
 
 def uninherited_rules(plan: Plan) -> list[Problem]:
     """Return a warning if an `aip/v1` plan has rules and runs other plans, which its rules do not bind."""
-    if plan.is_explicit or plan.rules is None or plan.rules.inline == [] or not (files := inner_files(plan)):
+    if (
+        plan.behaviours.rules_bind_child_runs
+        or plan.rules is None
+        or plan.rules.inline == []
+        or not (files := inner_files(plan))
+    ):
         return []
     message = f"under aip/v1, this plan's rules do not bind the runs of {', '.join(files)}"
     return [_problem(plan.rules.position, message, "move the plan to aip/v2 with `aip plan upgrade`")]
@@ -113,8 +118,8 @@ def warn_of_unbound_work(plan: Plan, file: str, folder: Path) -> None:
     """
     from ...compute.bundle import warn_once
 
-    unused = () if plan.is_explicit else (*unused_rules(plan, file, folder), *uninherited_rules(plan))
-    for problem in (*unused, *unbound_schedules(plan, file, folder)):
+    unused = () if plan.behaviours.refuses_dead_settings else unused_rules(plan, file, folder)
+    for problem in (*unused, *uninherited_rules(plan), *unbound_schedules(plan, file, folder)):
         warn_once(f"warning: {file}: {problem.message}: {problem.suggestion}")
 
 
@@ -131,7 +136,7 @@ def checked_rules(
     A rules file must be inside `root`. If `manifests` is None, tool names are not checked. They are not checked either if
     the rules bind other plans and `inner` is None, since a name may be one of theirs.
     """
-    problems = unused_rules(plan, file, folder) if plan.is_explicit else []
+    problems = unused_rules(plan, file, folder) if plan.behaviours.refuses_dead_settings else []
     if plan.rules is None or plan.rules.inline == []:
         return b"", problems
     from aip.actors.guard.rule_conditions import check_book
@@ -145,7 +150,7 @@ def checked_rules(
         return b"", [*problems, _problem(plan.rules.position, error.message, error.hint)]
     plans = [] if manifests is None else [(plan, manifests)]
     unknown = list(_unknown(plans, rules, runtime_tools)) if plans else []
-    if unknown and plan.is_explicit and inner_files(plan):
+    if unknown and plan.behaviours.rules_bind_child_runs and inner_files(plan):
         unknown = list(_unknown([*plans, *inner()], rules, runtime_tools)) if inner else []
     for message in unknown:
         fault, _, cure = message.partition("; ")

@@ -56,8 +56,10 @@ class Verdict(msgspec.Struct, frozen=True):
 
 
 def check_update(home: Home, update: RunSpec) -> list[str]:
-    """Check an update and return warnings. Raises `StepsDiverged` if an `aip/v2` update would break waiting work."""
-    if not parse(update.plan_source, update.plan_file).is_explicit or not (run := _service(home, update)):
+    """Check an update and return warnings. Raises `StepsDiverged` if an update with `checks_updates` would break waiting work."""
+    if not parse(update.plan_source, update.plan_file).behaviours.checks_updates or not (
+        run := _service(home, update)
+    ):
         return []
     works, is_complete = _waiting(home, run)
     warnings = (

@@ -32,7 +32,7 @@ from ...agent import Agent, Capability, Context, Principal, manifest, unknown_ca
 from ...agent.files import answer_with_files, load_files
 from ...agent.method_calls import admitted
 from ...base.system.log_taps import keep_enabled, printed_record, tap, without_log_files
-from ...base.versions import flagged
+from ...base.versions import VERSIONS
 from ...errors import (
     AgentFailed,
     AIPError,
@@ -339,7 +339,7 @@ class Guest:
         self, turn: GuestTurn, agent: Agent, spec: Capability, given: Any, streaming: bool
     ) -> Any:
         try:
-            spec = spec.for_model(turn.is_explicit) if turn.for_model else spec
+            spec = spec.for_model(turn.behaviours.tools_follow_pydantic) if turn.for_model else spec
             arguments = spec.bind(given)
             for name in spec.file_parameters:
                 await load_files(turn, arguments.get(name))
@@ -571,8 +571,8 @@ class GuestTurn:
         self.sender = about.sender
         self.run = about.run
         self.idempotency_key = about.idempotency_key
-        self.keys = keys or TurnKeys(about.idempotency_key, None, flagged(about.is_explicit), _inference)
-        self.is_explicit, self.for_model, self.work = about.is_explicit, about.for_model, about.work
+        self.behaviours, self.for_model, self.work = VERSIONS[about.api_version], about.for_model, about.work
+        self.keys = keys or TurnKeys(about.idempotency_key, None, self.behaviours, _inference)
         self.is_durable, self.is_older = about.is_durable, about.is_older
         self.ran_methods_in_place = about.ran_methods_in_place
         self.is_lifecycle = begin.what in ("start", "stop")

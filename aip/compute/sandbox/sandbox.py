@@ -38,6 +38,7 @@ from msgspec import Meta
 from ...agent import Context, turn_of
 from ...base.formats.uri_template import UriTemplate
 from ...base.ids import check_capability
+from ...base.versions import ApiVersion
 from ...errors import AIPError, InvalidPayload, PlanInvalid, to_record
 from ...runtime import codec
 from ...runtime.terms import Approval
@@ -382,7 +383,7 @@ def _about(ctx: Context, restored: Any) -> wire.About:
         getattr(turn_of(ctx), "refuses_ungoverned", False),
         getattr(turn_of(ctx), "repeated_tools", None),
         getattr(turn_of(ctx), "ran_methods_in_place", False),
-        turn_of(ctx).is_explicit,
+        turn_of(ctx).behaviours.version,
         getattr(turn_of(ctx), "for_model", False),
         getattr(turn_of(ctx), "work", ""),
     )
@@ -420,7 +421,7 @@ class _Manifest(msgspec.Struct):
     open_ended: bool
     config: dict[str, Any] | None
     capabilities: Annotated[dict[str, _Capability], Meta(max_length=1_000)]
-    api_version: Literal["aip/v1", "aip/v2"] | msgspec.UnsetType = msgspec.UNSET
+    api_version: ApiVersion | msgspec.UnsetType = msgspec.UNSET
     keeps_conversation: bool | msgspec.UnsetType = msgspec.UNSET
     folders: dict[str, str] | msgspec.UnsetType = msgspec.UNSET
     workspace: bool | msgspec.UnsetType = msgspec.UNSET

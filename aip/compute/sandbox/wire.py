@@ -18,6 +18,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
+from ...base.versions import UNSTATED
 from ...errors import AIPError, ErrorRecord
 from ...runtime.guard.credential import CONDITIONS_MAX, PATTERNS_MAX
 from ...runtime.transcripts.transcript import Origin, StateRecords
@@ -79,7 +80,7 @@ class About(msgspec.Struct, frozen=True, array_like=True):
     repeated_tools: tuple[str, ...] | None = None
     # True if the work began in a release that did not record guarded method calls.
     ran_methods_in_place: bool = False
-    is_explicit: bool = False  # True if the turn follows the rules of the plan format `aip/v2`.
+    api_version: str = UNSTATED.version
     for_model: bool = False  # See `Envelope.for_model`.
     work: str = ""  # See `Actions.work`.
 

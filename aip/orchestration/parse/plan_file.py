@@ -28,6 +28,7 @@ from ...base.formats.amounts import DURATION_FORM, duration_s
 from ...base.formats.text_file import nearest
 from ...base.ids import OWN_CODE, PLAN_SETTING
 from ...base.system.sized_cache import SizedCache
+from ...base.versions import VERSIONS
 from ...errors import InvalidPayload, UsageError
 from ...storage.settings import DEFAULT_LIMITS, Limits
 from ..expressions.expression import LATE_RUN_FIELDS, Template
@@ -112,7 +113,6 @@ def _plan(reader: Reader, root: Node, digest: str) -> Plan:
     if isinstance(root.value, dict):
         _check_header(reader, found)
     name, labels, description = _metadata(found)
-    reader.is_explicit = is_explicit = "apiVersion" in found and found["apiVersion"].value == v.API_VERSION
     if (untrusted := found.read("untrusted")) != "allow":
         labels[PLAN_SETTING] = untrusted
     if "transcripts" in found:
@@ -134,7 +134,7 @@ def _plan(reader: Reader, root: Node, digest: str) -> Plan:
     closing_drafts = _drafts(reader, found, "finally", base, agents)
     tasks = {name: _linked(reader, draft, drafts, inputs) for name, draft in drafts.items()}
     closing = _linked_closing(reader, closing_drafts, drafts, inputs)
-    if is_explicit:
+    if reader.behaviours.retries_keep_effects:
         tasks, closing = (
             _without_implied_retries(found, "tasks", tasks),
             _without_implied_retries(found, "finally", closing),
@@ -164,7 +164,7 @@ def _plan(reader: Reader, root: Node, digest: str) -> Plan:
         base,
         together,
         description,
-        is_explicit=is_explicit,
+        behaviours=reader.behaviours,
         refuses_ungoverned=found.read("ungoverned") == "refuse",
         chat_approvals=found.read("chat_approvals"),
         shows_approvers_steps=found.read("approvers_see") == "steps",
@@ -172,7 +172,7 @@ def _plan(reader: Reader, root: Node, digest: str) -> Plan:
         if "repeat_framework_tools" in found
         else None,
     )
-    if is_explicit:
+    if plan.behaviours.has_safe_defaults:
         owned = {
             server.name: replace(server, config={**server.config, "session": "person"})
             for server in servers_without_owner(plan)
@@ -222,12 +222,14 @@ def _without_implied_retries(plan: Section, key: str, tasks: dict[str, TaskSpec]
 
 
 def _check_header(reader: Reader, found: Section) -> None:
-    for key, known in (("apiVersion", v.API_VERSIONS), ("kind", (KIND,))):
-        hint = f"write {key}: {known[0]}"
+    for key, usual, known in (("apiVersion", v.API_VERSION, [*VERSIONS]), ("kind", KIND, [KIND])):
+        hint = f"write {key}: {usual}"
         if key not in found:
             reader.missing(found.node, key, hint)
         elif found[key].value not in known:
             reader.problem("plan.version", found[key], f"{key} must be {' or '.join(known)}", hint)
+        elif key == "apiVersion":
+            reader.behaviours = VERSIONS[found[key].value]
     if "metadata" not in found:
         reader.missing(found.node, "metadata", "write metadata: {name: my-plan}")
     if "tasks" not in found and "agents" not in found:
@@ -625,9 +627,9 @@ UNTRUSTED = map_of(
 PLAN = map_of(
     {
         "apiVersion": Key(
-            choice(v.API_VERSIONS),
+            choice([*VERSIONS]),
             "The plan is written in this version of the format. Use `aip/v2`; `aip/v1` keeps older defaults "
-            "and older rules of replay.",
+            "and older rules of replay, and `aip/v3` adds stricter rules.",
             required=True,
         ),
         "kind": Key(
@@ -725,7 +727,7 @@ PLAN = map_of(
         "repeat_framework_tools": Key(
             texts(v.TOOL_PATTERN_FORM, "write names of tools, such as search or get_*"),
             "These tools of agent frameworks are safe to run again after a crash or an error. `*` stands "
-            "for any text. Without this key, `aip/v2` repeats none of them, and `aip/v1` repeats all.",
+            "for any text. Without this key, none of them is repeated, but `aip/v1` repeats all.",
         ),
         "env": Key(
             variables(v.VARIABLE_FORM, has_words=False),

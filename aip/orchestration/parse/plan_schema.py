@@ -126,7 +126,7 @@ def plan_schema() -> Schema:
 
 def description_of(key: Key) -> str:
     """Return the text that editors and the reference page show for a key: its description, and then its default."""
-    shown = [_as_written(key, default) for default in (key.default, key.v1_default) if default is not None]
+    shown = [_as_written(key, default) for default in (key.default, key.lax_default) if default is not None]
     return key.description + (
         f" The default is `{'`, and in `aip/v1` it is `'.join(shown)}`." if shown else ""
     )

@@ -33,7 +33,7 @@ def upgraded(data: bytes, file: str, rules: str | list[Any] | None = None) -> Up
 
     If `rules` is given and the plan has no `rules:` key, that key is added.
     """
-    if (plan := parse(data, file)).is_explicit:
+    if (plan := parse(data, file)).behaviours.version != v.FORMER_API_VERSION:
         return Upgraded(data, {})
     root, text = read(data, file, DEFAULT_LIMITS), text_of(data, file, DEFAULT_LIMITS)
     editor = _Editor(text)
@@ -44,7 +44,7 @@ def upgraded(data: bytes, file: str, rules: str | list[Any] | None = None) -> Up
         settings["rules"] = rules
     editor.add(root, settings, max(("apiVersion", "kind"), key=root.keys.__getitem__))
     for trigger in plan.typed_triggers:
-        if former := unwritten_defaults(trigger, is_explicit=False):
+        if former := unwritten_defaults(trigger, is_safe=False):
             editor.add(root.value["triggers"].value[trigger.name], former)
             settings |= {f"triggers.{trigger.name}.{key}": value for key, value in former.items()}
     for server in servers_without_owner(plan):

@@ -31,6 +31,7 @@ from ...base.formats.amounts import (
     usd_micro,
 )
 from ...base.formats.text_file import nearest, quoted_kind
+from ...base.versions import UNSTATED
 from ...storage.settings import Limits
 from ..expressions.cel import ExpressionInvalid
 from ..expressions.expression import Expression, Reference, Template, split
@@ -79,7 +80,7 @@ class Key:
     declared: ValueType | Callable[[], ValueType]
     description: str  # Editors and the reference page show these sentences, followed by the default.
     default: Any = None
-    v1_default: Any = None  # The default of `aip/v1` plans, if it is another one.
+    lax_default: Any = None  # The default of a version without `has_safe_defaults`, if it is another one.
     # A text is the hint with which a missing key is reported. With True, the code that reads the map reports that itself.
     required: str | bool = False
 
@@ -87,8 +88,8 @@ class Key:
     def type(self) -> ValueType:
         return self.declared if isinstance(self.declared, ValueType) else self.declared()
 
-    def default_in(self, *, is_explicit: bool) -> Any:
-        return self.default if is_explicit or self.v1_default is None else self.v1_default
+    def default_in(self, *, is_safe: bool) -> Any:
+        return self.default if is_safe or self.lax_default is None else self.lax_default
 
 
 class Reader:
@@ -101,7 +102,9 @@ class Reader:
         self.file = file
         self.limits = limits
         self.problems: list[Problem] = []
-        self.is_explicit = False  # True once the plan is known to be of `aip/v2`, which selects the defaults.
+        self.behaviours = (
+            UNSTATED  # Those of the plan's `apiVersion`, once it is known. They select the defaults.
+        )
         self._lines = text.removeprefix("\ufeff").split("\n")
 
     def problem(self, code: str, place: Place, message: str, suggestion: str = "") -> None:
@@ -429,7 +432,11 @@ class Section:
         if key in self.entries and (value := self.written(key, **changes)) is not None:
             return value
         declared = self.keys[key]
-        return None if declared.default is None else declared.default_in(is_explicit=self.reader.is_explicit)
+        return (
+            None
+            if declared.default is None
+            else declared.default_in(is_safe=self.reader.behaviours.has_safe_defaults)
+        )
 
     def values(self, key: str, entries: Mapping[str, Node] | None) -> dict[str, Any]:
         """Read the values of `entries`, which a key of the type `named` has returned. Leave out the wrong ones."""

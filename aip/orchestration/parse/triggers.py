@@ -68,7 +68,7 @@ def with_triggers(plan: Plan, written: Section) -> Plan:
     """
     reader, triggers, positions, limits = written.reader, [], {}, dict(plan.limits.budget)
     for trigger, section in _triggers(written, plan.serves, plan.defaults.retry):
-        implied = unwritten_defaults(trigger, is_explicit=True) if plan.is_explicit else {}
+        implied = unwritten_defaults(trigger, is_safe=True) if plan.behaviours.has_safe_defaults else {}
         triggers.append(trigger.of(trigger.stored | implied))
         positions[trigger.name] = reader.position(written["triggers"].keys[trigger.name])
         if "budget" in section:
@@ -85,17 +85,17 @@ def with_triggers(plan: Plan, written: Section) -> Plan:
     )
 
 
-def unwritten_defaults(trigger: Trigger, *, is_explicit: bool) -> dict[str, str]:
+def unwritten_defaults(trigger: Trigger, *, is_safe: bool) -> dict[str, str]:
     """Return {setting: default} for the settings that `trigger` omits.
 
-    This covers only the settings whose defaults differ between `aip/v1` and `aip/v2`. `is_explicit` selects those of `aip/v2`.
+    This covers only the settings whose defaults depend on the behaviour `has_safe_defaults`, which `is_safe` gives.
     """
     keys = (
         "" if trigger.delivers else "role",
         trigger.sender.setting if isinstance(trigger, WebhookTrigger) else "",
     )
     return {
-        key: TRIGGER.keys[key].default_in(is_explicit=is_explicit)
+        key: TRIGGER.keys[key].default_in(is_safe=is_safe)
         for key in keys
         if key and key not in trigger.stored
     }
@@ -111,7 +111,7 @@ def dead_filters(plan: Plan, *, refused: bool) -> Iterator[Problem]:
     for trigger in (trigger for trigger in plan.typed_triggers if isinstance(trigger, WebhookTrigger)):
         for pattern in trigger.events:
             fault = trigger.sender.fault_of(pattern)
-            if fault and (fault.is_mistake or plan.is_explicit) is refused:
+            if fault and (fault.is_mistake or plan.behaviours.refuses_dead_settings) is refused:
                 message = f"triggers.{trigger.name}.events: {quoted(pattern)} {fault.message}"
                 yield _problem(plan, trigger, message, fault.hint)
 
@@ -120,12 +120,12 @@ def trigger_warnings(plan: Plan, *, policy_tracks: bool) -> Iterator[Problem]:
     """Yield warnings about triggers with risky defaults. `policy_tracks` is true if the policy always labels untrusted text."""
     yield from dead_filters(plan, refused=False)
     for trigger in plan.typed_triggers:
-        what, unwritten = f"triggers.{trigger.name}", unwritten_defaults(trigger, is_explicit=False)
+        what, unwritten = f"triggers.{trigger.name}", unwritten_defaults(trigger, is_safe=False)
         if "role" in unwritten:
             message = f"{what} has no role, so its work passes the rules as an operator's"
             yield _problem(plan, trigger, message, "write `role: user`, or `role: operator` if you mean that")
         if trigger.kind in UNTRUSTED_TRIGGERS and not (
-            policy_tracks or plan.is_explicit or PLAN_SETTING in plan.labels
+            policy_tracks or plan.behaviours.has_safe_defaults or PLAN_SETTING in plan.labels
         ):
             message = f"the events of {what} are not tracked as untrusted: their text can cause writes without a person"
             yield _problem(plan, trigger, message, "write `untrusted: approval` in the plan")

@@ -34,6 +34,7 @@ from itertools import takewhile
 from typing import Any
 
 from ...base.formats.text_file import nearest
+from ...base.versions import VERSIONS
 from ...errors import PlanInvalid
 from ...storage.settings import DEFAULT_LIMITS, Limits
 from ..parse.document import Node
@@ -41,7 +42,7 @@ from ..parse.document import read as read_yaml
 from ..parse.problem import invalid, quoted
 from ..parse.reader import Reader
 from ..parse.tasks import TASK
-from ..parse.vocabulary import API_VERSIONS, CAPABILITY_FORM, NAME_FORM
+from ..parse.vocabulary import API_VERSION, CAPABILITY_FORM, NAME_FORM
 from .goal_text import STOP_WORDS, UNQUOTED, stem, stems
 
 GOAL_CHARS_MAX = 2_000
@@ -211,7 +212,7 @@ STEPS_MAX = 100  # The maximum number of steps in one method.
 METHOD_FORM = r"^[a-z][a-z0-9_.-]{0,62}$"
 
 FILE_KEYS = {
-    "apiVersion": "aip/v2, or aip/v1.",
+    "apiVersion": "aip/v2, or another version of plans.",
     "kind": "Methods.",
     "methods": "Ways to reach goals, by name.",
 }
@@ -266,9 +267,9 @@ class _MethodsParser:
 
     def read(self, root: Node) -> list[Method]:
         fields = self._fields(root, FILE_KEYS, "the file")
-        for key, known in (("apiVersion", API_VERSIONS), ("kind", ("Methods",))):
+        for key, usual, known in (("apiVersion", API_VERSION, [*VERSIONS]), ("kind", "Methods", ["Methods"])):
             if key not in fields or fields[key].value not in known:
-                message, hint = f"{key} must be {' or '.join(known)}", f"write {key}: {known[0]}"
+                message, hint = f"{key} must be {' or '.join(known)}", f"write {key}: {usual}"
                 self.reader.problem("methods.version", fields.get(key, root), message, hint)
         if "methods" not in fields:
             self.reader.missing(root, "methods", "add at least one method")

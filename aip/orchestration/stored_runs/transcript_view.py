@@ -14,7 +14,6 @@ from ...errors import ApprovalDenied, ApprovalNeeded, ErrorRecord, InputNeeded, 
 from ...runtime import codec
 from ...runtime.guard.approval import Grants
 from ...runtime.guard.correction import corrections
-from ...runtime.terms import V1, V2
 from ...runtime.transcripts import lifetime
 from ...runtime.transcripts.index import agent_name
 from ...runtime.transcripts.step_log import Log
@@ -22,6 +21,7 @@ from ...runtime.transcripts.trace_context import TraceContext
 from ...runtime.transcripts.transcript import (
     EMBED,
     Attempt,
+    Recording,
     Step,
     StepBegun,
     StepEnded,
@@ -130,8 +130,8 @@ def _attempt(transcript: Transcript, index: int) -> Json:
         "message": attempt.message,
         "name": attempt.name,
         "is_retry": attempt.is_retry,
-        "has_frameworks": attempt.has_frameworks,
-        "api_version": V2 if transcript.attempts[0].is_explicit else V1,
+        "has_frameworks": attempt.recording >= Recording.FRAMEWORKS,
+        "api_version": transcript.behaviours.version,
         "started_at_s": attempt.at_s,
         "ended_at_s": outcome.at_s if outcome else None,
         "state": outcome.state if outcome else without,

@@ -132,7 +132,7 @@ class Branches:
         self.work, self._first_new_place = records.work, records.first_new_place
         if not is_authors_capability(self._agent, capability):
             return
-        if self.keys.is_explicit:
+        if self.keys.behaviours.declares_state:
             self._declares_state = True
             guard_attributes(type(self._agent), _is_declaring)
         else:
@@ -299,8 +299,8 @@ class Branches:
         return introspection.authors_frames(asyncio.current_task(), caller, self.package)
 
     def _asking_frames(self, caller: FrameType | None) -> list[FrameType]:
-        """Return the author's frames that request a step. `aip/v2` needs only the innermost, for error messages."""
-        if not self.keys.is_explicit:
+        """Return the author's frames that request a step. Without inference, only errors need the innermost."""
+        if self.keys.behaviours.infers_steps:
             return self._own_frames(caller)
         for frame in frames_of(asyncio.current_task(), caller):
             if not module_of(frame).startswith("aip.") and is_authors(frame, self.package):

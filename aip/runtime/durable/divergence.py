@@ -81,7 +81,11 @@ class Divergence:
                 raise self.error(other, asked)
             # Refuse a new state update if its asyncio task still has steps to replay. An older code version may have made the
             # same change by assigning to an attribute. The change would then apply twice.
-            if asked.kind == "update" and not records.is_explicit and (other := records.ahead(slot.asked)):
+            if (
+                asked.kind == "update"
+                and not records.behaviours.declares_state
+                and (other := records.ahead(slot.asked))
+            ):
                 raise self.error(other, asked)
             if order and (doubt := order.add(slot.asked)):
                 raise self._unsure(doubt, asked)
@@ -115,7 +119,7 @@ class Divergence:
         message to a stored history again.
         """
         before, last = [None, None, *codec.decode(asked.payload).get("messages", ())][-2:]
-        if records.is_explicit or before == last:
+        if records.behaviours.replays_strictly or before == last:
             raise StepsDiverged(
                 f"a framework run gets a different input than in the earlier attempt at this work{lines_of(recorded, asked)}",
                 hint="a replay runs the method again from its first line, so a stored history gets the same messages twice: "
@@ -142,7 +146,7 @@ class Divergence:
         """
         records = self._records[""]
         for step in takewhile(lambda step: step.begun.kind != "model", records.all_ahead()):
-            is_edited = records.is_explicit and step.version != records.version
+            is_edited = records.behaviours.replays_strictly and step.version != records.version
             if is_edited and step.begun.kind == "call" and step.begun.capability not in capabilities:
                 raise self._unsure(Doubt(step, "calls a tool that the agent no longer has"))
 
@@ -154,7 +158,11 @@ class Divergence:
                     f"this attempt parts from the records of {self._id}: it would end without step {step.begun.number} "
                     f"({step.begun.name}){lines_of(step)}, or with other values than that was made with"
                 )
-                hint = "" if records.is_explicit and not records.is_unchanged(step) else READ_IN_STEPS
+                hint = (
+                    ""
+                    if records.behaviours.replays_strictly and not records.is_unchanged(step)
+                    else READ_IN_STEPS
+                )
                 raise StepsDiverged(self.text, hint=hint, step=step.begun.number, work=self._id)
         for lane, order in self._orders.items():
             if not lane.name and (doubt := order.end()):

@@ -25,7 +25,7 @@ from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
-from ..transcripts.transcript import ACTS, Step, Transcript, Values
+from ..transcripts.transcript import ACTS, Recording, Step, Transcript, Values
 from .arguments import NO_ARGUMENTS
 from .event_claims import CLAIM_FAMILY
 from .replay import Identity, Path, Records, is_related
@@ -125,7 +125,7 @@ class RecordOrder:
                 skipped, f"no longer comes before step {instead.begun.number} ({instead.begun.name})"
             )
         is_replaced = _is_authors_step(skipped) and _given(skipped.begun.values) in self._branches[path].added
-        if is_replaced and self._records.is_explicit:
+        if is_replaced and self._records.behaviours.replays_strictly:
             return Doubt(
                 skipped, "has been replaced by a step with the same arguments, which would read anew"
             )
@@ -186,7 +186,7 @@ class RecordOrder:
                 continue
             may_be_it = self._is_strict(step) or _given(step.begun.values) == _given(asked.origin.values)
             if step.begun.family == namesake or (
-                self._records.is_explicit and may_be_it and _is_authors_step(step)
+                self._records.behaviours.replays_strictly and may_be_it and _is_authors_step(step)
             ):
                 return Doubt(step, f"has not been reached, so the new {asked.family} may repeat it")
             if step.begun.family == STATE and asked.kind == "update" and self._is_strict(step):
@@ -224,18 +224,20 @@ class RecordOrder:
         return step.version != self._records.version
 
     def _is_strict(self, step: Step) -> bool:
-        return self._records.is_explicit and self._is_edited(step)
+        return self._records.behaviours.replays_strictly and self._is_edited(step)
 
     def _is_checked(self, step: Step, path: Path) -> bool:
         """Return whether the task `path` is to have asked for this record. In unchanged code, another task may only be slow."""
-        return self._is_edited(step) or (self._records.is_explicit and step.begun.branch == path)
+        return self._is_edited(step) or (
+            self._records.behaviours.replays_strictly and step.begun.branch == path
+        )
 
 
 def has_accepted_edit(transcript: Transcript, version: str) -> bool:
     """Return whether an older release has let the work go on after an update to `version`, by matches that must then stay."""
     versions = [attempt.agent.partition("/")[0] for attempt in transcript.attempts]
     return any(
-        versions[0] != versions[at] == version and not attempt.keeps_order
+        versions[0] != versions[at] == version and attempt.recording < Recording.ORDER_COMPARED
         for at, attempt in enumerate(transcript.attempts)
     )
 

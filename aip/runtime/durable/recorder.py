@@ -30,7 +30,6 @@ from typing import Any, NoReturn, cast
 
 import msgspec
 
-from ...base.versions import flagged
 from ...errors import (
     AgentLost,
     AIPError,
@@ -54,6 +53,7 @@ from ..transcripts.transcript import (
     Attempt,
     Outcome,
     PlatformSteps,
+    Recording,
     Request,
     StateNoted,
     StateRecords,
@@ -189,8 +189,15 @@ class Recorder:
         work = work_of(id, turn, claims)
         arguments = refs.arguments if refs else envelope.payload
         begun = Attempt(
-            clock(), turn.agent, envelope.id, name, arguments, False, True, True, True, True, turn.keys.is_explicit, True
-        )  # fmt: skip
+            clock(),
+            turn.agent,
+            envelope.id,
+            name,
+            arguments,
+            False,
+            max(Recording),
+            turn.keys.behaviours.version,
+        )
         first = encode_entry(begun)
         attempt, entries = await steps.open(work, first)
         recorder = cls(turn, steps, clock, id, attempt, entries, release_events)
@@ -211,7 +218,7 @@ class Recorder:
         if before.attempts:
             begun = msgspec.structs.replace(begun, at_s=clock(), arguments=None, is_retry=drops)
         before.apply(begun)
-        turn.keys.behaviours = flagged(before.attempts[0].is_explicit)
+        turn.keys.behaviours = before.behaviours
         turn.keys.cancelled_before = {
             step.begun.capability for step in before.steps.values() if step.cancelled_s is not None
         }
@@ -224,8 +231,8 @@ class Recorder:
         recorder._numbering = StepNumbering(turn, id, clock, recorder._lanes, before)
         is_accepted = has_accepted_edit(before, version)
         recorder.divergence = Divergence(turn, id, recorder._records, keeps_order=not is_accepted)
-        recorder.is_older = not before.attempts[0].has_frameworks
-        recorder.ran_methods_in_place = not before.attempts[0].has_method_calls
+        recorder.is_older = before.attempts[0].recording < Recording.FRAMEWORKS
+        recorder.ran_methods_in_place = before.attempts[0].recording < Recording.METHOD_CALLS
         for step in before.steps.values():
             if step.begun.family.startswith(f"step {PATCHED}") and step.ended and step.ended.result:
                 recorder._patches[step.begun.family] = step.ended.result
@@ -237,7 +244,7 @@ class Recorder:
         recorder.state = state_records(id, before, recorder._records[""], is_retry)
         recorder.trace = AttemptTrace(work, before, bool(last and last.state == "succeeded" and not is_retry))
         if cancels or CANCELLED in recorder._records[""].timers:
-            outside_s = before.outside_s if turn.keys.is_explicit else math.inf
+            outside_s = before.outside_s if turn.keys.behaviours.replays_strictly else math.inf
             recorder._sequencer.cancel_after_replay(recorder._records[""], recorder._cancel, outside_s)
         return recorder
 
@@ -605,7 +612,7 @@ class Recorder:
             # Code in a sandbox must be sent an error as its reply. Local code gets `CancelledError`, which retry loops do not
             # catch.
             raise Cancelled("the attempt has ended") if self._is_remote else asyncio.CancelledError
-        identity = identity_of(asked, self._turn.keys.is_explicit)
+        identity = identity_of(asked, self._turn.keys.behaviours.replays_strictly)
         slot = Slot(
             self._lanes.of(asked), identity, Event(identity), has_code=asked.has_code, is_older=self.is_older
         )
@@ -613,7 +620,7 @@ class Recorder:
             self._lanes.parents[asked.origin.serial], slot.is_of_framework = slot, asked.is_of_framework
         if asked.event:
             self._event_waits[slot] = asked, asyncio.current_task()
-        if asked.kind == "call" and not asked.has_code and self._turn.keys.is_explicit:
+        if asked.kind == "call" and not asked.has_code and self._turn.keys.behaviours.cancels_called_work:
             self._calls.open.add(slot)
         self._sequencer.enter(slot)
         try:
@@ -856,7 +863,7 @@ class Recorder:
             slot.asked.kind == "call"
             and not slot.has_code
             and error.code == DeadlineExceeded.code
-            and self._turn.keys.is_explicit
+            and self._turn.keys.behaviours.cancels_called_work
         ):
             self._calls.note_timed_out(slot, asked, slot.begun, place)
         # A call without an explicit idempotency key must be retried at the same replica of the agent. Only that replica's

@@ -37,6 +37,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 
+from ...base.versions import UNSTATED, Behaviours
 from ...errors import ErrorRecord
 from ..transcripts.transcript import (
     ACTS,
@@ -44,6 +45,7 @@ from ..transcripts.transcript import (
     VALUE_BYTES,
     Deadline,
     Origin,
+    Recording,
     StateRecords,
     Step,
     StepKind,
@@ -98,7 +100,7 @@ class Records:
     # True if these records belong to a step function that was interrupted during a nested step. It stays true until the rerun
     # function reaches that step again.
     is_cut_off: bool = False
-    is_explicit: bool = False  # True if the work follows the rules of `aip/v2`.
+    behaviours: Behaviours = UNSTATED
     _families: defaultdict[str, dict[int, Step]] = field(default_factory=lambda: defaultdict(dict))
     _unused: dict[Step, None] = field(default_factory=dict)
     _acts: dict[int, Step] = field(default_factory=dict)
@@ -298,13 +300,13 @@ class Records:
                 and before is not step
             ):
                 continue
-            if self.is_explicit or not self._is_passed(step):
+            if self.behaviours.replays_strictly or not self._is_passed(step):
                 return step
         return None
 
     def unreached(self) -> Step | None:
         """Return a recorded side effect that this attempt has not reached, if any. Ignore those that a code update removed."""
-        if self.is_explicit:
+        if self.behaviours.replays_strictly:
             return next(iter(self._acts.values()), None)
         for step in (*self._acts.values(), *self._unsure):
             is_authors = step.begun.values is not None or (step.begun.kind == "effect" and not step.has_notes)
@@ -357,7 +359,12 @@ class Records:
             # A retry keeps the late result of a cancelled step without its place. No code has seen it, so it binds nothing.
             replayed = (record for record in near if record.is_replayed and record.place)
             return next(
-                (record for record in replayed if self.is_explicit or record.version == self.version), None
+                (
+                    record
+                    for record in replayed
+                    if self.behaviours.replays_strictly or record.version == self.version
+                ),
+                None,
             )
         if asked.kind not in ACTS:
             # An older code version may have recorded a tool call that is not replayed yet. A model request then conflicts with
@@ -428,8 +435,9 @@ def _is_open(step: Step) -> bool:
 def lanes_of(transcript: Transcript, version: str) -> defaultdict[str, Records]:
     """Group a transcript's records into lanes for the next attempt, which runs this `version` of the code."""
     former: dict[str, list[Step]] = {}
-    is_explicit = bool(transcript.attempts) and transcript.attempts[0].is_explicit
-    lanes: defaultdict[str, Records] = defaultdict(lambda: Records(version, former, is_explicit=is_explicit))
+    lanes: defaultdict[str, Records] = defaultdict(
+        lambda: Records(version, former, behaviours=transcript.behaviours)
+    )
     events: list[tuple[float, str, Path]] = []
     for place, timer in transcript.timers.items():
         lanes[timer.lane].timers[timer.name] = place
@@ -472,7 +480,7 @@ def state_records(work: str, transcript: Transcript, top: Records, is_retry: boo
     steps = (step for step in transcript.steps.values() if not step.begun.lane and step.is_replayed)
     places = sorted({step.place for step in steps if step.place in top.due} | {*top.timers.values()})
     attempts, starts = transcript.attempts, transcript.starts
-    first = next(at for at, attempt in enumerate(attempts) if attempt.has_notes)
+    first = next(at for at, attempt in enumerate(attempts) if attempt.recording >= Recording.NOTES)
     older_place: float = max((place for place in places if place < starts[first]), default=0)
     if (ended := transcript.outcomes.get(first - 1)) and ended.state in ("waiting", "succeeded"):
         older_place = starts[first]

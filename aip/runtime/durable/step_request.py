@@ -105,7 +105,7 @@ def kind_of(target: str, capability: str) -> StepKind:
     return "model" if is_model and capability in MODEL_CAPABILITIES else "call"
 
 
-def identity_of(asked: StepRequest, is_explicit: bool = False) -> Identity:
+def identity_of(asked: StepRequest, is_strict: bool = False) -> Identity:
     kind, scope, origin = asked.kind, asked.scope, asked.origin
     content = b"" if kind == "step" else asked.key.encode() if kind in ("effect", "update") else asked.payload
     digest = hashlib.sha256(content).digest()[:DIGEST_BYTES]
@@ -122,8 +122,8 @@ def identity_of(asked: StepRequest, is_explicit: bool = False) -> Identity:
         if kind == "step"
         else digest
     )
-    # Under `aip/v2` only a sleep may match a record inexactly, since a code update may change its duration.
-    is_loose &= not is_explicit or family == SLEEP
+    # In a strict replay only a sleep may match a record inexactly, since a code update may change its duration.
+    is_loose &= not is_strict or family == SLEEP
     is_single = scope.single and kind not in ACTS
     if is_single and family.startswith(LIKE):
         return Identity(kind, family, known_by, origin, True, False, (name, digest))

@@ -83,7 +83,7 @@ def lasting_deadlines(turn: RecordedTurn, slots: Sequence[Slot]) -> list[Deadlin
     ]
     deadlines, restarted = [], dict[str, None]()
     for slot in slots:
-        may_last = slot.timer == "timeout" and turn.keys.is_explicit
+        may_last = slot.timer == "timeout" and turn.keys.behaviours.timeouts_outlast_waits
         if may_last and (slot.has_lasted or any(_encloses(slot, wait) for wait in waits)):
             deadlines.append(Deadline(slot.lane.name, slot.name, slot.due_s, slot.duration_s))
             continue

@@ -248,10 +248,6 @@ class TurnKeys:
         self.adapter: Any = None
 
     @property
-    def is_explicit(self) -> bool:
-        return not self.behaviours.infers_steps
-
-    @property
     def rules(self) -> StepRules:
         if self._rules is None:
             # Imported lazily, since most turns have no step or effect.

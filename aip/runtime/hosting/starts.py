@@ -107,7 +107,7 @@ class Starts:
         refusal = cell.guard.fence.enters(turn.envelope, cell.clock())
         if refusal is not None:
             raise refusal  # A kill order covers the agent or the agent that spawned it.
-        has_state = hasattr(instance, "State") and turn.is_explicit
+        has_state = hasattr(instance, "State") and turn.behaviours.declares_state
         if has_state or defines(instance, "on_start"):
             await turn.load_rules()
             await self._on_start(turn, instance, granted.written_by)

@@ -29,11 +29,13 @@ import hashlib
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from enum import IntEnum
 from typing import Annotated, Any, Literal, Protocol
 
 import msgspec
 
 from ...base.ids import name_in_plan, plain_type
+from ...base.versions import UNSTATED, VERSIONS, ApiVersion, Behaviours, flagged
 from ...errors import (
     MAY_HAVE_ACTED,
     AgentLost,
@@ -240,7 +242,18 @@ class PlatformSteps(Steps, Protocol):
         """Return the first of these ids whose work has begun, or ""."""
 
 
-class Attempt(msgspec.Struct, frozen=True, array_like=True, tag="a"):
+class Recording(IntEnum):
+    """What the release that made an attempt has recorded. Each level includes those before it."""
+
+    OUTCOMES = 0
+    ORDER = 1  # `StepBegun.lane` and `Outcome.again`.
+    NOTES = 2  # `StateNoted`.
+    FRAMEWORKS = 3  # Nodes, handoffs and nested agents are steps.
+    METHOD_CALLS = 4  # Guarded method calls are steps.
+    ORDER_COMPARED = 5  # A replay has compared the order of the records (`durable/record_order.py`).
+
+
+class Attempt(msgspec.Struct, frozen=True, array_like=True, tag="A"):
     at_s: float
     agent: str
     message: str  # The id of the attempt's message, as it appears in the trace.
@@ -248,17 +261,8 @@ class Attempt(msgspec.Struct, frozen=True, array_like=True, tag="a"):
     arguments: bytes | None = None  # The capability's encoded arguments. Only the first attempt stores them.
     # True if the previous attempt failed, or if the run rejected that attempt's answer. An outage does not count as a failure.
     is_retry: bool = False
-    # False if an older AIP recorded the attempt, without `StepBegun.lane` and `Outcome.again`.
-    is_ordered: bool = False
-    has_notes: bool = False  # False in attempts recorded before `StateNoted` existed.
-    # False in attempts from releases that did not record nodes, handoffs and nested agents as steps.
-    has_frameworks: bool = False
-    # False in attempts from releases that did not record guarded method calls.
-    has_method_calls: bool = False
-    # Whether the work follows the rules of `aip/v2`. The first attempt's value counts.
-    is_explicit: bool = False
-    # False in attempts from releases that did not compare the order of records (`durable/record_order.py`).
-    keeps_order: bool = False
+    recording: Recording = Recording.OUTCOMES
+    api_version: ApiVersion = UNSTATED.version  # The first attempt's version holds for all of the work.
 
 
 class StepBegun(msgspec.Struct, frozen=True, array_like=True, tag="b"):
@@ -376,9 +380,18 @@ def encode_entry(entry: Entry) -> bytes:
     return _encode(entry)
 
 
+def _former_attempt(data: bytes) -> Attempt:
+    """Convert an attempt with the tag `a`. It ends with a flag for each level of `Recording`, and one for `aip/v2` among them."""
+    fields = msgspec.msgpack.decode(data, type=list[Any])
+    attempt, levels = msgspec.convert(["A", *fields[1:7]], Attempt), fields[7:11] + fields[12:13]
+    version = flagged(True in fields[11:12]).version
+    return msgspec.structs.replace(attempt, recording=Recording(levels.count(True)), api_version=version)
+
+
 def decode_entry(data: bytes) -> Entry:
     try:
-        return _entry.decode(data)
+        # The first byte has the length of the array, and the next two its tag.
+        return _former_attempt(data) if data[1:3] == b"\xa1a" else _entry.decode(data)
     except msgspec.DecodeError as error:
         raise Corrupt(f"an entry of a transcript cannot be read: {error}") from None
 
@@ -525,12 +538,17 @@ class Transcript:
         """The outcome of the latest attempt; None if that attempt has not ended."""
         return self.outcomes.get(len(self.attempts) - 1)
 
+    @property
+    def behaviours(self) -> Behaviours:
+        """The behaviours of the work, which keeps the version of its first attempt."""
+        return VERSIONS[self.attempts[0].api_version] if self.attempts else UNSTATED
+
     def apply(self, entry: Entry) -> None:
         place, self._count = getattr(entry, "place", 0) or self._count, self._count + 1
         self._follow_time_outside(entry)
         match entry:
             case Attempt():
-                if self.attempts and not self.attempts[-1].is_ordered:
+                if self.attempts and self.attempts[-1].recording < Recording.ORDER:
                     self._end_older_attempt()
                 if entry.is_retry:
                     self._drop_last_answers()
@@ -550,7 +568,9 @@ class Transcript:
                     step.doubt_key = str(entry.error.details.get("key", ""))
                 elif step.is_open or not entry.error or entry.error.code != ApprovalNeeded.code:
                     step.doubt_key = ""
-                if entry.error is not None and not (self.attempts and self.attempts[-1].is_ordered):
+                if entry.error is not None and not (
+                    self.attempts and self.attempts[-1].recording >= Recording.ORDER
+                ):
                     is_handed_on = not isinstance(from_record(entry.error), ENDS_THE_ATTEMPT)
                     if entry.replays or (step.begun.kind in ("step", "effect") and is_handed_on):
                         step.is_replayed, step.place = True, place
@@ -603,7 +623,7 @@ class Transcript:
             step.doubt_key = ""
         step.ended, step.is_replayed, step.place, step.cancelled_s = None, False, 0, None
         step.version = self.attempts[-1].agent.partition("/")[0] if self.attempts else ""
-        step.has_notes = bool(self.attempts) and self.attempts[-1].has_notes
+        step.has_notes = bool(self.attempts) and self.attempts[-1].recording >= Recording.NOTES
 
     def _forget(self, places: set[float]) -> None:
         """Discard the outcomes at these positions, so that the next attempt runs those steps again."""

@@ -232,10 +232,6 @@ class CellTurn:
         return self._keys
 
     @property
-    def is_explicit(self) -> bool:
-        return not self.behaviours.infers_steps
-
-    @property
     def behaviours(self) -> Behaviours:
         """The behaviours of this turn's `apiVersion`.
 

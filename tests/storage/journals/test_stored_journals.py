@@ -179,6 +179,10 @@ def test_stored_orchestrator_declarations_are_read(folder: Path) -> None:
     replay(journal, told)
     assert told.term == 2
     assert told.pools["3f2a9c01d2e4"].types == {"clerk@3f2a9c01d2e4": "office:Clerk"}
+    versions = [pool.behaviours.version for pool in told.pools.values()]
+    assert versions == ["aip/v2" if folder.name >= "root-5" else "aip/v1"] + ["aip/v3"] * (
+        folder.name >= "root-7"
+    )
     assert told.keys["key of r-3"] == "r-3"
     assert list(told.schedules) == ["daily"]
     assert told.schedules["daily"].progress.last_run == "r-2"
@@ -258,7 +262,7 @@ def test_stored_step_log_is_read(folder: Path) -> None:
     assert (log.work.id, log.work.person, log.attempt, log.started_s) == ("w-2", "user:ada", 2, 1_000.0)
     assert (log.entries, log.parts) == ([b"first", b"second"], ["a" * 64])
     calls = [(call.message.work, call.has_acted, call.is_listed) for call in table.calls.by_id.values()]
-    assert calls == [("order-1", True, True)] * (folder.name >= "steps-9")
+    assert calls == [("order-1", True, True)] * (int(folder.name.split("-")[1]) >= 9)
 
 
 @pytest.mark.parametrize("folder", of("memory"))

@@ -165,6 +165,10 @@ def root(journal: Journal) -> None:
     )
     journal.append(Kind.TERM, (1).to_bytes(8, "big"))
     journal.append(Kind.POOL, encode(msgspec.structs.replace(pool, is_explicit=True)))
+    journal.append(
+        Kind.POOL,
+        encode(PoolSpec("7c1e55b0a9d3", {}, pool.code_root, is_explicit=True, api_version="aip/v3")),
+    )
     for name in ("r-1", "r-2", "r-3"):
         journal.append(Kind.RUN, encode(RunRecord(name, f"key of {name}", 1_000.0)))
     journal.append(Kind.RUN_ENDED, b"r-1")

@@ -37,7 +37,6 @@ from .... import testing
 from ....agent import Agent, Context
 from ....base.ids import SERVED_BY, WORKSPACE_CLASS, project_of, type_of
 from ....base.system.log_taps import without_log_files
-from ....base.versions import flagged
 from ....compute.environment import Environment
 from ....compute.working_copy import kept_copy
 from ....errors import AIPError, Corrupt, ErrorRecord, NotFound, Refused, UsageError, to_record
@@ -371,7 +370,7 @@ def agent_types(stored: StoredRun, scratch: Path) -> list[AgentType]:
             config=configs.get(kind, {}),
             data_dir=_copied_data(stored, kind, scratch),
             refuses_ungoverned=any(pool.refuses_ungoverned for pool in pools if kind in pool.types),
-            behaviours=flagged(any(pool.is_explicit for pool in pools if kind in pool.types)),
+            behaviours=stored.spec.behaviours_of(kind),
         )
         for name, kind in called.items()
     ]
