@@ -1,0 +1,230 @@
+"""The right outcome of each check on each road. Run as a program, this module prints the table into the manual.
+
+A row maps an outcome, or a reason why the check does not apply, to its roads. No row has a default, so a new road needs a
+decision in every row.
+"""
+
+import re
+import textwrap
+from dataclasses import dataclass
+from pathlib import Path
+
+from simulation.roads import ROADS
+
+SEMANTICS = Path(__file__).parents[2] / "docs" / "reference" / "semantics.md"
+BEGIN, END = (
+    "<!-- Generated from tests/acts/act_table.py by scripts/generate/reference. -->",
+    "<!-- End of the generated part. -->",
+)
+
+
+@dataclass(frozen=True)
+class DoesNotApply:
+    reason: str
+
+
+NO_KEY = DoesNotApply("The act takes no key. Only the call or task that contains it can have one.")
+NO_RECORD = DoesNotApply("The act has no record from which a repeat could be answered.")
+OWN_WORK = DoesNotApply("Only a replay of the same work is answered from the record.")
+NO_WORK = DoesNotApply(
+    "An anonymous client has no work, person or key on the platform. Its payment is its key, and buys one call."
+)
+INSIDE = DoesNotApply(
+    "A spend changes nothing outside. The budget limits it, and the run's journal records it."
+)
+BANK = DoesNotApply("The bank records a sale under its key, whatever a capability declares.")
+NOT_DECLARED = DoesNotApply("The act may be repeated after a crash under every declaration.")
+
+OUTCOMES = {
+    "acts once": "The work ends, and the ledger has one act.",
+    "acts twice": "Both requests act. This is a default of `aip/v2`, or they are two acts by design.",
+    "charged once": "The seller works twice, and the buyer pays for one call.",
+    "first result": "The repeat does not act, and gets the result of the first act. An HTTP status is a connector's result.",
+    "first result, warns": "The same, and the log has a warning of the other arguments.",
+    "refused": "The request ends in an error that names the cause, and does not act.",
+    "doubt": "The work waits for a person, and does not act meanwhile.",
+    "held": "The act waits for its approval, and then happens once.",
+    "uses none": "The repeat leaves the sum as it is.",
+    "uses neither": "Each act is counted once and approved once.",
+    "begun, done": "The audit log has `effect.begun` before the act, and `effect.done` after it.",
+    "sale": "The audit log has `bank.sale` after the payment.",
+    "none": "The audit log has the call as a message, and no entry of an effect.",
+}
+
+EFFECTS = "function capability listed_mcp connector"  # The roads whose acts are in the effect ledger.
+GUARDED = (
+    f"{EFFECTS} unlisted_mcp framework purchase"  # The roads whose acts pass the guard within some work.
+)
+NO_REPEAT = {NO_RECORD: "unlisted_mcp", OWN_WORK: "framework spend", NO_WORK: "x402"}
+REDECLARED = {"doubt": f"{EFFECTS} framework", NOT_DECLARED: "unlisted_mcp spend", BANK: "purchase x402"}
+
+TABLE: dict[str, tuple[str, dict[str | DoesNotApply, str]]] = {
+    "equal_in_work": (
+        "one key, equal arguments, in one piece of work",
+        {
+            "first result": f"{EFFECTS} purchase",
+            "acts twice": "unlisted_mcp",
+            NO_KEY: "framework spend",
+            NO_WORK: "x402",
+        },
+    ),
+    "equal_by_client": (
+        "one key, equal arguments, by one client",
+        {
+            "first result": f"{EFFECTS} framework purchase spend",
+            "acts twice": "unlisted_mcp",
+            "refused": "x402",
+        },
+    ),
+    "other_in_work": (
+        "one key, other arguments, in one piece of work",
+        {
+            "refused": "function connector purchase",
+            "first result": "capability listed_mcp",
+            "acts twice": "unlisted_mcp",
+            NO_KEY: "framework spend",
+            NO_WORK: "x402",
+        },
+    ),
+    "other_item": (
+        "one key, other arguments, for another item",
+        {"refused": f"{EFFECTS} purchase", "acts twice": "unlisted_mcp framework spend", NO_WORK: "x402"},
+    ),
+    "other_person": (
+        "one key, other arguments, for another person",
+        {
+            "refused": f"{EFFECTS} purchase",
+            "acts twice": "unlisted_mcp",
+            NO_KEY: "framework spend",
+            NO_WORK: "x402",
+        },
+    ),
+    "other_by_client_v2": (
+        "one key, other arguments, by one client, `aip/v2`",
+        {
+            "refused": "function connector purchase x402",
+            "first result, warns": "capability listed_mcp",
+            "acts twice": "unlisted_mcp framework spend",
+        },
+    ),
+    "other_by_client_v3": (
+        "one key, other arguments, by one client, `aip/v3`",
+        {"refused": f"{EFFECTS} purchase x402", "acts twice": "unlisted_mcp framework spend"},
+    ),
+    "equal_keyless": (
+        "an equal act without a key",
+        {"refused": EFFECTS, "acts twice": "unlisted_mcp framework purchase spend", NO_WORK: "x402"},
+    ),
+    "acts_then_fails": (
+        "a retry of an act that has happened and then failed",
+        {
+            "doubt": "function capability framework x402",
+            "acts twice": "listed_mcp unlisted_mcp",
+            "first result": "connector",
+            "charged once": "purchase",
+            INSIDE: "spend",
+        },
+    ),
+    "certainly_fails": (
+        "a retry after a certain failure, such as `EffectFailed`",
+        {"acts once": f"{GUARDED} x402", INSIDE: "spend"},
+    ),
+    "denied": ("a rule denies", {"refused": f"{GUARDED} x402", INSIDE: "spend"}),
+    "summed": ("a rule's sum is full", {"refused": f"{GUARDED} x402", INSIDE: "spend"}),
+    "approved": ("a rule asks for an approval", {"held": GUARDED, "refused": "x402", INSIDE: "spend"}),
+    "replayed": (
+        "a replay under a sum and an approval",
+        {"uses neither": GUARDED, NO_WORK: "x402", INSIDE: "spend"},
+    ),
+    "repeat_sum": ("a repeat by other work, under a sum", {"uses none": f"{EFFECTS} purchase", **NO_REPEAT}),
+    "repeat_full_sum": (
+        "a repeat by other work, when the sum is full",
+        {"first result": f"{EFFECTS} purchase", **NO_REPEAT},
+    ),
+    "repeat_approved": (
+        "a repeat by other work, of an approved act",
+        {"first result": f"{EFFECTS} purchase", **NO_REPEAT},
+    ),
+    "repeat_denied": (
+        "a repeat for a person whom a rule denies",
+        {"refused": f"{EFFECTS} purchase", **NO_REPEAT},
+    ),
+    "killed": ("a kill order on the act's name", {"refused": f"{GUARDED} x402", INSIDE: "spend"}),
+    "audited": (
+        "the audit entries",
+        {
+            "begun, done": f"{EFFECTS} framework",
+            "none": "unlisted_mcp",
+            "sale": "purchase x402",
+            INSIDE: "spend",
+        },
+    ),
+    "new_policy": (
+        "a policy that denies comes after the work has begun",
+        {"refused": f"{GUARDED} x402", INSIDE: "spend"},
+    ),
+    "crash_before_intent": ("a crash before the intent", {"acts once": f"{GUARDED} x402 spend"}),
+    "crash_after_intent": (
+        "a crash after the intent, before the act",
+        {"doubt": f"{EFFECTS} framework", "acts once": "unlisted_mcp purchase x402", INSIDE: "spend"},
+    ),
+    "crash_after_act": (
+        "a crash after the act, before its record",
+        {
+            "doubt": f"{EFFECTS} framework x402",
+            "acts twice": "unlisted_mcp spend",
+            "charged once": "purchase",
+        },
+    ),
+    "crash_after_record": ("a crash after the record", {"acts once": f"{GUARDED} x402 spend"}),
+    "changed_effect": ("a crash after the act, and then another `effect=`", REDECLARED),
+    "changed_durable": ("a crash after the act, and then another `durable=`", REDECLARED),
+}
+CELLS = {
+    (road, check): outcome
+    for check, (_, row) in TABLE.items()
+    for outcome, roads in row.items()
+    for road in roads.split()
+}
+
+
+def block() -> str:
+    """Return the manual's section on the matrix."""
+    reasons = list(dict.fromkeys(cell for cell in CELLS.values() if isinstance(cell, DoesNotApply)))
+
+    def shown(cell: str | DoesNotApply) -> str:
+        return cell if isinstance(cell, str) else f"n/a ({reasons.index(cell) + 1})"
+
+    def table(head: list[str], rows: list[list[str]]) -> str:
+        return "\n".join(
+            [f"| {' | '.join(head)} |", "|---" * len(head) + "|", *(f"| {' | '.join(row)} |" for row in rows)]
+        )
+
+    introduction = (
+        "A *road* is a way to change the outside world. The tests try each road against each check, with a ledger that does not "
+        "deduplicate as their witness, and with `kill -9` for each crash. The plans are under `aip/v2` with its defaults, "
+        "unless a check names another version."
+    )
+    rows = [[title, *(shown(CELLS[road, check]) for road in ROADS)] for check, (title, _) in TABLE.items()]
+    parts = [
+        BEGIN,
+        "### Roads and checks",
+        textwrap.fill(introduction, 150),
+        table(["road", "how it acts"], [[road.name, road.summary] for road in ROADS.values()]),
+        table(["check", *ROADS], rows),
+        table(["outcome", "meaning"], [list(item) for item in OUTCOMES.items()]),
+        "A check does not apply (`n/a`) for one of these reasons:",
+        "\n".join(f"{number}. {cell.reason}" for number, cell in enumerate(reasons, 1)),
+        END,
+    ]
+    return "\n\n".join(parts)
+
+
+def with_block(page: str) -> str:
+    page, count = re.subn(f"(?s){re.escape(BEGIN)}.*{re.escape(END)}", lambda _: block(), page)
+    assert count == 1, "the manual has lost the marks of the generated part"
+    return page
+
+
+if __name__ == "__main__":
+    SEMANTICS.write_text(with_block(SEMANTICS.read_text(encoding="utf-8")), encoding="utf-8")

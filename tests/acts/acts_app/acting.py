@@ -1,0 +1,131 @@
+"""Agents that pay by every road. Each act has the name of its cell, so that a rule or a kill order can single it out."""
+
+import json
+from contextvars import ContextVar
+
+from edition import IS_REDECLARED
+from outside_client import CELLS, URL, post
+
+import aip
+from aip.runtime.turns.acts import Acts
+
+CALL_S = 600
+_spending: ContextVar[str] = ContextVar("spending", default="")
+
+
+def receipt_of(status: int, text: str) -> str:
+    if status != 200:
+        raise aip.EffectFailed(text) if status == 402 else RuntimeError(text)
+    return text
+
+
+async def pay(name: str, usd: int) -> str:
+    """Pay an invoice."""
+    return receipt_of(*await post("pay", name=name, usd=usd))
+
+
+async def by_framework(name: str, amounts: list[int]) -> str:
+    from pydantic_ai import Agent, Tool
+
+    agent = Agent("openai-chat:gpt-4o", tools=[Tool(pay, name=name)])
+    return (await agent.run(json.dumps(amounts))).output
+
+
+async def by_spend(ctx: aip.Context, name: str, usd: int) -> str:
+    _spending.set(name)
+    await ctx.spend(tokens=usd)
+    return "spent"
+
+
+async def _keep(acts: Acts, *record: object, keep=Acts.keep) -> None:
+    """Pause between a spend and its record. This is the only point of a crash that no outside party can see."""
+    if name := _spending.get():
+        await post("pause", name=name, point="acted")
+    await keep(acts, *record)
+
+
+Acts.keep = _keep
+
+
+async def perform(ctx: aip.Context, step: dict) -> str:
+    name, usd, key = step["name"], step["usd"], step["key"]
+    arguments = {"name": name, "usd": usd}
+    match step["road"]:
+        case "function":
+            return await ctx.effect(name, pay, name, usd, key=key or None)
+        case "connector":
+            request = {"method": "POST", "url": step["url"] or f"{URL}/pay", "json": arguments}
+            answer = await ctx.effect(name, request, key=key or None)
+            return receipt_of(answer["status"], answer["body"])
+        case "framework":
+            return await by_framework(name, [usd] * step["times"])
+        case "spend":
+            return await by_spend(ctx, name, usd)
+    return await ctx.call(step["agent"], name, arguments, idempotency_key=key, timeout_s=CALL_S)
+
+
+async def work(self, ctx: aip.Context, steps: list[dict]) -> str:
+    """Take the steps, each an act or a pause, and return the result of the last act."""
+    result = ""
+    for step in steps:
+        if "point" in step:
+            await post("pause", **step)
+        else:
+            result = await perform(ctx, step)
+    return result
+
+
+async def start_tools(self, ctx: aip.Context) -> None:
+    await ctx.call("tools.bank", "aip.describe")
+
+
+async def pay_for(self, name: str, usd: int) -> str:
+    return await pay(name, usd)
+
+
+async def work_as_one_effect(self, steps: list[dict]) -> str:
+    return await pay(steps[0]["name"], steps[0]["usd"])
+
+
+async def answer(self, name: str, usd: int) -> str:
+    return "answer"
+
+
+def declared(body, name: str, **terms: bool):
+    """Return a capability of this name that has the code of `body`."""
+    method = type(body)(body.__code__, body.__globals__, name)
+    method.__annotations__ = body.__annotations__
+    return aip.capability(**terms)(method)
+
+
+def of_clerk(name: str):
+    if not IS_REDECLARED:
+        return declared(work, name, durable=True)
+    if name.endswith("changed_effect"):
+        return declared(work_as_one_effect, name, effect=True)
+    return declared(work, name)
+
+
+def of_till(name: str):
+    if IS_REDECLARED and name.endswith(("changed_effect", "changed_durable")):
+        return declared(pay_for, name, durable=name.endswith("changed_durable"))
+    return declared(pay_for, name, effect=True)
+
+
+def agent_class(title: str, **capabilities) -> type[aip.Agent]:
+    return type(title, (aip.Agent,), {"__module__": __name__, "reentrant": True, **capabilities})
+
+
+_redeclared = [name for names in CELLS.values() for name in names if "_changed_" in name]
+Clerk = agent_class(
+    "Clerk",
+    work=declared(work, "work", durable=True),
+    start_tools=declared(start_tools, "start_tools"),
+    **{f"do_{name}": of_clerk(f"do_{name}") for name in _redeclared},
+)
+Till = agent_class(
+    "Till", idle=declared(answer, "idle"), **{name: of_till(name) for name in CELLS["capability"]}
+)
+Seller = agent_class(
+    "Seller", deliver=declared(pay_for, "deliver"), **{name: declared(answer, name) for name in CELLS["x402"]}
+)

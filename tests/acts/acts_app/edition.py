@@ -1,0 +1,3 @@
+"""The one fact in which the two releases of the application differ."""
+
+IS_REDECLARED = False

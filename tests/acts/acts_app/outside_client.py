@@ -1,0 +1,16 @@
+"""The application's client of the outside world, and the names of the cells that the tests try."""
+
+import json
+import os
+from pathlib import Path
+
+import httpx2
+
+URL = os.environ["ACTS_OUTSIDE"]
+CELLS: dict[str, list[str]] = json.loads(Path(os.environ["ACTS_CELLS"]).read_text())  # Names by road.
+
+
+async def post(path: str, **body: object) -> tuple[int, str]:
+    async with httpx2.AsyncClient(verify=False, trust_env=False, timeout=None) as client:
+        answer = await client.post(f"{URL}/{path}", json=body)
+    return answer.status_code, answer.text
