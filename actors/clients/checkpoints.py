@@ -10,7 +10,7 @@ import msgspec
 from aip.errors import AIPError, from_record
 from aip.runtime.batcher import MESSAGE_BYTES_MAX, Batcher
 from aip.runtime.journal.disk_space import with_room
-from aip.runtime.ports import Act, Activated, Attempted, EffectGrant, Logged
+from aip.runtime.ports import ANY_REQUEST, Act, Activated, Attempted, EffectGrant, EffectRequest, Logged
 from aip.runtime.state.doubt import Doubt
 
 from ..ipc.peers import Peers
@@ -18,6 +18,7 @@ from .shard import (
     AddActs,
     AnyHolderRequest,
     CountTries,
+    FindEffect,
     HolderAnswer,
     Intent,
     Outcome,
@@ -69,22 +70,33 @@ class ShardCheckpoints:
         await self._submit(Release(agent, incarnation))
 
     async def begin_effect(
-        self, agent: str, incarnation: int, key: str, name: str, idempotent: bool
+        self,
+        agent: str,
+        incarnation: int,
+        key: str,
+        name: str,
+        idempotent: bool,
+        request: EffectRequest = ANY_REQUEST,
     ) -> EffectGrant:
-        return await self.begin_for("", agent, incarnation, key, idempotent)
+        return await self.begin_for("", agent, incarnation, key, idempotent, request)
 
     def begin_for(
-        self, cell: str, agent: str, incarnation: int, key: str, idempotent: bool
+        self, cell: str, agent: str, incarnation: int, key: str, idempotent: bool, request: EffectRequest
     ) -> asyncio.Future[EffectGrant]:
         """Record the intent to perform an effect, for an `agent` that `cell` must be hosting.
 
         An empty `cell` means the calling process.
         """
-        return self._begins.submit((agent, incarnation, key, idempotent, cell))
+        return self._begins.submit((agent, incarnation, key, idempotent, cell, request))
 
     async def _begin_all(self, intents: list[Intent]) -> list[EffectGrant | AIPError]:
         answers = await self._begin(intents)
         return [from_record(error) if error else cast(EffectGrant, grant) for grant, error in answers]
+
+    async def find_effect(
+        self, agent: str, incarnation: int, key: str, default: bytes = b"", syncs: bool = True
+    ) -> EffectGrant:
+        return (await self._submit(FindEffect(agent, incarnation, key, default, syncs))).grant
 
     async def end_effect(self, agent: str, incarnation: int, key: str, result: bytes | None) -> None:
         await self.end(agent, key, result)

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, TypedDict
 import msgspec
 
 from aip.errors import ErrorRecord
-from aip.runtime.ports import Act, Activated, Attempted, EffectGrant, Logged
+from aip.runtime.ports import Act, Activated, Attempted, EffectGrant, EffectRequest, Logged
 
 from ..ipc.request import Client, at_most_once, idempotent
 
@@ -24,8 +24,8 @@ DOUBTS_PAGE_MAX = 1_000  # This many effects in doubt fit in one response.
 
 # A request to start an agent: (agent, cell, version of that cell's list of cells, whether to take it from another cell).
 Activation = tuple[str, str, int, bool]
-# The intent to perform an effect: (agent, incarnation, idempotency key, whether the effect is idempotent, requesting cell).
-Intent = tuple[str, int, str, bool, str]
+# The intent to perform an effect: (agent, incarnation, idempotency key, whether it is idempotent, requesting cell, request).
+Intent = tuple[str, int, str, bool, str, EffectRequest]
 # The outcome of an effect: (agent, idempotency key, result).
 Outcome = tuple[str, str, bytes | None]
 Granted = tuple[EffectGrant | None, ErrorRecord | None]
@@ -52,6 +52,12 @@ class CountTries(HolderRequest, frozen=True):
     at_least: int
 
 
+class FindEffect(HolderRequest, frozen=True):
+    key: str
+    default: bytes
+    syncs: bool
+
+
 class ReadActs(HolderRequest, frozen=True):
     key: str
     attempt: str = ""
@@ -67,13 +73,14 @@ class StandForTwin(HolderRequest, frozen=True):
     heir: str
 
 
-AnyHolderRequest = Save | Release | CountTries | ReadActs | AddActs | StandForTwin
+AnyHolderRequest = Save | Release | CountTries | FindEffect | ReadActs | AddActs | StandForTwin
 
 
 class HolderAnswer(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     count: int = 0
     acts: list[Act] = []
     error: ErrorRecord | None = None
+    grant: EffectGrant = EffectGrant("go")
 
 
 class Forgotten(TypedDict):

@@ -42,8 +42,7 @@ from aip.orchestration.parse import parse
 from aip.runtime.batcher import Batcher
 from aip.runtime.delivery.frame_auth import SenderNotAllowed
 from aip.runtime.delivery.peer_identity import PEER
-from aip.runtime.ports import EffectGrant
-from aip.runtime.state.doubt import Doubt
+from aip.runtime.ports import EffectGrant, EffectRequest
 from aip.storage.settings import Home
 from aip.telemetry.metrics import Measure
 
@@ -51,6 +50,7 @@ from ..base.process import Process
 from ..clients.broker import BrokerClient, Offer
 from ..clients.checkpoints import ShardCheckpoints
 from ..clients.effects import EffectsClient
+from ..clients.rule_memory import RuleMemoryClient
 from ..clients.run import RunClient
 from ..guard.central_opa import CentralOpa
 from ..guard.local_policy import LocalPolicy
@@ -71,17 +71,15 @@ class ShardLedger:
 
     def __init__(self, peers: Peers, *, soon: bool = False) -> None:
         self._checkpoints = ShardCheckpoints(peers, soon=soon)
+        self.find_effect, self.doubt_effect = self._checkpoints.find_effect, self._checkpoints.doubt_effect
 
     def begin_effect(
-        self, agent: str, incarnation: int, key: str, idempotent: bool, cell: str
+        self, agent: str, incarnation: int, key: str, idempotent: bool, cell: str, request: EffectRequest
     ) -> Awaitable[EffectGrant]:
-        return self._checkpoints.begin_for(cell, agent, incarnation, key, idempotent)
+        return self._checkpoints.begin_for(cell, agent, incarnation, key, idempotent, request)
 
     def end_effect(self, agent: str, incarnation: int, key: str, result: bytes | None) -> Awaitable[None]:
         return self._checkpoints.end(agent, key, result)
-
-    async def doubt_effect(self, doubt: Doubt, is_audited: bool) -> str:
-        return await self._checkpoints.doubt_effect(doubt, is_audited)
 
 
 class RunGrants:
@@ -150,6 +148,7 @@ class EffectGateway(Process):
         self.policy = LocalPolicy(
             home, self.feed.note, lambda _: "process", level=self.kill_check.level, approvals=self._approvals
         )
+        self.policy.rules.memory = RuleMemoryClient(self.peers)
         await self.policy.open()
         self.task(self.policy.follow())
         self.opa = CentralOpa(home, self.policy, self.vault.resolve, self.feed.note)

@@ -29,6 +29,7 @@ policy. The policy never sees their results (`aip/governance/policy/plan_rules.p
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Mapping, Sequence
+from contextlib import nullcontext, suppress
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, cast
 
@@ -84,7 +85,7 @@ QUESTION_CHARS, NOTE_CHARS = 200, 197
 ONLY_CALLS = (
     "remembers, so it can judge only the call of an agent or a tool; "
     "make the rule name the capability that does this effect or sends this message; "
-    "a `total` can also judge a ctx.effect, if the rule reads effect.args.NAME and no earlier calls"
+    "a `total` without earlier calls can also judge a connector, and a ctx.effect if the rule reads effect.args.NAME"
 )
 
 Note = Callable[[str, str, Mapping[str, Any]], None]
@@ -232,22 +233,21 @@ class CallRules:
         await CallRecall(self.memory, needs, call, ()).refused(asks=isinstance(refusal, ApprovalNeeded))
 
     async def recall(
-        self, envelope: Envelope, callee: Callee, session: str, past: Past | None = None
+        self,
+        envelope: Envelope,
+        callee: Callee,
+        session: str,
+        past: Past | None = None,
+        concern: Concern | None = None,
     ) -> CallRecall | None:
+        """Implement `Judge.recall`. `concern` is given for a connector's effect, whose names the envelope does not have."""
         from .recall import CallRecall, RecalledCall, is_typed
 
         needs = self._in_force(envelope)[1]
         if (memory := past.memory if past else self.memory) is None or needs is None:
             return None
-        concern = self._concern(envelope, callee)
-        is_exposed = self._is_exposed(envelope, concern)
-        rules = [
-            rule
-            for rule in (*concern.rules, *concern.exemptions)
-            if needs.of(rule).remembers and (rule.then != "allow" or is_exposed or rule.total)
-        ]
-        if envelope.recipient == OWN:
-            rules = [rule for rule in rules if _can_count_effect(rule, needs, callee)]
+        concern = concern or self._concern(envelope, callee)
+        rules = self._stateful(envelope, callee, concern, needs)
         hears = needs.has_origins and not (concern.writes or concern.is_source) and is_typed(envelope)
         if not (rules or hears or needs.is_listed(concern, envelope.capability)):
             return None
@@ -262,13 +262,25 @@ class CallRules:
         await recall.fetch()
         return recall
 
+    def _stateful(self, envelope: Envelope, callee: Callee, concern: Concern, needs: Needs) -> list[Rule]:
+        """Return the rules that need stored state to judge a call."""
+        is_exposed = self._is_exposed(envelope, concern)
+        return [
+            rule
+            for rule in (*concern.rules, *concern.exemptions)
+            if needs.of(rule).remembers
+            and (rule.then != "allow" or is_exposed or rule.total)
+            and (envelope.recipient != OWN or _can_count_effect(rule, needs, callee))
+        ]
+
     def judge(self, envelope: Envelope, callee: Callee) -> bool:
         if envelope.recipient == OWN and self._agent(envelope.sender)[1]:
             return False  # This agent only forwards a call to third-party code, and that call was checked.
         concern = self._concern(envelope, callee)
         findings = self.findings(envelope, concern, callee)
         if findings is not NO_FINDINGS and not (callee.is_preview and findings.failure):
-            self._decide(envelope, findings, callee)
+            with suppress(ApprovalNeeded) if callee.is_replay else nullcontext():
+                self._decide(envelope, findings, callee)
         return concern.is_source and self.tracks(envelope)
 
     def _concern(self, envelope: Envelope, callee: Callee) -> Concern:
@@ -577,10 +589,13 @@ def _applies_again(rule: Rule, needs: Needs, callee: Callee) -> bool:
 
 
 def _can_count_effect(rule: Rule, needs: Needs, callee: Callee) -> bool:
-    """Return whether a stateful rule can judge a `ctx.effect`. No list has such effects, so only a `total` would be right."""
+    """Return whether a stateful rule can judge a `ctx.effect`. No list has such effects, so only a `total` would be right.
+
+    A connector's request is both `args` and `effect.args`, which its `Callee` says by `is_call`.
+    """
     reads = needs.of(rule)
     is_readable = isinstance(callee.effect_arguments, Mapping)
-    return is_readable and bool(reads.of_effect) and not reads.lists and rule.origin is None
+    return is_readable and bool(reads.of_effect or callee.is_call) and not reads.lists and rule.origin is None
 
 
 def _needs_of(book: RuleBook) -> Needs | None:

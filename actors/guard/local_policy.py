@@ -43,6 +43,7 @@ import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, cast
 
@@ -73,14 +74,16 @@ from aip.governance.policy.input import (
 )
 from aip.governance.policy.load_gate import Prepared, Trial, by_reference_only, prepare
 from aip.governance.policy.own_calls import PolicyWithOwnCalls
+from aip.governance.policy.rules import Concern
 from aip.governance.policy.spellings import ask_for_person
 from aip.governance.session_labels import LABELS_MAX, SessionLabels
 from aip.runtime import codec
 from aip.runtime.delivery.placement import NO_FACTS, AgentFacts
 from aip.runtime.envelope import OWN, Envelope
-from aip.runtime.guard.approval import Grants, digest, digest_of, used
-from aip.runtime.guard.checks import Callee
+from aip.runtime.guard.approval import Grant, Grants, asked_again, digest, digest_of, used
+from aip.runtime.guard.checks import Callee, Recall, admit_and_count
 from aip.runtime.guard.sessions import sessions_of, state_session
+from aip.runtime.guard.totals import covers_totals
 from aip.runtime.tick import Ticker
 from aip.storage import stores
 from aip.storage.settings import Home
@@ -166,6 +169,20 @@ class Facts(NamedTuple):
     rights: Rights
     reputation: float
     is_own: bool  # Sender and recipient are one agent, which needs no grant.
+
+
+class EffectFacts(NamedTuple):
+    """The values from which the policy's input for a connector's effect is built. They serve as a cache key too."""
+
+    names: tuple[str, ...]
+    action: str
+    seen: tuple[str, ...]
+    rate: int
+    left: tuple[tuple[str, int], ...]
+    reputation: float
+    level: str
+    second: int
+    others: tuple[Any, ...]
 
 
 class LocalPolicy:
@@ -479,122 +496,201 @@ class LocalPolicy:
         return tuple((unit, round_down(left)) for unit, left in sorted(self._budget(account).items()))
 
     async def rule(self, proposal: Proposal) -> Ruling:
-        """Allow or deny an effect for the gateway. The ruling omits the obligations that this process fulfils itself."""
+        """Allow or deny an effect for the gateway, and count it in the sums of rules.
+
+        The ruling omits the obligations that this process fulfils itself. Raises `ApprovalNeeded`.
+        """
         self._mark_deciding()
-        work, rules = _work_of(proposal), self.rules
+        work, is_answered = _work_of(proposal), proposal.is_answered
+        if is_answered and self.rules.remembers(work) and await is_answered():
+            return await self._under_rules(proposal, work, is_replay=True)
+        try:
+            return await self._under_rules(proposal, work, is_replay=False)
+        except ApprovalNeeded:
+            if is_answered and await is_answered():
+                return await self._under_rules(proposal, work, is_replay=True)
+            raise
+
+    async def _under_rules(self, proposal: Proposal, work: Envelope, *, is_replay: bool) -> Ruling:
+        rules = self.rules
         if not rules.applies(work):
-            return await self._rule(proposal, work, NO_FINDINGS)
+            return await self._rule(proposal, work, NO_FINDINGS, None, is_replay)
         wish = proposal.request if proposal.wish is None else proposal.wish
         names = proposal.kind, proposal.connector, f"effects.{proposal.connector}"
-        action = action_of(getattr(wish, "__dict__", wish))
-        concern = rules.book_for(work).concern(names, action, proposal.kind not in SILENT, True)
-        # `approved` is set only for an effect from the broker's queue. Skip the check for untrusted text then. Text that the
-        # agent read after queuing the effect cannot have influenced it.
-        if proposal.approved is not None:
+        concern = rules.book_for(work).concern(
+            names, action_of(getattr(wish, "__dict__", wish)), proposal.kind not in SILENT, True
+        )
+        # `approved` is set only for an effect from the broker's queue, which is counted already. Text that the agent read after
+        # queuing the effect cannot have influenced it.
+        if is_queued := proposal.approved is not None:
             concern = concern._replace(writes=False, writes_for_plan=False, is_source=False)
-        ruling = await self._rule(proposal, work, rules.findings(work, concern, Callee(lambda: wish, True)))
+        callee = Callee(lambda: wish, True, is_call=True, acts_once=True, is_replay=is_replay or is_queued)
+        rulings: list[Ruling] = []
+
+        async def check() -> Recall | None:
+            recall = await self._sums_of(proposal, work, callee, concern) if rules.remembers(work) else None
+            findings = rules.findings(work, concern, callee._replace(recall=recall))
+            rulings.append(await self._rule(proposal, work, findings, recall, is_replay))
+            return recall if rulings[-1].allow else None
+
+        counted = await admit_and_count(check, proposal.connector)
+        ruling = rulings[-1] if counted is None else replace(rulings[-1], counted=counted)
         if ruling.allow and concern.is_source and rules.tracks(work):
             rules.label(work)
-        return replace(ruling, used=used(work.labels, _mark_of(proposal))) if ruling.approved else ruling
+        return ruling
 
-    async def _rule(self, proposal: Proposal, envelope: Envelope, findings: Findings) -> Ruling:
-        # Imported late, so that cells do not load the effect gateway.
-        from aip.governance.effects.gateway import Ruling
+    async def _sums_of(
+        self, proposal: Proposal, work: Envelope, callee: Callee, concern: Concern
+    ) -> Recall | None:
+        """Fetch the running totals of a connector's effect, which counts like one that its agent performs itself."""
+        from aip.runtime.guard.arguments import plain_values
 
+        named = {"sender": work.recipient, "recipient": OWN, "capability": proposal.connector}
+        effect = msgspec.structs.replace(work, payload=codec.encode(proposal.request), **named)
+        return await self.rules.recall(
+            effect, callee._replace(effect_arguments=plain_values(callee.arguments())), "", concern=concern
+        )
+
+    async def _approved(
+        self, proposal: Proposal, work: Envelope, recall: Recall | None
+    ) -> tuple[str, tuple[str, ...]]:
+        """Return the digest under which the effect must be approved, and the persons and roles that have approved that.
+
+        An approval holds up to the totals that its approver saw. Beyond them, the effect gets another digest.
+        """
+        mark, labels = _mark_of(proposal), dict(work.labels)
+        attempt = labels.get("attempt") or labels.get("message", "")
+        while self._approvals and Grants.of(work):
+            grants = Grants(Grant(mark, by) for by in await self._approvals(work.run, attempt, mark))
+            if recall is None or covers_totals(grants, [mark], recall, recall.totals()):
+                return mark, grants.approvers(mark)
+            mark = asked_again(mark)
+        return mark, ()
+
+    def _effect_facts(self, proposal: Proposal, work: Envelope) -> EffectFacts:
+        stamp, now = proposal.stamp, self.clock()
+        return EffectFacts(
+            stamp.names if self._reads_known else (),
+            action_of(proposal.request),
+            self.labels.of(work),
+            self._rates.count(stamp.agent, "effect", now) if self._reads_rates else 0,
+            stamp.left if self._reads_budget else (),
+            stamp.reputation if self._reads_reputation else 1.0,
+            self._level(work) if self._reads_level else "none",
+            int(now) if self._reads_time else 0,
+            # These complete the cache key, which must contain every value that the policy's input is built from.
+            (
+                stamp.agent if self._reads_senders else base_type(stamp.agent),
+                proposal.connector,
+                proposal.kind,
+                self._rights_of(work, False),
+                work.run,
+                work.tenant,
+                _data_of(work.labels),
+                work.labels if self._reads_tags else (),
+            ),
+        )
+
+    def _effect_input(
+        self,
+        proposal: Proposal,
+        work: Envelope,
+        facts: EffectFacts,
+        findings: Findings,
+        approved: tuple[str, ...],
+    ) -> Input:
         agent = proposal.stamp.agent
-        now, id = self.clock(), f"{envelope.id}/{proposal.key}"[:512]
-        seen, action = self.labels.of(envelope), action_of(proposal.request)
-        rate = self._rates.count(agent, "effect", now) if self._reads_rates else 0
-        level = self._level(envelope) if self._reads_level else "none"
-        second = int(now) if self._reads_time else 0
-        names = proposal.stamp.names if self._reads_known else ()
-        left = proposal.stamp.left if self._reads_budget else ()
-        reputation = proposal.stamp.reputation if self._reads_reputation else 1.0
-        subject = agent if self._reads_senders else base_type(agent)
-        approved = proposal.approved or ()
-        may_ask = self._reads_approved or findings is not NO_FINDINGS
-        if self._approvals and proposal.approved is None and may_ask and Grants.of(envelope):
-            given_labels = dict(envelope.labels)
-            attempt = given_labels.get("attempt") or given_labels.get("message", "")
-            approved = tuple(await self._approvals(envelope.run, attempt, _mark_of(proposal)))
-        credential = self.credentials.of(envelope)
-        if not credential.allows_connector(proposal.connector):
-            why = f"{credential.claims.person} narrowed this work, and effects.{proposal.connector} is not in it"
-            return Ruling(False, (why,), self.revision, id)
-        # `facts` is the cache key, so it must contain every value that the policy input below is built from.
-        rights = self._rights_of(envelope, False)
-        request = subject, names, proposal.connector, proposal.kind, action, approved, rights, findings
-        labels = _data_of(envelope.labels), envelope.labels if self._reads_tags else ()
-        facts = (*request, envelope.run, envelope.tenant, labels, seen, rate, left, level, second, reputation)
-        ruled = self._ruled  # Keep a reference, since a new policy replaces this cache.
-        if (cached := ruled.get(facts)) is not None:
-            return Ruling(True, cached.reasons, cached.revision, id, approved=approved)
-        input = from_envelope(
-            envelope,
+        return from_envelope(
+            work,
             kind="effect",
-            subject=Subject(address=agent, type=base_type(agent), names=names, tenant=envelope.tenant),
-            target=Target(address=proposal.connector, type=proposal.kind, tenant=envelope.tenant),
-            capability=action,
-            principal=self._principal(envelope, False),
-            session=Session(labels=seen),
-            rates={"effect": float(rate)} if rate else {},
-            budget={unit: float(amount) for unit, amount in left},
-            reputation=reputation,
-            kill=_kill(level),
+            subject=Subject(address=agent, type=base_type(agent), names=facts.names, tenant=work.tenant),
+            target=Target(address=proposal.connector, type=proposal.kind, tenant=work.tenant),
+            capability=facts.action,
+            principal=self._principal(work, False),
+            session=Session(labels=facts.seen),
+            rates={"effect": float(facts.rate)} if facts.rate else {},
+            budget={unit: float(amount) for unit, amount in facts.left},
+            reputation=facts.reputation,
+            kill=_kill(facts.level),
             approved=approved,
-            now_s=float(second),
+            now_s=float(facts.second),
             conditions=dict(findings.conditions),
             writes=findings.writes,
         )
+
+    async def _rule(
+        self, proposal: Proposal, work: Envelope, findings: Findings, recall: Recall | None, is_replay: bool
+    ) -> Ruling:
+        # Imported late, so that cells do not load the effect gateway.
+        from aip.governance.effects.gateway import Ruling
+
+        id, facts = f"{work.id}/{proposal.key}"[:512], self._effect_facts(proposal, work)
+        mark, approved = "", proposal.approved or ()
+        if proposal.approved is None and (self._reads_approved or findings is not NO_FINDINGS):
+            mark, approved = await self._approved(proposal, work, recall)
+        credential = self.credentials.of(work)
+        if not credential.allows_connector(proposal.connector):
+            why = f"{credential.claims.person} narrowed this work, and effects.{proposal.connector} is not in it"
+            return Ruling(False, (why,), self.revision, id)
+        approvals: dict[str, Any] = {
+            "approved": approved,
+            "used": used(work.labels, mark or _mark_of(proposal)) if approved else {},
+        }
+        ruled = self._ruled  # Keep a reference, since a new policy replaces this cache.
+        if (cached := ruled.get(key := (facts, findings, approved))) is not None:
+            return Ruling(True, cached.reasons, cached.revision, id, **approvals)
+        input = self._effect_input(proposal, work, facts, findings, approved)
+        duties = partial(self._open_duties, proposal, approved, mark, recall, is_replay)
         decision = self.rules.completed(self._serving.decide(input, id=id), findings)
-        open_duties = self._open_duties(proposal, decision, approved)
-        reasons = tuple(format_reason(reason) for reason in decision.reasons)
-        reasons = (findings.failure,) if findings.failure else reasons
+        reasons = (findings.failure,) if findings.failure else tuple(map(format_reason, decision.reasons))
         ruling = Ruling(
-            decision.allow, reasons, decision.revision, decision.id, open_duties, approved=approved
+            decision.allow, reasons, decision.revision, decision.id, duties(decision), **approvals
         )
-        if not decision.allow:
-            return ruling
-        if self._elsewhere is None:
-            if all(duty.get("kind") in MET for duty in decision.obligations):
-                if len(ruled) >= RULED_MAX:
-                    ruled.clear()
-                ruled[facts] = ruling
-            return ruling
-        other = await ask_for_person(input, credential.claims.person, self._elsewhere)
-        return replace(
-            ruling,
-            allow=other.allow,
-            reasons=reasons
-            if other.allow
-            else tuple(f"OPA server: {format_reason(reason)}" for reason in other.reasons),
-            obligations=(*open_duties, *self._open_duties(proposal, other, approved)),
-            elsewhere={"opa_policy": other.revision, "opa_decision": other.id},
-        )
+        if decision.allow and self._elsewhere is not None:
+            other = await ask_for_person(input, credential.claims.person, self._elsewhere)
+            return _with_other(ruling, other, duties(other))
+        if decision.allow and MET.issuperset(duty.get("kind") for duty in decision.obligations):
+            if len(ruled) >= RULED_MAX:
+                ruled.clear()
+            ruled[key] = ruling
+        return ruling
 
     def _open_duties(
-        self, proposal: Proposal, decision: Decision, approved: tuple[str, ...]
+        self,
+        proposal: Proposal,
+        approved: tuple[str, ...],
+        mark: str,
+        recall: Recall | None,
+        is_replay: bool,
+        decision: Decision,
     ) -> tuple[Mapping[str, Any], ...]:
         """Fulfil the obligations of an allowed effect, and return those that are left for the effect gateway.
 
-        Raises `ApprovalNeeded`.
+        Raises `ApprovalNeeded` for the digest `mark`, unless the effect's record answers it.
         """
         envelope, left = _work_of(proposal), []
         excluded = self.rules.excluded(envelope, decision)
         # Sort a rule's approval after the other obligations. An approval given for one of those may satisfy the rule too.
         for duty in sorted(decision.obligations, key=is_of_rule) if decision.allow else ():
-            if is_met(duty, approved, excluded):
-                continue
             if duty.get("kind") == "label":
                 self.labels.add(envelope, duty["labels"])
-            elif duty.get("kind") == approval.KIND:
-                what = approval.describe_effect(
-                    envelope.run, proposal.stamp.agent, proposal.description, proposal.request
-                )
-                key = f"{proposal.connector}:{proposal.stamp.key}"
-                raise self._unapproved(duty, envelope.run, _mark_of(proposal), what, approved, excluded, key)
-            elif duty.get("kind") not in MET:
+            elif duty.get("kind") not in (*MET, approval.KIND):
                 left.append(duty)
+            elif duty["kind"] == approval.KIND and not (is_replay or is_met(duty, approved, excluded)):
+                raise approval.approval_needed(
+                    duty,
+                    run=envelope.run,
+                    digest=mark or _mark_of(proposal),
+                    description=approval.describe_effect(
+                        envelope.run, proposal.stamp.agent, proposal.description, proposal.request
+                    ),
+                    approved=approved,
+                    excluded=excluded,
+                    effect_key=f"{proposal.connector}:{proposal.stamp.key}",
+                    totals=tuple(total._replace(is_binding=True) for total in recall.totals())
+                    if recall
+                    else (),
+                )
         return tuple(left)
 
     def oblige(self, envelope: Envelope, decision: Decision) -> bool:
@@ -621,30 +717,14 @@ class LocalPolicy:
             what = approval.describe_own_effect(run, sender, envelope.idempotency_key, *what_for)
         else:
             what = approval.describe_message(run, sender, envelope.recipient, *what_for)
-        key = f"{envelope.capability}:{envelope.idempotency_key}"
-        return self._unapproved(duty, run, mark, what, Grants.of(envelope).approvers(mark), excluded, key)
-
-    def _unapproved(
-        self,
-        duty: Mapping[str, Any],
-        run: str,
-        mark: str,
-        what: str,
-        approved: Sequence[str],
-        excluded: str,
-        effect_key: str,
-    ) -> ApprovalNeeded:
-        from aip.base.formats.amounts import duration_s
-
         return approval.approval_needed(
             duty,
             run=run,
             digest=mark,
             description=what,
-            approved=approved,
-            seconds=duration_s,
+            approved=Grants.of(envelope).approvers(mark),
             excluded=excluded,
-            effect_key=effect_key,
+            effect_key=f"{envelope.capability}:{envelope.idempotency_key}",
         )
 
     def members(self) -> Mapping[str, Sequence[str]]:
@@ -681,6 +761,19 @@ def action_of(request: Any) -> str:
             if isinstance(word := request.get(name), str):
                 return word.lower()[:64]
     return ""
+
+
+def _with_other(ruling: Ruling, other: Decision, duties: tuple[Mapping[str, Any], ...]) -> Ruling:
+    """Add the decision of the organisation's OPA server, and the obligations that it leaves open, to an allowing ruling."""
+    return replace(
+        ruling,
+        allow=other.allow,
+        reasons=ruling.reasons
+        if other.allow
+        else tuple(f"OPA server: {format_reason(reason)}" for reason in other.reasons),
+        obligations=(*ruling.obligations, *duties),
+        elsewhere={"opa_policy": other.revision, "opa_decision": other.id},
+    )
 
 
 def _work_of(proposal: Proposal) -> Envelope:

@@ -134,7 +134,7 @@ class CallRecall:
 
     @property
     def has_sums(self) -> bool:
-        return bool(self._query.sums)
+        return bool(self._query.sums) and not self._call.callee.is_replay
 
     def verdict(self, rule: Rule) -> Verdict | None:
         """Return a rule's verdict, or None if the rule was added to the policy after `fetch`."""
@@ -271,7 +271,7 @@ class CallRecall:
                         "tool: make the call again, or begin a new conversation"
                     )
             if rule.total:
-                total = totals[self._sums[rule.id].key]
+                total = 0 if self._call.callee.is_replay else totals[self._sums[rule.id].key]
                 scope["total"], note = total / MILLIONTHS, would_be(total)
                 failure = failure if total < SUM_MAX else UsageError("its total is too large")
             if (before := self._recalled.verdicts.get(self._needs.of(rule).digest)) is not None:
@@ -290,7 +290,7 @@ class CallRecall:
         name = list_name(DENIED, self._call.envelope.capability)
         items: Items = [(name, self._id, self._entry(asked=asks))] if name in self._needs.lists else []
         # An earlier attempt may have died inside `reserve` and left its amount reserved. Release that amount.
-        more = [Release(self._reservation, "")] if self._recalled.is_reserved else []
+        more = [Release(self._reservation, "")] if self._recalled.is_reserved and self.has_sums else []
         await self._change(items, *more)
 
     async def reserve(self) -> bool:
@@ -298,7 +298,7 @@ class CallRecall:
         items: Items = [(name, self._id, None)] if name in self._needs.lists else []
         sums, once, totals = self._query.sums, self._query.acts_once, self._recalled.totals
         admits = self._call.callee.only_admits
-        if not self._lookups or not (sums or once or admits):
+        if self._call.callee.is_replay or not self._lookups or not (sums or once or admits):
             await self._change(items)
             return True
         verdicts = {
@@ -343,7 +343,7 @@ class CallRecall:
 
     async def failed(self, *, waits: bool, has_acted: bool) -> None:
         more: list[Change] = []
-        if self._query.sums and (not has_acted or (waits and not self._query.acts_once)):
+        if self.has_sums and (not has_acted or (waits and not self._query.acts_once)):
             more.append((Wait if has_acted else Release)(self._reservation, self._attempt))
         with suppress(AIPError):  # On failure the amount stays counted, which is the safe side.
             await self._change(

@@ -72,7 +72,7 @@ def _check_rule(rule: Rule, book: RuleBook) -> None:
         if role not in roles:
             hint = f"known are {', '.join(roles)}; `untrusted.known` defines further ones"
             raise UsageError(f"unknown role {role!r:.80}", hint=nearest(role, roles) or hint)
-    remembers = rule.origin is not None or not read.isdisjoint(REMEMBERED)
+    remembers = rule.origin is not None or not read.isdisjoint(LISTS)
     for pattern in rule.capability if remembers else ():
         if pattern.startswith(CONNECTORS):
             raise UsageError(

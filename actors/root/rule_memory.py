@@ -30,6 +30,7 @@ from aip.storage import stores
 from aip.storage.settings import Home
 
 from ..clients.bank import BankClient
+from ..clients.effects import EffectsClient
 from ..clients.rule_memory import RuleMemoryClient
 from ..guard.plan_rules import stored_rules
 from ..ipc.request import handles
@@ -112,8 +113,12 @@ def _is_client() -> bool:
 
 def _check_peer(tenant: str) -> None:
     """Raise `SenderNotAllowed` if the calling cell belongs to a project other than `tenant`."""
-    # The bank judges the purchases of all projects.
-    if _is_client() or (peer := PEER.get()) is None or peer.name == BankClient.process:
+    # The bank and the effect gateway judge the purchases and effects of all projects.
+    if (
+        _is_client()
+        or (peer := PEER.get()) is None
+        or peer.name in (BankClient.process, EffectsClient.process)
+    ):
         return
     if tenant != project_of_pool(pool_of(peer.name)):
         raise SenderNotAllowed(f"{peer} may not use the state that another project's policy rules remember")

@@ -47,7 +47,7 @@ from aip.runtime.envelope import Envelope, ProgressUpdate, causes_label, work_id
 from aip.runtime.guard.approval import APPROVED, Grants
 from aip.runtime.guard.sessions import PLAN_SETTING, RELAYED, declared_data, with_data
 from aip.runtime.hosting.cell import Cell
-from aip.runtime.ports import Act, Activated, Attempted, EffectGrant, Logged
+from aip.runtime.ports import Activated
 from aip.runtime.transcripts.lifetime import FIRST_DUE, ONLY_CONTINUE, ServiceEnded
 from aip.runtime.turns.agent_type import AgentType
 from aip.runtime.turns.caller_log import LogReader
@@ -267,34 +267,13 @@ class NoCheckpoints:
     async def activate(self, agent: str, cell: str, epoch: int, force: bool) -> Activated:
         return Activated(next(self._incarnations))
 
-    async def save(self, agent: str, incarnation: int, state: bytes, logged: Logged | None = None) -> None:
-        raise _stateless(agent)
-
     async def release(self, agent: str, incarnation: int) -> None:
         """Do nothing, since no checkpoint or ownership is stored for these agents."""
 
-    async def begin_effect(
-        self, agent: str, incarnation: int, key: str, name: str, idempotent: bool
-    ) -> EffectGrant:
-        raise _stateless(agent)
+    async def _stateless(self, agent: str, *_: Any, **__: Any) -> Any:
+        raise UsageError(f"{agent} passes calls on, and has neither a state nor effects")
 
-    async def end_effect(self, agent: str, incarnation: int, key: str, result: bytes | None) -> None:
-        raise _stateless(agent)
-
-    async def count_tries(self, agent: str, incarnation: int, key: str, at_least: int) -> int:
-        raise _stateless(agent)
-
-    async def read_acts(self, agent: str, incarnation: int, key: str, attempt: str = "") -> list[Act]:
-        raise _stateless(agent)
-
-    async def add_acts(
-        self, agent: str, incarnation: int, to: Attempted, acts: list[Act], syncs: bool
-    ) -> None:
-        raise _stateless(agent)
-
-
-def _stateless(agent: str) -> UsageError:
-    return UsageError(f"{agent} passes calls on, and has neither a state nor effects")
+    save = begin_effect = find_effect = end_effect = count_tries = read_acts = add_acts = _stateless
 
 
 def service_types(spec: RunSpec, run: ServedRun) -> dict[str, AgentType]:

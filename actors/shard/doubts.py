@@ -24,7 +24,7 @@ from typing import Any
 
 import msgspec
 
-from aip.base.ids import name_in_plan, plain_type, project_of
+from aip.base.ids import name_in_plan, plain_type
 from aip.errors import AIPError
 from aip.governance.audit.entry_fields import unended_effects
 from aip.governance.audit.lookup import about_effects
@@ -34,10 +34,11 @@ from aip.runtime.delivery.frame_auth import SenderNotAllowed
 from aip.runtime.delivery.peer_identity import PEER
 from aip.runtime.delivery.placement import Membership
 from aip.runtime.guard.approval import COMMENT_CHARS_MAX
-from aip.runtime.ports import CellLost, NotSent
+from aip.runtime.ports import CellLost, EffectGrant, NotSent
+from aip.runtime.state import effect_table
 from aip.runtime.state.checkpoint import MADE, CheckpointTable
 from aip.runtime.state.checkpoint_records import DoubtRecord
-from aip.runtime.state.doubt import SAYS_CHARS_MAX, Doubt, doubt_id
+from aip.runtime.state.doubt import Doubt
 from aip.runtime.waits import how_to_resolve
 
 from ..base.process import Process, only_clients
@@ -252,23 +253,26 @@ class ShardDoubts:
         agent, detail = entry["subject"], entry["detail"]
         about = {name: detail.get(name, "") for name in ("effect", "key", "run")}
         status, result = self._table.effect(agent, about["key"])
-        if is_of_connector and result and result.endswith(_KEPT):
+        if (
+            is_of_connector
+            and status == "done"
+            and effect_table.read(EffectGrant(status, result), is_of_connector=True).result == _KEPT
+        ):
             return
-        # The effect is known to have happened, and only its result is lost, so it is not listed.
-        if status == MADE:
+        # An effect from a newer audit log is known to have happened. The outcome of a framework's tool is not in this ledger,
+        # so the next attempt at its work lists it.
+        if status == MADE or detail.get("is_tool"):
             return
         if status in ("done", "failed"):
             self._process.feed.note(f"effect.{status}", agent, about | {"recovered": True})
             return
-        doubt = Doubt(
-            id=doubt_id(entry["hash"]),
-            agent=agent,
-            at=entry["at"],
+        doubt = effect_table.new_doubt(
+            entry["hash"],
+            agent,
+            at_s=entry["at"],
             why=f"{ENDED} during {work[0]}" if (work := detail.get("work")) else ENDED,
-            project=project_of(agent),
             person=detail.get("person", ""),
-            is_of_connector=is_of_connector,
-            says=detail.get("says", "")[:SAYS_CHARS_MAX],
+            says=detail.get("says", ""),
             approvers=tuple(detail.get("approvers", ())),
             request=bytes.fromhex(detail.get("request", "")),
             **about,

@@ -51,6 +51,7 @@ from ..clients.shard import (
     AddActs,
     AnyHolderRequest,
     CountTries,
+    FindEffect,
     Forgotten,
     Granted,
     HolderAnswer,
@@ -168,7 +169,9 @@ class CheckpointShard(Process):
             except (AIPError, OSError) as error:
                 answer, must_sync = HolderAnswer(error=to_record(typed(error))), False
             answers.append(answer)
-            answer_bytes += len(msgspec.msgpack.encode(answer.acts)) if answer.acts else 0
+            answer_bytes += (
+                len(msgspec.msgpack.encode(answer.acts)) if answer.acts else len(answer.grant.result or b"")
+            )
             syncs |= must_sync
         if syncs:
             await self._journal.durable()
@@ -193,6 +196,11 @@ class CheckpointShard(Process):
             case CountTries():
                 count, counted = table.decide_count(agent, incarnation, request.key, request.at_least)
                 records, answer, syncs = [counted], HolderAnswer(count), bool(request.at_least)
+            case FindEffect():
+                grant, found = table.decide_find(agent, incarnation, request.key, request.default)
+                _only(agent, table.holder(agent), EffectsClient.process)
+                self._keep(found)
+                return HolderAnswer(grant=grant), request.syncs and grant.status == "done"
             case Release():
                 records = [table.decide_release(agent, incarnation)]
                 if records[0] is None:
@@ -225,12 +233,12 @@ class CheckpointShard(Process):
         answers: list[Granted] = []
         pending: dict[tuple[str, str], Record] = {}
         answer_bytes = 0
-        for agent, incarnation, key, idempotent, cell in intents:
+        for agent, incarnation, key, idempotent, cell, request in intents:
             if answer_bytes > ANSWER_BYTES_MAX:
                 break  # The response is full. The caller resends the requests that were not answered.
             self._keep_before(agent, key, pending)
             try:
-                grant, record = self._table.decide_begin(agent, incarnation, key, idempotent, cell)
+                grant, record = self._table.decide_begin(agent, incarnation, key, idempotent, cell, request)
                 _only(agent, self._table.holder(agent), EffectsClient.process)
             except AIPError as error:
                 answers.append((None, to_record(error)))

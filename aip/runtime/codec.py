@@ -20,6 +20,7 @@ from ..storage.settings import DEFAULT_LIMITS, Limits
 
 # Modules whose types can be rebuilt from their string form: IP addresses and networks, and pydantic's URLs.
 WRITTEN_AS_TEXT = frozenset({"ipaddress", "pydantic.networks", "pydantic_core._pydantic_core"})
+NIL = b"\xc0"  # The encoded form of None.
 FROZEN_DATES = "freezegun.api"
 KEY_CHARS_MAX = 80  # An error message shows this much of a field's name.
 _SCALARS = frozenset({type(None), bool, int, float, str, bytes})

@@ -59,11 +59,30 @@ class Activated(msgspec.Struct, frozen=True, array_like=True):
     ] = ()  # One address of the agent for each name that its class has had before.
 
 
+class EffectRequest(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
+    """Says with which arguments an effect is asked for, and by whom (`state/effect_table.py`). It holds no personal data."""
+
+    arguments: bytes = b""  # Their digest, or nothing if they cannot be compared.
+    is_call: bool = (
+        False  # Whether they are those of a whole call, which its requester may repeat with others.
+    )
+    is_exact: bool = False  # Whether even such a repeat must have the same arguments.
+    # The requester of a call: its run, task and item, and the digests of its person and its calling agent. None is unknown.
+    run: str = ""
+    task: str | None = None
+    person: str | None = None
+    agent: str | None = None
+    work: str = ""  # The digest of the work that asks, if a restart of that work may bring other arguments.
+
+
+ANY_REQUEST = EffectRequest()
+
+
 class EffectGrant(msgspec.Struct, frozen=True, array_like=True):
     """A checkpoint shard's answer to `begin_effect`.
 
-    `status` is `go` (the intent is on disk, so perform the effect), `done` (already performed, with this `result`) or `doubt`
-    (the outcome is unknown).
+    `status` is `go` (the intent is on disk, so perform the effect), `done` (it has ended) or `doubt` (it is open). With the last
+    two, `result` is the stored record, which `effect_table.read` decodes.
 
     With `go`, `result` is None unless the effect was begun before an upgrade. It is then the address that the agent had at that
     time, or that of the replica which began it.
@@ -132,8 +151,22 @@ class Checkpoints(Protocol):
 
     async def release(self, agent: str, incarnation: int) -> None: ...
     async def begin_effect(
-        self, agent: str, incarnation: int, key: str, name: str, idempotent: bool
+        self,
+        agent: str,
+        incarnation: int,
+        key: str,
+        name: str,
+        idempotent: bool,
+        request: EffectRequest = ANY_REQUEST,
     ) -> EffectGrant: ...
+    async def find_effect(
+        self, agent: str, incarnation: int, key: str, default: bytes = b"", syncs: bool = True
+    ) -> EffectGrant:
+        """Return the record of `key` without beginning anything; `go` means that it has none. It then gets `default`, if given.
+
+        With `syncs`, an ended record is on disk before it is returned.
+        """
+
     async def end_effect(self, agent: str, incarnation: int, key: str, result: bytes | None) -> None: ...
     async def count_tries(self, agent: str, incarnation: int, key: str, at_least: int) -> int:
         """Return how many tries of the effect `key` have failed.

@@ -32,7 +32,7 @@ from ..runtime.envelope import Envelope
 from ..runtime.guard.checks import Check, Permit
 from ..runtime.hosting.cell import Cell
 from ..runtime.new_message import NewMessage
-from ..runtime.ports import CellLost, EffectGrant, NotSent, Workspaces
+from ..runtime.ports import CellLost, EffectGrant, EffectRequest, NotSent, Workspaces
 from ..runtime.spending import Charge
 from ..runtime.state.doubt import Doubt
 from ..runtime.state.memory_checkpoints import MemoryCheckpoints
@@ -377,12 +377,13 @@ class EffectLedger:
 
     def __init__(self, checkpoints: MemoryCheckpoints) -> None:
         self._checkpoints = checkpoints
+        self.find_effect = checkpoints.find_effect
 
     async def begin_effect(
-        self, agent: str, incarnation: int, key: str, idempotent: bool, cell: str
+        self, agent: str, incarnation: int, key: str, idempotent: bool, cell: str, request: EffectRequest
     ) -> EffectGrant:
         table = self._checkpoints.table
-        grant, record = table.decide_begin(agent, incarnation, key, idempotent, cell)
+        grant, record = table.decide_begin(agent, incarnation, key, idempotent, cell, request)
         if record is not None:
             table.apply(record)
         return grant

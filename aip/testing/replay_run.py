@@ -34,6 +34,7 @@ from ..runtime.envelope import Envelope
 from ..runtime.hosting.cell import Cell
 from ..runtime.new_message import NewMessage
 from ..runtime.ports import EffectGrant
+from ..runtime.state import effect_table
 from ..runtime.state.checkpoint import CheckpointTable
 from ..runtime.transcripts.transcript import ACTS, Outcome, State, StepBegun, StepEnded, Work, decode_entry
 from ..runtime.transcripts.typed_values import unpack
@@ -225,7 +226,7 @@ class Trial(LocalPlatform):
 
     async def _end_effect(self, agent: str, incarnation: int, key: str, result: bytes | None) -> None:
         if (act := self._effects.pop((agent, key), None)) and result is not None:
-            act.result = unpack(codec.decode(result))
+            act.result = unpack(codec.decode(effect_table.read(EffectGrant("done", result)).result))
         await self.checkpoints.end_effect(agent, incarnation, key, result)
 
     async def _doubt_effect(self, doubt: Any, is_audited: bool) -> str:

@@ -124,7 +124,7 @@ async def test_a_policy_that_comes_while_an_effect_waits_decides_again(
     """E5′."""
     place = rollout.folder(Home(tmp_path))
     newer = granting(LAPTOP, limits={**LAPTOP["limits"], "budget_left_min": {"usd_micro": left_min}})
-    owner, name = (own_effect, "_begin") if wait == "intent" else (Threads, "_take")
+    owner, name = (own_effect.OwnEffect, "_begin") if wait == "intent" else (Threads, "_take")
     waiting = getattr(owner, name)
 
     async def reload_and_wait(*given):
@@ -140,7 +140,7 @@ async def test_a_policy_that_comes_while_an_effect_waits_decides_again(
             await p.call("diarist/a", capability, line="x", cost=1)
         stopped = p.audit.of("effect.refused" if wait == "intent" else "effect.failed")
         assert (diary, len(stopped)) == (written, 1 - len(written))
-        assert not any(own_effect.MAY_HAVE_ACTED in detail for _, detail in stopped)
+        assert not any("may_have_acted" in detail for _, detail in stopped)
 
 
 @pytest.mark.parametrize(("first", "written"), [("a", ["a"]), ("z", ["a", "b"])])

@@ -449,7 +449,7 @@ def test_a_doubt_whose_work_does_not_run_again_says_what_identifies_it(tmp_path,
     async def never_begins(*_):
         await asyncio.Event().wait()
 
-    monkeypatch.setattr("aip.runtime.turns.own_effect._begin", never_begins)
+    monkeypatch.setattr("aip.runtime.turns.own_effect.OwnEffect._begin", never_begins)
     with aip.embed(PLAN, home=tmp_path / "home") as platform:
         (row,) = until(staff_of(platform).effects_in_doubt)
         assert row["arguments"] is None

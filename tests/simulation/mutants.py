@@ -150,8 +150,8 @@ def an_intent_is_not_waited_for(patch: pytest.MonkeyPatch) -> None:
 def a_done_effect_is_done_again(patch: pytest.MonkeyPatch) -> None:
     decide = CheckpointTable.decide_begin
 
-    def mutant(self: CheckpointTable, agent: str, incarnation: int, key: str, idempotent: bool) -> Any:
-        grant, record = decide(self, agent, incarnation, key, idempotent)
+    def mutant(self: CheckpointTable, agent: str, incarnation: int, key: str, *more: Any) -> Any:
+        grant, record = decide(self, agent, incarnation, key, *more)
         return (
             (EffectGrant("go"), EffectRecord(agent, key, "begun"))
             if grant.status == "done"
@@ -166,7 +166,7 @@ def a_doubtful_effect_is_done_again(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(
         CheckpointTable,
         "decide_begin",
-        lambda self, agent, incarnation, key, _: decide(self, agent, incarnation, key, True),
+        lambda self, agent, incarnation, key, _, *more: decide(self, agent, incarnation, key, True, *more),
     )
 
 

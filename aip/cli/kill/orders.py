@@ -106,7 +106,7 @@ def raise_order(
     state = "killed" if level == "terminate" else f"under {_level_of(order)}"
     if order["near"] is not None and target.startswith("capability:"):
         # The target matches no known capability. It may still be an MCP server's tool, because AIP does not store tool names.
-        state = f"{state}, if a `ctx.effect` or an MCP tool has this name; no deployed agent declares it"
+        state = f"{state}, if a `ctx.effect`, a connector or an MCP tool has this name; no deployed agent declares it"
     elif order["near"] is not None and target.startswith((GUARDED, "models.openai", "models.anthropic")):
         # The target matches no known name. It may still be a program under `aip guard`, or an API key of the model proxy. AIP
         # does not store the names of either.

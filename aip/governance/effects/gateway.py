@@ -3,7 +3,7 @@
     step      action                                                                 outcome if the effect stops here
     stamp     verify the cell's MAC on the request, which must be fresh and unused   refused; only the refusal is recorded
     request   validate the request for its connector, and describe it for people     refused
-    fence     check the kill orders a first time                                     refused
+    fence     check the kill orders on the work and on the connector's name          refused
     grant     check that the plan grants this agent the connector                    refused
     policy    ask for a decision on the described request                            refused, also if there is no decision
     room      check the connector's rate limit, and wait for a slot                  refused, retryable
@@ -32,20 +32,19 @@ The second case has a window of a few microseconds, or longer if the kernel susp
 wait for that window to close (`commit_barrier.py`). `aip kill` waits in this way, so nothing is committed after that command
 returns.
 
-**At most once.** An effect is performed at most once for each agent and idempotency key. If a key is repeated, the gateway
-returns the recorded outcome without calling the connector. The same key with another request is refused. If the outcome is
-unknown, the gateway raises `EffectInDoubt`, and a person can record the outcome (`runtime/state/doubt.py`). But if the receiver
-deduplicates (`repeat_in_doubt`), the gateway performs the effect again.
+**At most once.** `runtime/state/effect_table.py` decides whether a request acts, gets the recorded result, is refused or is in
+doubt. A connector whose receiver deduplicates (`repeat_in_doubt`) counts as idempotent there. The policy looks the record up
+before it would ask for an approval or count a sum.
 
 Nothing is guaranteed for a process that bypasses this gateway.
 
-Sources: Gray, Reuter, "Transaction Processing" (1993), 11.3 "real" actions, for recording the intent before the effect;
-Kleppmann, "How to do distributed locking" (2016), for fencing tokens.
+Source: Kleppmann, "How to do distributed locking" (2016), for fencing tokens.
 """
 
 from __future__ import annotations
 
 import asyncio
+import functools
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
@@ -54,7 +53,6 @@ from typing import Any, Protocol
 
 import msgspec
 
-from ...base.ids import project_of
 from ...errors import (
     AIPError,
     DeadlineExceeded,
@@ -67,11 +65,15 @@ from ...errors import (
     from_record,
     to_record,
 )
+from ...runtime import codec
 from ...runtime.backoff import ASKED_S_MAX, asked_in, retry_after_s
-from ...runtime.envelope import Envelope, work_ids
+from ...runtime.envelope import OWN, Envelope, work_ids
+from ...runtime.guard.checks import Recall
 from ...runtime.guard.credential import person_of
-from ...runtime.ports import EffectGrant
-from ...runtime.state.doubt import SAYS_CHARS_MAX, WHY_CHARS_MAX, Doubt, doubt_id, report
+from ...runtime.ports import ANY_REQUEST, EffectGrant, EffectRequest
+from ...runtime.state import effect_table
+from ...runtime.state.doubt import report
+from ...runtime.state.effect_table import ENDINGS, Outcome, Record, State
 from ...runtime.state.shared_keys import unmarked
 from .connector import (
     Connector,
@@ -131,6 +133,8 @@ class Proposal:
     # The persons who already approved the effect, if it is being resent from the retry queue.
     approved: tuple[str, ...] | None = None
     wish: Any = None  # The request as the connector has validated it.
+    # Returns whether the effect's record answers the request. The gateway then never acts, so it needs no approval and no sum.
+    is_answered: Callable[[], Awaitable[bool]] | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,6 +156,7 @@ class Ruling:
     approved: tuple[str, ...] = ()  # The persons who have approved the effect.
     # The audit log fields that identify the approvals used.
     used: Mapping[str, Any] = field(default_factory=dict)
+    counted: Recall | None = None  # The effect's part in the running totals of rules.
 
     def named(self) -> dict[str, Any]:
         """Return the audit log fields that identify this policy decision and the approvals that it used."""
@@ -177,8 +182,9 @@ class Ledger(Protocol):
     """
 
     def begin_effect(
-        self, agent: str, incarnation: int, key: str, idempotent: bool, cell: str
+        self, agent: str, incarnation: int, key: str, idempotent: bool, cell: str, request: EffectRequest
     ) -> Awaitable[EffectGrant]: ...
+    def find_effect(self, agent: str, incarnation: int, key: str) -> Awaitable[EffectGrant]: ...
     def end_effect(self, agent: str, incarnation: int, key: str, result: bytes | None) -> Awaitable[None]: ...
 
 
@@ -205,9 +211,12 @@ class _Effect:
     wish: Any = None  # The request as the connector's own model.
     description: str = ""
     ruling: Ruling = _UNDECIDED
+    asked: EffectRequest = ANY_REQUEST  # The request as the ledger knows it.
+    answer: Record | None = None  # The record that answers the request, if the policy has found one.
     keep_s: float = 0.0  # How long the effect may be kept for retries.
     kept: bool = False
     committed: bool = False
+    keeps_amounts: bool = False  # Whether the effect may have acted, and so stays in the sums of rules.
     raced: bool = False
     revision: int = 0
     begun_by: str = ""  # The version of the agent that began the effect, if that was before an upgrade.
@@ -217,6 +226,12 @@ class _Effect:
     @property
     def ledger_key(self) -> str:
         return f"{self.stamp.connector}:{self.stamp.key}"
+
+    def refusal(self, fence: Fence, now: float) -> AIPError | None:
+        """Return the refusal of a kill order on the agent's work, or on the connector's name as on that of any effect."""
+        agent, name = self.stamp.agent, self.stamp.connector
+        named = msgspec.structs.replace(self.envelope, sender=agent, recipient=OWN, capability=name)
+        return fence.against(self.envelope, now) or fence.against(named, now)
 
     def person(self) -> dict[str, str]:
         """Return the audit log field `person`, which names the person for whom the agent acts.
@@ -228,14 +243,6 @@ class _Effect:
         return {"person": person} if person else {}
 
 
-class _Done(msgspec.Struct, frozen=True, array_like=True):
-    """The stored outcome of a finished effect. `request` is the digest of the effect's request, or empty if that is unknown."""
-
-    request: bytes
-    result: Any
-
-
-_done = msgspec.msgpack.Decoder(_Done)
 _encode = msgspec.msgpack.Encoder().encode
 _request = msgspec.msgpack.Decoder()
 
@@ -352,7 +359,7 @@ class Gateway:
                 effect.step = Step.ROOM
                 # If the connector can queue effects for retries, do not take a concurrency slot yet. Such an effect needs a
                 # slot only while it is being sent.
-                if effect.keep_s:
+                if effect.keep_s or effect.answer:
                     return await self._once(effect, connector)
                 async with self._slot(effect):
                     return await self._once(effect, connector)
@@ -367,6 +374,9 @@ class Gateway:
             raise DeadlineExceeded(
                 f"the effect was not done: its time ran out at step {effect.step.value}"
             ) from None
+        finally:
+            if effect.ruling.counted is not None and not effect.keeps_amounts:
+                await effect.ruling.counted.failed(waits=False, has_acted=False)
 
     def _admit(self, effect: _Effect) -> Connector:
         """Run the checks that need no other process: the request's signature (stamp), its content, and the kill orders."""
@@ -384,14 +394,14 @@ class Gateway:
         stamp = effect.stamp
         effect.step = Step.REQUEST
         connector = effect.connector = self._find(stamp.connector)
-        effect.plain = _decode(effect.request)
+        effect.plain, effect.asked = _decode(effect.request), EffectRequest(request_digest(effect.request))
         effect.wish = connector.check(effect.plain)
         effect.description = str(self._vault.redact(one_line(connector.describe(effect.wish))))
         keeping, keep_s = self._keeping.get(stamp.connector, (None, 0.0))
         if keeping is not None and keeping.keeps(effect.wish):
             effect.keep_s = keep_s
         effect.step = Step.FENCE
-        if (refusal := self._fence.against(effect.envelope, self._clock())) is not None:
+        if (refusal := effect.refusal(self._fence, self._clock())) is not None:
             raise refusal
         effect.step = Step.ROOM
         # Refuse now if too many effects wait for this connector, which saves the costly policy decision.
@@ -412,6 +422,7 @@ class Gateway:
             stamp,
             approved,
             effect.wish,
+            None if effect.kept else functools.partial(self._is_answered, effect),
         )
         try:
             ruling = effect.ruling = await self._policy.rule(proposal)
@@ -437,14 +448,27 @@ class Gateway:
         """Return a context manager that counts the effect against its connector's concurrency limit. Raises `ConnectorBusy`."""
         return self._limits[effect.stamp.connector].slot(self._clock())
 
+    async def _is_answered(self, effect: _Effect) -> bool:
+        stamp = effect.stamp
+        grant = await self._ledger.find_effect(stamp.agent, stamp.incarnation, effect.ledger_key)
+        record = effect_table.read(grant, is_of_connector=True)
+        effect.answer = record if effect_table.decide(record, effect.asked).is_final else None
+        return effect.answer is not None
+
     async def _once(self, effect: _Effect, connector: Connector) -> Any:
         effect.step = Step.INTENT
-        grant = await self._intend(effect, connector)
-        if grant.status == "done":
-            return self._recorded_result(effect, grant.result or b"")
-        if grant.status == "doubt":
-            raise self._doubt(effect, "an earlier attempt did not end")
-        effect.begun_by = (grant.result or b"").decode()
+        record = effect.answer or effect_table.read(
+            await self._intend(effect, connector), is_of_connector=True
+        )
+        match effect_table.decide(record, effect.asked).step:
+            case effect_table.Step.REPLAY:
+                return _decode(record.result)
+            case effect_table.Step.REFUSE:
+                raise key_reused(effect.stamp)
+            case effect_table.Step.DOUBT:
+                effect.keeps_amounts = True
+                raise self._doubt(effect, "an earlier attempt did not end")
+        effect.begun_by, effect.keeps_amounts = record.begun_by, True
         try:
             if effect.keep_s:
                 result = await self._deliver_or_keep(effect, connector)
@@ -469,13 +493,13 @@ class Gateway:
         except asyncio.CancelledError:
             grant = await written
             if grant.status == "go":
-                await asyncio.shield(self._end(effect, None))
+                await asyncio.shield(self._end(effect, Outcome.FAILED))
             raise
 
     @staticmethod
     def _begin(effect: _Effect, ledger: Ledger, repeat: bool) -> Awaitable[EffectGrant]:
         stamp, key = effect.stamp, effect.ledger_key
-        return ledger.begin_effect(stamp.agent, stamp.incarnation, key, repeat, stamp.cell)
+        return ledger.begin_effect(stamp.agent, stamp.incarnation, key, repeat, stamp.cell, effect.asked)
 
     async def _commit_recorded(self, effect: _Effect, connector: Connector) -> Any:
         """Log the effect's start, prepare and commit the effect, and return its result.
@@ -517,7 +541,7 @@ class Gateway:
         with self._step():
             for _ in range(COMMIT_TRIES_MAX):
                 revision = self._fence.revision()
-                if (refusal := self._fence.against(effect.envelope, self._clock())) is not None:
+                if (refusal := effect.refusal(self._fence, self._clock())) is not None:
                     raise refusal
                 if self._fence.revision() == revision:
                     break
@@ -630,13 +654,13 @@ class Gateway:
             # The effect finished in time, so the deadline must not interrupt recording its result.
             effect.time.reschedule(None)
         result = self._vault.redact(result)
-        data = _encode(_Done(request_digest(effect.request), result))
+        data = _encode(result)
         try:
             if len(data) > RESULT_BYTES_MAX:
                 raise InvalidPayload(
                     f"the result of {len(data)} bytes exceeds {RESULT_BYTES_MAX} bytes, the limit for an effect"
                 )
-            ended = self._end(effect, data)
+            ended = self._end(effect, Outcome.RETURNED, data)
             # The broker has stored a queued effect durably, and would recognise a repeat. So there is no need to wait until the
             # gateway's own record reaches the disk.
             if effect.kept:
@@ -645,9 +669,9 @@ class Gateway:
             await asyncio.shield(ended)
         except AIPError as error:
             why = f"it was done, and that could not be recorded: {error.message}"
-            self._note(effect, "effect.unknown", why=why)
+            self._note(effect, ENDINGS[Outcome.UNKNOWN].audited_as, why=why)
             raise self._doubt(effect, why) from None
-        self._note(effect, "effect.done", raced=effect.raced)
+        self._note(effect, ENDINGS[Outcome.RETURNED].audited_as, raced=effect.raced)
         return result
 
     def _recorded(self, ended: asyncio.Future[None]) -> None:
@@ -657,13 +681,16 @@ class Gateway:
     async def _record_error(self, effect: _Effect, error: BaseException) -> BaseException:
         """Record that a started effect ended with `error`, and return the exception to raise to the caller."""
         why = _reason(error)
+        outcome = Outcome.REFUSED if isinstance(error, Refused) else Outcome.FAILED
         if effect.committed and not isinstance(error, EffectFailed):
-            self._note(effect, "effect.unknown", why=why, raced=effect.raced)
+            outcome = Outcome.UNKNOWN
+        if (ending := ENDINGS[outcome]).state is State.OPEN:
+            self._note(effect, ending.audited_as, why=why, raced=effect.raced)
             return self._doubt(effect, why) if isinstance(error, Exception) else error
-        kind = "effect.refused" if isinstance(error, Refused) else "effect.failed"
-        self._note(effect, kind, why=why, code=getattr(error, "code", ""))
+        self._note(effect, ending.audited_as, why=why, code=getattr(error, "code", ""))
+        effect.keeps_amounts = False
         try:
-            await asyncio.shield(self._end(effect, None))
+            await asyncio.shield(self._end(effect, outcome))
         except AIPError as lost:
             # The effect did not happen, but that could not be stored. Its record still says "begun", so its outcome counts as
             # unknown, which is the safe assumption.
@@ -672,14 +699,15 @@ class Gateway:
             return error
         return EffectFailed(f"{effect.description}: {why}", step=effect.step.value)
 
-    def _end(self, effect: _Effect, result: bytes | None) -> asyncio.Future[None]:
+    def _end(self, effect: _Effect, outcome: Outcome, result: bytes = codec.NIL) -> asyncio.Future[None]:
         """Start recording the effect's outcome in the ledger.
 
         Await the returned future with `asyncio.shield`, so that cancelling the caller does not cancel the write.
         """
         stamp, ledger = effect.stamp, self._ledger_of_kept if effect.kept else self._ledger
+        stored = effect_table.ended(effect.asked, outcome, result)
         return asyncio.ensure_future(
-            ledger.end_effect(stamp.agent, stamp.incarnation, effect.ledger_key, result)
+            ledger.end_effect(stamp.agent, stamp.incarnation, effect.ledger_key, stored)
         )
 
     @staticmethod
@@ -689,30 +717,19 @@ class Gateway:
 
     async def _report(self, effect: _Effect) -> EffectInDoubt:
         stamp = effect.stamp
-        doubt = Doubt(
-            doubt_id(f"{stamp.cell} {stamp.generation} {stamp.nonce} {stamp.at}"),
+        doubt = effect_table.new_doubt(
+            f"{stamp.cell} {stamp.generation} {stamp.nonce} {stamp.at}",
             stamp.agent,
             effect.ledger_key,
             stamp.connector,
             stamp.at,
-            str(self._vault.redact(effect.why_unknown))[:WHY_CHARS_MAX],
-            stamp.run,
-            effect.envelope.tenant or project_of(stamp.agent),
-            person_of(stamp.credential),
-            is_of_connector=True,
-            says=effect.description[:SAYS_CHARS_MAX],
-            request=request_digest(effect.request) if effect.committed else b"",
+            str(self._vault.redact(effect.why_unknown)),
+            run=stamp.run,
+            project=stamp.tenant,
+            person=person_of(stamp.credential),
+            says=effect.description,
         )
         return await report(self._ledger, doubt, is_audited=effect.committed)
-
-    def _recorded_result(self, effect: _Effect, kept: bytes) -> Any:
-        """Return the recorded result of a repeated effect. Raises `InvalidPayload` if the key was used for another request."""
-        if not kept:
-            return None  # An empty record means that the result was deleted when a person's data was erased.
-        done = _done.decode(kept)
-        if done.request and done.request != request_digest(effect.request):
-            raise key_reused(effect.stamp)
-        return done.result
 
     def _find(self, name: str) -> Connector:
         connector = self._connectors.get(name)
@@ -738,7 +755,7 @@ class Gateway:
             "key": effect.ledger_key,
             "run": stamp.run,
             "says": effect.description,
-            "request": request_digest(effect.request).hex(),
+            "request": effect.asked.arguments.hex(),
             "cell": f"{stamp.cell}#{stamp.generation}",
             "incarnation": stamp.incarnation,
             "envelope": stamp.envelope,

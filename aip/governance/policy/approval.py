@@ -17,6 +17,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
+from ...base.formats.amounts import duration_s
 from ...base.ids import base_type, name_of
 from ...errors import AIPError, ApprovalNeeded, plain, to_record
 from ...runtime import codec, waits
@@ -57,19 +58,19 @@ def approval_needed(
     digest: str,
     description: str,
     approved: Sequence[str],
-    seconds: Callable[[str], float | None],
     excluded: str = "",
     effect_key: str = "",
+    totals: tuple[waits.RuleTotal, ...] = (),
 ) -> ApprovalNeeded:
     """Build the `ApprovalNeeded` error for the policy's approval obligation `duty`. Raises `UnclearApproval` if it is invalid.
 
-    `description` is shown to the approver. `seconds` parses a duration, and `excluded` is a person who may not approve.
+    `description` is shown to the approver. `excluded` is a person who may not approve, and `totals` bind the approval.
     """
     try:
         obligation = msgspec.convert(duty, ApprovalObligation)
     except msgspec.ValidationError as error:
         raise UnclearApproval(f"invalid approval obligation: {error}") from None
-    expires_s = seconds(obligation.expires) if obligation.expires else None
+    expires_s = duration_s(obligation.expires) if obligation.expires else None
     if obligation.expires and not expires_s:
         raise UnclearApproval(
             f"invalid `expires` in an approval obligation: {obligation.expires!r}, which is not a duration"
@@ -91,6 +92,7 @@ def approval_needed(
         rule=obligation.rule,
         excluded=excluded,
         key=effect_key,
+        totals=totals,
     )
     return waits.approval_needed(
         request,

@@ -24,9 +24,8 @@ If a call definitely did not reach the tool, it is retried once on a new connect
     changes its tools                 lists the tools again; calling a removed tool raises `UnknownCapability`
     is not needed for a while         is passivated, which stops the server until the next message
 
-Tools listed under `effects` are called through `ctx.effect`. The intent to call is stored durably first, and a retry gets the
-recorded answer. If the answer was lost, a retry raises `EffectInDoubt` instead of repeating the call. After an error
-of the tool itself, `repeat_after_errors` decides.
+A call of a tool listed under `effects` is an effect (`runtime/state/effect_table.py`). After an error of the tool itself,
+`repeat_after_errors` decides whether it may run again.
 
 An MCP session is shared by all callers, or belongs to one person or conversation (`sessions.py`). With `login: personal`, each
 person's session uses that person's own login (`personal_login.py`).
@@ -58,9 +57,11 @@ from ...runtime.guard.conversations import conversation_owner, is_of_another, ow
 from ...runtime.guard.question import TEXT_CHARS_MAX
 from ...runtime.guard.sessions import sessions_of
 from ...runtime.terms import Terms
+from ...runtime.transcripts.typed_values import unpack
 from ...runtime.turns.actions import cell_turn
+from ...runtime.turns.effect_keys import keyed_effect
 from ...runtime.turns.handling import context_of
-from ...runtime.turns.own_effect import IS_FINAL
+from ...runtime.turns.own_effect import IS_FINAL, of_call
 from ...runtime.turns.turn import CURRENT
 from ...runtime.unknown_outcome import UNKNOWN
 from .config import PERSONAL, ServerConfig
@@ -162,19 +163,16 @@ class ToolServer(Agent):
             await self._linked(ctx, Link.connected)
 
     def terms_of(self, capability: str) -> Terms:
-        link, tool = (
-            self._sessions.link_of(NOBODY if self.config.is_shared else self._owner(_current())),
-            None,
-        )
-        acts_once = False
+        link = self._sessions.link_of(NOBODY if self.config.is_shared else self._owner(_current()))
+        tool, recorded_as = None, None
         if link and (connection := link.connection):
             tool = connection.catalogue.tools.get(connection.catalogue.own_name(capability))
-            acts_once = tool is not None and self._is_effect(connection, tool)
+            recorded_as = self._recorded_as(tool) if tool and self._is_effect(connection, tool) else None
         return Terms(
             approval=self.config.approval_of(capability),
             schema=tool and tool.takes.schema,
             doc=tool.doc if tool else "",
-            acts_once=acts_once,
+            recorded_as=recorded_as,
         )
 
     def _is_effect(self, connection: Connection, tool: Tool) -> bool:
@@ -312,9 +310,14 @@ class ToolServer(Agent):
             link.asking[ctx.idempotency_key, digest(tool.name, arguments)] = call
             raise
 
-    def _effect(
+    def _recorded_as(self, tool: Tool) -> tuple[str, str]:
+        # Two people may choose the same idempotency key, and must not get each other's results.
+        key = f"{(ctx := _current()).idempotency_key}/{ctx.principal.id}" if self._is_personal else ""
+        return f"{self.config.name}.{tool.name}", key
+
+    async def _effect(
         self, link: Link, connection: Connection, tool: Tool, arguments: dict[str, Any], ctx: Context
-    ) -> Awaitable[Any]:
+    ) -> Any:
         async def once() -> Any:
             try:
                 return await self._call_tool(link, connection, tool, arguments, ctx)
@@ -329,9 +332,10 @@ class ToolServer(Agent):
                     _log.warning(REPEAT_WARNING, self.config.name, tool.name)
                 raise
 
-        # Two people may choose the same idempotency key, and must not get each other's results.
-        key = f"{ctx.idempotency_key}/{ctx.principal.id}" if self._is_personal else None
-        return ctx.effect(f"{self.config.name}.{tool.name}", once, key=key)
+        turn, (name, key) = cell_turn(ctx), self._recorded_as(tool)
+        async with keyed_effect(turn, name, key):
+            # An earlier release has wrapped the recorded result.
+            return unpack(await of_call(turn, name, key).perform(once, None))
 
 
 def _current() -> Context:

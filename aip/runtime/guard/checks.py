@@ -123,6 +123,8 @@ class Callee(NamedTuple):
     repeat: str = ""
     # For a `ctx.effect` whose own arguments a rule reads: their plain values, or the error that says why they cannot be read.
     effect_arguments: Mapping[str, Any] | AIPError | None = None
+    # Whether an effect's record answers the call. It then needs no approval, and is judged as if every sum were empty.
+    is_replay: bool = False
 
 
 ALL_ARGUMENTS = ""  # Stands for the name of an argument if a condition reads the whole map.

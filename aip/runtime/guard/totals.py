@@ -15,7 +15,7 @@ The retry checks the totals and reserves the call's amount in one operation, so 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any
 
@@ -25,6 +25,7 @@ from .approval import TOTAL, Grant, Grants
 
 if TYPE_CHECKING:
     from ...results.approvals import ApprovalRow, TotalRow
+    from .checks import Recall
 
 MILLIONTHS = 10**6
 TOTAL_MAX = 9 * 10**12  # The largest total that a rule can have.
@@ -101,6 +102,18 @@ def approved_total(grants: Grants, digests: Iterable[str], counted: RuleTotal) -
             if grant.digest == digest and grant.by.startswith(start):
                 return int(grant.by.removeprefix(start)) + counted.amount
     return None
+
+
+def covers_totals(
+    grants: Grants, digests: Sequence[str], recall: Recall, totals: Iterable[RuleTotal]
+) -> bool:
+    """Return whether `totals` are still at most what the approvers of `digests` accepted, and make `recall` keep them so."""
+    for counted in totals:
+        if (approved := approved_total(grants, digests, counted)) is not None:
+            if counted.total > approved:
+                return False
+            recall.approve_up_to(counted.key, approved)
+    return True
 
 
 def total_rows(asked: WaitRequest) -> list[TotalRow]:

@@ -23,7 +23,7 @@ from ..envelope import Envelope
 from ..terms import Approval, Function, Terms
 from ..transcripts.transcript import AGAIN
 from ..turns.handling import perform
-from ..turns.repeated_tools import check_first_attempt, unlisted
+from ..turns.repeated_tools import audited, check_first_attempt, unlisted
 from ..turns.review import Review
 from ..turns.turn import CURRENT, CellTurn, PartTurn
 from .host import Host
@@ -149,6 +149,11 @@ class OwnTurn(CellTurn):
         functions.append(self.envelope.capability)
         self._has_acted = True
         try:
-            return self.reply(await self._action())
+            # Durable work audits the tool itself, after it has looked for an earlier call.
+            if self._function.only_admits or self._caller.recording is not None:
+                return self.reply(await self._action())
+            return self.reply(
+                await audited(self._caller, self.envelope.capability, self.idempotency_key, self._action)
+            )
         finally:
             functions.remove(self.envelope.capability)

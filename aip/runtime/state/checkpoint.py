@@ -14,9 +14,9 @@ That list is outdated if the holder got the agent under a newer list. An outdate
 Saving a state and beginning an effect need the current incarnation; a lower one raises `Fenced`. A request to release the agent
 is ignored if its incarnation is outdated.
 
-An effect is first `begun`. It then becomes `done`, with its result, or `failed`. A failed effect is treated as if it had never
-begun. Beginning a `begun` effect again answers `doubt`, unless the effect is declared idempotent. People then see the effect in
-a list to resolve (`doubt.py`), until its next status is recorded.
+An effect is first `begun`, and then `done` or `failed`. A failed effect is treated as if it had never begun. `effect_table.py`
+encodes what is stored with a status, and says whether an effect may begin. People see an effect in doubt in a list to resolve
+(`doubt.py`), until its next status is recorded.
 
 Restoring a backup loses the results of later effects. Those effects get the status `made`, which is treated like `begun`. An
 agent's record has its newest `done` effects; older ones stay on disk for 90 days (`effect_archive.py`).
@@ -62,9 +62,9 @@ import msgspec
 from ...base.ids import base_type, is_standing, lineage, plain_type, type_of
 from ...errors import Corrupt, Fenced, NotFound, UsageError
 from ..journal.records import Record as JournalRecord
-from ..ports import Act, Activated, Attempted, EffectGrant, Logged
+from ..ports import ANY_REQUEST, Act, Activated, Attempted, EffectGrant, EffectRequest, Logged
 from ..transcripts.transcript import Superseded
-from . import act_log
+from . import act_log, effect_table
 from .agent_store import AgentStore, StoredAgent
 from .checkpoint_records import (
     ActivationRecord,
@@ -237,9 +237,35 @@ class CheckpointTable:
         return ReleaseRecord(agent) if stored is not None and stored.incarnation == incarnation else None
 
     def decide_begin(
-        self, agent: str, incarnation: int, key: str, idempotent: bool, cell: str = ""
+        self,
+        agent: str,
+        incarnation: int,
+        key: str,
+        idempotent: bool,
+        cell: str = "",
+        request: EffectRequest = ANY_REQUEST,
     ) -> tuple[EffectGrant, EffectRecord | None]:
         """Decide whether an effect may begin. If `cell` is given, it must hold the agent."""
+        grant, _ = self.decide_find(agent, incarnation, key, cell=cell)
+        keeper, key = self.place(agent, key)
+        begun_by = agent
+        if grant.status == "done":
+            return grant, None
+        if grant.status == "doubt":
+            record = effect_table.opened(grant.result)
+            if effect_table.decide(record, request, idempotent).step is not effect_table.Step.ACT:
+                return grant, None
+            # An outside system knows an unfinished effect by the address of the agent that began it.
+            begun_by = record.begun_by or keeper
+        intent = effect_table.intent(request, "" if begun_by == keeper else begun_by)
+        return EffectGrant("go", None if begun_by == agent else begun_by.encode()), EffectRecord(
+            keeper, key, "begun", intent
+        )
+
+    def decide_find(
+        self, agent: str, incarnation: int, key: str, default: bytes = b"", cell: str = ""
+    ) -> tuple[EffectGrant, EffectRecord | None]:
+        """Implement `Checkpoints.find_effect`. If `cell` is given, it must hold the agent."""
         stored = self.check(agent, incarnation)
         if cell and stored.cell != cell:
             raise Fenced(
@@ -247,18 +273,15 @@ class CheckpointTable:
             )
         keeper, key = self.place(agent, key)
         status, result = self._entry(keeper, key) or ("", None)
-        if status == "done":
-            return EffectGrant("done", result), None
-        begun_by = (result.decode() if result else keeper) if status in _OPEN else agent
-        is_elsewhere = begun_by.partition("/")[2] != agent.partition("/")[2]
-        if status in _OPEN and not idempotent:
-            is_running = is_elsewhere and status != MADE and self.doubt_of(keeper, key) is None
-            return EffectGrant("doubt", is_elsewhere=is_running), None
-        # An outside system knows an unfinished effect by the address of the agent that began it.
-        stays = result or (None if begun_by == keeper else begun_by.encode())
-        return EffectGrant("go", None if begun_by == agent else begun_by.encode()), EffectRecord(
-            keeper, key, "begun", stays
-        )
+        if status in _OPEN:
+            begun_by = effect_table.opened(result).begun_by or keeper
+            is_elsewhere = begun_by.partition("/")[2] != agent.partition("/")[2]
+            return EffectGrant(
+                "doubt", result, is_elsewhere and status != MADE and not self.doubt_of(keeper, key)
+            ), None
+        if status or not default:
+            return EffectGrant(status or "go", result), None
+        return EffectGrant("done", default), EffectRecord(keeper, key, "done", default)
 
     def place(self, agent: str, key: str) -> tuple[str, str]:
         """Return the address and the key under which an effect of `agent` is recorded (`shared_keys.py`)."""
@@ -403,7 +426,7 @@ class CheckpointTable:
         if listed := self.doubt_of(doubt.agent, doubt.key):
             fields = {name: getattr(listed, name) or getattr(doubt, name) for name in Doubt.__struct_fields__}
             return listed.id, None if (more := Doubt(**fields)) == listed else DoubtRecord(more)
-        status, begun_by = self.effect(doubt.agent, doubt.key)
+        status, stored = self.effect(doubt.agent, doubt.key)
         if status in ("done", "failed"):
             return doubt.id, None
         if status == MADE:
@@ -411,17 +434,18 @@ class CheckpointTable:
             doubt = msgspec.structs.replace(doubt, why=why)
         if len(self.doubts) >= DOUBTS_MAX:
             return "", None
-        if begun_by and self.place(begun_by.decode(), doubt.key) == self.place(doubt.agent, doubt.key):
-            doubt = msgspec.structs.replace(doubt, agent=begun_by.decode())
+        begun_by = effect_table.opened(stored).begun_by
+        if begun_by and self.place(begun_by, doubt.key) == self.place(doubt.agent, doubt.key):
+            doubt = msgspec.structs.replace(doubt, agent=begun_by)
         return doubt.id, DoubtRecord(doubt)
 
     def decide_resolve(self, id: str, happened: bool, result: Any) -> EffectRecord | DoubtRecord:
         """Return the record of a person's verdict on an effect in doubt. Raises `NotFound`, `UsageError` and `InvalidPayload`."""
         if (doubt := self.doubts.get(id)) is None:
             raise not_in_doubt(id)
-        return self.decide_end(doubt.agent, doubt.key, doubt.outcome(happened, result)) or DoubtRecord(
-            doubt, False
-        )
+        status, stored = self.effect(doubt.agent, doubt.key)
+        verdict = effect_table.resolved(doubt, stored if status in _OPEN else None, happened, result)
+        return self.decide_end(doubt.agent, doubt.key, verdict) or DoubtRecord(doubt, False)
 
     def _list(self, doubt: Doubt) -> None:
         self.doubts[doubt.id] = doubt
@@ -589,7 +613,7 @@ class CheckpointTable:
             effects |= {
                 # The external system knows an unfinished effect by the address of the agent that began it, so keep that
                 # address.
-                key: (status, result or address.encode())
+                key: (status, effect_table.moved(result, address))
                 if status == "begun" and address != agent
                 else (status, result)
                 for key, (status, result) in stored.effects.items()

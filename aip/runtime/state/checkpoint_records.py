@@ -162,5 +162,5 @@ def _with_successors(state: bytes) -> bytes:
 # directory of paged-out agents. Version 7 adds the archive of effects, and stores with each state which changes of durable work
 # it includes (`durable/state_marks.py`). Version 8 adds the effect status `made`. Version 9 adds logs of acts, effects that
 # replicas and runs share, and twins that were taken over. Version 10 adds the exact values of a `State`, and version 11
-# the `UpdateRecord`.
-FORM = Form((Lift(state=_with_successors), *(Lift(),) * 9))
+# the `UpdateRecord`. Version 12 stores each effect with its request (`effect_record.py`).
+FORM = Form((Lift(state=_with_successors), *(Lift(),) * 10))

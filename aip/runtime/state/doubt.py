@@ -18,8 +18,8 @@ from typing import Any, Protocol, runtime_checkable
 import msgspec
 
 from ...base.principals import folded
-from ...errors import AIPError, EffectInDoubt, InvalidPayload, NotFound, UsageError
-from .. import codec
+from ...errors import AIPError, EffectInDoubt, NotFound
+from ..ports import EffectRequest
 from ..waits import DOUBT, how_to_resolve
 
 # The maximum number of effects in doubt, which the shard keeps in memory. Beyond it, work fails instead of waiting.
@@ -38,7 +38,7 @@ class Doubt(msgspec.Struct, frozen=True, omit_defaults=True):
     `approvers` are those of the capability's own approval. `resolvers` adds the persons and roles that have approved the effect
     or its call at a rule's request. They may resolve the effect with the role `approver`.
 
-    A closed doubt has digests in `says` and `person`. Its last three fields are set only if a person has resolved it.
+    A closed doubt has digests in `says` and `person`. The last three fields are set only if a person has resolved it.
     """
 
     id: str
@@ -50,11 +50,13 @@ class Doubt(msgspec.Struct, frozen=True, omit_defaults=True):
     run: str = ""
     project: str = ""
     person: str = ""
-    is_of_connector: bool = False
     says: str = ""
     approvers: tuple[str, ...] = ()
     gives: dict[str, Any] | None = None
-    request: bytes = b""  # The digest of the connector request. A person's verdict applies to it alone.
+    request: bytes = b""  # The digest of a connector's request, as the audit log has it.
+    asked: EffectRequest | None = (
+        None  # The request of the try in doubt. A person's verdict applies to it alone.
+    )
     capability: str = ""  # The capability or tool whose call has performed the effect.
     resolvers: tuple[str, ...] = ()
     # Whether the effect has raised an error after it began. It is then closed at once, and only warns approvers.
@@ -73,26 +75,12 @@ class Doubt(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def closed(self) -> Doubt:
         """Return what a warning needs after the doubt has ended. That includes neither the arguments nor the requester."""
-        bare = msgspec.structs.replace(self, agent="", why="", approvers=(), gives=None, resolvers=())
+        bare = msgspec.structs.replace(
+            self, agent="", why="", approvers=(), gives=None, resolvers=(), asked=None
+        )
         return msgspec.structs.replace(
             bare, is_closed=True, says=self.digest(), person=person_digest(self.person)
         )
-
-    def outcome(self, happened: bool, result: Any) -> bytes | None:
-        """Encode a person's verdict as the result to store in the ledger. Raises `UsageError` and `InvalidPayload`."""
-        from ...base.formats.json_schema import UntrustedSchema
-
-        if not happened:
-            if result is not None:
-                raise UsageError("an effect that did not happen has no result", hint="leave out the result")
-            return None
-        if self.gives and (problems := UntrustedSchema(self.gives).problems(result)):
-            raise InvalidPayload(
-                f"the result does not fit {self.effect}: {'; '.join(problems)}",
-                hint=f"give the result that it would have returned: {msgspec.json.encode(self.gives).decode()}",
-            )
-        # The gateway stores a connector's result together with the digest of its request.
-        return codec.encode((self.request, result) if self.is_of_connector else result)
 
     def audited(self) -> dict[str, Any]:
         detail = {"effect": self.effect, "key": self.key, "run": self.run, "doubt": self.id}

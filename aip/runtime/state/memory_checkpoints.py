@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ..ports import Act, Activated, Attempted, EffectGrant, Logged
+from ..ports import ANY_REQUEST, Act, Activated, Attempted, EffectGrant, EffectRequest, Logged
 from .checkpoint import CheckpointTable
 from .checkpoint_records import Record
 from .doubt import Doubt
@@ -30,9 +30,22 @@ class MemoryCheckpoints:
         self._apply(self.table.decide_release(agent, incarnation))
 
     async def begin_effect(
-        self, agent: str, incarnation: int, key: str, name: str, idempotent: bool
+        self,
+        agent: str,
+        incarnation: int,
+        key: str,
+        name: str,
+        idempotent: bool,
+        request: EffectRequest = ANY_REQUEST,
     ) -> EffectGrant:
-        grant, record = self.table.decide_begin(agent, incarnation, key, idempotent)
+        grant, record = self.table.decide_begin(agent, incarnation, key, idempotent, "", request)
+        self._apply(record)
+        return grant
+
+    async def find_effect(
+        self, agent: str, incarnation: int, key: str, default: bytes = b"", syncs: bool = True
+    ) -> EffectGrant:
+        grant, record = self.table.decide_find(agent, incarnation, key, default)
         self._apply(record)
         return grant
 

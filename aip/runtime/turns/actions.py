@@ -56,7 +56,9 @@ from .audit_note import PREFIX, audit_note
 from .call_order import in_order
 from .chat_charges import note_charge
 from .client_call import before_call
-from .effect_keys import keyed_effect, sharing
+from .effect_doubts import describe_doubt
+from .effect_keys import keyed_effect
+from .effect_ledger import sharing
 from .recorded_costs import durable_acts_of, refused_as_before
 from .rules import judge_tell, label_untrusted
 from .turn import CURRENT, CellTurn, PartTurn, is_placed
@@ -538,14 +540,12 @@ class Actions:
         if activation.labels is not None:
             activation.labels.exchange(turn, saves=True)
         activation.saving = activation.saving or asyncio.Lock()
-        try:
-            # Serialise concurrent saves, so that an earlier one cannot overwrite a later one (A5).
-            async with activation.saving:
-                await turn.stand_for_twin(turn.agent)
-                await turn.cell.checkpoints.save(turn.agent, activation.incarnation, data, logged)
-        except Fenced as error:
-            turn.cell.fence_out(activation, error)
-            raise
+        # Serialise concurrent saves, so that an earlier one cannot overwrite a later one (A5).
+        async with activation.saving:
+            await turn.unless_fenced(turn.stand_for_twin(turn.agent))
+            await turn.unless_fenced(
+                turn.cell.checkpoints.save(turn.agent, activation.incarnation, data, logged)
+            )
 
     async def ask_effect(self, connector: str, request: Any, key: str | None, timeout_s: float | None) -> Any:
         """Perform an effect through the effect gateway, which handles kill orders, policy, the effect record and auditing."""
@@ -598,7 +598,7 @@ class Actions:
                 # This note lasts, whereas a replay that is refused or asks for approval removes the note above.
                 with suppress(AIPError):
                     await turn.cell.services.note_outside_call(turn.envelope)
-                await own_effect.describe_doubt(turn, connector, request, error)
+                await describe_doubt(turn, connector, request, error)
             raise
 
     async def effect(
@@ -612,9 +612,8 @@ class Actions:
         bound: Callable[[], Any] | None = None,
     ) -> Any:
         async with keyed_effect(self.turn, name, key) as own_key:
-            return await own_effect.perform(
-                self.turn, name, action, own_key, idempotent, timeout_s, arguments, bound
-            )
+            effect = own_effect.of_function(self.turn, name, own_key, arguments, idempotent)
+            return await effect.perform(action, timeout_s, bound)
 
     async def spend(self, amounts: Mapping[str, int], kind: str = "spend") -> None:
         turn, acts = self.turn, acts_of(self.turn)

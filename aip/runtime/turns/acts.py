@@ -37,7 +37,6 @@ from ...errors import (
     DeadlineExceeded,
     EffectFailed,
     ErrorRecord,
-    Fenced,
     Refused,
     from_record,
     to_record,
@@ -75,11 +74,7 @@ class Acts:
     """The log of one piece of work, as one attempt knows and extends it."""
 
     def __init__(self, turn: CellTurn, is_durable: bool) -> None:
-        envelope, person = turn.envelope, turn.cell.services.acting_for(turn.envelope)
-        self.work = id_of_work(envelope, person, turn.run, turn.agent, turn.sent)
-        # Two callers under one key derive equal keys for their calls.
-        if KEYLESS in envelope.idempotency_key:
-            self.work = id_of(self.work, *map(party, envelope.chain))
+        envelope, self.work = turn.envelope, work_of(turn)
         self.is_durable = is_durable
         self.writes_ahead = bool(envelope.idempotency_key) or turn.has_failed
         self.earlier = EarlierActs((), is_durable)
@@ -111,7 +106,7 @@ class Acts:
         for work in (self.work, *ids_as_twin(turn, turn.sent)):  # The agent's twin may have begun the work.
             key = log_key(turn.envelope.capability, work)
             reading = turn.cell.checkpoints.read_acts(turn.agent, turn.activation.incarnation, key, attempt)
-            if entries := await _fenced(turn, reading):
+            if entries := await turn.unless_fenced(reading):
                 self.work, self._log = work, msgspec.structs.replace(self._log, key=key, known=len(entries))
                 break
         self.earlier = EarlierActs(entries, self.is_durable)
@@ -420,6 +415,14 @@ async def acting(
         acts.ended(id, None)
 
 
+def work_of(turn: CellTurn) -> str:
+    """Return the id that all attempts at the turn's work share."""
+    envelope = turn.envelope
+    work = id_of_work(envelope, turn.cell.services.acting_for(envelope), turn.run, turn.agent, turn.sent)
+    # Two callers under one key derive equal keys for their calls.
+    return id_of(work, *map(party, envelope.chain)) if KEYLESS in envelope.idempotency_key else work
+
+
 def ids_as_twin(turn: CellTurn, sent: bytes) -> list[str]:
     """Return the ids under which the agent's twin may have begun the turn's work. `sent` is the original payload."""
     forms, payload = turn.as_twin(), sent or turn.envelope.payload
@@ -465,15 +468,7 @@ def logs_of_callers(turn: CellTurn) -> Iterator[tuple[Attempted, Act]]:
 
 async def _add(turn: CellTurn, log: Attempted, acts: list[Act], syncs: bool) -> None:
     adding = turn.cell.checkpoints.add_acts(turn.agent, turn.activation.incarnation, log, acts, syncs)
-    await _fenced(turn, adding)
-
-
-async def _fenced(turn: CellTurn, request: Awaitable[T]) -> T:
-    try:
-        return await request
-    except Fenced as error:
-        turn.cell.fence_out(turn.activation, error)
-        raise
+    await turn.unless_fenced(adding)
 
 
 # Reads from the log of a piece of work what its earlier attempts have done, and which of those acts an attempt still owes.

@@ -1,25 +1,34 @@
-"""Stops unfinished work whose capability has got another `durable=` or `effect=` since it acted (`aip/v2`, semantics W36).
+"""Holds work whose capability has got another `durable=` or `effect=` since it acted (semantics W36).
 
 Each kind of capability has its own records of what it has done: a durable one its steps, an effect its entry in the effect
-ledger, and any other its log of acts. Code of another kind would not find those records, and would pay again.
+ledger, and any other its log of acts. Code of another kind would not find those records, and would pay again. So work leaves
+marks in the effect ledger, under the kind that it has:
 
-So an attempt that has acted leaves a counter in the effect ledger, under the kind that it had, if it does not succeed or if its
-caller repeats its calls at each restart. The counter's key has the form of a log's, and so the agent's `logging` lists the kind.
-Only work of a capability that has had another kind needs a look-up.
+    a mark is left                                                          and under another kind the work
+    when an attempt has acted and waits or fails, or its caller repeats it  stops with `StepsDiverged`
+    before the first effect or durable call, since a crash may follow       is in doubt, until a person has decided
+
+An effect's own record serves as the second mark, so the agent needs only one for all calls of that capability. A mark's key has
+the form of a log's, and so the agent's `logging` lists the kind. Only a capability that has had another kind needs a look-up.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import suppress
 
-from ...errors import AIPError
+from ...errors import AIPError, EffectInDoubt
+from ..state import effect_table
 from ..state.act_log import log_key
+from ..state.effect_table import Record
 from ..terms import Terms
 from ..transcripts.transcript import StepsDiverged
-from .acts import BEGIN_ANEW, acts_of, ids_as_twin, is_repeated_by_caller
-from .effect_attempts import count
-from .turn import CellTurn
+from .acts import BEGIN_ANEW, acts_of, ids_as_twin, is_repeated_by_caller, work_of
+from .effect_doubts import consult, doubt_of
+from .effect_ledger import count, find, request_of_call, sharing
+from .turn import CellTurn, PartTurn
 
+BEGUN = " begun"  # The end of the key of a mark that is left before acting.
 EFFECT, DURABLE, PLAIN = "with effect=True", "with durable=True", "without durable=True or effect=True"
 # The kinds whose work each kind cannot continue. Durable work adopts a log of acts.
 FOREIGN = {EFFECT: (DURABLE, PLAIN), DURABLE: (EFFECT,), PLAIN: (EFFECT, DURABLE)}
@@ -29,19 +38,65 @@ def _kind(terms: Terms) -> str:
     return EFFECT if terms.effect else DURABLE if terms.durable else PLAIN
 
 
-async def check_kind(turn: CellTurn, terms: Terms) -> None:
-    """Raise `StepsDiverged` if an earlier attempt has acted as a kind of capability whose records this one cannot read."""
+async def note_kind(turn: CellTurn) -> None:
+    """Mark the turn's work before it acts. The act's own record follows in the same journal, so the mark needs no sync."""
+    turn = turn.whole if isinstance(turn, PartTurn) else turn
+    if turn.has_noted_kind or turn.running is None or not (turn.envelope.idempotency_key and turn.is_authors):
+        return
+    name, activation = f"{turn.envelope.capability} {_kind(turn.running)}", turn.activation
+    if not turn.running.effect:
+        await find(turn, log_key(name, work_of(turn) + BEGUN), effect_table.claim(""))
+    elif name not in activation.logging:
+        await find(turn, log_key(name, BEGUN), effect_table.claim(""))
+        activation.logging = (*activation.logging, name)
+    turn.has_noted_kind = True
+
+
+async def check_kind(turn: CellTurn, terms: Terms) -> Record | None:
+    """Raise if an earlier attempt has acted as a kind of capability whose records this one cannot read.
+
+    Return the record of the whole work if it is known to have happened.
+    """
     capability = turn.envelope.capability
     for kind in FOREIGN[_kind(terms)]:
-        if (name := f"{capability} {kind}") in turn.activation.logging and (acts := acts_of(turn)):
-            for work in (acts.work, *ids_as_twin(turn, turn.sent)):
-                if await count(turn, log_key(name, work), 0):
-                    raise StepsDiverged(
-                        f"this work has acted when {capability} was declared {kind}, and would act again now that it is "
-                        f"declared {_kind(terms)}",
-                        hint="deploy the old declaration again, retry, and give the new code another name; or "
-                        + BEGIN_ANEW,
-                    )
+        if (name := f"{capability} {kind}") not in turn.activation.logging:
+            continue
+        change = (
+            f"{capability} was declared {kind}, and would act again now that it is declared {_kind(terms)}"
+        )
+        works = work_of(turn), *ids_as_twin(turn, turn.sent)
+        if await _has_mark(turn, name, works):
+            raise StepsDiverged(
+                f"this work has acted when {change}",
+                hint=f"deploy the old declaration again, retry, and give the new code another name; or {BEGIN_ANEW}",
+            )
+        key = f"{capability}:{turn.idempotency_key}"
+        if kind == EFFECT:
+            key += await sharing(turn, turn.idempotency_key)
+            has_begun = effect_table.read(await find(turn, key)).request.is_call
+        else:
+            key += "~redeclared"
+            has_begun = await _has_mark(turn, name, [work + BEGUN for work in works])
+        if has_begun and (record := await _consult(turn, key, f"it has begun when {change}")):
+            return record
+    return None
+
+
+async def _has_mark(turn: CellTurn, name: str, works: Sequence[str]) -> bool:
+    return any([(await find(turn, log_key(name, work))).status == "done" for work in works])
+
+
+async def _consult(turn: CellTurn, key: str, why: str) -> Record | None:
+    was_asked = await count(turn, f"asked {key}", 0)
+    try:
+        return await consult(
+            turn,
+            doubt_of(turn, turn.envelope.capability, key, why, "", asked=request_of_call(turn)),
+            bool(was_asked),
+        )
+    except EffectInDoubt:
+        await count(turn, f"asked {key}", 1)
+        raise
 
 
 def key_of_kind(turn: CellTurn, terms: Terms) -> str:

@@ -42,9 +42,9 @@ from .actions import SENT, Actions
 from .acts import id_of, ids_as_twin
 from .clean_up import cancel_recorded_calls
 from .client_call import before_act, before_call
-from .declared_kind import key_for_caller, leave_kind
+from .declared_kind import key_for_caller, leave_kind, note_kind
 from .recorded_costs import RecordedHold, durable_acts_of
-from .repeated_tools import hold, result_on_record, unlisted
+from .repeated_tools import audited, hold, result_on_record, unlisted
 from .turn import DIVERGED, CellTurn, PartTurn
 
 if TYPE_CHECKING:
@@ -264,9 +264,13 @@ class DurableTurn:
         if capability.startswith(UNRECORDED):
             return await self._actions.call(target, capability, arguments, timeout_s, key)
         asked = await self._message(turn.keys.scope(), target, capability, arguments, key)
-        return await self._step(
-            asked, lambda to, key, _: self._caller(asked).call(to, capability, _raw(asked), timeout_s, key)
-        )
+
+        async def make(to: str, key: str, _: None) -> Any:
+            if asked.kind == "call":
+                await note_kind(turn)
+            return await self._caller(asked).call(to, capability, _raw(asked), timeout_s, key)
+
+        return await self._step(asked, make)
 
     async def call_own(
         self,
@@ -304,7 +308,7 @@ class DurableTurn:
                 if repeat and (result := await result_on_record(turn, asked, repeat)) is not None:
                     return [result]  # The result format of `adapters/calls/recorded_call.py`.
                 try:
-                    return await tool()
+                    return await (audited(turn, capability, key, tool) if acts else tool())
                 except Exception as error:
                     if is_effect and isinstance(error, EffectInDoubt) and "key" not in error.details:
                         await hold(turn, asked, unknown)

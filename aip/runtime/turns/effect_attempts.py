@@ -14,9 +14,9 @@ from collections.abc import Iterable
 
 import msgspec
 
-from ...errors import Fenced
 from ..envelope import Envelope
 from ..guard import approval
+from .effect_ledger import count
 from .turn import CellTurn
 
 PREFIX = "aip.raised:"
@@ -65,21 +65,6 @@ class Tries:
         """Record durably that the current try has raised."""
         for key, raised in self._counts.items():
             await count(self._turn, key, raised + 1)
-
-
-async def count(turn: CellTurn, key: str, at_least: int) -> int:
-    """Increase a counter in the agent's effect ledger to `at_least`, and return it. Pass 0 to only read it."""
-    try:
-        return await turn.cell.checkpoints.count_tries(turn.agent, turn.activation.incarnation, key, at_least)
-    except Fenced as error:
-        turn.cell.fence_out(turn.activation, error)
-        raise
-
-
-async def is_first(turn: CellTurn, key: str, identity: bytes) -> bool:
-    """Return whether `identity` is the first that has been given for the counter `key`, which keeps a digest of it."""
-    own = 1 + int.from_bytes(hashlib.sha256(identity).digest()[:7])
-    return (await count(turn, key, 0) or await count(turn, key, own)) == own
 
 
 def _key(*parts: object) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import logging
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -9,15 +10,15 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from ...base.ids import ACROSS_RUNS, is_standing
 from ..durable.keyless import KEYLESS, PLACED, is_derived
 from ..envelope import Envelope
 from ..new_message import GIVEN_KEY
-from ..state.shared_keys import SHARED, is_further_replica
-from ..terms import PLAIN, Terms
+from ..state import effect_table
 from ..transcripts.transcript import party
 from .acts import acting, id_of
-from .effect_attempts import count, is_first
+from .declared_kind import note_kind
+from .effect_ledger import count, find
+from .rules import capability_of
 from .turn import CellTurn
 
 if TYPE_CHECKING:
@@ -41,24 +42,17 @@ async def under_given_key(turn: CellTurn, spec: Capability | None) -> Envelope:
     if spec is not None and spec.context_parameter is None and not spec.terms.effect:
         return envelope
     if sender.startswith("client/") and not (
-        turn.behaviours.messages_keep_client_keys
-        and await is_first(turn, f"aip.sender:{key}", sender.encode())
+        turn.behaviours.messages_keep_client_keys and await _is_first_sender(turn, key, sender)
     ):
         return envelope
     turn.has_given_key = True
     return msgspec.structs.replace(envelope, idempotency_key=key)
 
 
-async def sharing(turn: CellTurn, key: str) -> str:
-    """Return the mark that ends the ledger's key of an effect which other instances share (`state/shared_keys.py`), or ""."""
-    if key.startswith(ACROSS_RUNS) and not is_standing(turn.agent):
-        return SHARED + await turn.cell.services.plan_name(turn.agent.partition("/")[2].partition(".")[0])
-    # Each replica starts and stops by itself, so the effects of `on_start` and `on_stop` are its own.
-    return (
-        SHARED
-        if turn.behaviours.replicas_share_effects and is_further_replica(turn.agent) and not turn.is_lifecycle
-        else ""
-    )
+async def _is_first_sender(turn: CellTurn, key: str, sender: str) -> bool:
+    own = hashlib.sha256(sender.encode()).hexdigest()[:14]
+    standing = await find(turn, f"aip.sender:{key}", effect_table.claim(own), syncs=True)
+    return effect_table.claimant(standing) in (own, None)  # An erasure leaves no claimant.
 
 
 @asynccontextmanager
@@ -71,6 +65,7 @@ async def keyed_effect(turn: CellTurn, name: str, key: str | None) -> AsyncItera
     if KEYLESS in turn.idempotency_key and not turn.behaviours.infers_steps and (is_keyless or not key):
         _warn_of_second_caller(turn, name, key or turn.idempotency_key)
     async with acting(turn, id_of(name, key) if key else "", f"effect {name}", is_logged=is_keyless):
+        await note_kind(turn)
         yield key
 
 
@@ -109,11 +104,3 @@ async def _ledger_key(turn: CellTurn, name: str, key: str | None) -> str | None:
     counter = f"{name}:{key.rpartition('#')[0]}"
     number = await count(turn, counter, 0) or await count(turn, counter, int(placed[2]) + is_namesake)
     return placed[1] if number == 1 else f"{placed[1]}#{number}"
-
-
-def capability_of(turn: CellTurn) -> tuple[Capability | None, Terms]:
-    instance, name = turn.activation.instance, turn.envelope.capability
-    if instance is None:
-        return None, PLAIN
-    spec = instance.capabilities.get(name)
-    return spec, instance.terms_of(name) if spec is None else spec.terms

@@ -92,11 +92,6 @@ class EffectReview(Review):
             return refusal
         return None
 
-    async def note_done_before(self) -> None:
-        """Take back this attempt's amounts, since the effect was counted when it was performed, maybe by another replica."""
-        if self._recall is not None:
-            await self._recall.failed(waits=False, has_acted=False)
-
     async def around(
         self,
         perform: Callable[[NoteRaised | None], Awaitable[Any]],
@@ -129,10 +124,11 @@ class EffectReview(Review):
     async def _check(self, recalls: bool) -> None:
         judge = self._turn.cell.guard.judge
         assert judge is not None
+        callee = self._callee._replace(is_replay=self.answer is not None)
         if judge.remembers(self._effect):
             counted = msgspec.structs.replace(self._sent, recipient=self._effect.recipient)
-            self._recall = await judge.recall(counted, self._callee._replace(repeat=self._repeat), "")
-        judge_as_effect(self._performer, self._effect, self._callee._replace(recall=self._recall))
+            self._recall = await judge.recall(counted, callee._replace(repeat=self._repeat), "")
+        judge_as_effect(self._performer, self._effect, callee._replace(recall=self._recall))
 
     def _validated(self, given: Any) -> Any:
         """Return the arguments as an approver sees them. As for a capability, JSON hides the values of secrets."""

@@ -36,7 +36,7 @@ from .actions import Actions
 from .acts import acts_of, ids_as_twin
 from .declared_kind import check_kind, key_for_caller, key_of_kind, leave_kind
 from .effect_keys import under_given_key
-from .own_effect import of_capability
+from .own_effect import of_call, of_capability
 from .recorded_costs import durable_acts_of, has_paid_cost
 from .review import Review
 from .rules import under_own_rules
@@ -91,35 +91,58 @@ async def _answer(turn: CellTurn) -> bytes:
     if envelope.capability == "aip.describe":
         described = instance.describe()
         return turn.reply(await described if inspect.isawaitable(described) else described)
-    if activation.kind.has_plan_rules:
-        envelope = turn.envelope = under_own_rules(turn)
-    if envelope.labels and envelope.labels[0][0] == PROBE and not hasattr(type(instance), "_passes_on"):
-        from .probe import check_cause
-
-        await check_cause(turn)
-    spec = type(instance).capabilities.get(envelope.capability)
-    if spec is None and not instance.open_ended:
-        raise unknown_capability(type(instance), envelope.capability)
-    if spec is None and (before := getattr(type(instance), "_before_terms", None)):
-        # Connect an MCP server first: its tool schemas may differ per person.
-        await before(instance, context_of(turn))
-    terms = instance.terms_of(envelope.capability) if spec is None else spec.terms
-    if envelope.labels and GIVEN_KEY in turn.labels and not hasattr(type(instance), "_passes_on"):
-        envelope = turn.envelope = await under_given_key(turn, spec)
-    if envelope.labels and _cancels(turn) and not hasattr(type(instance), "_passes_on"):
-        return await _cancel(turn, instance, spec, terms)
+    spec, terms = await _declaration(turn, instance)
+    if turn.envelope.labels and not hasattr(type(instance), "_passes_on"):
+        if GIVEN_KEY in turn.labels:
+            turn.envelope = await under_given_key(turn, spec)
+        if _cancels(turn):
+            return await _cancel(turn, instance, spec, terms)
+    envelope = turn.envelope
     # Refuse a duplicate of an earlier effect here, before a person is asked to approve it.
     if terms.effect and (AGAIN in envelope.idempotency_key or (envelope.chain and DIVERGED in turn.labels)):
         turn.check_may_act(envelope.capability, envelope.idempotency_key)
     if instance.keeps_conversation:
         turn.restore_labels()
+    return await (_reviewed if _needs_review(turn, terms) else _begin)(
+        turn, instance, spec, terms, envelope.payload
+    )
+
+
+async def _declaration(turn: CellTurn, instance: Agent) -> tuple[Capability | None, Terms]:
+    """Return the capability that the turn's message names, if the class declares it, and its terms."""
+    kind = type(instance)
+    if turn.activation.kind.has_plan_rules:
+        turn.envelope = under_own_rules(turn)
+    envelope = turn.envelope
+    if envelope.labels and envelope.labels[0][0] == PROBE and not hasattr(kind, "_passes_on"):
+        from .probe import check_cause
+
+        await check_cause(turn)
+    if (spec := kind.capabilities.get(envelope.capability)) is not None:
+        return spec, spec.terms
+    if not instance.open_ended:
+        raise unknown_capability(kind, envelope.capability)
+    if before := getattr(kind, "_before_terms", None):
+        # Connect an MCP server first: its tool schemas may differ per person.
+        await before(instance, context_of(turn))
+    return None, instance.terms_of(envelope.capability)
+
+
+def _needs_review(turn: CellTurn, terms: Terms) -> bool:
+    envelope = turn.envelope
     is_decided = approval.Grants.of(envelope) or (envelope.answers and approval.has_denied_calls(envelope))
-    if terms.approval is None and not turn.has_rules() and not is_decided:
-        return await _begin(turn, instance, spec, terms, envelope.payload)
+    return bool(terms.approval is not None or is_decided or turn.has_rules())
+
+
+async def _reviewed(
+    turn: CellTurn, instance: Agent, spec: Capability | None, terms: Terms, sent: bytes
+) -> bytes:
+    """Make an attempt under the call's rules and approvals. The record of an effect is looked up before them."""
+    review = Review(turn, spec, terms)
+    if turn.envelope.idempotency_key and (terms.effect or terms.recorded_as):
+        review.answer = await of_call(turn, *(terms.recorded_as or (turn.envelope.capability, ""))).look_up()
     try:
-        return await Review(turn, spec, terms).run(
-            lambda: _begin(turn, instance, spec, terms, envelope.payload)
-        )
+        return await review.run(lambda: _begin(turn, instance, spec, terms, sent))
     except ApprovalNeeded as needed:
         if owes_report(turn):
             needed.details[NOT_STARTED] = True
@@ -169,10 +192,9 @@ async def _begin(
     if turn.activation.logging:
         await _load_acts(turn)
     try:
-        if turn.activation.logging:
-            await check_kind(turn, terms)
-        if ONLY_CONTINUE in turn.envelope.labels:
-            await _check_twin_has_begun(turn, sent)
+        if turn.activation.logging and (happened := await check_kind(turn, terms)):
+            return turn.reply(codec.decode(happened.result))
+        await _check_twin_has_begun(turn, sent)
         answer = await _attempt(turn, instance, spec, terms, sent)
         await leave_kind(turn, key_for_caller(turn))
         if (acts := turn.acts) is None:
@@ -201,6 +223,8 @@ async def _begin(
 
 async def _check_twin_has_begun(turn: CellTurn, sent: bytes) -> None:
     """Raise `ServiceEnded` unless the agent has records of this work, which an earlier service may have begun otherwise (W13)."""
+    if ONLY_CONTINUE not in turn.envelope.labels:
+        return
     labels = tuple(label for label in turn.envelope.labels if label != ONLY_CONTINUE)
     turn.envelope = msgspec.structs.replace(
         turn.envelope, labels=labels

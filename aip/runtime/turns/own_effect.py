@@ -1,48 +1,39 @@
-"""Runs the effects that an agent performs itself: `ctx.effect` with a function, and capabilities with `effect=True`.
+"""Performs the effects of a cell: `ctx.effect` with a function, a capability with `effect=True`, and an MCP server's tool.
 
-if the function                       it is recorded as   and the agent's code gets
-returns                               done                the result
-raises `EffectFailed`                 (no record)         that exception; the effect may be retried with the same key
-has no usable outcome                 begun               `EffectInDoubt` (`doubt.py`), or the cancellation that interrupted it
-raises any other exception            raised              that exception; a retry raises `EffectInDoubt` (rule 2 of `aip/v2`)
+`state/effect_table.py` explains effects, and decides. This module drives it, and classifies what the action does:
 
-The function has no usable outcome in three cases. Its request gets no reliable response (`unknown_outcome.py`), it is
-interrupted, or its result cannot be recorded.
+    if the action                        its outcome is    and the agent's code gets
+    returns                              RETURNED          the result
+    raises `EffectFailed`                FAILED            that exception
+    is cut off, or loses its answer      UNKNOWN           `EffectInDoubt`, or the cancellation (`unknown_outcome.py`)
+    raises any other exception           RAISED            that exception
 
-A rule may limit a running total, such as refunds per day. An attempt that raised still counts towards that total, and the next
-attempt needs its own approval (`effect_attempts.py`).
-
-`aip/v1` differs in two ways. An attempt that raised has no record. Also, an exception counts like `EffectFailed` if no request
-was sent, or if the exception signals a wait.
+For an idempotent effect, and without the behaviour `errors_are_final`, RAISED is REPEATABLE instead. Without that behaviour, an
+exception also counts as FAILED if no request was sent, or if it signals a wait.
 """
 
 from __future__ import annotations
 
 import asyncio
 import functools
-import hashlib
 import inspect
 import itertools
-import json
 import logging
 import os
 import sys
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import contextmanager, nullcontext, suppress
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import msgspec
 
-from ...base.ids import project_of
-from ...base.principals import folded
 from ...errors import (
-    MAY_HAVE_ACTED,
     AIPError,
+    ApprovalNeeded,
     BudgetExceeded,
     DeadlineExceeded,
     EffectFailed,
     EffectInDoubt,
-    Fenced,
     UsageError,
 )
 from .. import codec
@@ -50,22 +41,21 @@ from ..agent_error import agent_error, mark_acted
 from ..backoff import Backoff
 from ..current_turn import in_effect
 from ..durable import guesses
-from ..durable.arguments import DIGEST_BYTES
-from ..durable.arguments import digest_of as digest_of_value
-from ..durable.keyless import KEYLESS
 from ..envelope import OWN, Envelope, Kind, work_ids
 from ..executor import ADMIT_EFFECT, NOT_BEGUN
-from ..guard.approval import Grants, digest, digest_of, used
+from ..guard.approval import Grants, digest_of, used
 from ..guard.checks import RULED
-from ..guard.credential import person_of
-from ..ports import EffectGrant
-from ..state.doubt import SAYS_CHARS_MAX, SCHEMA_BYTES_MAX, WHY_CHARS_MAX, Doubt, doubt_id, report
+from ..ports import EffectRequest
+from ..state import effect_table
+from ..state.doubt import Doubt, report
+from ..state.effect_table import ENDINGS, Asks, Decision, Outcome, Record, State, Step
 from ..transcripts import typed_values
-from ..transcripts.transcript import StepsDiverged
 from ..unknown_outcome import UNKNOWN, leaves_unknown, was_never_sent
 from ..waits import WAITS
-from .effect_attempts import count, is_first
-from .effect_keys import capability_of, keyed_effect, sharing
+from .acts import id_of
+from .effect_doubts import approvers_of, doubt_of, other_arguments
+from .effect_keys import keyed_effect
+from .effect_ledger import count, request_of_call, sharing
 from .rules import judge_effect
 from .turn import CURRENT, CellTurn, NoteRaised, person_detail
 
@@ -74,241 +64,409 @@ if TYPE_CHECKING:
     from .effect_review import EffectReview
 
 FAILED_EFFECT = "failed_effect"  # The error detail that names the effect that definitely failed.
-IS_FINAL = "is_final"  # With this detail, an error has the consequences of `aip/v2` under `aip/v1` too.
+IS_FINAL = "is_final"  # With this detail, an error is final also without the behaviour `errors_are_final`.
 RAISED_WARNING = (
     "effect %r has raised %s, and may have acted before that, so a retry may act twice; "
     "raise aip.EffectFailed if nothing was done, or aip.EffectInDoubt to have a person check"
 )
+REPEAT_WARNING = (
+    "%s was called again under one idempotency key with other arguments, and returns the first call's result without acting; "
+    "give each distinct call its own key, which aip/v3 demands"
+)
+NOT_STARTED = "it was stopped before its action"
 _log = logging.getLogger("aip.agent")  # This is the logger of `ctx.log`.
-# Record keys for an effect with arguments: their digest, and the result.
-_GIVEN, _RESULT = b"given", b"result"
-_TASK = b"task"  # The record key for the task and item, or else the person, for whom an effect capability has run.
-_RAISED = b"raised"  # The record key for the error of an effect that raised.
-_encode = msgspec.msgpack.Encoder().encode
 # How long an effect waits for the outcome of an equal one at another replica. It is then held in doubt until that has one.
 ELSEWHERE_S_MAX = 30.0
 _PAUSES = Backoff(initial_s=0.01, max_s=0.5)
-# The last byte of the digest of an effect capability's arguments: whether they came in a call, or in a message under a given key.
-_CALLED, _SENT = b"c", b"s"
 
 
-async def perform(
-    turn: CellTurn,
-    name: str,
-    action: Callable[[], Any],
-    key: str | None,
-    idempotent: bool,
-    timeout_s: float | None,
-    arguments: bytes = b"",
-    bound: Callable[[], Any] | None = None,
-) -> Any:
-    """Run the function of a `ctx.effect`. `arguments` is the digest of the function's arguments.
+class OwnEffect:
+    """One request for an effect. `key` is "" if the effect has the idempotency key of its turn."""
 
-    `action` may wrap the function. Rules read the arguments from `bound`, which is the function as the agent passed it.
-    """
-    once = functools.partial(_perform, turn, name, action, key, idempotent, timeout_s, arguments, bound=bound)
-    if turn.has_rules():
-        from .effect_review import review_of
+    def __init__(
+        self, turn: CellTurn, name: str, key: str | None, request: EffectRequest, idempotent: bool = False
+    ) -> None:
+        self._turn, self._name, self._request, self._idempotent = turn, name, request, idempotent
+        self._own_key = key or turn.idempotency_key
+        self._key = (
+            f"{name}:{self._own_key}"  # The key in the ledger. `_find` makes it that of the latest try.
+        )
+        # The effect as a message, which the guard can check.
+        self._message = msgspec.structs.replace(
+            turn.as_call(OWN, name),
+            id=turn.cell.new_id(),
+            kind=Kind.CALL,
+            idempotency_key=key or "",
+            causation=turn.envelope.id,
+            incarnation=turn.activation.incarnation,
+        )
+        self._review: EffectReview | None = None  # This is set if rules read the effect's own arguments.
+        # A record that answers this request. The guard then asks for no approval, so the request must never act.
+        self._answer = turn.review.answer if turn.review and request.is_call else None
+        self._function: Callable[[], Any] | None = None
+        self._note_raised: NoteRaised | None = None
+        self._allowed_by = ""  # The revision of the policy that has allowed the effect.
+        self._caller = asyncio.current_task()
 
-        if review := review_of(turn, _as_message(turn, name, key), bound, arguments):
-            once = functools.partial(review.around, functools.partial(once, review=review), idempotent)
-    if turn.review is None or idempotent:  # Retrying an idempotent effect needs no new review.
-        return await once(None)
-    message = _as_message(turn, name, key)
-    return await turn.review.run_effect(message, f"{name}:{key or turn.idempotency_key}", once)
+    async def perform(
+        self, action: Callable[[], Any], timeout_s: float | None, function: Callable[[], Any] | None = None
+    ) -> Any:
+        """Run the effect under the reviews that cover it. `function` has the arguments that rules read; `action` may wrap it."""
+        turn, self._function = self._turn, function
+        once = functools.partial(self.run, action, timeout_s)
+        if turn.has_rules():
+            from .effect_review import review_of
 
+            if review := review_of(turn, self._message, function, self._request.arguments):
+                self._review, once = review, functools.partial(review.around, once, self._idempotent)
+        if (
+            turn.review is None or self._idempotent or self._answer
+        ):  # Such a try needs no new review of its call.
+            return await once(None)
+        return await turn.review.run_effect(self._message, self._key, once)
 
-async def _perform(
-    turn: CellTurn,
-    name: str,
-    action: Callable[[], Any],
-    key: str | None,
-    idempotent: bool,
-    timeout_s: float | None,
-    arguments: bytes,
-    note_raised: NoteRaised | None,
-    review: EffectReview | None = None,
-    bound: Callable[[], Any] | None = None,
-) -> Any:
-    turn.check_may_act(name, key or turn.idempotency_key)
-    cell, incarnation = turn.cell, turn.activation.incarnation
-    await cell.services.know_budget(turn.envelope.budget)
-    message = _as_message(turn, name, key)
-    own_key = key or turn.idempotency_key
-    key = f"{name}:{own_key}"
-    ruled = _fenced(turn, message) or cell.guard.check_effect(message, cell.clock())
-    if not isinstance(ruled, AIPError) and turn.has_rules():
-        ruled = (await review.refusal() if review else judge_effect(turn, message)) or ruled
-    if isinstance(ruled, AIPError):
-        why = {part: ruled.details[part] for part in RULED if part in ruled.details}
-        detail = {"effect": name, "code": ruled.code, "run": turn.run, **person_detail(turn.envelope), **why}
-        cell.audit.note("effect.refused", turn.agent, detail)
-        raise ruled
-    turn.keys.effects_begun += 1
-    key, grant, raised = await _begin(turn, name, key, await sharing(turn, own_key), idempotent)
-    # An attempt's id is `RUN/TASK/ITEM/NUMBER`.
-    task = turn.labels.get("attempt", "").rpartition("/")[0] if len(arguments) > DIGEST_BYTES else ""
-    if len(arguments) > DIGEST_BYTES and not task and (person := person_of(turn.envelope.credential)):
-        # The callers of a project count as the tasks of a run without a name. The record keeps no person's name.
-        # A buyer counts as another caller at each offer.
-        caller_id = f"{own_key} {folded(person)} {turn.labels.get('offer', '')}"
-        task = "/" + hashlib.sha256(caller_id.encode()).hexdigest()[:16]
-    if grant.status == "done":
-        if review:
-            await review.note_done_before()
-        record = codec.decode(grant.result or b"\xc0")
-        if type(record) is dict and _GIVEN in record:
-            return _recorded(name, record, arguments, task)
-        if await _was_in_doubt(turn, key, arguments):
-            # Without a digest of arguments, the record may also be the function's own result.
-            is_entered = bool(arguments) and bound is not None and turn.recorder is not None
-            return _as_declared(record, bound) if is_entered else record
-        raise _other_arguments(name)
+    async def run(
+        self, action: Callable[[], Any], timeout_s: float | None, note_raised: NoteRaised | None
+    ) -> Any:
+        """Take the effect through its steps. `note_raised` is awaited if the action raises, and may have acted."""
+        turn, self._note_raised = self._turn, note_raised
+        turn.check_may_act(self._name, self._own_key)
+        await turn.cell.services.know_budget(turn.envelope.budget)
+        await self._admit()
+        turn.keys.effects_begun += 1
+        record = self._answer or await self._begin()
+        decision = effect_table.decide(record, self._request, self._idempotent)
+        if decision.step is Step.DOUBT:
+            raise await self._hold(record)
+        if decision.step is not Step.ACT:
+            return await self._recorded(record, decision)
+        await self._announce()
+        return await self._act(action, timeout_s)
 
-    def in_doubt(why: str) -> Coroutine[Any, Any, EffectInDoubt]:
-        return _report(turn, _doubt(turn, name, key, why, digest_of(message), review), arguments)
+    # Before the action ----------------------------------------------------------------------------------------------
 
-    async def end(result: bytes | None, kind: str, **more: Any) -> None:
+    async def look_up(self) -> Record | None:
+        """Return the record that answers this request for good, if there is one. This begins nothing."""
+        if self._answer is None:
+            record, _ = await self._find(begins=False)
+            if effect_table.decide(record, self._request, self._idempotent).is_final:
+                self._answer = record
+        return self._answer
+
+    async def _admit(self) -> None:
+        """Raise the refusal of a kill order, the policy or a rule."""
+        if self._review is not None:
+            self._review.answer = await self.look_up()
+        ruled = await self._ruling()
+        if isinstance(ruled, ApprovalNeeded) and self._answer is None and await self.look_up():
+            ruled = await self._ruling()
+        if isinstance(ruled, AIPError):
+            self._note_refusal(ruled)
+            raise ruled
+        self._allowed_by = ruled
+
+    async def _ruling(self) -> AIPError | str:
+        turn, message, is_replay = self._turn, self._message, self._answer is not None
+        ruled = fenced(turn, message) or turn.cell.guard.check_effect(message, turn.cell.clock())
+        if is_replay and isinstance(ruled, ApprovalNeeded):
+            ruled = ""
+        if isinstance(ruled, AIPError) or not turn.has_rules():
+            return ruled
+        if self._review is None:
+            return judge_effect(turn, message, is_replay) or ruled
+        self._review.answer = self._answer
+        return await self._review.refusal() or ruled
+
+    def _note_refusal(self, refusal: AIPError) -> None:
+        turn, why = self._turn, {part: refusal.details[part] for part in RULED if part in refusal.details}
+        detail = {"effect": self._name, "code": refusal.code, "run": turn.run, **person_detail(turn.envelope)}
+        turn.cell.audit.note("effect.refused", turn.agent, detail | why)
+
+    async def _begin(self) -> Record:
+        """Record the intent if the ledger allows that, and return the record on which to decide."""
+        record, raised = await self._find(begins=True)
+        if record.state is not State.NEW or raised is None or self._idempotent:
+            return record
+        # The new try's intent is the place for a person's verdict on the raised one. After "not happened", the effect may act.
+        asked = f"asked {self._key}"
+        if await count(self._turn, asked, 0):
+            return record
+        await count(self._turn, asked, 1)
+        return raised
+
+    async def _find(self, *, begins: bool) -> tuple[Record, Record | None]:
+        """Return the records of the latest try and of the one before it. A try after an exception has a key like `KEY~try2`."""
+        first, mark = f"{self._name}:{self._own_key}", await sharing(self._turn, self._own_key)
+        self._key, raised = first + mark, None
+        for number in itertools.count(2):
+            record = await self._ask_ledger(begins)
+            if record.state is not State.SUSPECT:
+                break
+            self._key, raised = f"{first}~try{number}{mark}", record
+        return record, raised
+
+    async def _ask_ledger(self, begins: bool) -> Record:
+        """If another replica is performing the effect, an intent waits a while for its outcome."""
+        turn, ledger = self._turn, self._turn.cell.checkpoints
+        where = turn.agent, turn.activation.incarnation, self._key
+        if not begins:
+            return effect_table.read(await turn.unless_fenced(ledger.find_effect(*where)))
+        until_s = turn.cell.clock() + min(ELSEWHERE_S_MAX, turn.remaining_s() / 2)
+        for tries in itertools.count(1):
+            grant = await turn.unless_fenced(
+                ledger.begin_effect(*where, self._name, self._idempotent, self._request)
+            )
+            if not grant.is_elsewhere or turn.cell.clock() >= until_s:
+                break
+            await asyncio.sleep(_PAUSES.plain_s(tries))
+        return effect_table.read(grant)
+
+    async def _recorded(self, record: Record, decision: Decision) -> Any:
+        """Answer the request from `record`. Another request may have made it since the look-up, so take back the sums."""
+        for review in (self._review, self._turn.review if self._request.is_call else None):
+            if review is not None:
+                await review.note_done_before()
+        if decision.step is Step.REFUSE:
+            self._note_refusal(refusal := other_arguments(self._name))
+            raise refusal
+        if decision.because is Asks.REPEAT:
+            _log.warning(REPEAT_WARNING, self._name)
+        result = codec.decode(record.result)
+        is_step = self._request.arguments and self._function and self._turn.recorder is not None
+        return _as_declared(result, self._function) if is_step and record.state is State.ENTERED else result
+
+    async def _announce(self) -> None:
+        """Write `effect.begun`, and then check the kill orders and the policy again."""
+        turn, message = self._turn, self._message
+        decided: dict[str, Any] = (
+            {"policy": self._allowed_by, "decision": message.id} if self._allowed_by else {}
+        )
+        if Grants.of(message):
+            decided |= used(message.labels, digest_of(message))
+        if approvers := approvers_of(turn):
+            decided["approvers"] = list(approvers)
         try:
-            await cell.checkpoints.end_effect(turn.agent, incarnation, key, result)
-        except asyncio.CancelledError:
-            if (
-                asyncio.current_task() is caller
-            ):  # The outcome is known, so record it even though the caller was cancelled.
-                _finish(turn, end(result, kind, **more))
+            await turn.cell.services.note_effect(turn.envelope, turn.agent, self._key, self._name)
+            await turn.cell.audit.record(
+                "effect.begun", turn.agent, about(turn, self._name, self._key) | decided
+            )
+        except (AIPError, asyncio.CancelledError):
+            self._finish(self._end(Outcome.FAILED, error=NOT_STARTED))
             raise
-        cell.audit.note(kind, turn.agent, about | more)
-        if result is None and MAY_HAVE_ACTED not in more:
+        if (refusal := fenced(turn, message) or self._new_policy_refusal()) is not None:
+            await self._end(Outcome.REFUSED, code=refusal.code)
+            raise refusal
+
+    def _new_policy_refusal(self) -> AIPError | None:
+        cell = self._turn.cell
+        return cell.guard.recheck_effect(self._message, cell.clock(), self._allowed_by)
+
+    # The action -----------------------------------------------------------------------------------------------------
+
+    async def _act(self, action: Callable[[], Any], timeout_s: float | None) -> Any:
+        """Run the action, and record its outcome."""
+        turn, handled = self._turn, sys.exception()
+        try:
+            with in_effect():
+                result = await self._in_time(action, timeout_s)
+        except GeneratorExit:
+            raise
+        except asyncio.CancelledError as cancelled:
+            if vars(cancelled).pop(NOT_BEGUN, False):
+                self._finish(self._end(Outcome.FAILED, error=NOT_STARTED))
+            else:
+                why = turn.stopped.message if turn.stopped else "it was cancelled"
+                self._finish(self._end(Outcome.UNKNOWN, error=why))
+            raise
+        except _Unknown as unknown:
+            doubt = await self._end(Outcome.UNKNOWN, error=_reason(unknown.error))
+            # An idempotent effect may simply be retried.
+            if doubt is None or (self._idempotent and not isinstance(unknown.error, EffectInDoubt)):
+                raise unknown.error from unknown.error.__cause__
+            raise doubt from unknown.error
+        except BaseException as error:  # noqa: BLE001 - it is raised again
+            await self._fail(error, handled)
+        try:
+            result = codec.decode(data := codec.encode(result, turn.cell.limits))
+            await self._end(Outcome.RETURNED, data)
+        except Exception as error:
+            why = f"it has run, and its result could not be recorded: {_reason(error)}"
+            raise await self._end(Outcome.UNKNOWN, error=why) or error from error
+        return result
+
+    async def _in_time(self, action: Callable[[], Any], timeout_s: float | None) -> Any:
+        turn, outer = self._turn, ADMIT_EFFECT.get()
+
+        def blocking() -> Any:
+            with _judged():
+                return action()
+
+        # The checks are repeated after the wait for a thread, in which a kill order or a policy may arrive (K1, E5′).
+        ADMIT_EFFECT.set(lambda: _raise(self._new_policy_refusal()))
+        try:
+            async with asyncio.timeout(
+                min(turn.remaining_s(), 1e9) if timeout_s is None else timeout_s
+            ) as time:
+                with turn.moving(time) if timeout_s is None else nullcontext():
+                    if inspect.iscoroutinefunction(action):
+                        result = action()
+                    else:
+                        result = await turn.cell.threads.run(
+                            CURRENT.get(), blocking, lambda: _raise(fenced(turn, self._message))
+                        )
+                    with _judged():
+                        return await result if inspect.isawaitable(result) else result
+        # The action may have turned its cancellation into another error.
+        except (Exception, asyncio.CancelledError) as error:
+            if not time.expired():
+                raise
+            if vars(error.__cause__ or error).pop(NOT_BEGUN, False):
+                late = DeadlineExceeded("the effect's time has run out while it waited for a thread")
+                late.details[UNKNOWN] = False
+                raise late from None
+            raise _Unknown(EffectInDoubt("it was cut off after its time")) from None
+        finally:
+            # Not `reset`, which fails if garbage collection runs this in another context.
+            ADMIT_EFFECT.set(outer)
+
+    async def _fail(self, error: BaseException, handled: BaseException | None) -> NoReturn:
+        """Classify the action's exception, record that outcome, and raise the error for the agent's code."""
+        is_final = isinstance(error, AIPError) and error.details.pop(IS_FINAL, False)
+        is_final |= self._turn.behaviours.errors_are_final and not self._idempotent
+        outcome = Outcome.RAISED if is_final else Outcome.REPEATABLE
+        if has_failed(error) or (not is_final and _is_taken_for_failed(error, handled)):
+            outcome = Outcome.FAILED
+            speak_only_for(self._name, error)
+        elif is_final:
+            error = _cannot_wait(self._name, error) if _is_wait(error) else error
+            mark_acted(error)
+        elif not self._idempotent:
+            _log.warning(RAISED_WARNING, self._name, type(error).__name__)
+            _note_guess(self._name, error)
+        await self._end(outcome, error=_reason(error))
+        raise error
+
+    # After the action -----------------------------------------------------------------------------------------------
+
+    async def _end(self, outcome: Outcome, result: bytes = codec.NIL, **detail: str) -> EffectInDoubt | None:
+        """Record an outcome in the ledger and in the audit log. Return the error for the work if the effect stays open."""
+        turn, ending, why = self._turn, ENDINGS[outcome], detail.get("error", "")
+        if ending.state is State.OPEN:
+            return await report(turn.cell.checkpoints, self._doubt(why))
+        try:
+            if ending.may_have_acted and self._note_raised is not None:
+                await self._note_raised()
+            # The error may have come after a payment, so whoever approves the same act again is warned.
+            if ending.state is State.SUSPECT and (doubt := self._doubt(why, has_raised=True)).resolvers:
+                await report(turn.cell.checkpoints, doubt, is_audited=True)
+            stored = effect_table.ended(self._request, outcome, result, why)
+            await turn.cell.checkpoints.end_effect(turn.agent, turn.activation.incarnation, self._key, stored)
+        except asyncio.CancelledError:
+            # The outcome is known, so record it even though the caller was cancelled.
+            if asyncio.current_task() is self._caller:
+                self._finish(self._end(outcome, result, **detail))
+            raise
+        turn.cell.audit.note(
+            ending.audited_as, turn.agent, about(turn, self._name, self._key) | detail | ending.detail
+        )
+        if ending.state is State.NEW and not ending.may_have_acted:
             turn.keys.effects_begun -= 1
             # If a chat turn caused this effect, report to it that the effect was not performed. If this report is lost, the
             # chat lists the effect as done.
             with suppress(AIPError):
-                await cell.services.note_effect(turn.envelope, turn.agent, key, "")
+                await turn.cell.services.note_effect(turn.envelope, turn.agent, self._key, "")
+        return None
 
-    if grant.status == "doubt":
-        raise await in_doubt("an earlier attempt did not end")
-    if raised and not idempotent and not await count(turn, f"asked {key}", 0):
-        # The error below asks a person whether the effect happened. Record that the question was asked. If the person answers
-        # no, the retry then skips this branch and performs the effect.
-        await count(turn, f"asked {key}", 1)
-        raise await in_doubt(f"an earlier try has raised {raised}, and may have acted before that")
-    caller = asyncio.current_task()
-    about: dict[str, Any] = {"effect": name, "key": key, "run": turn.run, **person_detail(turn.envelope)}
-    if work := work_ids(turn.envelope.labels, turn.run):
-        about["work"] = list(work)
-    decided: dict[str, Any] = {"policy": ruled, "decision": message.id} if ruled else {}
-    if Grants.of(message):
-        decided |= used(message.labels, digest_of(message))
-    if approvers := _approvers(turn):
-        decided["approvers"] = list(approvers)
-    try:
-        await cell.services.note_effect(turn.envelope, turn.agent, key, name)
-        await cell.audit.record("effect.begun", turn.agent, about | decided)
-    except (AIPError, asyncio.CancelledError):
-        _finish(turn, end(None, "effect.failed", error="it was stopped before its action"))
-        raise
-    if (
-        refusal := _fenced(turn, message) or cell.guard.recheck_effect(message, cell.clock(), ruled)
-    ) is not None:
-        # A kill order or another policy arrived while the intent was being written. Record that nothing was done.
-        await end(None, "effect.refused", code=refusal.code)
+    async def _hold(self, record: Record) -> EffectInDoubt:
+        """List the earlier try of `record` as in doubt."""
+        why = "an earlier attempt did not end"
+        if record.state is State.SUSPECT:
+            why = f"an earlier try has raised {record.why}, and may have acted before that"
+        # The record of an earlier release names no request, and then belongs to the first that asks.
+        asked = record.request if record.request.arguments else self._request
+        return await report(self._turn.cell.checkpoints, self._doubt(why, asked=asked))
+
+    def _doubt(self, why: str, **fields: Any) -> Doubt:
+        return doubt_of(
+            self._turn, self._name, self._key, why, digest_of(self._message), self._review, **fields
+        )
+
+    def _finish(self, record: Coroutine[Any, Any, Any]) -> None:
+        """Record an outcome in the background. If the cell exits first, the effect remains on record as open."""
+        if self._turn.cell.tasks.ended:
+            record.close()
+        else:
+            self._turn.cell.tasks.start(record)
+
+
+def about(turn: CellTurn, name: str, key: str) -> dict[str, Any]:
+    """Return the fields that all audit entries of one effect share."""
+    detail = {"effect": name, "key": key, "run": turn.run, **person_detail(turn.envelope)}
+    return detail | ({"work": list(work)} if (work := work_ids(turn.envelope.labels, turn.run)) else {})
+
+
+def fenced(turn: CellTurn, effect: Envelope) -> AIPError | None:
+    """Return the refusal of a kill order on the turn's message, or on the name of its effect."""
+    fence, now = turn.cell.guard.fence, turn.cell.clock()
+    return fence.effect(turn.envelope, now) or fence.effect(effect, now)
+
+
+def _raise(refusal: AIPError | None) -> None:
+    if refusal is not None:
         raise refusal
 
-    is_final = turn.behaviours.errors_are_final and not idempotent
 
-    async def end_raised(why: str) -> None:
+# Requests ---------------------------------------------------------------------------------------------------------------
+
+
+def of_function(turn: CellTurn, name: str, key: str | None, arguments: bytes, idempotent: bool) -> OwnEffect:
+    """Return the request of a `ctx.effect`. `arguments` is the digest of its function's arguments."""
+    may_restart = turn.recorder is None or not turn.behaviours.effects_compare_arguments
+    request = EffectRequest(arguments, work=id_of(turn.idempotency_key) if may_restart else "")
+    return OwnEffect(turn, name, key, request, idempotent)
+
+
+def of_call(turn: CellTurn, name: str, key: str = "") -> OwnEffect:
+    """Return the request of an effect that is the whole call of `turn`."""
+    return OwnEffect(turn, name, key, request_of_call(turn, key))
+
+
+async def of_capability(
+    turn: CellTurn,
+    act: Callable[[], Awaitable[Any]],
+    spec: Capability | None,
+    keep_files: Callable[[Any], Awaitable[Any]] | None = None,
+) -> bytes:
+    """Run a whole capability as one effect (E2″)."""
+    name = turn.envelope.capability
+
+    async def action() -> Any:
+        result = await act()
         try:
-            if note_raised is not None:
-                await note_raised()
-            # The error may have come after a payment, so whoever approves the same act again is warned.
-            if is_final and (doubt := _doubt(turn, name, key, why, digest_of(message), review)).resolvers:
-                await report(
-                    cell.checkpoints, msgspec.structs.replace(doubt, has_raised=True), is_audited=True
-                )
-        except asyncio.CancelledError:
-            if asyncio.current_task() is caller:
-                _finish(turn, end_raised(why))
-            raise
-        record = _encode({_RAISED: why[:WHY_CHARS_MAX]}) if is_final else None
-        await end(record, "effect.failed", error=why, **{MAY_HAVE_ACTED: True})
+            result = result if spec is None else spec.promised(result)
+            return await keep_files(result) if keep_files and spec and spec.gives_files(result) else result
+        except Exception as broken:
+            raise EffectInDoubt(
+                f"{name} has already run, but its answer cannot be used: {_reason(broken)}"
+            ) from broken
 
-    handled = sys.exception()
-    try:
-        with in_effect():
-            result = await _act(turn, message, action, timeout_s, ruled)
-    except GeneratorExit:
-        raise
-    except asyncio.CancelledError as cancelled:
-        if vars(cancelled).pop(NOT_BEGUN, False):
-            _finish(turn, end(None, "effect.failed", error="it was stopped before its action"))
-        else:
-            _finish(turn, in_doubt(turn.stopped.message if turn.stopped else "it was cancelled"))
-        raise
-    except _Unknown as unknown:
-        doubt = await in_doubt(_reason(unknown.error))
-        # An idempotent effect may simply be retried.
-        if idempotent and not isinstance(unknown.error, EffectInDoubt):
-            raise unknown.error from unknown.error.__cause__
-        raise doubt from unknown.error
-    except BaseException as error:
-        is_final |= isinstance(error, AIPError) and error.details.pop(IS_FINAL, False)
-        if has_failed(error) or (not is_final and _is_taken_for_failed(error, handled)):
-            speak_only_for(name, error)
-            await end(None, "effect.failed", error=_reason(error))
-            raise
-        reported = _cannot_wait(name, error) if is_final and _is_wait(error) else error
-        if is_final:
-            mark_acted(reported)
-        elif not idempotent:
-            _log.warning(RAISED_WARNING, name, type(error).__name__)
-            _note_guess(name, error)
-        await end_raised(_reason(reported))
-        if reported is error:
-            raise
-        raise reported from None
-    try:
-        data = codec.encode(result, cell.limits)
-        result = codec.decode(data)
-        record = {_GIVEN: arguments, _RESULT: msgspec.Raw(data), **({_TASK: task} if task else {})}
-        await end(_encode(record) if arguments else data, "effect.done")
-    except Exception as error:
-        raise await in_doubt(f"it has run, and its result could not be recorded: {_reason(error)}") from error
-    return result
+    timeout_s = None if spec is None else spec.timeout_s
 
-
-async def _begin(
-    turn: CellTurn, name: str, key: str, mark: str, idempotent: bool
-) -> tuple[str, EffectGrant, str]:
-    """Record in the effect ledger that an effect is about to begin.
-
-    Return (this try's key, the ledger's answer, the previous try's error or ""). After a try has raised, the next try gets a
-    new key, such as `KEY~try2`. `mark` ends each key, and says which instances share it.
-    """
-    own_key, raised = key + mark, ""
-    for number in itertools.count(2):
-        grant = await _granted(turn, name, own_key, idempotent)
-        record = codec.decode(grant.result) if grant.status == "done" and grant.result else None
-        if type(record) is not dict or _RAISED not in record:
-            break
-        own_key, raised = f"{key}~try{number}{mark}", record[_RAISED]
-    return own_key, grant, raised
-
-
-async def _granted(turn: CellTurn, name: str, key: str, idempotent: bool) -> EffectGrant:
-    """Ask the ledger to begin an effect. If another replica is performing it, wait a while for its outcome."""
-    cell, until_s = turn.cell, turn.cell.clock() + min(ELSEWHERE_S_MAX, turn.remaining_s() / 2)
-    for tries in itertools.count(1):
-        try:
-            grant = await cell.checkpoints.begin_effect(
-                turn.agent, turn.activation.incarnation, key, name, idempotent
+    async def perform(key: str) -> Any:
+        async with keyed_effect(turn, name, key):
+            return await of_call(turn, name, key).run(
+                action, timeout_s, turn.review.note_raised if turn.review else None
             )
-        except Fenced as error:
-            cell.fence_out(turn.activation, error)
-            raise
-        if not grant.is_elsewhere or cell.clock() >= until_s:
-            break
-        await asyncio.sleep(_PAUSES.plain_s(tries))
-    return grant
+
+    # Take the lock before the effect is recorded as begun, or a crash while waiting for the lock would leave it in doubt.
+    async with turn.alone():
+        done = await (
+            turn.keys.rules.effect(name, action, perform) if turn.behaviours.infers_steps else perform("")
+        )
+    return turn.reply(done)
+
+
+# Errors -----------------------------------------------------------------------------------------------------------------
 
 
 def has_failed(error: BaseException) -> bool:
@@ -320,7 +478,7 @@ def has_failed(error: BaseException) -> bool:
 
 
 def _is_taken_for_failed(error: BaseException, handled: BaseException | None) -> bool:
-    """Return whether `aip/v1` treats the action as not performed, because it sent no request or is waiting."""
+    """Return whether an error that is not final counts as FAILED, because it sent no request or is waiting."""
     is_of_inner_effect = isinstance(error, AIPError) and (
         isinstance(error, EffectFailed) or error.details.get(UNKNOWN) is False
     )
@@ -354,25 +512,6 @@ def speak_only_for(name: str, error: BaseException) -> None:
         error.details.setdefault(FAILED_EFFECT, name)
 
 
-async def _report(turn: CellTurn, doubt: Doubt, arguments: bytes) -> EffectInDoubt:
-    error = await report(turn.cell.checkpoints, doubt)
-    with suppress(AIPError):
-        await _was_in_doubt(turn, doubt.key, arguments)
-    return error
-
-
-async def _was_in_doubt(turn: CellTurn, key: str, arguments: bytes) -> bool:
-    """Return whether a result that a person enters for `key` applies to a `ctx.effect` with these arguments.
-
-    Such a result has no arguments to compare, so it belongs to the first that asks. Work without steps may ask again with others.
-    """
-    if not turn.behaviours.effects_compare_arguments or len(arguments) != DIGEST_BYTES:
-        return True
-    work = (turn.idempotency_key or turn.envelope.id).encode()
-    is_restarted = await is_first(turn, f"work in doubt {key}", work) and turn.recorder is None
-    return await is_first(turn, f"arguments in doubt {key}", arguments) or is_restarted
-
-
 def _as_declared(result: Any, function: Any) -> Any:
     """Give a result that a person has entered the return type of the effect's function, and pack it as a step's result."""
     from pydantic import TypeAdapter
@@ -387,28 +526,6 @@ def _as_declared(result: Any, function: Any) -> Any:
             _reason(error),
         )
     return result
-
-
-def _other_arguments(name: str) -> StepsDiverged:
-    return StepsDiverged(
-        f"effect {name!r} was done under this key with other arguments, so its recorded result does not apply here",
-        hint="give each distinct effect its own key=, and read arguments that change, such as the time, in `ctx.step`",
-    )
-
-
-def _recorded(name: str, result: dict[bytes, Any], arguments: bytes, task: str) -> Any:
-    given = result[_GIVEN]
-    if len(arguments) > DIGEST_BYTES and len(given) > DIGEST_BYTES:
-        # A call that is repeated under its key gets its result whatever its arguments are, since they may hold the time.
-        # A call for another task or item of the same run, or for another person, is no repetition.
-        first = result.get(_TASK, task)
-        is_sibling = first != task and first.partition("/")[0] == task.partition("/")[0]
-        is_other = (is_sibling or _SENT in (arguments[-1:], given[-1:])) and arguments[:-1] != given[:-1]
-    else:
-        is_other = len(arguments) == len(given) and arguments != given
-    if is_other:
-        raise _other_arguments(name)
-    return result[_RESULT]
 
 
 class _Unknown(Exception):
@@ -437,170 +554,3 @@ def _judged() -> Iterator[None]:
 
 def _reason(error: BaseException) -> str:
     return agent_error(error, "").message
-
-
-def _finish(turn: CellTurn, record: Coroutine[Any, Any, Any]) -> None:
-    """Record an effect's outcome in the background. If the cell exits first, the effect remains on record as unfinished."""
-    if turn.cell.tasks.ended:
-        record.close()
-    else:
-        turn.cell.tasks.start(record)
-
-
-def _approvers(turn: CellTurn) -> tuple[str, ...]:
-    approval = capability_of(turn)[1].approval
-    return approval.approvers if approval else ()
-
-
-async def describe_doubt(turn: CellTurn, connector: str, request: Any, error: EffectInDoubt) -> None:
-    """Add its capability and approvers to a connector's effect in doubt. The effect gateway, which lists it, knows neither."""
-    if "doubt" in error.details:
-        with suppress(AIPError):
-            mark = digest(turn.run, turn.agent, connector, "", codec.encode(request))
-            doubt = _doubt(turn, connector, error.details["key"], error.message, mark)
-            if doubt.resolvers:
-                of_connector = msgspec.structs.replace(doubt, is_of_connector=True, approvers=(), says="")
-                await report(turn.cell.checkpoints, of_connector, is_audited=True)
-
-
-def _doubt(
-    turn: CellTurn, name: str, key: str, why: str, mark: str, review: EffectReview | None = None
-) -> Doubt:
-    """Describe an effect in doubt for a person. This includes a tool's arguments, but never a conversation's prompt.
-
-    `mark` is the digest under which a policy may have had the effect approved.
-    """
-    envelope, (spec, terms), says, gives = turn.envelope, capability_of(turn), "", None
-    of_call = {*_approvers(turn), *(turn.review.approved_by() if turn.review else ())}
-    resolvers = {*of_call, *Grants.of(envelope).approvers(mark), *(review.approved_by() if review else ())}
-    capability = envelope.capability
-    shown = turn.review if of_call and envelope.kind != Kind.STREAM else None
-    if review and not shown:
-        capability, shown = name, review
-    if shown:
-        with suppress(
-            Exception
-        ):  # A validator of the agent may raise anything, and the effect must still be listed.
-            says = json.dumps(shown.shown_arguments(), ensure_ascii=False)
-    elif terms.effect or terms.approval or name.endswith(f".{envelope.capability}"):
-        says = json.dumps(codec.as_json(codec.decode(envelope.payload)), ensure_ascii=False)
-    if spec is not None and terms.effect and name == spec.name:
-        gives = spec.output_schema()
-    return Doubt(
-        doubt_id(turn.cell.new_id()),
-        turn.agent,
-        key,
-        name,
-        turn.cell.clock(),
-        why[:WHY_CHARS_MAX],
-        turn.run,
-        envelope.tenant or project_of(turn.agent),
-        person_of(envelope.credential),
-        says=says[:SAYS_CHARS_MAX],
-        approvers=_approvers(turn),
-        gives=gives if len(json.dumps(gives)) <= SCHEMA_BYTES_MAX else None,
-        capability=capability,
-        resolvers=tuple(sorted(resolvers)),
-    )
-
-
-def _as_message(turn: CellTurn, name: str, key: str | None) -> Envelope:
-    """Describe an effect that the agent is about to perform as a message, so that the guard can check it."""
-    return msgspec.structs.replace(
-        turn.as_call(OWN, name),
-        id=turn.cell.new_id(),
-        kind=Kind.CALL,
-        idempotency_key=key or "",
-        causation=turn.envelope.id,
-        incarnation=turn.activation.incarnation,
-    )
-
-
-def _fenced(turn: CellTurn, effect: Envelope) -> AIPError | None:
-    """Return the refusal of a kill order on the turn's message, or on the name of its effect."""
-    fence, now = turn.cell.guard.fence, turn.cell.clock()
-    return fence.effect(turn.envelope, now) or fence.effect(effect, now)
-
-
-async def _act(
-    turn: CellTurn, effect: Envelope, action: Callable[[], Any], timeout_s: float | None, allowed_by: str
-) -> Any:
-    def admit() -> None:
-        if (refusal := turn.cell.guard.recheck_effect(effect, turn.cell.clock(), allowed_by)) is not None:
-            raise refusal
-
-    def check() -> None:
-        # Check again after waiting for a thread, so that a kill order issued in the meantime still applies (K1).
-        if (refusal := _fenced(turn, effect)) is not None:
-            raise refusal
-
-    def blocking() -> Any:
-        with _judged():
-            return action()
-
-    outer = ADMIT_EFFECT.get()
-    ADMIT_EFFECT.set(admit)
-    try:
-        async with asyncio.timeout(min(turn.remaining_s(), 1e9) if timeout_s is None else timeout_s) as time:
-            with turn.moving(time) if timeout_s is None else nullcontext():
-                if inspect.iscoroutinefunction(action):
-                    result = action()
-                else:
-                    result = await turn.cell.threads.run(CURRENT.get(), blocking, check)
-                with _judged():
-                    return await result if inspect.isawaitable(result) else result
-    # The action may have turned its cancellation into another error.
-    except (Exception, asyncio.CancelledError) as error:
-        if not time.expired():
-            raise
-        if vars(error.__cause__ or error).pop(NOT_BEGUN, False):
-            late = DeadlineExceeded("the effect's time has run out while it waited for a thread")
-            late.details[UNKNOWN] = False
-            raise late from None
-        raise _Unknown(EffectInDoubt("it was cut off after its time")) from None
-    finally:
-        # Not `reset`, which fails if garbage collection runs this in another context.
-        ADMIT_EFFECT.set(outer)
-
-
-async def of_capability(
-    turn: CellTurn,
-    act: Callable[[], Awaitable[Any]],
-    spec: Capability | None,
-    keep_files: Callable[[Any], Awaitable[Any]] | None = None,
-) -> bytes:
-    """Run a whole capability as one effect (E2″)."""
-    name = turn.envelope.capability
-
-    async def action() -> Any:
-        result = await act()
-        try:
-            result = result if spec is None else spec.promised(result)
-            return await keep_files(result) if keep_files and spec and spec.gives_files(result) else result
-        except Exception as broken:
-            raise EffectInDoubt(
-                f"{name} has already run, but its answer cannot be used: {_reason(broken)}"
-            ) from broken
-
-    timeout_s = None if spec is None else spec.timeout_s
-    note_raised = turn.review.note_raised if turn.review else None
-
-    # A key that a person has chosen may come with a call and with a message, which must then ask for the same.
-    given = b""
-    if (
-        turn.behaviours.effects_compare_arguments
-        and turn.envelope.idempotency_key
-        and KEYLESS not in turn.idempotency_key
-    ):
-        given = digest_of_value(codec.decode(turn.sent)) + (_SENT if turn.has_given_key else _CALLED)
-
-    async def perform(key: str) -> Any:
-        async with keyed_effect(turn, name, key):
-            return await _perform(turn, name, action, key, False, timeout_s, given, note_raised)
-
-    # Take the lock before the effect is recorded as begun, or a crash while waiting for the lock would leave it in doubt.
-    async with turn.alone():
-        done = await (
-            turn.keys.rules.effect(name, action, perform) if turn.behaviours.infers_steps else perform("")
-        )
-    return turn.reply(done)

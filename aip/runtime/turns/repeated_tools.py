@@ -22,24 +22,31 @@ from __future__ import annotations
 import asyncio
 import json
 import re
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from fnmatch import fnmatchcase
 from typing import Any
 
-from ...base.ids import capability_name, project_of
-from ...errors import MAY_HAVE_ACTED, AIPError, EffectInDoubt, Fenced
+from ...base.ids import capability_name
+from ...errors import MAY_HAVE_ACTED, AIPError, EffectInDoubt
 from .. import codec
+from ..agent_error import agent_error
 from ..durable.step_request import Repeat, StepRequest
-from ..guard.credential import person_of
-from ..state.doubt import SAYS_CHARS_MAX, Doubt, doubt_id, report
+from ..envelope import OWN
+from ..state import effect_table
+from ..state.effect_table import ENDINGS, Outcome
 from ..transcripts.transcript import StepsDiverged
+from .declared_kind import note_kind
+from .effect_doubts import consult, new_doubt
+from .effect_ledger import find
+from .own_effect import about, fenced, has_failed
 from .turn import CellTurn, person_detail
 
 KEY = "repeat_framework_tools"
 REPEATED = "tool.repeated"
 # The key in `EffectInDoubt.details` for the tools that may not rerun until a person decides.
 HELD_TOOLS = "tools"
-BEGUN = "aip.tools"  # The name of a dummy effect, recorded when non-durable work starts running tools.
+BEGUN = "aip.tools"  # The beginning of the key that is claimed when non-durable work starts running tools.
 # The tool result for the model if a person confirms that a call happened, but supplies no result.
 HAPPENED = "done"
 
@@ -56,23 +63,57 @@ async def result_on_record(turn: CellTurn, asked: StepRequest, repeat: Repeat) -
         return None
     if repeat.has_happened:
         raise _would_repeat(held, counted)
-    ledger, incarnation, name = cell.checkpoints, turn.activation.incarnation, ", ".join(held)
+    why = "a rule keeps a sum of it" if counted else f"the plan's `{KEY}` does not have it"
+    name, approval = ", ".join(held), asked.terms and asked.terms.approval
+    doubt = new_doubt(
+        turn,
+        name,
+        repeat.key,
+        f"this tool has begun without giving its result, and {why}",
+        says=_as_text(codec.decode(asked.payload)) if asked.kind == "call" else "",
+        approvers=approval.approvers if approval else (),
+        capability=capability_name(name),
+    )
     try:
-        grant = await ledger.begin_effect(turn.agent, incarnation, repeat.key, name, False)
-    except Fenced as error:
-        cell.fence_out(turn.activation, error)
+        record = await consult(turn, doubt, repeat.was_asked_about)
+    except EffectInDoubt as error:
+        error.details[HELD_TOOLS] = held
         raise
-    if grant.status == "done":
-        if asked.kind != "call":
-            raise _would_repeat(held, counted)
-        return _as_text(codec.decode(grant.result or b"\xc0"))
-    if grant.status == "doubt" or not repeat.was_asked_about:
-        doubt = await report(ledger, _doubt(turn, asked, repeat.key, name, bool(counted)))
-        doubt.details[HELD_TOOLS] = held
-        raise doubt
-    # A person has confirmed that the call did not happen.
-    await ledger.end_effect(turn.agent, incarnation, repeat.key, None)
-    return None
+    if record is not None and asked.kind != "call":
+        raise _would_repeat(held, counted)
+    return None if record is None else _as_text(codec.decode(record.result))
+
+
+async def audited(turn: CellTurn, tool: str, key: str, run: Callable[[], Awaitable[Any]]) -> Any:
+    """Run a framework's tool between the audit entries of an effect, unless the plan says that it may be repeated.
+
+    The ledger has no record from which a lost entry could be restored, so both are on disk before the work goes on.
+    """
+    if not unlisted([tool], turn.repeated_tools):
+        return await run()
+    audit, detail = turn.cell.audit, about(turn, tool, f"{tool}:{key}") | {"is_tool": True}
+
+    async def end(outcome: Outcome, **more: str) -> None:
+        with suppress(AIPError):  # The tool has run. The audit log writes the entry later.
+            await audit.record(
+                ENDINGS[outcome].audited_as, turn.agent, detail | more | ENDINGS[outcome].detail
+            )
+
+    await note_kind(turn)
+    await audit.record("effect.begun", turn.agent, detail)
+    if (refusal := fenced(turn, turn.as_call(OWN, tool))) is not None:
+        await end(Outcome.REFUSED, code=refusal.code)
+        raise refusal
+    try:
+        result = await run()
+    except Exception as error:
+        if not isinstance(error, EffectInDoubt):  # The entry of a doubt is written when it is listed.
+            await end(
+                Outcome.FAILED if has_failed(error) else Outcome.RAISED, error=agent_error(error, "").message
+            )
+        raise
+    await end(Outcome.RETURNED)
+    return result
 
 
 async def hold(turn: CellTurn, asked: StepRequest, repeat: Repeat) -> None:
@@ -110,17 +151,16 @@ async def check_first_attempt(turn: CellTurn, tool: str) -> None:
 
 async def _note_tools(turn: CellTurn) -> bool | AIPError:
     """Record in the effect ledger that this work is starting its tools. Return whether an earlier attempt already did."""
-    ledger, where = turn.cell.checkpoints, (turn.agent, turn.activation.incarnation)
-    key = f"{BEGUN}:{turn.idempotency_key}"
+    own = turn.cell.new_id()
     try:
-        if (await ledger.begin_effect(*where, key, BEGUN, True)).status == "done":
-            return True
-        await ledger.end_effect(*where, key, codec.encode(None))
+        return (
+            effect_table.claimant(
+                await find(turn, f"{BEGUN}:{turn.idempotency_key}", effect_table.claim(own), syncs=True)
+            )
+            != own
+        )
     except AIPError as error:
-        if isinstance(error, Fenced):
-            turn.cell.fence_out(turn.activation, error)
         return error
-    return False
 
 
 def unlisted(tools: Sequence[str], patterns: Sequence[str] | None) -> list[str]:
@@ -156,23 +196,4 @@ def _would_repeat(tools: Sequence[str], counted: Sequence[str]) -> StepsDiverged
     return StepsDiverged(
         f"the code has carried out {', '.join(tools)} by itself in an earlier attempt, and would do that again",
         hint=f"carry out each call in a `ctx.effect` or `ctx.step` with the tool's name; {advice}",
-    )
-
-
-def _doubt(turn: CellTurn, asked: StepRequest, key: str, name: str, is_counted: bool) -> Doubt:
-    why = "a rule keeps a sum of it" if is_counted else f"the plan's `{KEY}` does not have it"
-    envelope, approval = turn.envelope, asked.terms.approval if asked.terms else None
-    return Doubt(
-        doubt_id(turn.cell.new_id()),
-        turn.agent,
-        key,
-        name,
-        turn.cell.clock(),
-        f"this tool has begun without giving its result, and {why}",
-        turn.run,
-        envelope.tenant or project_of(turn.agent),
-        person_of(envelope.credential),
-        says=_as_text(codec.decode(asked.payload))[:SAYS_CHARS_MAX] if asked.kind == "call" else "",
-        approvers=approval.approvers if approval else (),
-        capability=capability_name(name),
     )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
@@ -15,7 +15,6 @@ from ...errors import (
     AgentFailed,
     AIPError,
     ApprovalNeeded,
-    BulkheadFull,
     EffectInDoubt,
     InvalidPayload,
     Refused,
@@ -26,20 +25,21 @@ from .. import codec
 from ..agent_error import sendable
 from ..envelope import Envelope, Kind
 from ..guard import approval
-from ..guard.checks import JUDGEMENTS_MAX, Recall
+from ..guard.checks import Recall, admit_and_count
 from ..guard.correction import Correction, check_schema, corrections
 from ..guard.question import SCHEMA_BYTES_MAX, decode_answers
 from ..guard.sessions import plan_rules
-from ..guard.totals import approved_total
+from ..guard.totals import covers_totals
 from ..terms import Approval, Function, Terms
 from ..unknown_outcome import was_never_sent
-from ..waits import WAITS, ApprovalWait, approval_needed
+from ..waits import WAITS, ApprovalWait, RuleTotal, approval_needed
 from .effect_attempts import Tries
-from .rules import acts_once, judge_call, recall_call
+from .rules import acts_once, callee_of, judge_call, recall_call
 from .turn import CellTurn, NoteRaised, PartTurn
 
 if TYPE_CHECKING:
     from ...agent import Capability
+    from ..state.effect_table import Record
 
 GROWN = " (Asked again, since the total is higher than its approver saw)"
 
@@ -47,6 +47,9 @@ GROWN = " (Asked again, since the total is higher than its approver saw)"
 class Review:
     """Checks one call against rules and approvals, then runs it. `function` is set if it runs another framework's tool."""
 
+    answer: Record | None = (
+        None  # The record that answers the call, which then needs no approval and counts in no sum.
+    )
     _effect_key = ""  # The idempotency key of the effect under review, if it is not a whole call.
 
     def __init__(
@@ -68,13 +71,9 @@ class Review:
 
     async def run(self, handle: Callable[[], Awaitable[bytes]]) -> bytes:
         """Handle the call if it may start. The turn's envelope then has the arguments that were approved."""
-        turn, judge = self._turn, self._turn.cell.guard.judge
+        turn = self._turn
         await turn.load_rules()
-        may_be_approved = bool(self._grants or self._terms.approval)
-        may_be_counted = judge is not None and judge.remembers(self._sent)
-        if (self._terms.effect and (may_be_approved or may_be_counted)) or (
-            self._is_tool and may_be_approved
-        ):
+        if self._counts_tries():
             self._tries = Tries(turn, self._sent, "", self._by_policy)
             await self._tries.read()
         try:
@@ -88,7 +87,7 @@ class Review:
         except Exception as error:
             if self._is_tool and self._used and _is_tools_own(error):
                 await self.note_raised()
-            is_effect = self._terms.effect or self._terms.acts_once
+            is_effect = self._terms.effect or self._terms.recorded_as
             await self._failed(error, not is_effect or self._terms.durable or turn.keys.effects_begun > 0)
             raise
         finally:
@@ -97,6 +96,13 @@ class Review:
         if self._recall is not None:
             await self._recall.succeeded(None if self._sent.kind == Kind.STREAM else answer)
         return answer
+
+    def _counts_tries(self) -> bool:
+        """Return whether a try that raises would use up an approval or an amount of this call."""
+        judge, may_be_approved = self._turn.cell.guard.judge, bool(self._grants or self._terms.approval)
+        if self._terms.effect:
+            return may_be_approved or (judge is not None and judge.remembers(self._sent))
+        return self._is_tool and may_be_approved
 
     async def run_effect(
         self, effect: Envelope, key: str, perform: Callable[[NoteRaised | None], Awaitable[Any]]
@@ -148,6 +154,11 @@ class Review:
         if self._tries is not None and self._is_guarded:
             await self._tries.add()
 
+    async def note_done_before(self) -> None:
+        """Take back this attempt's amounts, since the effect was counted when it was performed, maybe by another replica."""
+        if self._recall is not None:
+            await self._recall.failed(waits=False, has_acted=False)
+
     def approved_by(self) -> set[str]:
         """Return the persons and roles whose approvals this call has used."""
         return {name for digest in self._used for name in self._grants.approvers(digest)}
@@ -180,7 +191,8 @@ class Review:
         If a concurrent call changes those totals in between, check again.
         """
         used = self._used
-        for _ in range(JUDGEMENTS_MAX):
+
+        async def check() -> Recall | None:
             self._turn.envelope, self._used, self._refusal = self._sent, [*used], ""
             try:
                 await self._admit()
@@ -188,12 +200,9 @@ class Review:
                 if self._recall is not None:
                     await self._recall.refused(asks=isinstance(refusal, ApprovalNeeded))
                 raise
-            if self._recall is None or await self._recall.reserve():
-                return
-        raise BulkheadFull(
-            f"other calls kept changing the running totals that the rules check for {self._sent.capability}",
-            hint="try again",
-        )
+            return self._recall
+
+        await admit_and_count(check, self._sent.capability)
 
     async def _keep_files(self) -> None:
         """Make sure that the broker stores the files of a call that waits for approval, since approvers get them as links."""
@@ -296,10 +305,12 @@ class Review:
 
     async def _check(self, recalls: bool) -> None:
         if self._turn.has_rules():
-            call = self._turn, self._spec, self._terms, self._function
+            callee = callee_of(self._turn, self._spec, self._terms, self._function)._replace(
+                is_replay=self.answer is not None
+            )
             if recalls:
-                self._recall = await recall_call(*call, self._repeat)
-            judge_call(*call, self._demand, self._recall)
+                self._recall = await recall_call(self._turn, callee._replace(repeat=self._repeat))
+            judge_call(self._turn, callee._replace(demand=self._demand, recall=self._recall))
         if self._terms.approval is not None:
             self._demand(self._terms.approval)
         for digest, repeat in self._tries.policy_repeats().items() if self._tries else ():
@@ -316,16 +327,17 @@ class Review:
         return self._tries.repeat if self._tries else ""
 
     def _demand(self, needed: Approval, rule: str = "", repeat: str = "") -> None:
-        repeat = repeat or self._repeat
+        """Use an approval that the message carries, or else raise `ApprovalNeeded` unless a record answers the call."""
+        with suppress(ApprovalNeeded) if self.answer else nullcontext():
+            self._use_approval(needed, rule, repeat or self._repeat)
+
+    def _use_approval(self, needed: Approval, rule: str, repeat: str) -> None:
         envelope, services, last = self._turn.envelope, self._turn.cell.services, self._correction
         excluded = services.acting_for(envelope) if needed.exclude_requester else ""
         mark = last.mark(needed.approvers, excluded, bool(self._refusal)) if last else ""
         note = f" (The correction was refused: {self._refusal})" if self._refusal else ""
         note = note or (f" (Corrected by {last.by})" if last else "")
         arguments = self._validated(codec.decode(envelope.payload))
-        totals = self._recall.totals() if self._recall else ()
-        if totals and (self._turn.behaviours.sums_bind_approvals or plan_rules(envelope)):
-            totals = tuple(total._replace(is_binding=True) for total in totals)
         show = None if self._spec else lambda: bytes_as_links(arguments)[0]
 
         def complete(asked: ApprovalWait) -> ApprovalWait:
@@ -336,7 +348,7 @@ class Review:
                 asked,
                 rule=rule,
                 key=self._effect_key,
-                totals=totals,
+                totals=self._totals(),
                 ruled_call=self._call if rule else "",
                 is_unlabelled=not labels,
                 description=sendable((self._spec or self._terms).doc[: approval.DESCRIPTION_CHARS_MAX]),
@@ -363,15 +375,19 @@ class Review:
                 return
             mark, corrected, grown = approval.asked_again(used), [], GROWN
 
+    def _totals(self) -> tuple[RuleTotal, ...]:
+        totals = self._recall.totals() if self._recall else ()
+        if totals and (self._turn.behaviours.sums_bind_approvals or plan_rules(self._turn.envelope)):
+            return tuple(total._replace(is_binding=True) for total in totals)
+        return totals
+
     def _covers_total(self, rule: str, *digests: str) -> bool:
         """Return whether the running total that `rule` limits is still at most the value that the approver accepted."""
-        if self._recall is not None:
-            for now in (total for total in self._recall.totals() if total.rule == rule):
-                if (approved := approved_total(self._grants, digests, now)) is not None:
-                    if now.total > approved:
-                        return False
-                    self._recall.approve_up_to(now.key, approved)
-        return True
+        if (recall := self._recall) is None:
+            return True
+        return covers_totals(
+            self._grants, digests, recall, [total for total in recall.totals() if total.rule == rule]
+        )
 
     def _refuse_changing_values(self) -> None:
         """Raise `InvalidPayload` if an omitted argument has a default that differs each time, such as `uuid4()`.

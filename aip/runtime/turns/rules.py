@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -16,7 +15,7 @@ from ..envelope import Envelope
 from ..guard.approval import Grants
 from ..guard.checks import Callee, Recall
 from ..guard.sessions import plan_rules, sessions_of
-from ..terms import PLAIN, Approval, Function, Terms
+from ..terms import PLAIN, Function, Terms
 
 if TYPE_CHECKING:
     from ...agent import Capability
@@ -48,31 +47,19 @@ def under_own_rules(turn: CellTurn) -> Envelope:
     return msgspec.structs.replace(envelope, labels=tuple(labels))
 
 
-def judge_call(
-    turn: CellTurn,
-    spec: Capability | None,
-    terms: Terms,
-    function: Function | None = None,
-    demand: Callable[[Approval, str], None] | None = None,
-    recall: Recall | None = None,
-) -> None:
+def judge_call(turn: CellTurn, callee: Callee) -> None:
     """Raise an error if a rule refuses the message that this turn handles."""
     if turn.labels.get("sender", "").startswith(_UNTRUSTED_SENDERS):
         label_untrusted(turn)
-    callee = _callee(turn, spec, terms, function)._replace(demand=demand, recall=recall)
     if _judged(turn, turn.envelope, callee):
         _label(turn)
 
 
-async def recall_call(
-    turn: CellTurn, spec: Capability | None, terms: Terms, function: Function | None, repeat: str = ""
-) -> Recall | None:
+async def recall_call(turn: CellTurn, callee: Callee) -> Recall | None:
     """Fetch the history that stateful rules need for the turn's message. Return None if no such rule applies."""
     if (judge := turn.cell.guard.judge) is None or not judge.remembers(turn.envelope):
         return None
-    session = sessions_of(turn.as_call(turn.agent, "")).own[0]
-    callee = _callee(turn, spec, terms, function)._replace(repeat=repeat)
-    return await judge.recall(turn.envelope, callee, session)
+    return await judge.recall(turn.envelope, callee, sessions_of(turn.as_call(turn.agent, "")).own[0])
 
 
 def acts_once(turn: CellTurn, terms: Terms) -> bool:
@@ -80,10 +67,11 @@ def acts_once(turn: CellTurn, terms: Terms) -> bool:
 
     A rule's running total counts such a call once. For any other call, it counts each retry too.
     """
-    return terms.effect or terms.acts_once or (terms.durable and turn.cell.steps is not None)
+    return terms.effect or bool(terms.recorded_as) or (terms.durable and turn.cell.steps is not None)
 
 
-def _callee(turn: CellTurn, spec: Capability | None, terms: Terms, function: Function | None) -> Callee:
+def callee_of(turn: CellTurn, spec: Capability | None, terms: Terms, function: Function | None) -> Callee:
+    """Describe the turn's call to the rules."""
     arguments = partial(_arguments, turn.envelope, spec)
     only_admits = bool(function and function.only_admits)
     # With `is_continued`, a rule's running total does not count a retry again. This is also safe for a framework's tool in
@@ -107,16 +95,16 @@ def judge_tell(turn: CellTurn, tell: Envelope) -> None:
     _judged(turn, tell, Callee(partial(_arguments, tell, None), is_preview=True))
 
 
-def judge_effect(turn: CellTurn, effect: Envelope) -> AIPError | None:
+def judge_effect(turn: CellTurn, effect: Envelope, is_replay: bool) -> AIPError | None:
     """Check the rules for an effect that the agent performs itself. Return the refusal, or None.
 
     The rules see the arguments of the call that the turn handles. `effect_review.py` serves those that read the effect's own.
     """
-    is_whole_call = effect.capability == turn.envelope.capability and _handled(turn)[1].effect
+    is_whole_call = effect.capability == turn.envelope.capability and capability_of(turn)[1].effect
     if is_whole_call or effect.capability in turn.keys.functions:
         return None  # The effect was already checked as a call.
     try:
-        judge_as_effect(turn, effect, effect_callee(turn, effect))
+        judge_as_effect(turn, effect, effect_callee(turn, effect)._replace(is_replay=is_replay))
     except AIPError as refusal:
         return refusal
     return None
@@ -124,7 +112,7 @@ def judge_effect(turn: CellTurn, effect: Envelope) -> AIPError | None:
 
 def effect_callee(turn: CellTurn, effect: Envelope) -> Callee:
     """Describe an effect to the rules. Its `arguments` are those of the call that the turn handles."""
-    spec, terms = _handled(turn)
+    spec, terms = capability_of(turn)
     is_of_tool = effect.capability in turn.keys.functions
     is_part_of_call = effect.capability == turn.envelope.capability and not is_of_tool
     arguments = partial(_arguments, turn.envelope, spec)
@@ -146,7 +134,8 @@ def judge_as_effect(turn: CellTurn, effect: Envelope, callee: Callee) -> None:
         _label(turn)
 
 
-def _handled(turn: CellTurn) -> tuple[Capability | None, Terms]:
+def capability_of(turn: CellTurn) -> tuple[Capability | None, Terms]:
+    """Return the declaration of the capability that the turn handles, if it has one, and its terms."""
     capability, instance = turn.envelope.capability, turn.activation.instance
     if instance is None or capability == "aip.lifecycle":
         return None, PLAIN

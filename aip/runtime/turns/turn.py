@@ -16,7 +16,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mappi
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeGuard, cast
+from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeGuard, TypeVar, cast
 
 import msgspec
 
@@ -65,6 +65,7 @@ if TYPE_CHECKING:
     from ..executor import Tasks, Threads
     from ..guard.checks import Guard
     from ..ports import Checkpoints, Clock, Locator
+    from ..state.effect_table import Record
     from ..terms import Approval, Function, Terms
     from ..tick import Ticker
     from ..transcripts.transcript import Steps
@@ -84,6 +85,9 @@ _log = logging.getLogger("aip.agent")  # This is the logger of `ctx.log`.
 NoteRaised = Callable[[], Awaitable[None]]
 
 
+T = TypeVar("T")
+
+
 class Fallback(Protocol):
     """Retries a failed call on fallback agents. It re-raises the error if no fallback applies."""
 
@@ -101,6 +105,9 @@ class Extension(Protocol):
 class EffectReview(Protocol):
     """The part of `Review` (`review.py`) that an effect uses. A `Review` checks the rules and approvals of a call."""
 
+    answer: Record | None  # The record that answers the reviewed call or effect, which then is no new act.
+
+    async def note_done_before(self) -> None: ...
     async def run_effect(
         self, effect: Envelope, key: str, perform: Callable[[NoteRaised | None], Awaitable[Any]]
     ) -> Any: ...
@@ -168,6 +175,7 @@ class CellTurn:
         "envelope",
         "has_failed",
         "has_given_key",
+        "has_noted_kind",
         "may_record_call",
         "on_thread",
         "parts",
@@ -198,6 +206,9 @@ class CellTurn:
         self.client_call: asyncio.Future[Any] | Literal[False] | None = None
         self.may_record_call = not envelope.chain  # False once `before_call` has nothing left to do.
         self.has_given_key = False  # True if a durable message runs under the key that its sender chose.
+        self.has_noted_kind = (
+            False  # True once the ledger knows how this work is declared (`declared_kind.py`).
+        )
         self.has_failed = False  # True once a capability that is not durable has ended in an error or a wait.
         self.restored: Any = None
         self.started = self.waited_until = cell.clock()
@@ -421,6 +432,14 @@ class CellTurn:
 
         agent = self.activation.instance
         return hasattr(agent, "_is_sandboxed") or is_authors_capability(agent, self.envelope.capability)
+
+    async def unless_fenced(self, request: Awaitable[T]) -> T:
+        """Await a request in the name of this incarnation. If a newer one exists, stop the agent here, and raise `Fenced`."""
+        try:
+            return await request
+        except Fenced as error:
+            self.cell.fence_out(self.activation, error)
+            raise
 
     def check_running(self) -> None:
         if self.stopped is not None:

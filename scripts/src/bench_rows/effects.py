@@ -26,7 +26,7 @@ from aip.governance.kill import Fence, KillCheck
 from aip.runtime.envelope import Envelope
 from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.log import GroupCommit, Journal
-from aip.runtime.ports import EffectGrant
+from aip.runtime.ports import EffectGrant, EffectRequest
 from aip.runtime.state.checkpoint import CheckpointTable
 from aip.runtime.state.checkpoint_records import Record, encode_record
 from aip.runtime.state.memory_checkpoints import MemoryCheckpoints
@@ -101,11 +101,14 @@ class Durable:
         self._commits = [GroupCommit(journal, executor) for journal in self._journals]
 
     async def begin_effect(
-        self, agent: str, incarnation: int, key: str, idempotent: bool, cell: str
+        self, agent: str, incarnation: int, key: str, idempotent: bool, cell: str, request: EffectRequest
     ) -> EffectGrant:
-        grant, record = self._table.decide_begin(agent, incarnation, key, idempotent, cell)
+        grant, record = self._table.decide_begin(agent, incarnation, key, idempotent, cell, request)
         await self._keep(record)
         return grant
+
+    async def find_effect(self, agent: str, incarnation: int, key: str) -> EffectGrant:
+        return self._table.decide_find(agent, incarnation, key)[0]
 
     async def end_effect(self, agent: str, incarnation: int, key: str, result: bytes | None) -> None:
         await self._keep(self._table.decide_end(agent, key, result))

@@ -36,7 +36,7 @@ from aip.runtime.guard import approval
 from aip.runtime.guard.question import encode_answers
 from aip.runtime.journal.replicated import commit_of, open_journal
 from aip.runtime.journal.simulated_disk import SimulatedDisk
-from aip.runtime.ports import EffectGrant
+from aip.runtime.ports import EffectGrant, EffectRequest
 from aip.runtime.transcripts import step_log
 from aip.runtime.transcripts.transcript import State, Work
 from aip.runtime.waits import approval_in
@@ -171,9 +171,11 @@ class StepShard(CheckpointShard):
         self._keep_steps(self._steps.decide_append(id, attempt, number, entry, state, None, 0.0))
         return True
 
-    async def begin_effect(self, agent: str, incarnation: int, key: str, idempotent: bool) -> EffectGrant:
+    async def begin_effect(
+        self, agent: str, incarnation: int, key: str, idempotent: bool, request: EffectRequest
+    ) -> EffectGrant:
         await self._step_commit.durable()
-        return await super().begin_effect(agent, incarnation, key, idempotent)
+        return await super().begin_effect(agent, incarnation, key, idempotent, request)
 
 
 class ShardSteps(ShardCheckpoints):

@@ -35,7 +35,18 @@ from aip.runtime.hosting.drain import CellDrain, Step, Work
 from aip.runtime.journal.log import Journal
 from aip.runtime.journal.replicated import MajorityCommit, commit_of, open_journal
 from aip.runtime.journal.simulated_disk import SimulatedDisk
-from aip.runtime.ports import Act, Activated, Attempted, CellLost, Clock, EffectGrant, Logged, NotSent
+from aip.runtime.ports import (
+    ANY_REQUEST,
+    Act,
+    Activated,
+    Attempted,
+    CellLost,
+    Clock,
+    EffectGrant,
+    EffectRequest,
+    Logged,
+    NotSent,
+)
 from aip.runtime.state.checkpoint import CheckpointTable
 from aip.runtime.state.checkpoint_records import (
     ActivationRecord,
@@ -346,11 +357,22 @@ class CheckpointShard(Process):
         self.keep(self.table.decide_release(agent, incarnation))
         self._checker.released(agent, incarnation)
 
-    async def begin_effect(self, agent: str, incarnation: int, key: str, idempotent: bool) -> EffectGrant:
-        grant, record = self.table.decide_begin(agent, incarnation, key, idempotent)
+    async def begin_effect(
+        self, agent: str, incarnation: int, key: str, idempotent: bool, request: EffectRequest
+    ) -> EffectGrant:
+        grant, record = self.table.decide_begin(agent, incarnation, key, idempotent, "", request)
         self._checker.accepted("effect", agent, incarnation)
         self.keep(record)
         if record is not None:
+            await self._commit.durable()
+        return grant
+
+    async def find_effect(
+        self, agent: str, incarnation: int, key: str, default: bytes, syncs: bool
+    ) -> EffectGrant:
+        grant, record = self.table.decide_find(agent, incarnation, key, default)
+        self.keep(record)
+        if syncs and grant.status == "done":
             await self._commit.durable()
         return grant
 
@@ -452,11 +474,25 @@ class ShardCheckpoints:
         await self._requests.submit(lambda shard: shard.release(agent, incarnation))
 
     async def begin_effect(
-        self, agent: str, incarnation: int, key: str, name: str, idempotent: bool
+        self,
+        agent: str,
+        incarnation: int,
+        key: str,
+        name: str,
+        idempotent: bool,
+        request: EffectRequest = ANY_REQUEST,
     ) -> EffectGrant:
         return await self._ask(
-            lambda shard: shard.begin_effect(agent, incarnation, key, idempotent), again=False
+            lambda shard: shard.begin_effect(agent, incarnation, key, idempotent, request), again=False
         )
+
+    async def find_effect(
+        self, agent: str, incarnation: int, key: str, default: bytes = b"", syncs: bool = True
+    ) -> EffectGrant:
+        grant: EffectGrant = await self._requests.submit(
+            lambda shard: shard.find_effect(agent, incarnation, key, default, syncs)
+        )
+        return grant
 
     async def end_effect(self, agent: str, incarnation: int, key: str, result: bytes | None) -> None:
         await self._ask(lambda shard: shard.end_effect(agent, key, result))

@@ -160,11 +160,11 @@ class World:
         return self.ruling
 
     async def begin_effect(
-        self, agent: str, incarnation: int, key: str, idempotent: bool, cell: str
+        self, agent: str, incarnation: int, key: str, idempotent: bool, cell: str, request
     ) -> EffectGrant:
         self.reached("intent")
         await asyncio.sleep(0)
-        return await self.checkpoints.begin_effect(agent, incarnation, key, "", idempotent)
+        return await self.checkpoints.begin_effect(agent, incarnation, key, "", idempotent, request)
 
     async def end_effect(self, agent: str, incarnation: int, key: str, result: bytes | None) -> None:
         self.reached("record")
@@ -191,7 +191,8 @@ class MemoryFence:
         return self.word
 
     def against(self, envelope: Envelope, now: float) -> AIPError | None:
-        self._at("fence")
+        if envelope.recipient != "own":  # The check of the connector's name belongs to the same step.
+            self._at("fence")
         covered = {envelope.sender, envelope.recipient, f"run/{envelope.run}", *envelope.chain}
         found = next((target for target in self.standing if target in covered), None)
         return None if found is None else Killed(f"{found} was killed", target=found)

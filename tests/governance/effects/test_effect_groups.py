@@ -26,7 +26,7 @@ class Grouped(World):
         self._begins = Batcher(self._begin_all)
 
     async def begin_effect(
-        self, agent: str, incarnation: int, key: str, idempotent: bool, cell: str
+        self, agent: str, incarnation: int, key: str, idempotent: bool, cell: str, request
     ) -> EffectGrant:
         return await self._begins.submit(msgspec.msgpack.encode((agent, incarnation, key, idempotent)))
 

@@ -47,7 +47,7 @@ from aip.runtime.journal.log import Journal, open_copy
 from aip.runtime.journal.records import Form, Lift
 from aip.runtime.journal.state_journal import replay
 from aip.runtime.ports import Activated
-from aip.runtime.state import checkpoint, checkpoint_records
+from aip.runtime.state import checkpoint, checkpoint_records, effect_table
 from aip.runtime.state.checkpoint import RETURN_S
 from aip.runtime.state.version_routing import Upgrade
 from aip.runtime.transcripts import step_log
@@ -226,6 +226,13 @@ def test_stored_checkpoints_are_read(folder: Path) -> None:
     found = [table.decide_begin(ada, 2, key, False)[0].status for key in ("paid", "open", "new")]
     assert found == ["done", "doubt", "go"]
     version = int(folder.name.split("-")[1])
+    if version >= 12:
+        toll, fuel = (
+            effect_table.read(table.decide_find("truck@000000000000/one", 1, key)[0])
+            for key in ("toll", "fuel")
+        )
+        assert (toll.state.name, toll.request.task) == ("OPEN", "pay/0")
+        assert (fuel.state.name, fuel.request.arguments, fuel.result) == ("DONE", b"digest", b"\x07")
     if version >= 11:
         assert table.state(truck := "truck@000000000000/one") == b"one trip"
         assert [act.data for act in table.acts(truck, 1, "aip.acts:drive:w-2")] == [b"\x01"]

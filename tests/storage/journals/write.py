@@ -65,9 +65,9 @@ from aip.runtime.journal.records import Form, Record
 from aip.runtime.journal.state_journal import JournaledState, replay
 from aip.runtime.new_message import NewMessage, Timer
 from aip.runtime.planned_times import Dropped
-from aip.runtime.ports import Act, Attempted, Logged
+from aip.runtime.ports import Act, Attempted, EffectRequest, Logged
 from aip.runtime.spending import Charge
-from aip.runtime.state import checkpoint, checkpoint_records, passivated_agents
+from aip.runtime.state import checkpoint, checkpoint_records, effect_table, passivated_agents
 from aip.runtime.state.checkpoint import CheckpointTable
 from aip.runtime.stranded import Stranded
 from aip.runtime.transcripts import client_calls, step_log
@@ -310,6 +310,10 @@ def archived(journal: Journal) -> None:
     keep(table.decide_activate(truck := "truck@000000000000/one", "cell-0-0", 7, False)[1])
     entries = [(Attempted(truck, "aip.acts:drive:w-2", "first", 0), [Act("result", "trip", b"\x01")])]
     keep(table.decide_save(truck, 1, b"one trip", Logged(entries, "aip.acts:drive plain:w-2")))
+    request = EffectRequest(b"digest", True, False, "r-1", "pay/0", "ada", "")
+    keep(table.decide_begin(truck, 1, "toll", False, "", request)[1])
+    keep(table.decide_begin(truck, 1, "fuel", False, "", request)[1])
+    keep(table.decide_end(truck, "fuel", effect_table.ended(request, effect_table.Outcome.RETURNED, b"\x07")))
 
 
 def steps(journal: Journal) -> None:

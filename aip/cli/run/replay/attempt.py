@@ -51,7 +51,16 @@ from ....runtime.durable.blocked_io import ATTEMPTS_MAX, BLOCKED_HINT, Watch, wa
 from ....runtime.durable.playback import NotReplayed, Player, is_of_older_release
 from ....runtime.durable.recorder import StepRequest
 from ....runtime.guard.credential import Claims
-from ....runtime.ports import Act, Activated, Attempted, Checkpoints, EffectGrant, Logged
+from ....runtime.ports import (
+    ANY_REQUEST,
+    Act,
+    Activated,
+    Attempted,
+    Checkpoints,
+    EffectGrant,
+    EffectRequest,
+    Logged,
+)
 from ....runtime.state.checkpoint import CheckpointTable
 from ....runtime.turns.agent_type import AgentType
 from ....storage.settings import DEFAULT_LIMITS
@@ -268,18 +277,29 @@ class RecordedEffects:
         await self._inner.release(agent, incarnation)
 
     async def begin_effect(
-        self, agent: str, incarnation: int, key: str, name: str, idempotent: bool
+        self,
+        agent: str,
+        incarnation: int,
+        key: str,
+        name: str,
+        idempotent: bool,
+        request: EffectRequest = ANY_REQUEST,
     ) -> EffectGrant:
-        address = self._aliases.get(agent, agent)
-        if last := self._recorded.incarnation(address):
-            # Look up whether the original run began or finished this effect. The lookup needs the agent's latest incarnation
-            # number (`last`), which counts the agent's starts.
-            grant, _ = self._recorded.decide_begin(address, last, key, False)
-            if grant.status != "go":
-                self.answered.append(key)
-                return grant
+        if (grant := await self.find_effect(agent, incarnation, key)).status != "go":
+            return grant
         self.refused.append(key)
         raise NotReplayed(f"effect {key!r} was not recorded, and a replay performs no effects")
+
+    async def find_effect(
+        self, agent: str, incarnation: int, key: str, default: bytes = b"", syncs: bool = True
+    ) -> EffectGrant:
+        address = self._aliases.get(agent, agent)
+        # The original run's records can be read only under the agent's latest incarnation.
+        if default or not (last := self._recorded.incarnation(address)):
+            return await self._inner.find_effect(agent, incarnation, key, default)
+        grant, _ = self._recorded.decide_find(address, last, key)
+        self.answered += [key] * (grant.status != "go" and key not in self.answered)
+        return grant
 
     async def end_effect(self, agent: str, incarnation: int, key: str, result: bytes | None) -> None:
         raise AssertionError("`end_effect` was called, but a replay must never begin an effect")

@@ -1,0 +1,229 @@
+"""Decides what happens to every request for an effect. This is the place to learn what an effect is.
+
+An *effect* is an act that changes the world outside AIP, such as a payment. It cannot be rolled back, and the process that
+performs it may die at any moment. So AIP writes down that it is about to act, then acts, and then writes down the outcome:
+
+    await ctx.effect("pay", pay, invoice, key=ctx.key(invoice.id))
+
+The *key* names the act. Its *record* in the agent's ledger says how far the act has come. Whoever asks under that key again, be
+it a retry, a replica or another person, is answered from the record with one of four steps:
+
+    act       Nothing has happened yet, so perform the effect.
+    replay    It has happened, so return its result. A replay uses no approval, and counts in no sum.
+    refuse    It has happened with other arguments, so its result would be a false receipt.
+    doubt     It may have happened, so wait until a person has looked at the outside system (`doubt.py`).
+
+`STEPS` gives the step for each record and request. `ENDINGS` gives the record and the audit entry for each outcome:
+
+                  act                   RETURNED
+        NEW ─────────────► OPEN ─────────────────────► DONE
+         ▲                 │ │ │   a person: happened
+         │ FAILED, REFUSED │ │ └─────────────────────► ENTERED
+         └─────────────────┘ │        RAISED
+      a person: not happened └───────────────────────► SUSPECT
+
+A crash or the outcome UNKNOWN leaves the record OPEN. A SUSPECT record is final, and the next try gets a key of its own.
+
+A *road* is a way to act: a function, a capability with `effect=True`, an MCP tool, a connector, or a framework's tool. A road
+prepares the act, performs it, and says which `Outcome` an error means. It decides nothing. The cell (`turns/own_effect.py`) and
+the effect gateway (`governance/effects/gateway.py`) drive these tables in the same order:
+
+    kill orders → look-up → rules and approvals → intent → audit → kill orders and policy again → action → record
+
+Each has its own driver, since the gateway's last check and its action must be one step. tests/acts tries each road against
+each check. This module does no I/O.
+
+Source: Gray and Reuter, "Transaction Processing" (1993), 11.3, on "real" actions.
+"""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+from typing import Any, NamedTuple
+
+import msgspec
+
+from ...errors import MAY_HAVE_ACTED, InvalidPayload, UsageError
+from .. import codec
+from ..ports import EffectGrant, EffectRequest
+from . import effect_record
+from .doubt import WHY_CHARS_MAX, Doubt
+from .effect_record import Record as Record
+from .effect_record import State as State
+from .effect_record import new_doubt as new_doubt
+from .effect_record import opened as opened
+
+
+class Step(Enum):
+    ACT = auto()
+    REPLAY = auto()
+    REFUSE = auto()
+    DOUBT = auto()
+
+
+class Asks(Enum):
+    """The facts about a request that can change its step. A request may have several."""
+
+    IDEMPOTENT = auto()  # The author has declared that the act may be repeated.
+    EQUAL = auto()  # The arguments are those on record, or one side has no digest of them.
+    REPEAT = auto()  # The requester of a call repeats it with other arguments, which may hold the time.
+    RESTART = auto()  # The work that has asked before starts again, and has no steps to keep its arguments.
+    ANYTHING = auto()
+
+
+# The first entry of a state that fits the request gives its step.
+STEPS = {
+    State.NEW: {
+        Asks.ANYTHING: Step.ACT,
+    },
+    State.OPEN: {
+        Asks.IDEMPOTENT: Step.ACT,
+        Asks.ANYTHING: Step.DOUBT,
+    },
+    State.SUSPECT: {
+        Asks.IDEMPOTENT: Step.ACT,
+        Asks.ANYTHING: Step.DOUBT,
+    },
+    State.DONE: {
+        Asks.EQUAL: Step.REPLAY,
+        Asks.REPEAT: Step.REPLAY,
+        Asks.ANYTHING: Step.REFUSE,
+    },
+    State.ENTERED: {
+        Asks.EQUAL: Step.REPLAY,
+        Asks.REPEAT: Step.REPLAY,
+        Asks.RESTART: Step.REPLAY,
+        Asks.ANYTHING: Step.REFUSE,
+    },
+}
+
+
+class Outcome(Enum):
+    """How an act has ended, as its road classifies that."""
+
+    RETURNED = auto()
+    REFUSED = auto()  # A kill order or a new policy has come between the intent and the action.
+    FAILED = auto()  # The error proves that nothing has changed, as `EffectFailed` does.
+    RAISED = auto()  # The error may have come after the change.
+    REPEATABLE = auto()  # The same holds, but the author or the plan's version allows another try.
+    UNKNOWN = auto()  # The act was cut off, its answer was lost, or its result could not be recorded.
+
+
+class Ending(NamedTuple):
+    state: State
+    audited_as: str
+    may_have_acted: bool = False  # The act then stays in its sums, and has used its approvals.
+
+    @property
+    def detail(self) -> dict[str, bool]:
+        """The fields that the audit entry needs beyond its kind."""
+        return {MAY_HAVE_ACTED: True} if self.may_have_acted else {}
+
+
+ENDINGS = {
+    Outcome.RETURNED: Ending(State.DONE, "effect.done"),
+    Outcome.REFUSED: Ending(State.NEW, "effect.refused"),
+    Outcome.FAILED: Ending(State.NEW, "effect.failed"),
+    Outcome.RAISED: Ending(State.SUSPECT, "effect.failed", may_have_acted=True),
+    Outcome.REPEATABLE: Ending(State.NEW, "effect.failed", may_have_acted=True),
+    Outcome.UNKNOWN: Ending(State.OPEN, "effect.unknown"),
+}
+
+
+class Decision(NamedTuple):
+    step: Step
+    because: Asks
+
+    @property
+    def is_final(self) -> bool:
+        """Whether the record alone answers the request, now and at any later time."""
+        return self.step in (Step.REPLAY, Step.REFUSE)
+
+
+def decide(record: Record, request: EffectRequest, idempotent: bool = False) -> Decision:
+    """Return the next step for a request under the key of `record`."""
+    first = record.request
+    is_call = first.is_call and request.is_call
+    holds = {
+        Asks.IDEMPOTENT: idempotent,
+        Asks.EQUAL: first.is_call != request.is_call
+        or not (first.arguments and request.arguments)
+        or first.arguments == request.arguments,
+        Asks.REPEAT: is_call
+        and not (first.is_exact or request.is_exact)
+        and _is_same_requester(first, request),
+        Asks.RESTART: bool(request.work) and request.work == first.work,
+        Asks.ANYTHING: True,
+    }
+    return next(Decision(step, asks) for asks, step in STEPS[record.state].items() if holds[asks])
+
+
+def _is_same_requester(first: EffectRequest, again: EffectRequest) -> bool:
+    """A later run repeats an earlier one, whoever has started it. A part that an older record lacks fits anybody."""
+    if first.run and again.run and first.run != again.run:
+        return True
+    parts = zip((first.task, first.person, first.agent), (again.task, again.person, again.agent), strict=True)
+    return all(recorded in (None, asking) for recorded, asking in parts)
+
+
+# Records ----------------------------------------------------------------------------------------------------------------
+
+
+def read(grant: EffectGrant, *, is_of_connector: bool = False) -> Record:
+    """Return the record that a request finds, given the ledger's answer."""
+    if grant.status == "go":
+        return Record(State.NEW, begun_by=(grant.result or b"").decode())
+    if grant.status == "doubt":
+        return opened(grant.result)
+    return effect_record.of_ended(grant.result, is_of_connector)
+
+
+def suspected(why: str) -> Record:
+    """Return the record of an act that another journal shows as begun, such as the steps of durable work."""
+    return Record(State.SUSPECT, why=why)
+
+
+def intent(request: EffectRequest, begun_by: str = "") -> bytes | None:
+    """Return the stored record of an act that is about to begin, or None if its status says it all."""
+    record = Record(State.OPEN, request, begun_by=begun_by)
+    return None if record == opened(None) else effect_record.encode(record)
+
+
+def ended(request: EffectRequest, outcome: Outcome, result: bytes = codec.NIL, why: str = "") -> bytes | None:
+    """Return the stored record of an outcome that is known. None frees the key for another try."""
+    state = ENDINGS[outcome].state
+    record = Record(state, request, result, why[:WHY_CHARS_MAX])
+    return None if state is State.NEW else effect_record.encode(record)
+
+
+def moved(begun: bytes | None, address: str) -> bytes | None:
+    """Return the stored record of an open act, whose agent leaves `address` for that of a newer version."""
+    record = opened(begun)
+    return intent(record.request, record.begun_by or address)
+
+
+def resolved(doubt: Doubt, begun: bytes | None, happened: bool, result: Any) -> bytes | None:
+    """Return the stored record of a person's verdict on the act `begun`. Raises `UsageError` and `InvalidPayload`."""
+    from ...base.formats.json_schema import UntrustedSchema
+
+    if not happened:
+        if result is not None:
+            raise UsageError("an effect that did not happen has no result", hint="leave out the result")
+        return None
+    if doubt.gives and (problems := UntrustedSchema(doubt.gives).problems(result)):
+        raise InvalidPayload(
+            f"the result does not fit {doubt.effect}: {'; '.join(problems)}",
+            hint=f"give the result that it would have returned: {msgspec.json.encode(doubt.gives).decode()}",
+        )
+    request = doubt.asked or (EffectRequest(doubt.request) if doubt.request else opened(begun).request)
+    return effect_record.encode(Record(State.ENTERED, request, codec.encode(result)))
+
+
+def claim(person: str) -> bytes:
+    """Return the stored record that gives a key to the first requester, whose digest is `person`."""
+    return effect_record.encode(Record(State.DONE, EffectRequest(person=person)))
+
+
+def claimant(grant: EffectGrant) -> str | None:
+    """Return the digest of the requester to whom `claim` has given a key."""
+    return effect_record.of_claim(grant.result).request.person

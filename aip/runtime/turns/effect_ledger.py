@@ -1,0 +1,65 @@
+"""A turn's small requests to its agent's effect ledger, and the facts by which the ledger knows the turn's call."""
+
+from __future__ import annotations
+
+import hashlib
+
+from ...base.ids import ACROSS_RUNS, is_standing
+from ...base.principals import folded
+from .. import codec
+from ..durable.arguments import digest_of
+from ..durable.keyless import KEYLESS
+from ..guard.credential import person_of
+from ..ports import EffectGrant, EffectRequest
+from ..state.shared_keys import SHARED, is_further_replica
+from ..transcripts.transcript import party
+from .acts import id_of
+from .turn import CellTurn
+
+
+async def count(turn: CellTurn, key: str, at_least: int) -> int:
+    """Increase a counter in the agent's effect ledger to `at_least`, and return it. Pass 0 to only read it."""
+    counting = turn.cell.checkpoints.count_tries(turn.agent, turn.activation.incarnation, key, at_least)
+    return await turn.unless_fenced(counting)
+
+
+async def find(turn: CellTurn, key: str, default: bytes = b"", *, syncs: bool = False) -> EffectGrant:
+    """Return the agent's record of `key`, which becomes `default` if there is none (`Checkpoints.find_effect`)."""
+    finding = turn.cell.checkpoints.find_effect(turn.agent, turn.activation.incarnation, key, default, syncs)
+    return await turn.unless_fenced(finding)
+
+
+async def sharing(turn: CellTurn, key: str) -> str:
+    """Return the mark that ends the ledger's key of an effect which other instances share (`state/shared_keys.py`), or ""."""
+    if key.startswith(ACROSS_RUNS) and not is_standing(turn.agent):
+        return SHARED + await turn.cell.services.plan_name(turn.agent.partition("/")[2].partition(".")[0])
+    # Each replica starts and stops by itself, so the effects of `on_start` and `on_stop` are its own.
+    return (
+        SHARED
+        if turn.behaviours.replicas_share_effects and is_further_replica(turn.agent) and not turn.is_lifecycle
+        else ""
+    )
+
+
+def request_of_call(turn: CellTurn, key: str = "") -> EffectRequest:
+    """Describe the turn's whole call as a request for an effect. `key` is the effect's key, if that is not the call's."""
+    envelope, labels, behaviours = turn.envelope, turn.labels, turn.behaviours
+    if (
+        not envelope.idempotency_key or KEYLESS in envelope.idempotency_key
+    ):  # No other arguments can come under this key.
+        return EffectRequest(is_call=True)
+    run, _, task = (
+        labels.get("attempt", "").rpartition("/")[0].partition("/")
+    )  # The label is `RUN/TASK/ITEM/NUMBER`.
+    # A buyer counts as another person at each offer.
+    person = f"{key or envelope.idempotency_key} {folded(person_of(envelope.credential))} {labels.get('offer', '')}"
+    return EffectRequest(
+        digest_of(codec.decode(turn.sent)),
+        is_call=True,
+        is_exact=behaviours.keys_bind_arguments
+        or (turn.has_given_key and behaviours.effects_compare_arguments),
+        run=run,
+        task=task,
+        person=hashlib.sha256(person.encode()).hexdigest()[:16],
+        agent=id_of(party(envelope.chain[-1])) if envelope.chain else "",
+    )
