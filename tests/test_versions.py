@@ -21,7 +21,6 @@ from aip.runtime.transcripts.transcript import Attempt, Recording, decode_entry,
 ROOT = Path(__file__).parent.parent
 TABLE, PARSER = "aip/base/versions.py", "aip/orchestration/parse/"
 ROWS = {row.name: row.metadata["doc"] for row in dataclasses.fields(Behaviours) if row.name != "version"}
-NOT_READ_YET = {"keys_bind_arguments"}
 # An operand that is a version's name or a part of it, a constant that holds one, or the name or whole of a column.
 VERSION = re.compile(
     r"'aip/v\d*'|\b(UNSTATED|(FORMER_)?API_VERSION)\b|\bVERSIONS\[|[bB]ehaviours(\.version)?$"
@@ -87,7 +86,7 @@ def test_only_the_table_and_the_parser_compare_versions():
 def test_each_row_is_read():
     nodes = (node for path, tree in modules().items() if path != TABLE for node in ast.walk(tree))
     read = {node.attr for node in nodes if isinstance(node, ast.Attribute)}
-    assert ROWS.keys() - read - NOT_READ_YET == set()
+    assert ROWS.keys() - read == set()
 
 
 def test_each_row_changes_once_and_stays_so():

@@ -116,6 +116,9 @@ class RegistryResolver:
             self._names[run] = name
         return name
 
+    async def api_version(self, run: str) -> str:
+        return await RunClient(self._peers, run, brings_back=True).api_version()
+
     async def _ask(self, run: str) -> Names | AIPError:
         """Fetch a run's agent addresses. An error is returned instead of raised, since all callers may have been cancelled."""
         try:

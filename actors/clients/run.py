@@ -100,6 +100,9 @@ class RunClient(Client):
         """Map each agent name in the plan to the address of its first replica and its number of replicas."""
 
     @idempotent
+    async def api_version(self) -> str: ...
+
+    @idempotent
     async def models(self) -> list[Any]:
         """Return the plan's models, as `aip.models.profiles.serving.Served`."""
 

@@ -608,6 +608,10 @@ class ActiveRun:
         replicas = {name: agent.replicas_max for name, agent in self.plan.agents.items() if agent.key is None}
         return {name: (self.agents.of(name), replicas.get(name, 1)) for name in self.spec.types}
 
+    @handles(RunClient.api_version)
+    async def _api_version(self) -> str:
+        return self.plan.behaviours.version
+
     @handles(RunClient.models)
     async def _models(self) -> list[Any]:
         return served((name, agent.config) for name, agent in self.plan.agents.items())

@@ -258,6 +258,7 @@ class Resolver(Protocol):
         """
 
     async def plan_name(self, run: str) -> str: ...
+    async def api_version(self, run: str) -> str: ...
 
     async def models(self, run: str) -> list[Any]:
         """Return the models of the run's plan as `aip.models.profiles.serving.Served`, or [] if the run has ended."""

@@ -422,7 +422,7 @@ async def test_known_values_that_no_rule_reads_are_refused(desk):
         ("when: size(earlier) > 0", "unknown name `earlier`"),
         ("origin: {to: typed}", "no effect with `then: deny`"),
         ("mode: audit", "invalid `mode`"),
-        ("capability: http.post, total: {by: person}, when: total > 5", "cannot judge the connector"),
+        ("capability: http.post, when: size(earlier.refund) > 5", "cannot judge the connector"),
         ("origin: {to: contacts}, then: allow", "unknown role 'contacts'"),
     ],
 )

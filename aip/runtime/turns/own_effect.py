@@ -135,7 +135,7 @@ class OwnEffect:
         await self._admit()
         turn.keys.effects_begun += 1
         record = self._answer or await self._begin()
-        decision = effect_table.decide(record, self._request, self._idempotent)
+        decision = await self._decide(record)
         if decision.step is Step.DOUBT:
             raise await self._hold(record)
         if decision.step is not Step.ACT:
@@ -152,6 +152,14 @@ class OwnEffect:
             if effect_table.decide(record, self._request, self._idempotent).is_final:
                 self._answer = record
         return self._answer
+
+    async def _decide(self, record: Record) -> Decision:
+        turn, decision = self._turn, effect_table.decide(record, self._request, self._idempotent)
+        if decision.because is not Asks.REPEAT or turn.is_authors:
+            return decision
+        # A tool server has no version, since its address would change with it. Only this rare case needs that of its plan.
+        is_exact = (await turn.cell.services.plan_behaviours(turn.activation.run)).keys_bind_arguments
+        return effect_table.decide(record, msgspec.structs.replace(self._request, is_exact=is_exact))
 
     async def _admit(self) -> None:
         """Raise the refusal of a kill order, the policy or a rule."""

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 import msgspec
 
 from ...base.ids import type_of
+from ...base.versions import UNSTATED, VERSIONS, Behaviours
 from ...errors import AIPError, BudgetExceeded, ErrorRecord, NotFound, UsageError, from_record, to_record
 from ..agent_error import sendable
 from ..envelope import Envelope
@@ -142,6 +143,10 @@ class TurnServices:
 
     async def plan_name(self, run: str) -> str:
         return await self._resolver.plan_name(run) if self._resolver is not None else ""
+
+    async def plan_behaviours(self, run: str) -> Behaviours:
+        """Ask for the behaviours of a run's plan, which a built-in agent such as a tool server does not have itself."""
+        return VERSIONS[await self._resolver.api_version(run)] if run and self._resolver else UNSTATED
 
     async def plan_models(self, run: str) -> list[Any]:
         return await self._resolver.models(run) if run and self._resolver is not None else []
