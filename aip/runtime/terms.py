@@ -181,7 +181,9 @@ class Terms:
     schema: Any = field(default=None, compare=False, repr=False)
     # The description that approvers see. It replaces the docstring for a capability without a method, such as an MCP tool.
     doc: str = field(default="", compare=False, repr=False)
-    # The name and the key of the effect as which the agent's own code performs the whole call, as a tool server does.
+    # Whether the agent's own code makes the call happen at most once, as a tool server does, although `effect` is not set.
+    acts_once: bool = field(default=False, compare=False, repr=False)
+    # The name and the key of the effect as which such code performs the whole call, if it uses the effect ledger.
     recorded_as: tuple[str, str] | None = field(default=None, compare=False, repr=False)
 
     @property

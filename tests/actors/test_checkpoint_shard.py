@@ -119,7 +119,7 @@ async def test_the_shard_counts_the_days_of_archived_effects(
     monkeypatch.setattr(effect_archive, "DAY_S", 0.0)
     monkeypatch.setattr(process, "FINAL_EVERY_S", 0.0)
     for key in ("old", "new"):
-        await shard.ask("begin", [("clerk/bob", 1, key, False, "")])
+        await shard.ask("begin", [("clerk/bob", 1, key, False, "", ())])
         await shard.ask("end", [("clerk/bob", key, b"paid")])
     await shard.close()
     await shard.open()

@@ -174,7 +174,7 @@ async def test_a_duplicate_intent_in_a_batch_is_granted_once_and_done_is_final(
     one: Platform,
 ) -> None:
     call = one.gateway.peers.request
-    intent = (AGENT, 1, "k", False, "")
+    intent = (AGENT, 1, "k", False, "", ())
 
     async def begun(*intents: object) -> list[str]:
         answer = await call("checkpoint-0", "begin", encode(intents))
@@ -264,7 +264,7 @@ async def test_an_invalid_stamp_performs_no_effect(one: Platform) -> None:
 async def test_an_unfinished_effect_is_in_doubt_after_a_gateway_restart(tmp_path: Path) -> None:
     with tempfile.TemporaryDirectory() as sockets:
         async with platform(tmp_path, sockets) as made:
-            intent = (AGENT, 1, "reports:k", False, "")
+            intent = (AGENT, 1, "reports:k", False, "", ())
             await made.gateway.peers.request("checkpoint-0", "begin", encode([intent]))
             with pytest.raises(EffectInDoubt):
                 await made.effect("a", key="k")

@@ -200,8 +200,8 @@ async def test_a_call_continues_after_approval_and_a_retry_gets_its_outcome(
 
 
 async def test_an_approval_covers_no_other_call_and_a_denial_reaches_the_caller(sender: Sender) -> None:
-    async def call(usd: float, **more: Any) -> Any:
-        return await sender.cell.call(SHOP, "refund", {"usd": usd}, 30, idempotency_key="k", **more)
+    async def call(usd: float, key: str = "k", **more: Any) -> Any:
+        return await sender.cell.call(SHOP, "refund", {"usd": usd}, 30, idempotency_key=key, **more)
 
     with pytest.raises(ApprovalNeeded) as needed:
         await call(1.0)
@@ -210,13 +210,14 @@ async def test_an_approval_covers_no_other_call_and_a_denial_reaches_the_caller(
         await call(1.0, labels=((APPROVED, grant),))
     await decide(sender, needed.value.details["message_id"])
     assert await call(1.0) == "paid 1.0"
+    assert await call(1.0, person=EVE) == "paid 1.0"  # The record answers, so nothing is to be approved.
     with pytest.raises(ApprovalNeeded):
-        await call(1.0, person=EVE)
+        await call(1.0, "other", person=EVE)
     with pytest.raises(ApprovalNeeded) as needed:
-        await call(2.0)
+        await call(2.0, "other")
     await decide(sender, needed.value.details["message_id"], False, comment="no")
     with pytest.raises(ApprovalDenied, match="user:bob denied this: no"):
-        await call(2.0)
+        await call(2.0, "other")
     assert done == [1.0]
 
 

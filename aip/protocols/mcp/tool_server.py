@@ -172,6 +172,7 @@ class ToolServer(Agent):
             approval=self.config.approval_of(capability),
             schema=tool and tool.takes.schema,
             doc=tool.doc if tool else "",
+            acts_once=recorded_as is not None,
             recorded_as=recorded_as,
         )
 

@@ -87,7 +87,7 @@ class Review:
         except Exception as error:
             if self._is_tool and self._used and _is_tools_own(error):
                 await self.note_raised()
-            is_effect = self._terms.effect or self._terms.recorded_as
+            is_effect = self._terms.effect or self._terms.acts_once
             await self._failed(error, not is_effect or self._terms.durable or turn.keys.effects_begun > 0)
             raise
         finally:

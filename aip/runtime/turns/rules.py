@@ -67,7 +67,7 @@ def acts_once(turn: CellTurn, terms: Terms) -> bool:
 
     A rule's running total counts such a call once. For any other call, it counts each retry too.
     """
-    return terms.effect or bool(terms.recorded_as) or (terms.durable and turn.cell.steps is not None)
+    return terms.effect or terms.acts_once or (terms.durable and turn.cell.steps is not None)
 
 
 def callee_of(turn: CellTurn, spec: Capability | None, terms: Terms, function: Function | None) -> Callee:
