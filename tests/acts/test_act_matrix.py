@@ -25,45 +25,7 @@ EXPECTED = {cell: outcome for cell, outcome in CELLS.items() if isinstance(outco
     ("listed_mcp", "final_error"): "doubt",
     ("capability", "scheduled_repeat"): "uses none",
 }
-NO_SUM_ON_CONNECTOR = "the plan is invalid: .*cannot judge the connector.*"
-COUNTED_AGAIN = "10 paid, then refused.policy.*the sum is full.*"
-SUM_REFUSES = "20 paid, then refused.policy.*the sum is full.*"
-# The cells that the code does not yet get right, each with a pattern for what happens instead. Any other outcome fails.
-WRONG_BEFORE = {
-    "listed_mcp-other_item": "first result",
-    "listed_mcp-other_person": "first result",
-    "capability-other_by_client_v2": "first result",
-    "listed_mcp-other_by_client_v2": "first result",
-    "capability-other_by_client_v3": "first result",
-    "listed_mcp-other_by_client_v3": "first result",
-    "connector-summed": NO_SUM_ON_CONNECTOR,
-    "connector-replayed": NO_SUM_ON_CONNECTOR,
-    "capability-repeat_sum": COUNTED_AGAIN,
-    "capability-scheduled_repeat": COUNTED_AGAIN,
-    "listed_mcp-repeat_sum": COUNTED_AGAIN,
-    "connector-repeat_sum": "the policy is invalid",
-    "function-repeat_full_sum": SUM_REFUSES,
-    "capability-repeat_full_sum": SUM_REFUSES,
-    "listed_mcp-repeat_full_sum": SUM_REFUSES,
-    "connector-repeat_full_sum": "the policy is invalid",
-    "function-repeat_approved": "10 paid, then approval",
-    "capability-repeat_approved": "10 paid, then approval",
-    "listed_mcp-repeat_approved": "10 paid, then approval",
-    "connector-repeat_approved": "10 paid, then approval",
-    "purchase-repeat_approved": "10 paid, then approval",
-    "connector-repeat_denied": "the policy is invalid",
-    "connector-killed": "10 paid, then receipt 1",
-    "framework-audited": "none",
-    "function-changed_effect": "acts twice",
-    "capability-changed_effect": "acts twice",
-    "listed_mcp-changed_effect": "acts twice",
-    "connector-changed_effect": "acts twice",
-    "framework-changed_effect": "acts twice",
-    "function-changed_durable": "10 paid, then agent.failed: DecodeError.*",
-    "capability-changed_durable": "acts twice",
-    "connector-changed_durable": "10 paid, then agent.failed: DecodeError.*",
-    "framework-changed_durable": "acts twice",
-}
+WRONG_BEFORE = {"purchase-repeat_approved": "10 paid, then approval"}
 
 Cell = tuple[str, str]
 
