@@ -12,8 +12,12 @@ import msgspec
 import pytest
 from open_fence import OpenFence
 
-from aip.governance.kill import KillCheck
+from aip.actors.bank.paid_calls import PaidCalls
+from aip.economy.bank import Books
+from aip.governance.kill import KillCheck, KillOrders
 from aip.orchestration.machine.run_driver import RunDriver
+from aip.protocols.mcp.config import ServerConfig
+from aip.protocols.mcp.connection import Connection, ToolServerUnasked
 from aip.runtime.delivery.backlog import Stalls
 from aip.runtime.delivery.calls import OpenCalls
 from aip.runtime.delivery.frames import FrameReceiver
@@ -227,3 +231,42 @@ def a_run_dispatches_before_it_writes(patch: pytest.MonkeyPatch) -> None:
         asyncio.get_running_loop().call_soon(write, self, events)
 
     patch.setattr(RunDriver, "_write", mutant)
+
+
+# These break a road to the outside, which only `scripts/simulate acts` takes.
+
+
+def a_listed_tool_is_no_effect(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(ServerConfig, "has_effects", lambda self, *arguments: False)
+
+
+def a_lost_answer_of_a_tool_counts_as_unasked(patch: pytest.MonkeyPatch) -> None:
+    lost = Connection._lost
+    patch.setattr(Connection, "_lost", lambda self, what="", **_: lost(self, what, kind=ToolServerUnasked))
+
+
+def a_purchase_is_answered_and_not_paid(patch: pytest.MonkeyPatch) -> None:
+    post = Books.post
+
+    def mutant(self: Books, id: str, usd_micro: int, now: float) -> Any:
+        return post(self, id, usd_micro if id.startswith("x402") else 0, now)
+
+    patch.setattr(Books, "post", mutant)
+
+
+def a_paid_key_answers_other_arguments(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Books, "paid_for_other", lambda self, id, call: False)
+
+
+def a_buyer_under_an_order_buys(patch: pytest.MonkeyPatch) -> None:
+    covering = KillOrders.covering
+    patch.setattr(
+        KillOrders, "covering", lambda self, names: [] if names == ["tenant:beta"] else covering(self, names)
+    )
+
+
+def an_answer_does_not_wait_for_its_settlement(patch: pytest.MonkeyPatch) -> None:
+    async def mutant(self: PaidCalls, id: str, *, is_first: bool = False) -> None:
+        self._settle(id, is_first=is_first)
+
+    patch.setattr(PaidCalls, "_settled", mutant)

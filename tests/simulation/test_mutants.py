@@ -58,6 +58,29 @@ LAST_NOTICED_AT: dict[mutants.Mutant, int] = {
     mutants.a_run_dispatches_before_it_writes: 3,
 }
 
+# The mutants of the roads to the outside, each with its rows and the seed to look at first.
+OF_ACTS: dict[mutants.Mutant, tuple[set[str], int]] = {
+    mutants.a_listed_tool_is_no_effect: ({"E2"}, 0),
+    mutants.a_lost_answer_of_a_tool_counts_as_unasked: ({"E2"}, 3),
+    mutants.a_purchase_is_answered_and_not_paid: ({"books"}, 0),
+    mutants.a_paid_key_answers_other_arguments: ({"P2"}, 0),
+    mutants.a_buyer_under_an_order_buys: ({"K1"}, 51),
+    mutants.an_answer_does_not_wait_for_its_settlement: ({"books"}, 1),
+}
+
+
+@pytest.mark.parametrize("mutant", OF_ACTS, ids=lambda mutant: mutant.__name__)
+def test_simulated_acts_detect_each_mutant_of_a_road(
+    mutant: mutants.Mutant, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    mutant(monkeypatch)
+    rows, first = OF_ACTS[mutant]
+    for seed in (first, *range(SEEDS_MAX)):
+        if violations := simulate(seed, acts=True, both_versions=True).violations:
+            assert violations[0].row in rows, f"seed {seed}: {violations[0]}"
+            return
+    raise AssertionError(f"{SEEDS_MAX} seeds did not notice")
+
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("mutant", ROWS_OF, ids=lambda mutant: mutant.__name__)
@@ -77,5 +100,5 @@ def test_every_mutant_is_tried() -> None:
         for name, each in vars(mutants).items()
         if callable(each) and getattr(each, "__module__", "") == "mutants"
     }
-    assert named == set(ROWS_OF)
+    assert named == {*ROWS_OF, *OF_ACTS}
     assert len(named) >= 10

@@ -68,6 +68,13 @@ class VirtualLoop(asyncio.BaseEventLoop):
         # After 194 days, adding a nanosecond no longer changes the float, and a timer that is due would never ring.
         self._clock_resolution = max(RESOLUTION_S, math.ulp(self._now_s))
 
+    def call_later(  # type: ignore[override]
+        self, delay: float, callback: Callable[..., object], *args: Any, context: Any = None
+    ) -> asyncio.TimerHandle:
+        """Let some time pass for any positive delay. Code that waits for what rounding has left of a time-out would else spin."""
+        delay = max(delay, 2 * self._clock_resolution) if delay > 0 else delay
+        return super().call_later(delay, callback, *args, context=context)
+
     def run_in_executor(  # type: ignore[override]
         self, executor: Executor | None, func: Callable[..., T], *args: Any
     ) -> asyncio.Future[T]:

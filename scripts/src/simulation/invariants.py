@@ -48,6 +48,7 @@ ROWS = (*DELIVERY, *STATE, "alive", "settled", "leak", "live", "internal")
 REPLICAS = ("C1", "C2", "C3", "read", "applied")  # Only where there are any (`replication.py`).
 LIFECYCLE = ("Q2", "Q3", "S1", "S2", "S3")  # Only where users act (`lifecycle.py`).
 DURABLE = ("W1", "W2", "W7")  # Only in the loop of a model (`durable.py`).
+ACTS = ("P2", "books", "W30")  # Only where work acts over every road (`acts`).
 LOAD = ("load", "circuit", "busy", "once", "stuck")  # Only under bursts (`load.py`).
 
 
@@ -141,7 +142,7 @@ class Checker:
         self.tail.append((now, text))
 
     def violate(self, row: str, text: str) -> None:
-        assert row in (*ROWS, *REPLICAS, *LIFECYCLE, *DURABLE, *LOAD), row
+        assert row in (*ROWS, *REPLICAS, *LIFECYCLE, *DURABLE, *LOAD, *ACTS), row
         self.event("VIOLATION", row, text)
         if len(self.violations) < VIOLATIONS_MAX:
             self.violations.append(Violation(row, text, self._clock()))

@@ -49,6 +49,7 @@ SIMULATIONS: dict[str, Callable[..., simulate.Result]] = {
     "lifecycle": partial(simulate.simulate, lifecycle=True, both_versions=True),
     "durable": partial(simulate.simulate, durable=True),
     "load": partial(simulate.simulate, load=True),
+    "acts": partial(simulate.simulate, acts=True, both_versions=True),
     "programs": programs,
     "tools": tools.simulate,
     "consensus": raft,
@@ -60,7 +61,7 @@ LISTINGS_MAX = 3  # The files of so many failed jobs are printed. The others get
 
 
 @click.command(
-    help="The runtime under faults, bursts or acts of users, a model's loop under crashes, "
+    help="The runtime under faults, bursts or acts of users, a model's loop under crashes, acts over every road, "
     "generated programs, plans or tool calls against an outside ledger, "
     "a group that agrees by Raft, or a council with liars: "
     "on a virtual clock, with events drawn from seeds."

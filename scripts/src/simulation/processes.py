@@ -179,6 +179,10 @@ class SimulatedTransport:
 
 
 class CellProcess(Process):
+    checkpoints_class: type[ShardCheckpoints] | None = (
+        None  # A subclass may use one that serves more requests.
+    )
+
     def __init__(
         self,
         name: str,
@@ -203,7 +207,9 @@ class CellProcess(Process):
         self.tally = Tally(checker)
         self._checker = checker
         self._has_gone_away = False
-        checkpoints = ShardCheckpoints(self, network, lambda: find("checkpoint-0"))
+        checkpoints = (self.checkpoints_class or ShardCheckpoints)(
+            self, network, lambda: find("checkpoint-0")
+        )
         self.cell = WatchedCell(
             name,
             generation,

@@ -51,13 +51,14 @@ def simulate(
     lifecycle: bool = False,
     durable: bool = False,
     load: bool = False,
+    acts: bool = False,
     both_versions: bool = False,
 ) -> Result:
     """One world from its seed to its end, or to its first violation. With `many_clocks` its cells have a clock each.
 
     With `lifecycle` nothing fails, and users stop the platform, upgrade agents and end cells instead. With `durable`
     processes crash at the steps of a model's loop. With `load` nothing fails, and bursts meet slow processes.
-    With `both_versions`, half of the seeds of each profile run under `aip/v2`.
+    With `acts` work takes every road to the outside. With `both_versions`, half of the seeds of each profile run under `aip/v2`.
     """
     collecting = gc.isenabled()
     gc.disable()  # A collection closes forgotten generators, at a moment that depends on what ran before.
@@ -67,6 +68,12 @@ def simulate(
         world = LifecycleWorld(seed, loop)
     elif durable:
         world = DurableWorld(seed, loop)
+    elif acts:
+        from .acts.world import (
+            ActsWorld,
+        )  # It imports the MCP SDK and a framework, which the others do not need.
+
+        world = ActsWorld(seed, loop)
     elif load:
         world = LoadWorld(seed, loop)
     else:
