@@ -29,8 +29,10 @@ from .errors import InvalidPayload
 from .governance.projects import DEFAULT
 from .orchestration.plan import BID, USD_MICRO
 from .runtime import codec
+from .runtime.state.shared_keys import shared_address
 from .runtime.terms import Terms
 from .runtime.turns.actions import cell_turn
+from .runtime.turns.effect_ledger import sharing
 from .storage.settings import Home
 
 BIDS_MAX = 10_000  # The number of bids that each agent remembers. The oldest are dropped first.
@@ -70,10 +72,15 @@ class Offer(Agent):
         """
         return Terms(acts_once=capability != BID)
 
+    async def _has_acted(self, ctx: Context) -> bool:
+        """Return whether the bank's books answer this call, as the ledger does for an effect."""
+        return await self._bank.has_paid(self.config.offer, _buyer(ctx), await _key(ctx))
+
     async def handle(self, capability: str, arguments: dict[str, Any], ctx: Context) -> Any:
         """Buy one call of the offered agent. Every capability name except `bid` maps to the offer's single capability."""
         if capability == BID:
             return await self._bid(arguments, ctx)
+        turn = cell_turn(ctx)
         most = min(
             int(self.config.price_max.scaleb(6)), self._bids.get(_work(capability, arguments), USD_MICRO_MAX)
         )
@@ -82,14 +89,16 @@ class Offer(Agent):
             order = Order(
                 offer=self.config.offer,
                 buyer=_buyer(ctx),
-                key=f"{ctx.agent} {ctx.idempotency_key}",
+                key=await _key(ctx),
+                former_key=f"{ctx.agent} {ctx.idempotency_key}",
                 timeout_s=ctx.remaining_s,
                 arguments=arguments,
                 by=ctx.principal.id,
-                price_max=most,
+                # A repeat has passed the rules without their approvals and sums, and so must never buy anew.
+                price_max=-1 if turn.review and turn.review.answer else most,
                 depth=int(ctx.labels.get(DEPTH, "0")),
             )
-            cell_turn(ctx).keys.effects_begun += 1  # A purchase whose answer is lost stays in the totals.
+            turn.keys.effects_begun += 1  # A purchase whose answer is lost stays in the totals.
             sold = await self._bank.purchase(order)
             held.settle(usd_micro=sold["usd_micro"])
         return sold["answer"]
@@ -110,6 +119,12 @@ class Offer(Agent):
             del self._bids[next(iter(self._bids))]
         self._bids[_work(asked.get("capability"), asked.get("arguments"))] = price
         return {"price": {USD_MICRO: price}}
+
+
+async def _key(ctx: Context) -> str:
+    """Return the purchase's key at the bank. It belongs to this agent, or to all that share the record of such a key."""
+    mark = await sharing(cell_turn(ctx), ctx.idempotency_key)
+    return f"{shared_address(ctx.agent, mark) if mark else ctx.agent} {ctx.idempotency_key}"
 
 
 def _buyer(ctx: Context) -> str:

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 import msgspec
 
 from ..base.ids import check_address, event_queue
+from ..base.versions import newest
 from ..compute.workspace.steps import MemoryWorkspaces, no_object
 from ..documents import Unreadable
 from ..documents.view import text_of, view_of
@@ -203,6 +204,9 @@ class LocalResolver:
 
     async def plan_name(self, run: str) -> str:
         return "test"
+
+    async def api_version(self, run: str) -> str:
+        return newest(*(kind.behaviours for kind in self._kinds)).version
 
     async def models(self, run: str) -> list[Served]:
         return served((kind.name, kind.config) for kind in self._kinds)

@@ -14,7 +14,7 @@ from functools import partial
 
 from act_drivers import Driver, End
 from act_office import until
-from act_outside import BROKEN, Hold
+from act_outside import BROKEN, LOST, Hold
 
 OTHER_ARGUMENTS = r"other arguments|another request|payment was used"
 BY_RULE, BY_SUM = r"^refused.*this act is closed", r"^refused.*the sum is full"
@@ -116,10 +116,14 @@ def other_person(cell: Driver) -> str:
 
 def by_client(cell: Driver, usd: int, version: str) -> str:
     expect(cell, cell.call(10, cell.name, version), "done", 10)
+    return called_again(cell, usd, version)
+
+
+def called_again(cell: Driver, usd: int, version: str) -> str:
     logged = len(cell.office.log())
     outcome = repeated(cell, cell.call(usd, cell.name, version), usd)
     is_warned = re.search(r"(?m)^WARNING.*other arguments", cell.office.log()[logged:])
-    return f"{outcome}, warns" if is_warned and outcome == "first result" else outcome
+    return f"{outcome}, warns" if is_warned and outcome != "refused" else outcome
 
 
 def equal_keyless(cell: Driver) -> str:
@@ -145,6 +149,47 @@ def final_error(cell: Driver) -> str:
     """Act and then fail on an MCP server with `repeat_after_errors: false`."""
     cell.plan_keys = {"tools": {"bank": cell.office.tool_server() | {"repeat_after_errors": False}}}
     return acts_then_fails(cell)
+
+
+def answer_lost(cell: Driver) -> str:
+    cell.outside.faults[cell.name] = LOST
+    if (work := cell.start(cell.act())).end().state == "failed":
+        work.retry()
+    return settled(cell, work, True)
+
+
+def enter_result(cell: Driver, call: Callable[[], End]) -> None:
+    """Lose the answer of the act that `call` makes, and enter its result."""
+    cell.outside.faults[cell.name] = LOST
+    expect(cell, call(), "failed", 10, "doubt")
+    cell.resolve(until(cell.waiting), True)
+
+
+def entered_by_client(cell: Driver) -> str:
+    enter_result(cell, lambda: cell.call(10, cell.name))
+    return called_again(cell, 99, "aip/v2")
+
+
+def entered_other_person(cell: Driver) -> str:
+    enter_result(cell, lambda: cell.call_as("user:ada", 10, cell.name))
+    return repeated(cell, cell.call_as("user:bob", 99, cell.name), 99)
+
+
+def entered_restart(cell: Driver) -> str:
+    """Pass the time to an effect, in work without steps. Its second attempt has another time."""
+    cell.outside.faults[cell.name] = LOST
+    step = cell.act(key=cell.name) | {"is_stamped": True}
+    return settled(cell, cell.start(step, capability="work_without_steps"), True)
+
+
+def idempotent_after(cell: Driver, fault: str) -> str:
+    """Let an act end in `fault`, and try it again as an idempotent one."""
+    cell.outside.faults[cell.name] = fault
+    first = cell.act(key=cell.name) | {"may_fail": True, "is_idempotent": fault == LOST}
+    work = cell.start(first, first | {"is_idempotent": True}, capability="work_without_steps")
+    if work.end().state == "failed":
+        work.retry()
+    return twice(cell, work.end())
 
 
 def certainly_fails(cell: Driver) -> str:
@@ -227,6 +272,21 @@ def killed(cell: Driver) -> str:
     return refused(cell, work.end(), "killed")
 
 
+def killed_at_last(cell: Driver) -> str:
+    """Issue an order that lets running work go on, between the act's audit entry and the act."""
+    hold = cell.outside.hold(cell.name, "intended")
+    reach(cell, work := cell.start(cell.act()), hold)
+    cell.office.platform.kill(f"capability:{cell.name}", "a test", level="quarantine")
+    hold.is_over.set()
+    outcome = refused(cell, work.end(), "killed|quarantine")
+    until(lambda: len(cell.office.audited(cell.name)) > 1)
+    return (
+        outcome
+        if cell.office.audited(cell.name)[:2] == ["effect.begun", "effect.refused"]
+        else f"{outcome}, unaudited"
+    )
+
+
 def new_policy(cell: Driver) -> Iterator:
     hold = cell.outside.hold(cell.name, "before")
     work = cell.start(cell.pause("before"), cell.act())
@@ -296,6 +356,9 @@ CHECKS = {
     "other_by_client_v3": Check(partial(by_client, usd=99, version="aip/v3")),
     "equal_keyless": Check(equal_keyless),
     "acts_then_fails": Check(acts_then_fails),
+    "answer_lost": Check(answer_lost),
+    "entered_by_client": Check(entered_by_client),
+    "entered_other_person": Check(entered_other_person),
     "certainly_fails": Check(certainly_fails),
     "denied": Check(denied, plan=(DENY,)),
     "summed": Check(summed, plan=(SUM,)),
@@ -306,6 +369,7 @@ CHECKS = {
     "repeat_approved": Check(repeat_approved, plan=(ASK,)),
     "repeat_denied": Check(repeat_denied, policy=(SUM, NOT_BOB)),
     "killed": Check(killed),
+    "killed_at_last": Check(killed_at_last),
     "new_policy": Check(new_policy, shares="policy", later=(DENY,)),
     "audited": Check(audited),
     "crash_before_intent": Check(partial(crash, point="before"), shares="restart"),
@@ -316,4 +380,10 @@ CHECKS = {
     "changed_durable": Check(redeclared, shares="release"),
 }
 # These checks have a meaning on one road only, and so are no rows of the table.
-VARIANTS = {"final_error": Check(final_error), "scheduled_repeat": Check(scheduled_repeat, plan=(SUM,))}
+VARIANTS = {
+    "final_error": Check(final_error),
+    "scheduled_repeat": Check(scheduled_repeat, plan=(SUM,)),
+    "entered_restart": Check(entered_restart),
+    "idempotent_after_error": Check(partial(idempotent_after, fault=BROKEN)),
+    "idempotent_after_loss": Check(partial(idempotent_after, fault=LOST)),
+}

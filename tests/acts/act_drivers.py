@@ -72,9 +72,9 @@ class Driver:
 
     # Ways to start work
 
-    def start(self, *steps: dict) -> "Run":
+    def start(self, *steps: dict, capability: str = "work") -> "Run":
         """Start a run whose only task takes these steps."""
-        return self._submit({"agent": "clerk", "capability": "work", "with": {"steps": steps}})
+        return self._submit({"agent": "clerk", "capability": capability, "with": {"steps": steps}})
 
     def start_for_each(self, amounts: list[int], key: str) -> "Run":
         agent, capability, arguments = self._request("${{ item }}", key)
@@ -248,15 +248,6 @@ class Message:
         return failed(view["error"]) if view["ended_at"] or view["failures"] > 1 else None
 
 
-class Buyer(Driver):
-    """Acts for one cell through an `aip.offers:Offer` agent."""
-
-    def once_more(self, key: str) -> Message:
-        # The key of a purchase belongs to its `Offer` agent, and so ends with that agent's run or service.
-        clerk, steps = f"{self._service()}.clerk/{self.name}", {"steps": [self.act(key=key)]}
-        return Message(self, self.office.platform.send(clerk, steps, "work"))
-
-
 class Payer(Driver):
     """Acts for one cell as an anonymous client, which pays by x402. A key stands for one signed payment."""
 
@@ -332,4 +323,4 @@ class Requests:
 
 
 def driver_of(office: Office, road: str, name: str) -> Driver:
-    return {"purchase": Buyer, "x402": Payer}.get(road, Driver)(office, road, name)
+    return (Payer if road == "x402" else Driver)(office, road, name)

@@ -1,9 +1,10 @@
 """The outside world of the matrix: a bank that books every request in a file, a model, and a facilitator of x402.
 
 The bank does not deduplicate, so its file shows each act that has happened. A test can make a payment fail, and can hold the
-work of a cell at one of four points:
+work of a cell at one of five points:
 
     before    the work has not asked for the act
+    intended  the act's intent and audit entry are on disk
     begun     the request has arrived, and is not booked
     acted     the request is booked, and is not answered
     after     the work has the result, and has not ended
@@ -21,7 +22,7 @@ from pathlib import Path
 from x402_facilitator import HOST, Facilitator, Wallet, serving
 
 PAYER = Wallet(1)
-DECLINED, BROKEN = "the card is declined", "the mail with the receipt has failed"
+DECLINED, BROKEN, LOST = "the card is declined", "the mail with the receipt has failed", "the answer is lost"
 
 
 @dataclass
@@ -58,7 +59,9 @@ class Outside:
         self._ledger, self.facilitator, self._stack = ledger, facilitator, stack
         self._lock = threading.Lock()
         self._holds: dict[tuple[str, str], Hold] = {}
-        self.faults: dict[str, str] = {}  # The fault of each cell's next payment: `DECLINED` or `BROKEN`.
+        self.faults: dict[
+            str, str
+        ] = {}  # The fault of each cell's next payment: `DECLINED`, `BROKEN` or `LOST`.
         self.invoices: dict[str, tuple[str, int]] = {}  # The cell and amount of each x402 payment, by nonce.
         ledger.touch()
         facilitator.instead = {"verify": self._verify, "settle": self._settle}
@@ -98,6 +101,8 @@ class Outside:
             return 402, fault
         self._book(name, usd)
         self.pause(name, "acted")
+        if fault == LOST:
+            raise ConnectionAbortedError
         return (500, fault) if fault else (200, f"receipt {len(self.paid(name))}")
 
     def _invoice(self, body: dict) -> tuple[str, int]:

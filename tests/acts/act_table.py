@@ -33,11 +33,14 @@ INSIDE = DoesNotApply(
     "A spend changes nothing outside. The budget limits it, and the run's journal records it."
 )
 BANK = DoesNotApply("The bank records a sale under its key, whatever a capability declares.")
+NO_INTENT = DoesNotApply("The act has no intent in the audit log. Kill orders stop the call that makes it.")
+NO_RESULT = DoesNotApply("No person enters a result for the act.")
 NOT_DECLARED = DoesNotApply("The act may be repeated after a crash under every declaration.")
 
 OUTCOMES = {
     "acts once": "The work ends, and the ledger has one act.",
     "acts twice": "Both requests act. This is a default of `aip/v2`, or they are two acts by design.",
+    "acts twice, warns": "The same, and the log has a warning of the other arguments.",
     "charged once": "The seller works twice, and the buyer pays for one call.",
     "first result": "The repeat does not act, and gets the result of the first act. An HTTP status is a connector's result.",
     "first result, warns": "The same, and the log has a warning of the other arguments.",
@@ -56,6 +59,7 @@ GUARDED = (
     f"{EFFECTS} unlisted_mcp framework purchase"  # The roads whose acts pass the guard within some work.
 )
 NO_REPEAT = {NO_RECORD: "unlisted_mcp", OWN_WORK: "framework spend", NO_WORK: "x402"}
+NOT_ENTERED = {NO_RESULT: "unlisted_mcp purchase x402 spend", OWN_WORK: "framework"}
 REDECLARED = {"doubt": f"{EFFECTS} framework", NOT_DECLARED: "unlisted_mcp spend", BANK: "purchase x402"}
 
 TABLE: dict[str, tuple[str, dict[str | DoesNotApply, str]]] = {
@@ -104,12 +108,12 @@ TABLE: dict[str, tuple[str, dict[str | DoesNotApply, str]]] = {
         {
             "refused": "function connector purchase x402",
             "first result, warns": "capability listed_mcp",
-            "acts twice": "unlisted_mcp framework spend",
+            "acts twice, warns": "unlisted_mcp framework spend",
         },
     ),
     "other_by_client_v3": (
         "one key, other arguments, by one client, `aip/v3`",
-        {"refused": f"{EFFECTS} purchase x402", "acts twice": "unlisted_mcp framework spend"},
+        {"refused": f"{GUARDED} x402 spend"},
     ),
     "equal_keyless": (
         "an equal act without a key",
@@ -124,6 +128,23 @@ TABLE: dict[str, tuple[str, dict[str | DoesNotApply, str]]] = {
             "charged once": "purchase",
             INSIDE: "spend",
         },
+    ),
+    "answer_lost": (
+        "a retry of an act whose answer was lost",
+        {
+            "doubt": f"{EFFECTS} framework x402",
+            "acts twice": "unlisted_mcp",
+            "charged once": "purchase",
+            INSIDE: "spend",
+        },
+    ),
+    "entered_by_client": (
+        "other arguments by one client, after a person has entered the result",
+        {"refused": "function connector", "first result, warns": "capability listed_mcp", **NOT_ENTERED},
+    ),
+    "entered_other_person": (
+        "other arguments for another person, after a person has entered the result",
+        {"refused": EFFECTS, **NOT_ENTERED},
     ),
     "certainly_fails": (
         "a retry after a certain failure, such as `EffectFailed`",
@@ -150,6 +171,10 @@ TABLE: dict[str, tuple[str, dict[str | DoesNotApply, str]]] = {
         {"refused": f"{EFFECTS} purchase", **NO_REPEAT},
     ),
     "killed": ("a kill order on the act's name", {"refused": f"{GUARDED} x402", INSIDE: "spend"}),
+    "killed_at_last": (
+        "such an order between the intent and the act",
+        {"refused": f"{EFFECTS} framework", NO_INTENT: "unlisted_mcp purchase x402", INSIDE: "spend"},
+    ),
     "audited": (
         "the audit entries",
         {

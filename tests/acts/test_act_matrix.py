@@ -10,7 +10,6 @@ The id of a cell is ROAD-CHECK, so `-k connector-killed` tries one cell, and `-k
 for the selected cells only. Cells that wait for the same crash or policy share it.
 """
 
-import re
 from collections.abc import Iterator
 
 import pytest
@@ -24,26 +23,16 @@ from aip.errors import PlanInvalid
 EXPECTED = {cell: outcome for cell, outcome in CELLS.items() if isinstance(outcome, str)} | {
     ("listed_mcp", "final_error"): "doubt",
     ("capability", "scheduled_repeat"): "uses none",
+    ("function", "entered_restart"): "doubt",
+    ("function", "idempotent_after_error"): "acts twice",
+    ("function", "idempotent_after_loss"): "acts twice",
 }
-WRONG_BEFORE = {"purchase-repeat_approved": "10 paid, then approval"}
 
 Cell = tuple[str, str]
 
 
-class KnownFault(Exception):
-    """A cell has the wrong outcome that `WRONG_BEFORE` states."""
-
-
 def check_of(cell: Cell) -> Check:
     return (CHECKS | VARIANTS)[cell[1]]
-
-
-def as_parameter(cell: Cell):
-    id = "-".join(cell)
-    is_wrong = pytest.mark.xfail(
-        id in WRONG_BEFORE, reason=WRONG_BEFORE.get(id, ""), raises=KnownFault, strict=True
-    )
-    return pytest.param(cell, id=id, marks=is_wrong)
 
 
 def in_order() -> list[Cell]:
@@ -133,13 +122,6 @@ def matrix(request, tmp_path_factory) -> Iterator[Matrix]:
         yield Matrix(office, cells)
 
 
-@pytest.mark.parametrize("cell", [as_parameter(cell) for cell in in_order()])
+@pytest.mark.parametrize("cell", in_order(), ids="-".join)
 def test_an_act_has_the_outcome_that_the_table_says(matrix: Matrix, cell: Cell):
-    outcome, known = matrix.outcome(cell), WRONG_BEFORE.get("-".join(cell))
-    if known and re.fullmatch(known, outcome):
-        raise KnownFault(outcome)
-    assert outcome == EXPECTED[cell]
-
-
-def test_each_known_fault_is_of_a_cell():
-    assert WRONG_BEFORE.keys() <= {"-".join(cell) for cell in EXPECTED}
+    assert matrix.outcome(cell) == EXPECTED[cell]

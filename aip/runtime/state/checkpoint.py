@@ -63,7 +63,7 @@ from ...base.ids import base_type, is_standing, lineage, plain_type, type_of
 from ...errors import Corrupt, Fenced, NotFound, UsageError
 from ..journal.records import Record as JournalRecord
 from ..ports import ANY_REQUEST, Act, Activated, Attempted, EffectGrant, EffectRequest, Logged
-from ..transcripts.transcript import Superseded
+from ..transcripts.transcript import StepsDiverged, Superseded
 from . import act_log, effect_table
 from .agent_store import AgentStore, StoredAgent
 from .checkpoint_records import (
@@ -351,7 +351,13 @@ class CheckpointTable:
         """
         self.check(agent, incarnation)
         _, stored = self._entry(agent, key) or ("", None)
-        count = msgspec.msgpack.decode(stored, type=int) if stored else 0
+        try:
+            count = msgspec.msgpack.decode(stored, type=int) if stored else 0
+        except msgspec.DecodeError:
+            raise StepsDiverged(
+                f"durable work has begun the effect {key.partition(':')[0]!r}, and work without steps cannot continue that",
+                hint="give the capability `durable=True` again, and retry",
+            ) from None
         if at_least <= count:
             return count, None
         return at_least, EffectRecord(agent, key, "done", _encoder.encode(at_least))

@@ -219,9 +219,9 @@ def resolved(doubt: Doubt, begun: bytes | None, happened: bool, result: Any) -> 
     return effect_record.encode(Record(State.ENTERED, request, codec.encode(result)))
 
 
-def claim(person: str) -> bytes:
-    """Return the stored record that gives a key to the first requester, whose digest is `person`."""
-    return effect_record.encode(Record(State.DONE, EffectRequest(person=person)))
+def claim(request: EffectRequest) -> bytes:
+    """Return the stored record that gives a key to the first request under it, although that is no effect."""
+    return effect_record.encode(Record(State.DONE, request))
 
 
 def claimant(grant: EffectGrant) -> str | None:

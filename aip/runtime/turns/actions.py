@@ -56,6 +56,7 @@ from .audit_note import PREFIX, audit_note
 from .call_order import in_order
 from .chat_charges import note_charge
 from .client_call import before_call
+from .declared_kind import has_clients_key, note_kind
 from .effect_doubts import describe_doubt
 from .effect_keys import keyed_effect
 from .effect_ledger import sharing
@@ -147,6 +148,8 @@ class Actions:
         if not is_placed(target):
             target = await turn.find(target, capability, key)
         if turn.may_record_call and kind_of(target, capability) == "call":
+            if has_clients_key(turn):
+                await note_kind(turn)
             await before_call(turn)
         envelope = turn.new_envelope(Kind.CALL, target, capability, arguments, timeout_s, key)
         try:
@@ -617,6 +620,8 @@ class Actions:
 
     async def spend(self, amounts: Mapping[str, int], kind: str = "spend") -> None:
         turn, acts = self.turn, acts_of(self.turn)
+        if has_clients_key(turn):
+            await note_kind(turn)
         # Other amounts are a new cost, since the code that causes it has run again.
         id = turn.keys.numbered(f"aip.{kind}.{sorted(amounts.items())}") if acts else ""
         if acts and id in acts.earlier.results:

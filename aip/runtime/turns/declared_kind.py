@@ -10,24 +10,35 @@ marks in the effect ledger, under the kind that it has:
 
 An effect's own record serves as the second mark, so the agent needs only one for all calls of that capability. A mark's key has
 the form of a log's, and so the agent's `logging` lists the kind. Only a capability that has had another kind needs a look-up.
+
+The second mark also keeps the arguments of a client's call, and so notices if its key comes again with others (E13).
 """
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Sequence
 from contextlib import suppress
 
+import msgspec
+
 from ...errors import AIPError, EffectInDoubt
+from ..ports import ANY_REQUEST
 from ..state import effect_table
 from ..state.act_log import log_key
-from ..state.effect_table import Record
+from ..state.effect_table import Asks, Record, Step
 from ..terms import Terms
 from ..transcripts.transcript import StepsDiverged
-from .acts import BEGIN_ANEW, acts_of, ids_as_twin, is_repeated_by_caller, work_of
+from .acts import BEGIN_ANEW, acts_of, id_of, ids_as_twin, is_repeated_by_caller, work_of
 from .effect_doubts import consult, doubt_of
-from .effect_ledger import count, find, request_of_call, sharing
+from .effect_ledger import count, decide, find, request_of_call, sharing
 from .turn import CellTurn, PartTurn
 
+OTHER_WORK = (
+    "%s was called again under one idempotency key with other arguments, and acts again as other work; "
+    "give each distinct call its own key, which aip/v3 demands"
+)
+_log = logging.getLogger("aip.agent")  # This is the logger of `ctx.log`.
 BEGUN = " begun"  # The end of the key of a mark that is left before acting.
 EFFECT, DURABLE, PLAIN = "with effect=True", "with durable=True", "without durable=True or effect=True"
 # The kinds whose work each kind cannot continue. Durable work adopts a log of acts.
@@ -38,18 +49,54 @@ def _kind(terms: Terms) -> str:
     return EFFECT if terms.effect else DURABLE if terms.durable else PLAIN
 
 
+def has_clients_key(turn: CellTurn) -> bool:
+    """Return whether a client has chosen the key of the turn's work, and not an agent, a run or the broker."""
+    envelope = turn.envelope
+    if not envelope.idempotency_key or envelope.chain or "attempt" in (labels := turn.labels):
+        return False
+    return labels.get("message") != envelope.idempotency_key
+
+
 async def note_kind(turn: CellTurn) -> None:
-    """Mark the turn's work before it acts. The act's own record follows in the same journal, so the mark needs no sync."""
+    """Mark the turn's work before it acts. Raises `StepsDiverged` if its client's key is bound to other arguments.
+
+    The act's own record follows in the same journal, so the mark needs no sync.
+    """
     turn = turn.whole if isinstance(turn, PartTurn) else turn
-    if turn.has_noted_kind or turn.running is None or not (turn.envelope.idempotency_key and turn.is_authors):
+    if turn.has_noted_kind or (terms := turn.running) is None or not turn.envelope.idempotency_key:
         return
-    name, activation = f"{turn.envelope.capability} {_kind(turn.running)}", turn.activation
-    if not turn.running.effect:
-        await find(turn, log_key(name, work_of(turn) + BEGUN), effect_table.claim(""))
-    elif name not in activation.logging:
-        await find(turn, log_key(name, BEGUN), effect_table.claim(""))
+    name, activation = f"{turn.envelope.capability} {_kind(terms)}", turn.activation
+    if terms.effect and name not in activation.logging:
+        await find(turn, log_key(name, BEGUN), effect_table.claim(ANY_REQUEST))
         activation.logging = (*activation.logging, name)
+    elif not (terms.effect or terms.acts_once):
+        await _claim_key(turn, name)
     turn.has_noted_kind = True
+
+
+async def _claim_key(turn: CellTurn, name: str) -> None:
+    request = ANY_REQUEST
+    if has_clients_key(turn):
+        request = msgspec.structs.replace(request_of_call(turn), is_exact=turn.behaviours.keys_bind_arguments)
+    elif not turn.is_authors:
+        return
+    first = effect_table.read(await find(turn, log_key(name, _begun(turn)), effect_table.claim(request)))
+    if (decision := await decide(turn, first, request)).step is Step.REFUSE:
+        raise StepsDiverged(
+            f"{turn.envelope.capability} was called under this idempotency key with other arguments",
+            hint="use a new key for each distinct call, and the same arguments when you repeat one",
+        )
+    if decision.because is Asks.REPEAT:
+        _log.warning(OTHER_WORK, turn.envelope.capability)
+
+
+def _begun(turn: CellTurn) -> str:
+    """Return the name of the mark that is left before acting. It is the same for all arguments under one key."""
+    item, person = (
+        turn.labels.get("attempt", "").rpartition(".")[0],
+        turn.cell.services.acting_for(turn.envelope),
+    )
+    return id_of(item, person, turn.idempotency_key) + BEGUN
 
 
 async def check_kind(turn: CellTurn, terms: Terms) -> Record | None:
@@ -64,8 +111,7 @@ async def check_kind(turn: CellTurn, terms: Terms) -> Record | None:
         change = (
             f"{capability} was declared {kind}, and would act again now that it is declared {_kind(terms)}"
         )
-        works = work_of(turn), *ids_as_twin(turn, turn.sent)
-        if await _has_mark(turn, name, works):
+        if await _has_mark(turn, name, [work_of(turn), *ids_as_twin(turn, turn.sent)]):
             raise StepsDiverged(
                 f"this work has acted when {change}",
                 hint=f"deploy the old declaration again, retry, and give the new code another name; or {BEGIN_ANEW}",
@@ -76,7 +122,7 @@ async def check_kind(turn: CellTurn, terms: Terms) -> Record | None:
             has_begun = effect_table.read(await find(turn, key)).request.is_call
         else:
             key += "~redeclared"
-            has_begun = await _has_mark(turn, name, [work + BEGUN for work in works])
+            has_begun = await _has_mark(turn, name, [_begun(turn)])
         if has_begun and (record := await _consult(turn, key, f"it has begun when {change}")):
             return record
     return None

@@ -13,6 +13,7 @@ import msgspec
 from ..durable.keyless import KEYLESS, PLACED, is_derived
 from ..envelope import Envelope
 from ..new_message import GIVEN_KEY
+from ..ports import EffectRequest
 from ..state import effect_table
 from ..transcripts.transcript import party
 from .acts import acting, id_of
@@ -51,7 +52,9 @@ async def under_given_key(turn: CellTurn, spec: Capability | None) -> Envelope:
 
 async def _is_first_sender(turn: CellTurn, key: str, sender: str) -> bool:
     own = hashlib.sha256(sender.encode()).hexdigest()[:14]
-    standing = await find(turn, f"aip.sender:{key}", effect_table.claim(own), syncs=True)
+    standing = await find(
+        turn, f"aip.sender:{key}", effect_table.claim(EffectRequest(person=own)), syncs=True
+    )
     return effect_table.claimant(standing) in (own, None)  # An erasure leaves no claimant.
 
 

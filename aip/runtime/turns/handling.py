@@ -28,13 +28,14 @@ from ..guard import approval
 from ..new_message import GIVEN_KEY
 from ..outages import PROBE
 from ..service_limits import NOT_STARTED
+from ..state.effect_table import Record, State
 from ..terms import Terms
 from ..transcripts.lifetime import ONLY_CONTINUE, ServiceEnded
 from ..transcripts.transcript import AGAIN, PlatformSteps
 from ..waits import CANCEL, cancelled
 from .actions import Actions
 from .acts import acts_of, ids_as_twin
-from .declared_kind import check_kind, key_for_caller, key_of_kind, leave_kind
+from .declared_kind import check_kind, has_clients_key, key_for_caller, key_of_kind, leave_kind, note_kind
 from .effect_keys import under_given_key
 from .own_effect import of_call, of_capability
 from .recorded_costs import durable_acts_of, has_paid_cost
@@ -141,6 +142,12 @@ async def _reviewed(
     review = Review(turn, spec, terms)
     if turn.envelope.idempotency_key and (terms.effect or terms.recorded_as):
         review.answer = await of_call(turn, *(terms.recorded_as or (turn.envelope.capability, ""))).look_up()
+    elif (
+        turn.envelope.idempotency_key
+        and terms.acts_once
+        and (has_acted := getattr(instance, "_has_acted", None))
+    ):
+        review.answer = Record(State.DONE) if await has_acted(context_of(turn)) else None
     try:
         return await review.run(lambda: _begin(turn, instance, spec, terms, sent))
     except ApprovalNeeded as needed:
@@ -195,6 +202,7 @@ async def _begin(
         if turn.activation.logging and (happened := await check_kind(turn, terms)):
             return turn.reply(codec.decode(happened.result))
         await _check_twin_has_begun(turn, sent)
+        await _bind_clients_key(turn, spec)
         answer = await _attempt(turn, instance, spec, terms, sent)
         await leave_kind(turn, key_for_caller(turn))
         if (acts := turn.acts) is None:
@@ -219,6 +227,18 @@ async def _begin(
         await turn.keys.at_end()
     await acts.succeeded(answer)
     return answer
+
+
+async def _bind_clients_key(turn: CellTurn, spec: Capability | None) -> None:
+    """Refuse other arguments under a client's key before any code runs, if the version demands that."""
+    if (
+        spec is not None
+        and turn.envelope.idempotency_key
+        and turn.behaviours.keys_bind_arguments
+        and has_clients_key(turn)
+    ):
+        spec.bind(codec.decode(turn.envelope.payload))  # Invalid arguments must not use up the key.
+        await note_kind(turn)
 
 
 async def _check_twin_has_begun(turn: CellTurn, sent: bytes) -> None:

@@ -55,7 +55,7 @@ from ..waits import WAITS
 from .acts import id_of
 from .effect_doubts import approvers_of, doubt_of, other_arguments
 from .effect_keys import keyed_effect
-from .effect_ledger import count, request_of_call, sharing
+from .effect_ledger import count, decide, request_of_call, sharing
 from .rules import judge_effect
 from .turn import CURRENT, CellTurn, NoteRaised, person_detail
 
@@ -135,7 +135,7 @@ class OwnEffect:
         await self._admit()
         turn.keys.effects_begun += 1
         record = self._answer or await self._begin()
-        decision = await self._decide(record)
+        decision = await decide(turn, record, self._request, self._idempotent)
         if decision.step is Step.DOUBT:
             raise await self._hold(record)
         if decision.step is not Step.ACT:
@@ -152,14 +152,6 @@ class OwnEffect:
             if effect_table.decide(record, self._request, self._idempotent).is_final:
                 self._answer = record
         return self._answer
-
-    async def _decide(self, record: Record) -> Decision:
-        turn, decision = self._turn, effect_table.decide(record, self._request, self._idempotent)
-        if decision.because is not Asks.REPEAT or turn.is_authors:
-            return decision
-        # A tool server has no version, since its address would change with it. Only this rare case needs that of its plan.
-        is_exact = (await turn.cell.services.plan_behaviours(turn.activation.run)).keys_bind_arguments
-        return effect_table.decide(record, msgspec.structs.replace(self._request, is_exact=is_exact))
 
     async def _admit(self) -> None:
         """Raise the refusal of a kill order, the policy or a rule."""
@@ -193,7 +185,9 @@ class OwnEffect:
     async def _begin(self) -> Record:
         """Record the intent if the ledger allows that, and return the record on which to decide."""
         record, raised = await self._find(begins=True)
-        if record.state is not State.NEW or raised is None or self._idempotent:
+        if record.state is not State.NEW or raised is None:
+            return record
+        if effect_table.decide(raised, self._request, self._idempotent).step is Step.ACT:
             return record
         # The new try's intent is the place for a person's verdict on the raised one. After "not happened", the effect may act.
         asked = f"asked {self._key}"

@@ -33,6 +33,7 @@ from .. import codec
 from ..agent_error import agent_error
 from ..durable.step_request import Repeat, StepRequest
 from ..envelope import OWN
+from ..ports import EffectRequest
 from ..state import effect_table
 from ..state.effect_table import ENDINGS, Outcome
 from ..transcripts.transcript import StepsDiverged
@@ -151,14 +152,10 @@ async def check_first_attempt(turn: CellTurn, tool: str) -> None:
 
 async def _note_tools(turn: CellTurn) -> bool | AIPError:
     """Record in the effect ledger that this work is starting its tools. Return whether an earlier attempt already did."""
-    own = turn.cell.new_id()
+    own = EffectRequest(person=turn.cell.new_id())
     try:
-        return (
-            effect_table.claimant(
-                await find(turn, f"{BEGUN}:{turn.idempotency_key}", effect_table.claim(own), syncs=True)
-            )
-            != own
-        )
+        standing = await find(turn, f"{BEGUN}:{turn.idempotency_key}", effect_table.claim(own), syncs=True)
+        return effect_table.claimant(standing) != own.person
     except AIPError as error:
         return error
 

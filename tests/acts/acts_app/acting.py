@@ -1,6 +1,8 @@
 """Agents that pay by every road. Each act has the name of its cell, so that a rule or a kill order can single it out."""
 
 import json
+import time
+from contextlib import suppress
 from contextvars import ContextVar
 
 from edition import IS_REDECLARED
@@ -24,6 +26,10 @@ async def pay(name: str, usd: int) -> str:
     return receipt_of(*await post("pay", name=name, usd=usd))
 
 
+async def pay_at(name: str, usd: int, at_s: float) -> str:
+    return await pay(name, usd)
+
+
 async def by_framework(name: str, amounts: list[int]) -> str:
     from pydantic_ai import Agent, Tool
 
@@ -38,7 +44,7 @@ async def by_spend(ctx: aip.Context, name: str, usd: int) -> str:
 
 
 async def _keep(acts: Acts, *record: object, keep=Acts.keep) -> None:
-    """Pause between a spend and its record. This is the only point of a crash that no outside party can see."""
+    """Pause between a spend and its record. No outside party can see this point."""
     if name := _spending.get():
         await post("pause", name=name, point="acted")
     await keep(acts, *record)
@@ -51,8 +57,12 @@ async def perform(ctx: aip.Context, step: dict) -> str:
     name, usd, key = step["name"], step["usd"], step["key"]
     arguments = {"name": name, "usd": usd}
     match step["road"]:
+        case "function" if step.get("is_stamped"):
+            return await ctx.effect(name, pay_at, name, usd, time.time(), key=key)
         case "function":
-            return await ctx.effect(name, pay, name, usd, key=key or None)
+            return await ctx.effect(
+                name, pay, name, usd, key=key or None, idempotent=step.get("is_idempotent", False)
+            )
         case "connector":
             request = {"method": "POST", "url": step["url"] or f"{URL}/pay", "json": arguments}
             answer = await ctx.effect(name, request, key=key or None)
@@ -71,7 +81,8 @@ async def work(self, ctx: aip.Context, steps: list[dict]) -> str:
         if "point" in step:
             await post("pause", **step)
         else:
-            result = await perform(ctx, step)
+            with suppress(RuntimeError if step.get("may_fail") else ()):
+                result = await perform(ctx, step)
     return result
 
 
@@ -120,6 +131,7 @@ _redeclared = [name for names in CELLS.values() for name in names if "_changed_"
 Clerk = agent_class(
     "Clerk",
     work=declared(work, "work", durable=True),
+    work_without_steps=declared(work, "work_without_steps"),
     start_tools=declared(start_tools, "start_tools"),
     **{f"do_{name}": of_clerk(f"do_{name}") for name in _redeclared},
 )

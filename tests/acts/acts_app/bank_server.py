@@ -3,17 +3,23 @@
 import socket
 import sys
 
+import httpx2
 import uvicorn
 from mcp.server.mcpserver import MCPServer
 from mcp.server.mcpserver.exceptions import ToolError
 from outside_client import CELLS, post
+from starlette.responses import Response
 
+LOST = "the answer is lost"
 server = MCPServer("bank", log_level="ERROR")
 
 
 async def pay(name: str, usd: int) -> str:
     """Pay an invoice."""
-    status, text = await post("pay", name=name, usd=usd)
+    try:
+        status, text = await post("pay", name=name, usd=usd)
+    except httpx2.TransportError:
+        return LOST
     if status != 200:
         raise ToolError(text)
     return text
@@ -21,5 +27,25 @@ async def pay(name: str, usd: int) -> str:
 
 for cell in (*CELLS["listed_mcp"], *CELLS["unlisted_mcp"]):
     server.tool(cell, structured_output=False)(pay)
-config = uvicorn.Config(server.streamable_http_app(), log_level="error")
+app = server.streamable_http_app()
+
+
+async def behind_proxy(scope: dict, receive, send) -> None:
+    """Answer with 504 in place of a lost answer, as a proxy in front of the server would."""
+    if scope.get("method") != "POST":
+        return await app(scope, receive, send)
+    sent = []
+
+    async def keep(message: dict) -> None:
+        sent.append(message)
+
+    await app(scope, receive, keep)
+    if any(LOST.encode() in message.get("body", b"") for message in sent):
+        return await Response(status_code=504)(scope, receive, send)
+    for message in sent:
+        await send(message)
+    return None
+
+
+config = uvicorn.Config(behind_proxy, log_level="error")
 uvicorn.Server(config).run([socket.socket(fileno=int(sys.argv[1]))])

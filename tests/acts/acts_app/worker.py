@@ -1,10 +1,30 @@
 """Embeds the platform until its input ends."""
 
 import logging
+import os
 import sys
 
-import aip
+from outside_client import post
 
+import aip
+from aip.governance.audit.feed import AuditFeed
+from aip.runtime.state import effect_table
+
+
+async def _record(feed: AuditFeed, kind: str, subject: str, detail: dict, record=AuditFeed.record) -> None:
+    """Pause between an act's audit entry and the act. No outside party can see this point."""
+    await record(feed, kind, subject, detail)
+    if kind == "effect.begun" and detail["effect"].endswith("killed_at_last"):
+        await post("pause", name=detail["effect"].rpartition(".")[2], point="intended")
+
+
+AuditFeed.record = _record
+# `test_act_mutants.py` takes one decision away, as in `DONE EQUAL` or `RAISED`.
+match os.environ.get("ACTS_WITHOUT", "").split():
+    case [state, asks]:
+        del effect_table.STEPS[effect_table.State[state]][effect_table.Asks[asks]]
+    case [outcome]:
+        del effect_table.ENDINGS[effect_table.Outcome[outcome]]
 logging.basicConfig(level=logging.WARNING)
 with aip.embed("office.yaml"):
     print("ready", flush=True)
