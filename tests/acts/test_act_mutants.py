@@ -40,16 +40,17 @@ def test_each_decision_has_a_witness():
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("decision", WITNESSES)
-def test_a_cell_fails_without_the_decision(decision, tmp_path, monkeypatch):
+@pytest.mark.parametrize("is_removed", [False, True], ids=["with", "without"])
+def test_a_cell_fails_without_the_decision(decision, is_removed, tmp_path, monkeypatch):
     road, check = cell = tuple(WITNESSES[decision].split("-"))
-    monkeypatch.setenv("ACTS_WITHOUT", decision)
+    monkeypatch.setenv("ACTS_WITHOUT", decision if is_removed else "")
     monkeypatch.setattr("act_office.PATIENCE_S", 30)
     with opened(tmp_path, {f"{road}_{check}": road}, {}) as office:
         try:
             outcome = Matrix(office, [cell]).outcome(cell)
         except AssertionError as error:  # The cell has waited in vain.
             outcome = str(error)
-    assert outcome != EXPECTED[cell]
+    assert (outcome != EXPECTED[cell]) == is_removed, outcome
 
 
 def test_only_the_table_builds_doubts():
