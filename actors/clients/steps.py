@@ -74,8 +74,8 @@ class ShardSteps(ShardClient):
     async def commit_steps(self) -> None:
         """Return once the database has all entries that the shard has acknowledged."""
 
-    async def committed(self) -> None:
-        if self.has_database:
+    async def committed(self, *, is_synced: bool = False) -> None:
+        if self.has_database or is_synced:
             await self.commit_steps()
 
     async def open(self, work: Work, first: bytes = b"") -> tuple[int, Sequence[bytes]]:

@@ -48,3 +48,8 @@ def test_every_fault_happened_and_every_row_was_checked(results: list[Result]) -
 @pytest.mark.parametrize("seed", [4, 5])
 def test_a_seed_replays_to_the_last_event(results: list[Result], seed: int) -> None:
     assert simulate(seed, acts=True, both_versions=True).digest == results[seed].digest
+
+
+@pytest.mark.parametrize("seed", [65, 191])
+def test_a_tool_that_its_stopped_turn_has_cut_off_does_not_run_again(seed: int) -> None:
+    assert not simulate(seed, acts=True, both_versions=True).violations

@@ -31,6 +31,7 @@ from typing import Any, NoReturn, cast
 import msgspec
 
 from ...errors import (
+    MAY_HAVE_ACTED,
     AgentLost,
     AIPError,
     BudgetExceeded,
@@ -842,6 +843,9 @@ class Recorder:
         is_foreign = replays and (asked.raised is not None or not isinstance(raised, AIPError))
         packed = typed_values.pack_error(raised) if raised and is_foreign and not self._is_remote else None
         record, labels = None if error is None else to_record(error), tuple(self._turn.seen_labels(()))
+        if record is not None and asked.is_acting:
+            # A kill order, a cancellation or a deadline has cut the tool off, so its step stays open (W24).
+            record = msgspec.structs.replace(record, details={**record.details, MAY_HAVE_ACTED: True})
         ended = StepEnded(
             slot.begun.number, self._clock(), result, record, labels, replays, is_stream, packed
         )

@@ -68,6 +68,7 @@ class StepRequest:
     has_code: bool = False  # True if the step runs a function of the agent's author.
     # The original exception, if a framework's tool raised. The step itself fails with an `AIPError`.
     raised: Exception | None = None
+    is_acting: bool = False  # Whether a framework's tool has begun, and has raised no error of its own.
     # Earlier effects with this step's name that were interrupted. The recorder sets this field only for an effect without an
     # explicit idempotency key.
     unsettled: Unsettled | None = None

@@ -239,5 +239,5 @@ class MemorySteps:
             done.set_result(None)
         return done
 
-    async def committed(self) -> None:
+    async def committed(self, *, is_synced: bool = False) -> None:
         """Return at once, since no other machine takes this store over."""

@@ -231,8 +231,11 @@ class Steps(Protocol):
     def append(self, id: str, attempt: int, number: int, entry: bytes, state: State) -> asyncio.Future[Any]:
         """Append an entry, in call order. The future completes once it survives `kill -9`, or fails with `Superseded`."""
 
-    async def committed(self) -> None:
-        """Wait until a machine that takes the platform over would find the entries whose appends have completed."""
+    async def committed(self, *, is_synced: bool = False) -> None:
+        """Wait until a machine that takes the platform over would find the entries whose appends have completed.
+
+        With `is_synced`, they also outlast a loss of power.
+        """
 
 
 class PlatformSteps(Steps, Protocol):

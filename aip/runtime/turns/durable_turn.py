@@ -307,9 +307,11 @@ class DurableTurn:
                 repeat = None if function and function.only_delegates else asked.repeat
                 if repeat and (result := await result_on_record(turn, asked, repeat)) is not None:
                     return [result]  # The result format of `adapters/calls/recorded_call.py`.
+                asked.is_acting = acts
                 try:
                     return await (audited(turn, capability, key, tool) if acts else tool())
                 except Exception as error:
+                    asked.is_acting = False
                     if is_effect and isinstance(error, EffectInDoubt) and "key" not in error.details:
                         await hold(turn, asked, unknown)
                     asked.raised = error

@@ -101,6 +101,9 @@ async def audited(turn: CellTurn, tool: str, key: str, run: Callable[[], Awaitab
             )
 
     await note_kind(turn)
+    # In durable work the tool's step is its intent, so not even a loss of power may lose it.
+    if turn.recording is not None and turn.cell.steps is not None:
+        await turn.cell.steps.committed(is_synced=True)
     await audit.record("effect.begun", turn.agent, detail)
     if (refusal := fenced(turn, turn.as_call(OWN, tool))) is not None:
         await end(Outcome.REFUSED, code=refusal.code)

@@ -171,6 +171,9 @@ class StepShard(CheckpointShard):
         self._keep_steps(self._steps.decide_append(id, attempt, number, entry, state, None, 0.0))
         return True
 
+    async def sync_steps(self) -> None:
+        await self._step_commit.durable()
+
     async def begin_effect(
         self, agent: str, incarnation: int, key: str, idempotent: bool, request: EffectRequest
     ) -> EffectGrant:
@@ -191,8 +194,9 @@ class ShardSteps(ShardCheckpoints):
     def append(self, id: str, attempt: int, number: int, entry: bytes, state: State) -> asyncio.Future[Any]:
         return self._requests.submit((id, attempt, number, entry, state))
 
-    async def committed(self) -> None:
-        """Return at once, since the simulated platform has no database."""
+    async def committed(self, *, is_synced: bool = False) -> None:
+        if is_synced:  # The simulated platform has no database.
+            await self._ask(lambda shard: cast(StepShard, shard).sync_steps())
 
     async def _send(self, requests: list[Any]) -> list[Any]:
         return await self._ask(lambda shard: cast(StepShard, shard).serve(self._owner.name, requests))

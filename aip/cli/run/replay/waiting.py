@@ -79,7 +79,7 @@ class _StoredSteps:
         (done := asyncio.get_running_loop().create_future()).set_result(None)
         return done
 
-    async def committed(self) -> None:
+    async def committed(self, *, is_synced: bool = False) -> None:
         """Return at once, since nothing is written."""
 
     async def _make(self, asked: StepRequest, make: Callable[..., Awaitable[bytes]], *given: Any) -> bytes:

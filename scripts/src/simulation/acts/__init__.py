@@ -15,7 +15,7 @@ When all is calm again, a person resolves each listed doubt by looking at the ou
 
 Cells, `ToolServer` with the MCP SDK's client, the effect gateway, the bank, `Offer`, the facilitator's client and Pydantic AI are
 the real ones. The MCP server, the receiver of the connector and the chain are the outside world (`outside.py`).
-A loss of power may repeat a framework's tool or a spend, whose records are synced later (W5).
+A loss of power may repeat a spend, whose record is synced later (W5).
 There is no policy, so rules and approvals are left to tests/acts. A doubt is listed by the next attempt, since the shard's review
 of a dead process reads the audit log on disk.
 """

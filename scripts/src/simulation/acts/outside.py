@@ -41,7 +41,6 @@ class Case:
     receipts: list[str] = field(default_factory=list)  # One for each act.
     is_declined: bool = False  # Whether some try was declined.
     is_answered: bool = False
-    has_lost_power: bool = False  # Whether the power has failed after an act of the case.
     is_recorded: bool = False  # Whether a spend has returned since the last loss of power.
 
 
@@ -71,9 +70,7 @@ class Outside:
         case.receipts.append(receipt := f"receipt {name} {len(case.receipts) + 1}")
         self._checker.event("act", receipt)
         self._checker.outcomes[f"act by {case.road.name}"] += 1
-        # Steps are synced only with the next group commit (W5), so a loss of power may lose the record of a framework's tool.
-        may_repeat = case.road.record is None or (case.road.record == "steps" and case.has_lost_power)
-        check("E2", may_repeat or len(case.receipts) == 1, f"{name} has acted twice")
+        check("E2", case.road.record is None or len(case.receipts) == 1, f"{name} has acted twice")
         self.interrupt()
         return receipt
 

@@ -376,7 +376,6 @@ class ActsWorld(World):
 
     def _fault_power(self) -> None:
         for case in self.outside.cases.values():
-            case.has_lost_power |= bool(case.receipts)
             case.is_recorded = False  # The record of a spend is synced later.
         super()._fault_power()
 

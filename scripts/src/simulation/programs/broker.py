@@ -92,7 +92,7 @@ class Link:
 
         return request
 
-    async def committed(self) -> None:
+    async def committed(self, *, is_synced: bool = False) -> None:
         """Return at once, since the simulated platform has no database."""
 
     def append(self, *entry: Any) -> asyncio.Future[None]:

@@ -99,7 +99,7 @@ class Shard:
 
         return request
 
-    async def committed(self) -> None:
+    async def committed(self, *, is_synced: bool = False) -> None:
         """Return at once, since the simulated platform has no database."""
 
     def append(self, *entry: Any) -> asyncio.Future[None]:
