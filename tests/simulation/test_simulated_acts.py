@@ -50,6 +50,6 @@ def test_a_seed_replays_to_the_last_event(results: list[Result], seed: int) -> N
     assert simulate(seed, acts=True, both_versions=True).digest == results[seed].digest
 
 
-@pytest.mark.parametrize("seed", [65, 191])
-def test_a_tool_that_its_stopped_turn_has_cut_off_does_not_run_again(seed: int) -> None:
+@pytest.mark.parametrize("seed", [65, 135, 203])
+def test_a_tool_that_a_stopped_turn_or_a_loss_of_power_has_cut_off_does_not_run_again(seed: int) -> None:
     assert not simulate(seed, acts=True, both_versions=True).violations

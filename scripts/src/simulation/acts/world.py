@@ -94,7 +94,7 @@ class ActsWorld(World):
     def __init__(self, seed: int, loop: VirtualLoop) -> None:
         super().__init__(seed, loop)
         faults = self.profile.faults
-        self._at_acts = [kind for kind in AT_ACTS if "cell" in faults and (kind != "power" or kind in faults)]
+        self._at_acts = AT_ACTS if "cell" in faults else ()
         self.profile = replace(self.profile, faults=faults + (("bank", "gateway") if self._at_acts else ()))
         self.runs_wanted, self.types = [], types()
         self.outside = Outside(self.checker, self._stream("outside"), self._maybe_crash)
