@@ -287,7 +287,7 @@ class CallRules:
         names, is_outside = self._agent(envelope.sender if envelope.recipient == OWN else envelope.recipient)
         is_unknown = is_outside or (callee.is_function and not callee.only_delegates)
         is_source = is_unknown or (envelope.capability == SEARCH and names[1].partition("-")[0] == KNOWLEDGE)
-        book = self.book_for(envelope)
+        book, needs = self._in_force(envelope)
         concern = book.concern(names, envelope.capability, is_source, is_unknown or callee.writes)
         if envelope.capability in LIKE_SEARCH and not is_unknown and names[1].partition("-")[0] == KNOWLEDGE:
             search = book.concern(names, SEARCH, True, False)
@@ -295,20 +295,7 @@ class CallRules:
             concern = concern._replace(
                 rules=(*concern.rules, *(rule for rule in search.rules if rule not in concern.rules))
             )
-        is_no_effect = (callee.is_call or callee.is_preview) and not (
-            is_unknown or callee.is_function or callee.writes
-        )
-        needs = self._in_force(envelope)[1]
-        if needs is None or not (callee.has_passed_rules or (is_no_effect and needs.reads_effects)):
-            return concern
-        if callee.has_passed_rules:
-            return concern._replace(
-                rules=tuple(rule for rule in concern.rules if _applies_again(rule, needs, callee))
-            )
-        return concern._replace(
-            rules=tuple(rule for rule in concern.rules if not needs.of(rule).of_effect),
-            exemptions=tuple(rule for rule in concern.exemptions if not needs.of(rule).of_effect),
-        )
+        return concern if needs is None else _narrowed(concern, needs, callee, is_unknown)
 
     def label(self, envelope: Envelope) -> None:
         self._policy.labels.add(envelope, (UNTRUSTED,))
@@ -317,51 +304,44 @@ class CallRules:
         """Evaluate the conditions that apply to a call. Raises `InvalidPayload` if the recipient would reject the arguments."""
         is_exposed = self._is_exposed(envelope, concern)
         recall = cast("CallRecall | None", callee.recall)
-        if not concern.rules and not is_exposed and not (recall and recall.uncounted):
+        uncounted = recall.uncounted if recall else ""
+        if not (concern.rules or is_exposed or uncounted):
             return NO_FINDINGS
         rules = concern.rules + (concern.exemptions if is_exposed else ())
         verdicts = self._verdicts(envelope, rules, callee, recall) if rules else {}
-        enforced = [(rule, verdicts[rule.id]) for rule in rules if rule.mode == "enforce"]
-        failure = next((verdict.failure for _, verdict in enforced if verdict.failure), "")
-        holding, book = [rule for rule, verdict in enforced if verdict.holds], self.book_for(envelope)
-        allowing = [rule for rule in holding if rule.then == "allow"]
-        # The policy restricts writes after untrusted text was read. An `allow` rule lifts that restriction only if the rule
-        # comes from the policy, and not from a plan.
-        by_policy = is_exposed and concern.writes and all(rule.plan for rule in allowing)
-        # The depths of the plans whose `allow` rules hold. The policy and the run's own plan have the depth 0.
-        lifted = {rule.depth if isinstance(rule, InheritedRule) else 0 for rule in allowing}
-        for_plan = is_exposed and concern.writes_for_plan and 0 not in lifted
-        inherited = [
-            (setting, treatment)
-            for depth, setting, treatment in concern.inherited_untrusted
-            if is_exposed and depth not in lifted and all(rule.plan for rule in allowing)
-        ]
-        by_plan = [rule for rule in holding if rule.plan and rule.then != "allow"]
-        # Plan and policy may both restrict writes after untrusted text was read. The plan's denial always applies. The plan's
-        # demand for an approval is skipped if the policy already restricts this write.
-        for setting, treatment in [(plan_setting(envelope), book.plan_untrusted)] * for_plan + inherited:
-            untrusted = _untrusted_by_plan(setting, treatment, book)
-            is_needed = untrusted and (untrusted.then == "deny" or not (by_policy and book.holds_untrusted))
-            if untrusted and is_needed and untrusted not in by_plan:
-                by_plan.append(untrusted)
-        unvouched = "; ".join(
-            filter(None, (verdicts[rule.id].note for rule in rules if rule.then == "allow"))
-        )
-        if not (callee.is_preview or self.is_rehearsed):
-            for rule in (candidate for candidate in rules if candidate.mode == "log"):
+        logs, enforced = not (callee.is_preview or self.is_rehearsed), []
+        for rule in rules:
+            if rule.mode == "enforce":
+                enforced.append((rule, verdicts[rule.id]))
+            elif logs:
                 self._log(envelope, rule.id, rule.then, verdicts[rule.id])
-            treatments = (book.untrusted, by_policy), (book.plan_untrusted, for_plan)
-            for treatment, applies in (*treatments, *((outer, True) for _, outer in inherited)):
-                if applies and treatment.mode == "log" and treatment.then != "allow":
-                    self._log(envelope, WRITE_RULE, treatment.then, Verdict(True, note=unvouched))
-        notes = {rule.id: verdict.note for rule, verdict in enforced} | {WRITE_RULE: unvouched}
-        return Findings(
-            tuple((rule.name, verdict.holds) for rule, verdict in enforced if not rule.plan),
-            concern.writes and book.untrusted.mode != "log",
-            failure or (recall.uncounted if recall else ""),
-            tuple(by_plan),
-            tuple(note for note in notes.items() if note[1]),
-        )
+        writes = concern.writes and self.book_for(envelope).untrusted.mode != "log"
+        findings = _findings_of(enforced, writes, uncounted)
+        return self._after_untrusted(envelope, concern, verdicts, findings, logs) if is_exposed else findings
+
+    def _after_untrusted(
+        self,
+        envelope: Envelope,
+        concern: Concern,
+        verdicts: Mapping[str, Verdict],
+        findings: Findings,
+        logs: bool,
+    ) -> Findings:
+        """Add to `findings` what applies to a write whose conversation has read untrusted text."""
+        book = self.book_for(envelope)
+        by_policy, plans = _restricting(concern, verdicts, (plan_setting(envelope), book.plan_untrusted))
+        # A plan's denial always applies. Its demand for an approval is skipped if the policy already restricts this write.
+        is_held, by_plan = by_policy and book.holds_untrusted, list(findings.by_plan)
+        for setting, treatment in plans:
+            rule = _untrusted_by_plan(setting, treatment, book)
+            if rule and (rule.then == "deny" or not is_held) and rule not in by_plan:
+                by_plan.append(rule)
+        unvouched = "; ".join(filter(None, (verdicts[rule.id].note for rule in concern.exemptions)))
+        for _, treatment in [("", book.untrusted)] * by_policy + plans:
+            if logs and treatment.mode == "log" and treatment.then != "allow":
+                self._log(envelope, WRITE_RULE, treatment.then, Verdict(True, note=unvouched))
+        notes = (*findings.notes, (WRITE_RULE, unvouched)) if unvouched else findings.notes
+        return findings._replace(by_plan=tuple(by_plan), notes=notes)
 
     def _is_exposed(self, envelope: Envelope, concern: Concern) -> bool:
         writes = concern.writes or concern.writes_for_plan or bool(concern.inherited_untrusted)
@@ -579,6 +559,49 @@ def _unreadable(envelope: Envelope, callee: Callee) -> AIPError | None:
     if callee.effect_arguments is None and envelope.recipient == OWN:
         return UsageError("it came into force while the effect was being checked: try again")
     return callee.effect_arguments if isinstance(callee.effect_arguments, AIPError) else None
+
+
+def _findings_of(enforced: Sequence[tuple[Rule, Verdict]], writes: bool, uncounted: str) -> Findings:
+    return Findings(
+        tuple((rule.name, verdict.holds) for rule, verdict in enforced if not rule.plan),
+        writes,
+        next((verdict.failure for _, verdict in enforced if verdict.failure), uncounted),
+        tuple(rule for rule, verdict in enforced if verdict.holds and rule.plan and rule.then != "allow"),
+        tuple({rule.id: verdict.note for rule, verdict in enforced if verdict.note}.items()),
+    )
+
+
+def _restricting(
+    concern: Concern, verdicts: Mapping[str, Verdict], own_plan: tuple[str, UntrustedText]
+) -> tuple[bool, list[tuple[str, UntrustedText]]]:
+    """Return whether the policy restricts a write after untrusted text, and the settings of the plans that do.
+
+    An `allow` rule of the policy lifts all restrictions, and that of a plan lifts only the plan's own.
+    """
+    allowing = [rule for rule in concern.exemptions if rule.mode == "enforce" and verdicts[rule.id].holds]
+    if not all(rule.plan for rule in allowing):
+        return False, []
+    # The depths of the plans whose `allow` rules hold. The run's own plan has the depth 0.
+    lifted = {rule.depth if isinstance(rule, InheritedRule) else 0 for rule in allowing}
+    plans = [(0, *own_plan)] * concern.writes_for_plan + [*concern.inherited_untrusted]
+    return concern.writes, [
+        (setting, treatment) for depth, setting, treatment in plans if depth not in lifted
+    ]
+
+
+def _narrowed(concern: Concern, needs: Needs, callee: Callee, is_unknown: bool) -> Concern:
+    """Leave out the rules that have judged an effect's call already, or that judge only effects while this is none."""
+    if callee.has_passed_rules:
+        return concern._replace(
+            rules=tuple(rule for rule in concern.rules if _applies_again(rule, needs, callee))
+        )
+    may_act = is_unknown or callee.is_function or callee.writes
+    if may_act or not (needs.reads_effects and (callee.is_call or callee.is_preview)):
+        return concern
+    return concern._replace(
+        rules=tuple(rule for rule in concern.rules if not needs.of(rule).of_effect),
+        exemptions=tuple(rule for rule in concern.exemptions if not needs.of(rule).of_effect),
+    )
 
 
 def _applies_again(rule: Rule, needs: Needs, callee: Callee) -> bool:

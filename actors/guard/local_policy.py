@@ -360,48 +360,52 @@ class LocalPolicy:
         sender_facts = recipient_facts = NO_FACTS
         if self._reads_known:
             sender_facts, recipient_facts = self._known(sender), self._known(recipient)
-        reputation = 1.0
-        if self._reads_reputation and (sender_facts.reputation or not self._reads_known):
-            reputation = self.reputation_of(sender, envelope)
         place = recipient
         if recipient == OWN:  # The agent performs this effect itself, so its own isolation counts.
             kind, place = "effect", sender
-        isolation = self._isolation(place)
-        rate = (1 if is_counted else self._rates.count(sender, kind, now)) if self._reads_rates else 0
         labels = envelope.labels
-        approved: tuple[str, ...] = ()
-        if labels and self._reads_approved and (grants := Grants.of(envelope)):
-            approved = grants.approvers(digest_of(envelope))
-        rights = self._rights_of(envelope, is_person)
-        foreign = self._reads_foreign and self._is_foreign(envelope)
-        if not self._reads_senders:
-            sender = sender_type
-        if not self._reads_recipients:
-            recipient = recipient.partition("/")[0]
+        rate, left, level, second, approved, reputation = self._changing(
+            envelope, kind, sender_facts, now, is_counted
+        )
         return (
             kind,
-            sender,
+            sender if self._reads_senders else sender_type,
             sender_facts,
-            recipient,
+            recipient if self._reads_recipients else recipient.partition("/")[0],
             recipient_facts,
-            foreign,
+            self._reads_foreign and self._is_foreign(envelope),
             SEARCH if capability in LIKE_SEARCH and is_knowledge(envelope.recipient) else capability,
             envelope.run,
             envelope.tenant,
             _data_of(labels) if labels else "",
             labels if self._reads_tags else (),
             self.labels.of(envelope),
-            isolation,
+            self._isolation(place),
             rate,
-            self.left(envelope.budget) if self._reads_budget and envelope.budget else (),
-            self._level(envelope) if self._reads_level else "none",
-            int(now) if self._reads_time else 0,
+            left,
+            level,
+            second,
             depth,
             children,
             approved,
-            rights,
+            self._rights_of(envelope, is_person),
             reputation,
-            envelope.sender == envelope.recipient,
+            sender == recipient,
+        )
+
+    def _changing(
+        self, envelope: Envelope, kind: Kind, sender: AgentFacts, now: float, is_counted: bool
+    ) -> tuple[Any, ...]:
+        """Return the fields of `Facts` that change often, and so have a value only if a rule reads them."""
+        grants = self._reads_approved and envelope.labels and Grants.of(envelope)
+        has_reputation = self._reads_reputation and (sender.reputation or not self._reads_known)
+        return (
+            (1 if is_counted else self._rates.count(envelope.sender, kind, now)) if self._reads_rates else 0,
+            self.left(envelope.budget) if self._reads_budget and envelope.budget else (),
+            self._level(envelope) if self._reads_level else "none",
+            int(now) if self._reads_time else 0,
+            grants.approvers(digest_of(envelope)) if grants else (),
+            self.reputation_of(envelope.sender, envelope) if has_reputation else 1.0,
         )
 
     def _is_foreign(self, envelope: Envelope) -> bool:
@@ -646,10 +650,12 @@ class LocalPolicy:
         ruling = Ruling(
             decision.allow, reasons, decision.revision, decision.id, duties(decision), **approvals
         )
-        if decision.allow and self._elsewhere is not None:
+        if not decision.allow:
+            return ruling
+        if self._elsewhere is not None:
             other = await ask_for_person(input, credential.claims.person, self._elsewhere)
             return _with_other(ruling, other, duties(other))
-        if decision.allow and MET.issuperset(duty.get("kind") for duty in decision.obligations):
+        if MET.issuperset(duty.get("kind") for duty in decision.obligations):
             if len(ruled) >= RULED_MAX:
                 ruled.clear()
             ruled[key] = ruling

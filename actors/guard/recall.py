@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import os
 import unicodedata
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple, Protocol, cast
 
@@ -35,6 +35,7 @@ from aip.governance.policy.rule_memory import (
     SUM_MAX,
     TYPED,
     Change,
+    Found,
     Lookup,
     Query,
     Recalled,
@@ -254,22 +255,8 @@ class CallRecall:
         results, verdicts = iter(self._recalled.found), {}
         vouched = dict(zip(self._query.wanted, self._recalled.vouched, strict=True))
         for rule in (candidate for candidate in self._rules if candidate.id in self._lookups):
-            scope, note, failure = dict(self.scope), "", None
-            for listed, lookup in self._lookups[rule.id]:
-                calls = next(results)
-                read = scope.setdefault(listed.root, {})[listed.tool] = [
-                    *map(msgspec.msgpack.decode, calls.calls)
-                ]
-                if any(UNSEEN in call for call in read):
-                    failure = UsageError(
-                        f"AIP has not seen the result of a call of {listed.tool}: let the framework run that tool, "
-                        "in a durable capability, and let it return plain data"
-                    )
-                if calls.is_cut and not (lookup.values and calls.calls):
-                    failure = UsageError(
-                        f"`{listed.root}.{listed.tool}` has lost calls to its limits, such as {ITEMS_MAX:,} calls of a "
-                        "tool: make the call again, or begin a new conversation"
-                    )
+            scope, note = dict(self.scope), ""
+            failure = self._read_lists(rule, results, scope)
             if rule.total:
                 total = 0 if self._call.callee.is_replay else totals[self._sums[rule.id].key]
                 scope["total"], note = total / MILLIONTHS, would_be(total)
@@ -285,6 +272,26 @@ class CallRecall:
             is_cause = verdict.holds is (rule.then != "allow")
             verdicts[rule.id] = verdict._replace(note=note if is_cause else "")
         return verdicts
+
+    def _read_lists(self, rule: Rule, results: Iterator[Found], scope: dict[str, Any]) -> UsageError | None:
+        """Put the earlier calls that a rule reads into its `scope`, and return why they cannot be relied on, or None."""
+        failure = None
+        for listed, lookup in self._lookups[rule.id]:
+            calls = next(results)
+            read = scope.setdefault(listed.root, {})[listed.tool] = [
+                *map(msgspec.msgpack.decode, calls.calls)
+            ]
+            if any(UNSEEN in call for call in read):
+                failure = UsageError(
+                    f"AIP has not seen the result of a call of {listed.tool}: let the framework run that tool, "
+                    "in a durable capability, and let it return plain data"
+                )
+            if calls.is_cut and not (lookup.values and calls.calls):
+                failure = UsageError(
+                    f"`{listed.root}.{listed.tool}` has lost calls to its limits, such as {ITEMS_MAX:,} calls of a "
+                    "tool: make the call again, or begin a new conversation"
+                )
+        return failure
 
     async def refused(self, *, asks: bool) -> None:
         name = list_name(DENIED, self._call.envelope.capability)
@@ -312,13 +319,16 @@ class CallRecall:
             )
             if actual is None or actual == totals:
                 return True
-            has_grown = any(actual[key] > most for key, most in self._approved.items())
-            if has_grown or any(
-                verdict.holds != self._verdicts[name].holds for name, verdict in self._judged(actual).items()
-            ):
+            if self._changes_verdict(actual):
                 await self._change([], Release(self._reservation, self._attempt))
                 return False
             totals = actual
+
+    def _changes_verdict(self, totals: dict[str, int]) -> bool:
+        """Return whether these newer totals exceed an approval, or change the verdict of a rule."""
+        return any(totals[key] > most for key, most in self._approved.items()) or any(
+            verdict.holds != self._verdicts[name].holds for name, verdict in self._judged(totals).items()
+        )
 
     async def succeeded(self, answer: bytes | None) -> None:
         call, items = self._call, Items()

@@ -74,7 +74,9 @@ class TrialWatch:
     async def keep(self) -> None:
         while True:
             await next_tick(COUNT_EVERY_S)
-            watched = [kind for kind, upgrade in self._table.upgrades().items() if upgrade.watch is not None]
+            watched = [
+                kind for kind, upgrade in self._table.succession.upgrades.items() if upgrade.watch is not None
+            ]
             if not watched:
                 self._left.clear()
             for successor in watched:
@@ -85,7 +87,7 @@ class TrialWatch:
 
     async def _look(self, successor: str) -> None:
         """Update the counts, and judge the canary each time another tenth of the watch has passed."""
-        upgrade = self._table.upgrades().get(successor)
+        upgrade = self._table.succession.upgrades.get(successor)
         if upgrade is None or upgrade.watch is None:
             return
         watch, trial = upgrade.watch, self._trial(successor, upgrade)
@@ -94,7 +96,7 @@ class TrialWatch:
             await self._count(trial, version, membership)
         now = self._process.clock()
         looks = int(LOOKS * (now - watch.since_s) / (watch.until_s - watch.since_s))
-        if looks <= watch.looks or self._table.upgrades().get(successor) != upgrade:
+        if looks <= watch.looks or self._table.succession.upgrades.get(successor) != upgrade:
             return
         new, old = trial.total(successor), trial.total(upgrade.before)
         verdict = judge(new, old)
@@ -105,11 +107,11 @@ class TrialWatch:
             return
         record: Record
         if verdict.is_worse:
-            record, version = self._table.decide_return(successor, watch.before), upgrade.before
+            record, version = self._table.upgrades.decide_return(successor, watch.before), upgrade.before
         elif verdict is Verdict.UNKNOWN:
             record, version = WatchRecord(successor, None), upgrade.before
         else:
-            record, version = self._table.decide_whole(successor), successor
+            record, version = self._table.upgrades.decide_whole(successor), successor
         # Some addresses name no version. Make them refer to `version`. Until the verdict is journaled below, the old and the
         # new version may still forward such messages to each other.
         await RegistryClient(self._process.peers).make_newest(version)
@@ -120,7 +122,7 @@ class TrialWatch:
 
     async def _record(self, successor: str, upgrade: Upgrade, record: Record) -> bool:
         """Journal a decision, unless a person has decided in the meantime."""
-        if self._table.upgrades().get(successor) != upgrade:
+        if self._table.succession.upgrades.get(successor) != upgrade:
             return False
         await self._switch(record)
         return True
@@ -156,7 +158,7 @@ class TrialWatch:
         if name in self._left:
             return  # This cell's final counts were already added.
         self._left.add(name)
-        for successor, upgrade in list(self._table.upgrades().items()):
+        for successor, upgrade in list(self._table.succession.upgrades.items()):
             if upgrade.watch is None:
                 continue
             trial = self._trial(successor, upgrade)
@@ -175,10 +177,10 @@ class TrialWatch:
 
     @handles(ShardClient.trial)
     async def trial(self, successor: str) -> TrialView:
-        upgrade, trial = self._table.upgrades().get(successor), self._trials.get(successor)
+        upgrade, trial = self._table.succession.upgrades.get(successor), self._trials.get(successor)
         state: Literal["watched", "all", "back", "stays"]
         if upgrade is None:
-            state = "all" if self._table.in_charge([successor])[successor] == successor else "back"
+            state = "all" if self._table.upgrades.in_charge([successor])[successor] == successor else "back"
         elif upgrade.share == ALL:
             state = "all"
         else:

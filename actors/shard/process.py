@@ -207,7 +207,7 @@ class CheckpointShard(Process):
                     return DONE, False
             case StandForTwin(heir=heir):
                 table.check(agent, incarnation)
-                if (run := served_parts(heir)[0]) and agent.partition("/")[2].startswith(f"{run}."):
+                if _is_in_service_of(agent, heir):
                     records = [decide_heir(table, heir)]
                 # An agent's own changes follow in this journal, but a message goes to the broker's.
                 syncs = heir != agent
@@ -302,7 +302,8 @@ class CheckpointShard(Process):
         await self._journal.compact()
         self.feed.note("conversations.erased", tenant or "default", {"agents": len(erased), "by": by})
         until = self.clock() + ERASED_STOP_S
-        while (busy := sum(map(len, self._table.outdated(erased).values()))) and self.clock() < until:  # noqa: ASYNC110
+        outdated = self._table.upgrades.outdated
+        while (busy := sum(map(len, outdated(erased).values()))) and self.clock() < until:  # noqa: ASYNC110
             await asyncio.sleep(RETIRE_EVERY_S)
         return len(erased), busy
 
@@ -349,24 +350,26 @@ class CheckpointShard(Process):
     ) -> tuple[int, int]:
         run = successor.partition("/")[2].partition(".")[0]
         _only(successor, *((run_process(run),) if run else (VISITOR.name, OrchestratorClient.process)))
-        record = self._table.decide_succeed(successor, predecessors, share, seen)
+        record = self._table.upgrades.decide_succeed(successor, predecessors, share, seen)
         watching = None
-        if watch is not None and self._table.version_beside(successor, predecessors, share):
-            watching = self._table.decide_watch(successor, *watch, self.clock(), is_new=record is not None)
+        if watch is not None and self._table.upgrades.version_beside(successor, predecessors, share):
+            watching = self._table.upgrades.decide_watch(
+                successor, *watch, self.clock(), is_new=record is not None
+            )
         await self._switch(record, watching)
         if record is not None and not run:
             self.feed.note("upgrade.done", successor, {"from": predecessors, "share": share, "by": by})
-        return self._table.count_inherited(successor) if record is not None else (0, 0)
+        return self._table.upgrades.count_inherited(successor) if record is not None else (0, 0)
 
     @handles(ShardClient.take_back)
     async def _take_back(self, successor: str, before: bool, by: str = "") -> tuple[int, int]:
         _only(successor, VISITOR.name)
-        record = self._table.decide_return(successor, before)
-        older = self._table.upgrades()[successor].before
+        record = self._table.upgrades.decide_return(successor, before)
+        older = self._table.succession.upgrades[successor].before
         await self._switch(record)
         state = "before" if before else "now"
         self.feed.note("upgrade.taken_back", successor, {"to": older, "state": state, "by": by})
-        return self._table.count_inherited(older)
+        return self._table.upgrades.count_inherited(older)
 
     async def _switch(self, *records: Record | None) -> None:
         self._keep(*records)
@@ -376,35 +379,37 @@ class CheckpointShard(Process):
     async def _expire(self) -> None:
         """Periodically finalise upgrades that can no longer be rolled back, and drop expired effect records."""
         while True:
-            self._keep(*self._table.decide_final(self.clock()), self._table.decide_day(self.clock()))
+            self._keep(*self._table.upgrades.decide_final(self.clock()), self._table.decide_day(self.clock()))
             await asyncio.sleep(FINAL_EVERY_S)
 
     @handles(ShardClient.versions)
     async def _versions(self, successor: str, older: Sequence[str], share: int) -> tuple[dict[str, str], str]:
-        self._table.decide_succeed(successor, older, share)
-        return self._table.in_charge(older), self._table.version_beside(successor, older, share)
+        self._table.upgrades.decide_succeed(successor, older, share)
+        return self._table.upgrades.in_charge(older), self._table.upgrades.version_beside(
+            successor, older, share
+        )
 
     @handles(ShardClient.upgrades)
     async def _upgrades(self) -> dict[str, Upgrade]:
-        return self._table.upgrades()
+        return dict(self._table.succession.upgrades)
 
     @handles(ShardClient.successors)
     async def _successors(self, agents: list[str], /) -> list[str]:
-        return [self._table.successor(agent) for agent in agents]
+        return [self._table.succession.successor(agent) for agent in agents]
 
     @handles(ShardClient.staying)
     async def _staying(self, types: Sequence[str]) -> int:
-        return self._table.count_staying(types)
+        return self._table.upgrades.count_staying(types)
 
     @handles(ShardClient.standing)
     async def _standing(self) -> dict[str, list[int]]:
-        return self._table.standing()
+        return self._table.upgrades.standing()
 
     async def _retire(self) -> None:
         while True:
             await self._outdated.wait()
             self._outdated.clear()
-            outdated = self._table.outdated()
+            outdated = self._table.upgrades.outdated()
             while outdated:
                 try:
                     await self._retire_each(outdated)
@@ -416,9 +421,9 @@ class CheckpointShard(Process):
                     # A new upgrade or rollback has begun. List all outdated agents again, without waiting for the earlier ones
                     # to stop.
                     self._outdated.clear()
-                    outdated = self._table.outdated()
+                    outdated = self._table.upgrades.outdated()
                 else:
-                    outdated = self._table.outdated(
+                    outdated = self._table.upgrades.outdated(
                         [agent for agents in outdated.values() for agent in agents]
                     )
 
@@ -456,6 +461,10 @@ class CheckpointShard(Process):
     async def closing(self) -> None:
         await self._steps.close()
         await self._journal.close(snapshot=True)
+
+
+def _is_in_service_of(agent: str, heir: str) -> bool:
+    return bool(run := served_parts(heir)[0]) and agent.partition("/")[2].startswith(f"{run}.")
 
 
 def _only(subject: str, *names: str) -> None:

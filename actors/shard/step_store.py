@@ -248,20 +248,24 @@ class StepStore:
         return records
 
     async def _answer(self, request: Request, room_bytes: int) -> Answer:
+        if isinstance(request, Open | Read):
+            return await self._read(request, room_bytes)
         if isinstance(request, Append):
             await self._append(request)
-            return _DONE
-        if not isinstance(request, Open | Read):
-            if isinstance(request, ClientCall):
-                self._check(request.agent)
-            if isinstance(request, ClientCall) or self.table.calls.of_attempt(request.attempt):
-                self.keep_calls([request])
-            return _DONE
+        elif isinstance(request, ClientCall):
+            self._check(request.agent)
+            self.keep_calls([request])
+        elif self.table.calls.of_attempt(request.attempt):
+            self.keep_calls([request])
+        return _DONE
+
+    async def _read(self, request: Open | Read, room_bytes: int) -> Answer:
+        """Return the entries of a transcript that fit into `room_bytes`. `Open` first starts a new attempt."""
         # Files are small, and are read on the event loop so that no file write can come between the read and the decision.
         id = request.work.id if isinstance(request, Open) else request.id
-        if isinstance(request, Open) and "message" in request.work.labels:
-            request = Open(await self._of_message(request.work), request.first)
         if isinstance(request, Open):
+            if "message" in request.work.labels:
+                request = Open(await self._of_message(request.work), request.first)
             await self._refuse_ended(request.work)
         await self._unchanged(id)
         filed = self.files.read(id)

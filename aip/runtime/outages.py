@@ -39,14 +39,18 @@ RESTARTS = "restarts"
 PROBED = "is_probe"  # This error detail is True if the error comes from a check for an outage.
 
 
+def _is_outage(error: AIPError | ErrorRecord) -> bool:
+    if error.code == AgentLost.code and "returned" in error.details:
+        return True  # An exiting cell sent the call back unstarted.
+    return error.code in _OUTAGES or (error.code.startswith(PlatformUnavailable.code) and error.retryable)
+
+
 def outside_cause(error: AIPError | ErrorRecord) -> Cause | None:
     """Return the external cause of an error, if the same work would succeed once that cause clears; otherwise None."""
     code, details = error.code, error.details
     if details.get("may_last"):
         return None
-    if code in _OUTAGES or (code.startswith(PlatformUnavailable.code) and error.retryable):
-        return "outage"
-    if code == AgentLost.code and "returned" in details:  # An exiting cell sent the call back unstarted.
+    if _is_outage(error):
         return "outage"
     if code == "model.quota" or (
         code == "model.rejected" and (details.get("status") in (401, 403) or details.get("is_of_key"))

@@ -240,8 +240,11 @@ def _is_unknown(error: BaseException) -> bool:
         return code in _GRPC_UNKNOWN
     if (status := _http_status(error)) is not None:
         return _is_unknown_answer(error, status)
-    if _library(error) in _WITHOUT_CONNECTION:
-        return False
+    return _library(error) not in _WITHOUT_CONNECTION and _is_unknown_by_class(error, classes)
+
+
+def _is_unknown_by_class(error: BaseException, classes: list[str]) -> bool:
+    """Judge an error that has no status code of a known protocol. `classes` are the names of its class and bases."""
     # PEP 249 defines these database errors, which may mean a lost connection. The other subclasses of `DatabaseError` report a
     # faulty statement, so their outcome is known.
     if "Error" in classes and (

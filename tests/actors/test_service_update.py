@@ -33,7 +33,7 @@ def spec(run: str = "r-01mad4fgww5wg5jzww", **types: str) -> RunSpec:
 
 def succeed(table: CheckpointTable, of: RunSpec) -> None:
     for successor, older in successions(of):
-        if record := table.decide_succeed(successor, older):
+        if record := table.upgrades.decide_succeed(successor, older):
             table.apply(record)
 
 
@@ -76,7 +76,7 @@ def test_spawned_agents_and_agents_of_the_first_version_keep_their_state() -> No
     succeed(table, updated(known, spec(a=third)))
     assert visit(table, f"{third}/{key}", b"again") == b"own again"
     assert visit(table, f"{third}/{key}.1-2", b"again") == b"spawned again"
-    assert table.successor(f"{first}/{key}") == f"{third}/{key}"
+    assert table.succession.successor(f"{first}/{key}") == f"{third}/{key}"
 
 
 def test_the_run_keeps_its_id_and_its_owner() -> None:

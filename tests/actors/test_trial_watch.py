@@ -40,7 +40,7 @@ class World:
         self.named: list[str] = []
         self.notes: list[Any] = []
         self.peers = self.feed = self
-        succession = self.table.decide_succeed(NEW, [OLD], 10)
+        succession = self.table.upgrades.decide_succeed(NEW, [OLD], 10)
         assert succession is not None
         self.table.apply(succession)
         self.table.apply(WatchRecord(NEW, Watch(0.0, 100.0, before=True)))
@@ -91,7 +91,7 @@ def test_a_canary_that_fails_one_turn_in_five_is_rolled_back_early() -> None:
     assert world.look(5.0) == "watched", "there is a look every 10 s"
     assert world.look(11.0) == "back"
     assert world.named == [OLD]
-    assert world.table.in_charge([NEW]) == {NEW: OLD}
+    assert world.table.upgrades.in_charge([NEW]) == {NEW: OLD}
     counted = {"new": {"turns": 50, "failures": 10}, "before": {"turns": 500, "failures": 2}}
     assert world.notes == [("upgrade.judged", NEW, {"verdict": "fails", **counted})]
 
@@ -104,7 +104,7 @@ def test_a_good_canary_is_promoted_at_its_end_if_it_had_enough_turns(
     world.cells = {NEW: tally(turns), OLD: tally(900)}
     assert world.look(99.0) == "watched"
     assert world.look(100.0) == state
-    assert world.table.upgrades()[NEW].share == share
+    assert world.table.succession.upgrades[NEW].share == share
     assert world.look(200.0) == state
 
 
@@ -139,7 +139,7 @@ def test_a_manual_rollback_preempts_the_canary_verdict() -> None:
     world.cells = {NEW: tally(50, 10), OLD: tally(500)}
 
     async def taken_back(*request: object) -> bytes:
-        world.table.apply(world.table.decide_return(NEW, before=False))
+        world.table.apply(world.table.upgrades.decide_return(NEW, before=False))
         return b""
 
     world.request_with_retry = taken_back  # type: ignore[method-assign]

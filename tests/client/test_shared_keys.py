@@ -189,7 +189,7 @@ def test_a_replica_keeps_the_records_that_an_earlier_release_gave_it():
 def test_a_shared_record_follows_an_update_and_names_the_replica_that_began_it():
     table, (old, new) = CheckpointTable(), (f"till@00000000000{number}/{RUN}" for number in (1, 2))
     begin(table, f"{old}.tills.2", "charge:A" + SHARED)
-    table.apply(table.decide_succeed(new, [old]))
+    table.apply(table.upgrades.decide_succeed(new, [old]))
     assert begin(table, f"{new}.tills.1", "charge:A" + SHARED).is_elsewhere
     assert begin(table, f"{new}.tills.0", "charge:A", idempotent=True).result == f"{old}.tills.2".encode()
 
@@ -212,7 +212,7 @@ def test_a_key_across_runs_belongs_to_its_project_plan_and_agent_and_outlasts_it
         status(6, project="acme."),
         status(7, "clerk:ada"),
     } == {"go"}
-    assert table.standing() == {}
+    assert table.upgrades.standing() == {}
 
 
 def test_edited_code_of_a_standing_agent_gets_one_warning(tmp_path, charged):

@@ -515,7 +515,7 @@ async def test_work_that_becomes_durable_keeps_what_it_has_done(is_fresh):
             await attempt(p, program, agent=f"{old}/ada")
         table = p.checkpoints.table
         table.apply(table.decide_release(f"{old}/ada", 1))
-        table.apply(table.decide_succeed(new, [old]))
+        table.apply(table.upgrades.decide_succeed(new, [old]))
         p.answers["go"] = True
         with pytest.raises(StepsDiverged if is_fresh else InputNeeded):
             await attempt(p, program, agent=f"{new}/ada")
@@ -555,7 +555,7 @@ async def test_work_that_has_acted_does_not_pay_again_under_other_marks(before, 
             await attempt(p, None, agent=f"{old}/ada")
         table = p.checkpoints.table
         table.apply(table.decide_release(f"{old}/ada", 1))
-        table.apply(table.decide_succeed(new, [old]))
+        table.apply(table.upgrades.decide_succeed(new, [old]))
         with pytest.raises(unfinished.type if before == after else StepsDiverged):
             await attempt(p, None, agent=f"{new}/ada")
         assert book == ["paid"]
@@ -588,7 +588,7 @@ async def test_a_callee_that_has_succeeded_does_not_pay_again_under_other_marks(
             await attempt(p, program)
         table = p.checkpoints.table
         table.apply(table.decide_release(f"{tills.pop(0)}/bank", 1))
-        table.apply(table.decide_succeed(new, [old]))
+        table.apply(table.upgrades.decide_succeed(new, [old]))
         with pytest.raises(StepsDiverged, match="was declared"):
             await attempt(p, program)
     assert book == ["paid"]

@@ -161,7 +161,7 @@ def start_as_the_shard_does(table: CheckpointTable, book: AddressBook, agent: st
 @pytest.mark.parametrize("asked", [TWIN, f"{OLD}/bob", f"{NEW}/{OTHER_RUN}.account:bob"])
 def test_the_record_of_an_updated_service_goes_back_to_any_version(asked, has_moved, is_forgotten):
     table = lent(f"{OLD}/{RUN}.wallet:bob")
-    table.apply(table.decide_succeed(f"{NEW}/{RUN}.wallet", [f"{OLD}/{RUN}.wallet"]))
+    table.apply(table.upgrades.decide_succeed(f"{NEW}/{RUN}.wallet", [f"{OLD}/{RUN}.wallet"]))
     if has_moved:
         start(table, BOB)
     assert start_as_the_shard_does(table, book_of(BANK), TWIN).successor == f"bank.wallet@{PUBLIC}/bob"
@@ -186,10 +186,10 @@ def test_a_twin_waits_for_its_heir_which_then_does_not_start_again():
 def test_an_upgrade_of_the_twin_neither_hides_its_state_nor_loses_its_heir():
     table = CheckpointTable()
     start(table, f"{OLDEST}/bob", b"130")
-    table.apply(table.decide_succeed(OLD, [OLDEST]))
+    table.apply(table.upgrades.decide_succeed(OLD, [OLDEST]))
     book = AddressBook(Membership(1, services=(Service("bank", {"wallet": OLD}, RUN, PUBLIC),)))
     assert start_as_the_shard_does(table, book, f"{OLD}/{RUN}.wallet:bob").state == b"130"
-    table.apply(table.decide_succeed(NEW, [OLD]))
+    table.apply(table.upgrades.decide_succeed(NEW, [OLD]))
     assert start_as_the_shard_does(table, book_of(), TWIN).state == b"130"
 
 

@@ -193,7 +193,7 @@ async def across_the_update(old, new, version=2):
         table = p.checkpoints.table
         if version == 2:
             table.apply(table.decide_release("desk@000000000001/a", 1))
-            table.apply(table.decide_succeed("desk@000000000002", ["desk@000000000001"]))
+            table.apply(table.upgrades.decide_succeed("desk@000000000002", ["desk@000000000001"]))
         for _ in range(2):  # A retry must stop too.
             try:
                 await attempt(p, version, new)

@@ -83,7 +83,7 @@ async def test_no_key_is_paid_twice_in_90_days_across_crashes_upgrades_and_rollb
     for _ in range(400):
         table, name, choice = shard.table, rng.choice("abc"), rng.random()
         if choice < 0.75:
-            agent = table.successor(f"{CLERK}/{name}") or f"{CLERK}/{name}"
+            agent = table.succession.successor(f"{CLERK}/{name}") or f"{CLERK}/{name}"
             for key in await pay(shard, rng.choices(range(300), k=8), agent):
                 assert day - paid_on.get((name, key), -KEPT_DAYS) > KEPT_DAYS
                 paid_on[name, key] = day
@@ -95,12 +95,12 @@ async def test_no_key_is_paid_twice_in_90_days_across_crashes_upgrades_and_rollb
         elif choice < 0.9:
             await shard.settle()
             shard = Shard(disk := rng.choice([disk.kill, disk.power_cut])())
-        elif upgrades := table.upgrades():
+        elif upgrades := table.succession.upgrades:
             (successor,) = upgrades
-            shard.keep(table.decide_return(successor, before=rng.random() < 0.5))
+            shard.keep(table.upgrades.decide_return(successor, before=rng.random() < 0.5))
         else:
             new, *older = rng.sample(TYPES, 3)
-            shard.keep(table.decide_succeed(new, older, rng.choice([50, 100])))
+            shard.keep(table.upgrades.decide_succeed(new, older, rng.choice([50, 100])))
     await shard.settle()
     assert len(shard.table.archive.map.named_pages()) > 10
 
@@ -148,7 +148,7 @@ async def test_old_keys_cost_no_memory_and_are_neither_read_nor_written_again(
     assert len(shard.table.archive.map.root.changes) < 60
 
     await shard.visit(OFFICE, b"state")
-    shard.keep(shard.table.decide_succeed(TYPES[1], [CLERK]))
+    shard.keep(shard.table.upgrades.decide_succeed(TYPES[1], [CLERK]))
     await shard.visit(f"{TYPES[1]}/office", b"state")
     await shard.journal.compact()
     assert (reads, shard.state.named_pages()) == ([], pages), "waking, an upgrade and a snapshot"

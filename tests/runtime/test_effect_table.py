@@ -109,7 +109,7 @@ def test_an_entered_result_belongs_to_the_request_that_has_begun(upgrades):
     table.apply(table.decide_doubt(effect_table.new_doubt("try", agent, "pay:k", "pay", 0.0, "a crash"))[1])
     if upgrades:
         table.apply(table.decide_release(agent, 1))
-        table.apply(table.decide_succeed("till@000000000001", ["till@000000000000"]))
+        table.apply(table.upgrades.decide_succeed("till@000000000001", ["till@000000000000"]))
         table.apply(table.decide_activate(agent := "till@000000000001/shop", "cell", 0, False)[1])
     table.apply(table.decide_resolve(next(iter(table.doubts)), True, "receipt"))
     record = read(table.decide_find(agent, table.incarnation(agent), "pay:k")[0])

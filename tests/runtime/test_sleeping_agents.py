@@ -123,7 +123,12 @@ def steps(rng: random.Random) -> Iterator[Callable[[CheckpointTable], tuple[obje
             return (held, sorted(records[0].agents)), list(records)
 
         def searches(table: CheckpointTable) -> tuple[object, list[Any]]:
-            return (len(table), table.standing(), table.outdated(), table.count_inherited(new)), []
+            return (
+                len(table),
+                table.upgrades.standing(),
+                table.upgrades.outdated(),
+                table.upgrades.count_inherited(new),
+            ), []
 
         requests = {
             lambda t: paired(t.decide_activate(agent, cell, 0, flag)): 30,
@@ -131,9 +136,9 @@ def steps(rng: random.Random) -> Iterator[Callable[[CheckpointTable], tuple[obje
             lambda t: (None, [t.decide_release(agent, t.incarnation(agent))]): 20,
             lambda t: paired(t.decide_begin(agent, t.incarnation(agent), key, flag)): 8,
             lambda t: (None, [t.decide_end(agent, key, state)]): 8,
-            lambda t: (None, [t.decide_succeed(new, older, share)]): 1,
-            lambda t: (None, [t.decide_return(new, flag)]): 2,
-            lambda t: (None, list(t.decide_final(now))): 1,
+            lambda t: (None, [t.upgrades.decide_succeed(new, older, share)]): 1,
+            lambda t: (None, [t.upgrades.decide_return(new, flag)]): 2,
+            lambda t: (None, list(t.upgrades.decide_final(now))): 1,
             forget: 0.5,
             searches: 5,
         }
@@ -219,7 +224,7 @@ async def test_old_agents_cost_neither_memory_nor_reads(count: int, monkeypatch:
     shard = Shard(disk)
     assert len(shard.table.store.contents()[0]) <= 4, "no more than the rest of a page is in memory"
     assert len(shard.state.snapshot()) < 1_000 + 70 * count
-    assert (shard.table.standing(), shard.table.outdated()) == ({CLERK: [count, 0]}, {})
+    assert (shard.table.upgrades.standing(), shard.table.upgrades.outdated()) == ({CLERK: [count, 0]}, {})
     assert shard.table.decide_activate(f"{CLERK}/new", "cell", 0, False)[0] == Activated(1)
     shard.keep(shard.table.decide_forget(RUNS, MARKS)[0][0])
     assert reads == []
@@ -281,7 +286,7 @@ async def test_running_incarnation_of_a_forgotten_agent_stays_fenced(key: str, o
     await shard.visit(agent, b"one")
     await shard.visit(agent, b"two")
     await shard.fill(others)
-    shard.keep(shard.table.decide_succeed(f"{TYPES[1]}/{RUNS[1]}", [f"{CLERK}/{RUNS[1]}"]))
+    shard.keep(shard.table.upgrades.decide_succeed(f"{TYPES[1]}/{RUNS[1]}", [f"{CLERK}/{RUNS[1]}"]))
     shard.keep(shard.table.decide_forget(RUNS[1:2], MARKS[:1])[0][0])
     await shard.settle()
     with pytest.raises(Fenced):

@@ -43,7 +43,7 @@ class Shard:
         self.keep(self.table.decide_release(agent, incarnation))
 
     def succeed(self, successor: str, *older: str) -> None:
-        self.keep(self.table.decide_succeed(successor, older))
+        self.keep(self.table.upgrades.decide_succeed(successor, older))
 
     def live(self, agent: str, state: bytes, cell: str = "cell") -> int:
         """Activate an agent, save its state and release it."""
@@ -66,7 +66,7 @@ def test_the_new_version_goes_on_with_the_old_state_under_a_higher_incarnation()
     shard.live(f"{OLD}/lobby", b"one")
     last = shard.live(f"{OLD}/lobby", b"two")
     shard.succeed(NEW, OLD)
-    assert shard.table.count_inherited(NEW) == (1, 0)
+    assert shard.table.upgrades.count_inherited(NEW) == (1, 0)
     assert shard.activate(f"{NEW}/lobby") == Activated(last + 1, b"two", written_by=OLD)
     assert shard.activate(f"{OLD}/lobby") == Activated(successor=f"{NEW}/lobby")
     with pytest.raises(Fenced):
@@ -82,7 +82,7 @@ def test_recoded_run_migrates_only_its_own_agents(snapshot: bool) -> None:
     shard.keep(shard.table.decide_begin(f"{OLD}/{mine}", last, "pay", False)[1])
     shard.succeed(f"{NEW}/{RUN}", f"{OLD}/{RUN}")
     shard.crash(snapshot)
-    assert shard.table.count_inherited(f"{NEW}/{RUN}") == (1, 0)
+    assert shard.table.upgrades.count_inherited(f"{NEW}/{RUN}") == (1, 0)
     assert shard.activate(f"{OLD}/{mine}") == Activated(successor=f"{NEW}/{mine}")
     assert shard.activate(f"{NEW}/{mine}") == Activated(last + 1, b"one", written_by=OLD)
     assert shard.table.decide_begin(f"{NEW}/{mine}", last + 1, "pay", False)[0].status == "doubt"
@@ -133,13 +133,13 @@ def test_an_agent_at_work_finishes_before_its_successor_begins() -> None:
     shard = Shard()
     old = shard.activate(f"{OLD}/lobby", "old-cell", 3).incarnation
     shard.succeed(NEW, OLD)
-    assert shard.table.outdated() == {"old-cell": {f"{OLD}/lobby": old}}
+    assert shard.table.upgrades.outdated() == {"old-cell": {f"{OLD}/lobby": old}}
     waiting = Activated(held_by="old-cell", epoch=3, predecessor=f"{OLD}/lobby")
     assert shard.activate(f"{NEW}/lobby", "new-cell") == waiting
     assert shard.activate(f"{NEW}/lobby", "new-cell", 3, force=True) == waiting
     shard.save(f"{OLD}/lobby", old, b"its last words")
     shard.release(f"{OLD}/lobby", old)
-    assert shard.table.outdated() == {}
+    assert shard.table.upgrades.outdated() == {}
     assert shard.activate(f"{NEW}/lobby", "new-cell").state == b"its last words"
 
 
@@ -158,7 +158,7 @@ def test_new_version_agent_called_before_the_upgrade_restarts_with_the_old_state
     shard.live(f"{OLD}/lobby", b"old")
     early = shard.activate(f"{NEW}/lobby", "new-cell").incarnation
     shard.succeed(NEW, OLD)
-    assert shard.table.outdated() == {"new-cell": {f"{NEW}/lobby": early}}
+    assert shard.table.upgrades.outdated() == {"new-cell": {f"{NEW}/lobby": early}}
     with pytest.raises(Fenced):
         shard.save(f"{NEW}/lobby", early, b"empty")
     assert shard.activate(f"{NEW}/lobby", "new-cell").state == b"old"
@@ -169,7 +169,7 @@ def test_new_version_agent_with_its_own_state_keeps_it() -> None:
     shard.live(f"{OLD}/lobby", b"old")
     shard.live(f"{NEW}/lobby", b"own")
     shard.succeed(NEW, OLD)
-    assert shard.table.count_inherited(NEW) == (0, 1)
+    assert shard.table.upgrades.count_inherited(NEW) == (0, 1)
     assert shard.activate(f"{NEW}/lobby").state == b"own"
     assert shard.activate(f"{OLD}/lobby").successor == f"{NEW}/lobby"
 
@@ -187,7 +187,7 @@ def test_successive_upgrades_can_return_to_an_earlier_version() -> None:
     shard.succeed(OLD, NEWER, NEW)
     assert shard.activate(f"{NEWER}/lobby").successor == f"{OLD}/lobby"
     assert shard.activate(f"{OLD}/lobby") == Activated(third.incarnation + 1, b"newer", written_by=NEWER)
-    assert shard.table.decide_succeed(OLD, [NEWER, NEW]) is None
+    assert shard.table.upgrades.decide_succeed(OLD, [NEWER, NEW]) is None
 
 
 def test_an_effect_that_ended_after_the_upgrade_is_known_to_the_successor() -> None:
@@ -240,7 +240,7 @@ def test_new_version_migrates_the_old_state_and_the_old_address_is_forwarded() -
             assert await p.call(f"{OLD}/lobby", "sign", line="first", seconds=0.0) == 1
             at_work = asyncio.ensure_future(p.call(f"{OLD}/lobby", "sign", line="second", seconds=0.3))
             await asyncio.sleep(0.05)
-            record = p.checkpoints.table.decide_succeed(NEW, [OLD])
+            record = p.checkpoints.table.upgrades.decide_succeed(NEW, [OLD])
             assert record is not None
             p.checkpoints.table.apply(record)
             reading = asyncio.ensure_future(p.call(f"{NEW}/lobby", "read"))

@@ -12,7 +12,7 @@ from test_upgrade import NEW, NEWER, OLD, Shard
 
 from aip.errors import Fenced, NotFound, UsageError
 from aip.runtime.ports import Activated
-from aip.runtime.state.checkpoint import RETURN_S
+from aip.runtime.state.upgrades import RETURN_S
 from aip.runtime.state.version_routing import ALL, MOVES_MAX, Watch, goes_first
 
 KEYS = [f"{number}" for number in range(1_000)]
@@ -31,13 +31,13 @@ def test_a_tenth_of_a_thousand_agents_moves_and_stays_among_a_larger_share() -> 
     shard = Shard()
     for key in KEYS:
         shard.live(f"{OLD}/{key}", key.encode())
-    shard.keep(shard.table.decide_succeed(NEW, [OLD], 10))
-    assert shard.table.count_inherited(NEW) == (sum(goes_first(key, 10) for key in KEYS), 0)
+    shard.keep(shard.table.upgrades.decide_succeed(NEW, [OLD], 10))
+    assert shard.table.upgrades.count_inherited(NEW) == (sum(goes_first(key, 10) for key in KEYS), 0)
     first = share_of(shard, NEW)
     assert 70 <= len(first) <= 130
-    shard.keep(shard.table.decide_succeed(NEW, [OLD], 50))
+    shard.keep(shard.table.upgrades.decide_succeed(NEW, [OLD], 50))
     assert first < share_of(shard, NEW)
-    shard.keep(shard.table.decide_succeed(NEW, [OLD]))
+    shard.keep(shard.table.upgrades.decide_succeed(NEW, [OLD]))
     assert share_of(shard, NEW) == set(KEYS)
 
 
@@ -50,12 +50,12 @@ def test_rollback_keeps_the_current_or_the_earlier_state(before: bool, snapshot:
     """A6‴."""
     shard = Shard()
     last = shard.live(f"{OLD}/{AMONG}", b"one")
-    shard.keep(shard.table.decide_succeed(NEW, [OLD], 10))
+    shard.keep(shard.table.upgrades.decide_succeed(NEW, [OLD], 10))
     last = shard.live(f"{NEW}/{AMONG}", b"one, two")
     shard.keep(shard.table.decide_begin(f"{NEW}/{AMONG}", last, "mail", False)[1])
     born = shard.live(f"{NEW}/new", b"born") if goes_first("new", 10) else 0
     shard.crash(snapshot)
-    shard.keep(shard.table.decide_return(NEW, before))
+    shard.keep(shard.table.upgrades.decide_return(NEW, before))
     shard.crash(snapshot)
     assert shard.activate(f"{NEW}/{AMONG}").successor == f"{OLD}/{AMONG}"
     state, author = (b"one", "") if before else (b"one, two", NEW)
@@ -63,24 +63,24 @@ def test_rollback_keeps_the_current_or_the_earlier_state(before: bool, snapshot:
     assert shard.table.decide_begin(f"{OLD}/{AMONG}", last + 1, "mail", False)[0].status == "doubt"
     assert not born or shard.activate(f"{OLD}/new").state == (None if before else b"born")
     with pytest.raises(NotFound, match="no upgrade"):
-        shard.table.decide_return(NEW, before)
+        shard.table.upgrades.decide_return(NEW, before)
 
 
 def test_busy_agent_finishes_its_turn_and_the_rollback_discards_its_writes() -> None:
     shard = Shard()
     shard.live(f"{OLD}/{AMONG}", b"one")
-    shard.keep(shard.table.decide_succeed(NEW, [OLD], 10))
+    shard.keep(shard.table.upgrades.decide_succeed(NEW, [OLD], 10))
     working = shard.activate(f"{NEW}/{AMONG}", "new-cell").incarnation
     shard.save(f"{NEW}/{AMONG}", working, b"bad")
-    shard.keep(shard.table.decide_return(NEW, before=True))
-    assert shard.table.outdated() == {"new-cell": {f"{NEW}/{AMONG}": working}}
+    shard.keep(shard.table.upgrades.decide_return(NEW, before=True))
+    assert shard.table.upgrades.outdated() == {"new-cell": {f"{NEW}/{AMONG}": working}}
     assert shard.activate(f"{OLD}/{AMONG}").held_by == "new-cell"
     shard.save(f"{NEW}/{AMONG}", working, b"worse")
     # The same version comes again: what is at work there does not know the state of its agent.
-    shard.keep(shard.table.decide_succeed(NEW, [OLD], 10))
+    shard.keep(shard.table.upgrades.decide_succeed(NEW, [OLD], 10))
     with pytest.raises(Fenced):
         shard.save(f"{NEW}/{AMONG}", working, b"worst")
-    shard.keep(shard.table.decide_return(NEW, before=True))
+    shard.keep(shard.table.upgrades.decide_return(NEW, before=True))
     shard.release(f"{NEW}/{AMONG}", working)
     assert shard.activate(f"{OLD}/{AMONG}").state == b"one"
 
@@ -88,60 +88,62 @@ def test_busy_agent_finishes_its_turn_and_the_rollback_discards_its_writes() -> 
 def test_a_day_after_all_agents_have_moved_an_upgrade_is_final() -> None:
     shard = Shard()
     shard.live(f"{OLD}/lobby", b"one")
-    shard.keep(shard.table.decide_succeed(NEW, [OLD], 50))
-    assert list(shard.table.decide_final(0.0)) == [], "it is on trial as long as it takes"
+    shard.keep(shard.table.upgrades.decide_succeed(NEW, [OLD], 50))
+    assert list(shard.table.upgrades.decide_final(0.0)) == [], "it is on trial as long as it takes"
     shard.succeed(NEW, OLD)
     shard.live(f"{NEW}/lobby", b"two")
     for now, left in ((0.0, 1), (RETURN_S - 1, 1), (RETURN_S, 0)):
-        for record in list(shard.table.decide_final(now)):
+        for record in list(shard.table.upgrades.decide_final(now)):
             shard.keep(record)
-        assert len(shard.table.upgrades()) == left
+        assert len(shard.table.succession.upgrades) == left
     with pytest.raises(NotFound):
-        shard.table.decide_return(NEW, before=True)
+        shard.table.upgrades.decide_return(NEW, before=True)
     assert b"one" not in shard.table.snapshot()
-    assert shard.table.decide_succeed(NEW, [OLD], 10) is None, "there is no other version for the rest"
+    assert shard.table.upgrades.decide_succeed(NEW, [OLD], 10) is None, (
+        "there is no other version for the rest"
+    )
 
 
 def test_a_second_upgrade_is_refused_while_one_is_on_trial_or_came_first() -> None:
     shard = Shard()
-    shard.keep(shard.table.decide_succeed(NEW, [OLD], 10))
+    shard.keep(shard.table.upgrades.decide_succeed(NEW, [OLD], 10))
     for share in (10, ALL):
         with pytest.raises(UsageError, match="a canary for 10 %"):
-            shard.table.decide_succeed(NEWER, [NEW, OLD], share)
+            shard.table.upgrades.decide_succeed(NEWER, [NEW, OLD], share)
     shard.succeed(OLD, NEW)  # The same command with the older code goes back.
-    assert shard.table.upgrades() == {}
-    seen = shard.table.in_charge([OLD])
+    assert shard.table.succession.upgrades == {}
+    seen = shard.table.upgrades.in_charge([OLD])
     shard.succeed(NEW, OLD)
     with pytest.raises(UsageError, match="came first"):
-        shard.table.decide_succeed(NEWER, [OLD], seen=seen)
-    assert shard.table.decide_succeed(NEW, [OLD], seen=seen) is None, "it was the same one"
+        shard.table.upgrades.decide_succeed(NEWER, [OLD], seen=seen)
+    assert shard.table.upgrades.decide_succeed(NEW, [OLD], seen=seen) is None, "it was the same one"
 
 
 def test_same_command_continues_a_watch_and_a_new_share_starts_a_new_watch() -> None:
     shard = Shard()
-    shard.keep(shard.table.decide_succeed(NEW, [OLD], 10))
+    shard.keep(shard.table.upgrades.decide_succeed(NEW, [OLD], 10))
     for now, duration_s, is_new, watch in (
         (100.0, 60.0, True, Watch(100.0, 160.0, False)),
         (130.0, 60.0, False, Watch(100.0, 160.0, False)),
         (130.0, 90.0, False, Watch(100.0, 190.0, False)),
         (140.0, 60.0, True, Watch(140.0, 200.0, False)),
     ):
-        shard.keep(shard.table.decide_watch(NEW, duration_s, False, now, is_new=is_new))
-        assert shard.table.upgrades()[NEW].watch == watch
+        shard.keep(shard.table.upgrades.decide_watch(NEW, duration_s, False, now, is_new=is_new))
+        assert shard.table.succession.upgrades[NEW].watch == watch
 
 
 def test_a_share_only_grows() -> None:
     shard = Shard()
     shard.live(f"{OLD}/lobby", b"one")
-    shard.keep(shard.table.decide_succeed(NEW, [OLD], 50))
+    shard.keep(shard.table.upgrades.decide_succeed(NEW, [OLD], 50))
     with pytest.raises(UsageError, match="has 50 % of the agents already"):
-        shard.table.decide_succeed(NEW, [OLD], 10)
-    assert shard.table.version_beside(NEW, [OLD], 60) == OLD
+        shard.table.upgrades.decide_succeed(NEW, [OLD], 10)
+    assert shard.table.upgrades.version_beside(NEW, [OLD], 60) == OLD
     shard.succeed(NEW, OLD)
-    assert shard.table.decide_succeed(NEW, [OLD], 10) is None, (
+    assert shard.table.upgrades.decide_succeed(NEW, [OLD], 10) is None, (
         "the command from the shell's history moves nobody back"
     )
-    assert shard.table.version_beside(NEW, [OLD], 10) == ""
+    assert shard.table.upgrades.version_beside(NEW, [OLD], 10) == ""
 
 
 def test_open_effect_keeps_its_idempotency_key_across_upgrades() -> None:
@@ -166,9 +168,9 @@ def test_agents_outside_of_the_share_go_to_the_version_that_has_most_of_them() -
     for key in KEYS[:20]:
         shard.live(f"{OLD}/{key}", b"book")
     shard.live(f"{NEW}/tried", b"test")
-    shard.keep(shard.table.decide_succeed(NEWER, [NEW, OLD], 10))
+    shard.keep(shard.table.upgrades.decide_succeed(NEWER, [NEW, OLD], 10))
     assert shard.activate(f"{OLD}/{OTHER}").state in (b"book", None)
-    assert shard.table.upgrades()[NEWER].before == OLD
+    assert shard.table.succession.upgrades[NEWER].before == OLD
 
 
 class Book:
@@ -236,7 +238,7 @@ class Library:
         was = {key for key in self.books if self.is_on_trial(key)}
         self.trial, self.share = new, share
         older = [kind for kind in reversed(self.kinds) if kind != new]
-        self.shard.keep(self.shard.table.decide_succeed(new, older, share))
+        self.shard.keep(self.shard.table.upgrades.decide_succeed(new, older, share))
         for key in self.books.keys() - was:
             book = self.books[key]
             is_there = self.is_on_trial(key) and book.at_work.startswith(new)
@@ -245,7 +247,7 @@ class Library:
             self.current, self.trial = new, ""
 
     def take_back(self, before: bool) -> None:
-        self.shard.keep(self.shard.table.decide_return(self.trial, before))
+        self.shard.keep(self.shard.table.upgrades.decide_return(self.trial, before))
         for book in self.books.values():
             if before and book.before is not None:
                 book.lines = book.before
@@ -282,6 +284,6 @@ def test_each_agent_keeps_its_lines_and_effects_over_any_upgrades_and_crashes(rn
 
 def test_agents_of_runs_are_in_no_share() -> None:
     shard, agent = Shard(), "r-01jd5x0000abcdefgh.book.0"
-    shard.keep(shard.table.decide_succeed(NEW, [OLD], 99))
+    shard.keep(shard.table.upgrades.decide_succeed(NEW, [OLD], 99))
     answers: list[Any] = [shard.activate(f"{kind}/{agent}") for kind in (OLD, NEW)]
     assert [answer.incarnation for answer in answers] == [1, 1]

@@ -89,7 +89,7 @@ def an_activation_starts_without_its_state(patch: pytest.MonkeyPatch) -> None:
 
 
 def a_fenced_incarnation_still_counts(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(CheckpointTable, "check", lambda self, agent, incarnation: self._agents[agent])
+    patch.setattr(CheckpointTable, "check", lambda self, agent, incarnation: self.store[agent])
 
 
 def an_order_is_looked_at_by_the_sender_only(patch: pytest.MonkeyPatch) -> None:

@@ -56,6 +56,12 @@ def split(
         (facts if is_fact else content)[name] = value
         if name in KEYS and isinstance(value, str) and (masked := mask(value)) != value:
             facts[name], content[name] = masked, value
+    _reveal(kind, facts, content, mask)
+    return facts, content
+
+
+def _reveal(kind: str, facts: dict[str, Any], content: dict[str, Any], mask: Callable[[str], str]) -> None:
+    """Add to `facts` those parts of an entry's `content` that hold no private data."""
     if kind == "rule.logged" and "then" in content:
         facts["then"] = content.pop("then")
     # Here `what` and `why` hold only a model or tool name and text written by AIP, so they stay readable.
@@ -68,7 +74,6 @@ def split(
         facts["rules"] = [
             reason["rule"] for reason in reasons if isinstance(reason, Mapping) and "rule" in reason
         ]
-    return facts, content
 
 
 def has_plain_content(kind: str, detail: Mapping[str, Any]) -> bool:

@@ -102,7 +102,7 @@ def _parsed(text: str) -> Url:
     if ip_literal(host) is None and not _HOST.match(host):
         raise ValueError("invalid URL: its host is neither a name nor an address")
     path = parts.path or "/"
-    if _AMBIGUOUS.search(path) or any(part in ("", ".", "..") for part in path.split("/")[1:-1]):
+    if _AMBIGUOUS.search(path) or {"", ".", ".."}.intersection(path.split("/")[1:-1]):
         raise ValueError("the URL's path has empty, dot or encoded parts, which are ambiguous")
     if path.rpartition("/")[2] in (".", ".."):
         raise ValueError("invalid URL: its path ends in a dot segment (`.` or `..`)")

@@ -136,9 +136,8 @@ class BookWithPlan(RuleBook):
         writes = of_plan.writes or listed.writes
         for depth, outer in enumerate(self._outer, 1):
             tracks = outer.book.tracks_untrusted
-            inherited = outer.concern(
-                names, capability, tracks and of_policy.is_source, tracks and of_policy.writes
-            )
+            assumed = (of_policy.is_source, of_policy.writes) if tracks else (False, False)
+            inherited = outer.concern(names, capability, *assumed)
             concerns.append(inherited)
             is_source |= inherited.is_source
             writes |= outer.concern(names, capability, False, False).writes

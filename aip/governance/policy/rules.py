@@ -180,8 +180,7 @@ class RuleBook:
 
     def _find(self, names: Iterable[str], capability: str, is_source: bool, writes: bool) -> Concern:
         agents = _agents(names)
-        if TOOLS in agents and capability in MCP_READS:
-            writes = False
+        writes &= TOOLS not in agents or capability not in MCP_READS
 
         def exempts(patterns: Iterable[str]) -> bool:
             return any(_matches(pattern, agents, capability) for pattern in patterns)
@@ -221,6 +220,19 @@ def config_of(data: Mapping[str, Any]) -> Mapping[str, Any]:
     return config if isinstance(config, Mapping) else {}
 
 
+def _readings(pattern: str) -> list[tuple[str, str]]:
+    """Return the ways to read a pattern as an agent's name and a capability.
+
+    The name has one or two words. It begins the pattern (`AGENT.CAPABILITY`), or follows that of a service.
+    """
+    words, spans = pattern.split("."), ((0, 2),) if pattern.startswith(GROUPS) else ((0, 1), (1, 2), (1, 3))
+    return [
+        (identity(".".join(words[start:end])), rest)
+        for start, end in spans
+        if (rest := ".".join(words[end:]))
+    ]
+
+
 def restricts(patterns: Iterable[str], names: Iterable[str], capability: str) -> bool:
     """Return whether any of `patterns` covers `capability` of the agent that has `names`.
 
@@ -232,16 +244,14 @@ def restricts(patterns: Iterable[str], names: Iterable[str], capability: str) ->
     for pattern in patterns:
         if pattern in agents or _matches(pattern, agents, capability):
             return True
-        is_grouped = pattern.startswith(GROUPS)
-        if is_grouped and pattern.endswith("*") and any(name.startswith(pattern[:-1]) for name in grouped):
+        if (
+            pattern.startswith(GROUPS)
+            and pattern.endswith("*")
+            and any(name.startswith(pattern[:-1]) for name in grouped)
+        ):
             return True
-        words = pattern.split(".")
-        # `words[start:end]` may be the agent's name, which has one or two words. It either begins the pattern
-        # (`AGENT.CAPABILITY`) or follows a service's name (`SERVICE.AGENT.CAPABILITY`).
-        for start, end in ((0, 2),) if is_grouped else ((0, 1), (1, 2), (1, 3)):
-            rest = ".".join(words[end:])
-            if rest and identity(".".join(words[start:end])) in spellings and _matches(rest, (), capability):
-                return True
+        if any(name in spellings and _matches(rest, (), capability) for name, rest in _readings(pattern)):
+            return True
     return False
 
 

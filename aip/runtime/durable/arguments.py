@@ -7,7 +7,7 @@ import functools
 import hashlib
 import inspect
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from enum import Enum
 from itertools import islice
 from numbers import Number
@@ -128,20 +128,28 @@ def _words(value: Any, depth: int, words_max: int | None, parts_of_other: Parts)
         yield kind.__name__
         for part in _parts_of_data(value, words_max) or ():
             yield from _words(part, depth - 1, words_max, parts_of_other)
-    elif value is None or isinstance(value, Number | Enum) or is_text(kind):
-        yield str(value)
-    elif not depth or isinstance(value, type | ModuleType) or _is_of_aip(kind):
-        yield ""
+    elif (word := _single_word(value, depth)) is not None:
+        yield word
     elif isinstance(value, set | frozenset):
-        yield str(len(value))
-        if words_max is None or len(value) <= words_max:
-            items = (_words(item, depth - 1, words_max, parts_of_other) for item in list(value))
-            yield from sorted("".join(islice(words, words_max)) for words in items)
+        yield from _words_of_set(value, depth, words_max, parts_of_other)
     else:
         yield kind.__name__
         parts = _parts_of_data(value, words_max)
         for part in parts_of_other(value) if parts is None else parts:
             yield from _words(part, depth - 1, words_max, parts_of_other)
+
+
+def _single_word(value: Any, depth: int) -> str | None:
+    if value is None or isinstance(value, Number | Enum) or is_text(type(value)):
+        return str(value)
+    return "" if not depth or isinstance(value, type | ModuleType) or _is_of_aip(type(value)) else None
+
+
+def _words_of_set(value: Set[Any], depth: int, words_max: int | None, parts_of_other: Parts) -> Iterator[str]:
+    yield str(len(value))
+    if words_max is None or len(value) <= words_max:
+        items = (_words(item, depth - 1, words_max, parts_of_other) for item in list(value))
+        yield from sorted("".join(islice(words, words_max)) for words in items)
 
 
 def _parts_of_data(value: Any, most: int | None) -> Iterable[Any] | None:

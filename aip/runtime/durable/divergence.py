@@ -72,45 +72,38 @@ class Divergence:
 
     def admit(self, slot: Slot, asked: StepRequest) -> None:
         """Raise `StepsDiverged` if executing this step might repeat a recorded side effect."""
-        records = slot.lane.records
         order = self._order(slot.lane) if slot.record is None and _is_authors(asked) else None
         if slot.record is None:
-            if refusal := asked.origin.refusal:
-                raise StepsDiverged(refusal[0], hint=refusal[-1], work=self._id)
-            if (other := records.lent(slot.asked) or records.conflict(slot.asked)) is not None:
-                raise self.error(other, asked)
-            # Refuse a new state update if its asyncio task still has steps to replay. An older code version may have made the
-            # same change by assigning to an attribute. The change would then apply twice.
-            if (
-                asked.kind == "update"
-                and not records.behaviours.declares_state
-                and (other := records.ahead(slot.asked))
-            ):
-                raise self.error(other, asked)
-            if order and (doubt := order.add(slot.asked)):
-                raise self._unsure(doubt, asked)
-            if slot.asked.family.startswith(LIKE) and (other := records.unasked_model(slot.asked, LIKE)):
-                self._check_input(records, other, asked)
-            if (
-                asked.kind == "model"
-                and (other := next(records.unused(slot.asked), None))
-                and other.is_replayed
-            ):
-                self.error(other, asked)
+            self._admit_new(slot, asked, order)
         level = slot if asked.kind in ACTS else None
         while level is not None:
             if (owed := level.lane.records.owed(level.record)) is not None:
-                error = self.error(owed, asked)
-                if asked.kind != "call":
-                    raise error
-                # Allow the call but forbid its effects, since it may be a read that refills a cache after a restart.
-                asked.diverged = error.message
+                _forbid_acts(asked, self.error(owed, asked))
             level = level.lane.parent
         if order and asked.kind in ACTS and not asked.diverged and (doubt := order.act(slot.asked)):
-            error = self._unsure(doubt, asked)
-            if asked.kind != "call":
-                raise error
-            asked.diverged = error.message
+            _forbid_acts(asked, self._unsure(doubt, asked))
+
+    def _admit_new(self, slot: Slot, asked: StepRequest, order: RecordOrder | None) -> None:
+        """Raise `StepsDiverged` if a step without a record may be a recorded step in another form."""
+        records = slot.lane.records
+        if refusal := asked.origin.refusal:
+            raise StepsDiverged(refusal[0], hint=refusal[-1], work=self._id)
+        if (other := records.lent(slot.asked) or records.conflict(slot.asked)) is not None:
+            raise self.error(other, asked)
+        # Refuse a new state update if its asyncio task still has steps to replay. An older code version may have made the
+        # same change by assigning to an attribute. The change would then apply twice.
+        if (
+            asked.kind == "update"
+            and not records.behaviours.declares_state
+            and (other := records.ahead(slot.asked))
+        ):
+            raise self.error(other, asked)
+        if order and (doubt := order.add(slot.asked)):
+            raise self._unsure(doubt, asked)
+        if slot.asked.family.startswith(LIKE) and (other := records.unasked_model(slot.asked, LIKE)):
+            self._check_input(records, other, asked)
+        if asked.kind == "model" and (other := next(records.unused(slot.asked), None)) and other.is_replayed:
+            self.error(other, asked)
 
     def _check_input(self, records: Records, recorded: Step, asked: StepRequest) -> None:
         """Raise `StepsDiverged` because an agent framework's run got a different input in `asked` than in `recorded`.
@@ -167,6 +160,13 @@ class Divergence:
         for lane, order in self._orders.items():
             if not lane.name and (doubt := order.end()):
                 raise self._unsure(doubt)
+
+
+def _forbid_acts(asked: StepRequest, error: StepsDiverged) -> None:
+    """Raise `error`, but only forbid the effects of a call, since it may be a read that refills a cache after a restart."""
+    if asked.kind != "call":
+        raise error
+    asked.diverged = error.message
 
 
 def _is_authors(asked: StepRequest) -> bool:

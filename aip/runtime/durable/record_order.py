@@ -90,14 +90,17 @@ class RecordOrder:
                 doubt = doubt or self._check_skipped(skipped, step)
         if not (is_authors and _is_read(step)):
             self._retire(path)
+        self._advance(branch, step, path)
+        return doubt
+
+    def _advance(self, branch: _Branch, step: Step, path: Path) -> None:
         # A step that an earlier attempt has inserted, at a fractional place, says nothing of where the replay is.
         if step.place != int(step.place):
             branch.added.add(_given(step.begun.values))
-            return doubt
+            return
         if path and not branch.latest:
             self._firsts.setdefault(_request_of(step), step)
         branch.latest, branch.added = [*branch.latest, step] if branch.is_reordered else [step], set()
-        return doubt
 
     def _skip_to(self, step: Step, path: Path) -> list[Step]:
         place, records = step.place or step.begun_place, self._records
@@ -161,18 +164,24 @@ class RecordOrder:
         equal = self._equal_to(request, path) or self._moved.get(request)
         if equal is not None and any(self._is_checked(step, path) for step in self._ahead(path)):
             return _one_of_two(equal, "has been added")
+        if asked.kind == "step" and self._records.has_acts and (doubt := self._replaced_act(asked, path)):
+            return doubt
+        if asked.kind in ACTS or asked.family in (SLEEP, DEADLINE, QUESTION):
+            self._retire(path)
+        if asked.kind == "step":
+            self._branches[path].added.add(values.given)
+        return None
+
+    def _replaced_act(self, asked: Identity, path: Path) -> Doubt | None:
+        """Return the doubt about a recorded act that the new step `asked` would repeat or overlook, if there is one."""
         namesake = "effect " + asked.family.removeprefix("step ")
-        for step in self._ahead(path) if asked.kind == "step" and self._records.has_acts else ():
+        for step in self._ahead(path):
             if step.begun.family == namesake and self._is_checked(step, path):
                 return Doubt(step, f"has become the {asked.family}, which would act again")
             if asked.family == STATE and step.begun.kind == "update" and self._is_strict(step):
                 return Doubt(
                     step, "has changed the state, which a new `ctx.state` would read as if it had not"
                 )
-        if asked.kind in ACTS or asked.family in (SLEEP, DEADLINE, QUESTION):
-            self._retire(path)
-        if asked.kind == "step":
-            self._branches[path].added.add(values.given)
         return None
 
     def act(self, asked: Identity) -> Doubt | None:

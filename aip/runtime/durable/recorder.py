@@ -43,6 +43,7 @@ from ...errors import (
     to_record,
 )
 from .. import codec
+from ..envelope import Envelope
 from ..guard.credential import Claims
 from ..outages import outside_cause
 from ..ports import Clock
@@ -57,7 +58,6 @@ from ..transcripts.transcript import (
     Recording,
     Request,
     StateNoted,
-    StateRecords,
     Step,
     StepBegun,
     StepCancelled,
@@ -67,6 +67,7 @@ from ..transcripts.transcript import (
     TimerFired,
     Transcript,
     Ungoverned,
+    Work,
     decode_entry,
     encode_entry,
     id_of_work,
@@ -111,33 +112,49 @@ class Recorder:
     """Records and replays the steps of one attempt at durable work. Create it with `open`."""
 
     takes_messages = True  # `ctx.send` and questions to people are recorded as steps.
-    trace: AttemptTrace
-    _lanes: Lanes
-    _numbering: StepNumbering
 
     def __init__(
         self,
         turn: RecordedTurn,
         steps: Steps,
         clock: Clock,
-        id: str,
-        attempt: int,
-        entries: Sequence[bytes],
+        work: Work,
+        writer: EntryWriter,
+        before: Transcript,
+        unrecorded: UnrecordedCalls,
         release_events: Release,
+        *,
+        is_effect: bool,
+        is_retry: bool,
+        answered: Outcome | None,
     ) -> None:
-        self.id = id
+        """`before` ends with this attempt's start. `answered` is the last attempt's outcome, unless this one is its retry."""
+        turn.keys.behaviours = before.behaviours
+        turn.keys.cancelled_before = {
+            step.begun.capability for step in before.steps.values() if step.cancelled_s is not None
+        }
+        self.id = id = work.id
         self._turn = turn
         self._steps = steps
         self._clock = clock
-        self._writer = EntryWriter(steps, id, attempt, entries)
-        self._timers = 0
-        self._records = lanes_of(Transcript(), "")
-        self.divergence = Divergence(turn, id, self._records)
-        self._unrecorded = UnrecordedCalls(Transcript())
+        self._writer = writer
+        self._timers = len(before.timers)
+        # The check of an update runs the new code at the old address, and so sets `version`.
+        version = vars(steps).get("version") or turn.agent.partition("/")[0]
+        self._records = lanes_of(before, version)
+        self._lanes = Lanes(self._records, is_effect)
+        self._numbering = StepNumbering(turn, id, clock, self._lanes, before)
+        self.divergence = Divergence(turn, id, self._records, not has_accepted_edit(before, version))
+        self._unrecorded = unrecorded
         # The encoded answer of each `ctx.patched`, by its step's family.
-        self._patches: dict[str, bytes] = {}
+        self._patches = {
+            step.begun.family: step.ended.result
+            for step in before.steps.values()
+            if step.begun.family.startswith(f"step {PATCHED}") and step.ended and step.ended.result
+        }
         self._groups = CallGroups()
         self._event_claims = EventClaims(release_events)
+        self._event_claims.recover(before)
         # The steps that are waiting for an outside event, each with its request and its asyncio task.
         self._event_waits: dict[Slot, tuple[StepRequest, asyncio.Task[Any] | None]] = {}
         self._calls = OpenCalls(turn.agent)
@@ -151,16 +168,18 @@ class Recorder:
         self._has_settled = False
         self._cancel_place = 0.0  # The journal position at which the work was cancelled; 0 if it was not.
         self.has_cleaned_up = False  # True if a side effect has run since the work was cancelled.
-        self.has_records = False
+        self.has_records = bool(before.steps or before.notes)
         self.has_acted = False  # True once this attempt has come to a step that may have a side effect.
-        self.words: frozenset[str] = frozenset()  # The words in the names of the recorded steps.
+        # The words in the names of the recorded steps.
+        self.words = frozenset(word for step in before.steps.values() for word in step.begun.name.split())
         # True if the work began in an older release, which did not record the handoffs, nodes and nested calls of frameworks.
-        self.is_older = False
+        self.is_older = before.attempts[0].recording < Recording.FRAMEWORKS
         # True if the work began in a release that did not record calls of guarded methods (`aip/agent/method_calls.py`).
-        self.ran_methods_in_place = False
+        self.ran_methods_in_place = before.attempts[0].recording < Recording.METHOD_CALLS
         # An earlier attempt's result, which its caller may not have received.
-        self.answer: bytes | None = None
-        self.state = StateRecords(id, [], [], 0)
+        self.answer = answered.result if answered else None
+        self.state = state_records(id, before, self._records[""], is_retry)
+        self.trace = AttemptTrace(work, before, answered is not None and answered.state == "succeeded")
 
     @classmethod
     async def open(
@@ -201,49 +220,22 @@ class Recorder:
         )
         first = encode_entry(begun)
         attempt, entries = await steps.open(work, first)
-        recorder = cls(turn, steps, clock, id, attempt, entries, release_events)
+        writer = EntryWriter(steps, id, attempt, entries)
         has_begun = len(entries) == 1 and entries[0] == first
         before = Transcript(() if has_begun else map(decode_entry, entries))
-        last, recorder._unrecorded = before.outcome, UnrecordedCalls(before)
-        # A run may start a new attempt although the last attempt succeeded. This means that the run rejected that attempt's
-        # answer (R9).
-        is_rejected = (
-            last and last.state == "succeeded" and not envelope.chain and before.attempts[-1].name != name
-        )
-        is_retry = bool(is_rejected or (last and last.state == "failed"))
+        last, unrecorded = before.outcome, UnrecordedCalls(before)
+        is_retry, drops = _retry_of(before, envelope, name)
         if not before.attempts or before.attempts[0].arguments == arguments:
-            recorder._writer.refs = refs
-        # A retry discards the outcomes that led to the failure. After an outage it discards nothing, since the recorded model
-        # answers are still valid, and already paid for.
-        drops = is_retry and not (last and last.error and outside_cause(last.error))
+            writer.refs = refs
         if before.attempts:
             begun = msgspec.structs.replace(begun, at_s=clock(), arguments=None, is_retry=drops)
         before.apply(begun)
-        turn.keys.behaviours = before.behaviours
-        turn.keys.cancelled_before = {
-            step.begun.capability for step in before.steps.values() if step.cancelled_s is not None
-        }
-        recorder._event_claims.recover(before)
-        recorder._timers = len(before.timers)
-        # The check of an update runs the new code at the old address, and so sets `version`.
-        version = vars(steps).get("version") or turn.agent.partition("/")[0]
-        recorder._records = lanes_of(before, version)
-        recorder._lanes = Lanes(recorder._records, is_effect)
-        recorder._numbering = StepNumbering(turn, id, clock, recorder._lanes, before)
-        is_accepted = has_accepted_edit(before, version)
-        recorder.divergence = Divergence(turn, id, recorder._records, keeps_order=not is_accepted)
-        recorder.is_older = before.attempts[0].recording < Recording.FRAMEWORKS
-        recorder.ran_methods_in_place = before.attempts[0].recording < Recording.METHOD_CALLS
-        for step in before.steps.values():
-            if step.begun.family.startswith(f"step {PATCHED}") and step.ended and step.ended.result:
-                recorder._patches[step.begun.family] = step.ended.result
         if not has_begun:
-            recorder._writer.write(begun)
-        recorder.words = frozenset(word for step in before.steps.values() for word in step.begun.name.split())
-        recorder.has_records = bool(before.steps or before.notes)
-        recorder.answer = last.result if last and not is_retry else None
-        recorder.state = state_records(id, before, recorder._records[""], is_retry)
-        recorder.trace = AttemptTrace(work, before, bool(last and last.state == "succeeded" and not is_retry))
+            writer.write(begun)
+        recorder = cls(
+            turn, steps, clock, work, writer, before, unrecorded, release_events,
+            is_effect=is_effect, is_retry=is_retry, answered=None if is_retry else last,
+        )  # fmt: skip
         if cancels or CANCELLED in recorder._records[""].timers:
             outside_s = before.outside_s if turn.keys.behaviours.replays_strictly else math.inf
             recorder._sequencer.cancel_after_replay(recorder._records[""], recorder._cancel, outside_s)
@@ -403,17 +395,13 @@ class Recorder:
                 begun, ended = await self._begin(slot, asked, check)
                 asked.number, asked.repeat = begun.number, self._unrecorded.repeat(asked, slot.record)
                 asked.follows_cancelled |= (asked.capability, asked.payload) in self._unrecorded.cancelled
-                if ended is None and (unsettled := self._numbering.unsettled(slot)) is not None:
-                    unsettled.keys.pop(begun.key, None)
-                    asked.unsettled = unsettled
                 if ended is not None:
                     return await self._outcome(slot, asked, ended)
-                if asked.has_code and self.state.notes and not self._has_settled:
-                    await self._code.settle()  # Let the other tasks replay their state changes first.
-                    self._has_settled = True
-                was_cut_off = slot.record is not None and not slot.place
-                if self.has_records and (asked.is_of_framework or (was_cut_off and is_in_framework(slot))):
-                    await self._catch_up(slot)
+                if (unsettled := self._numbering.unsettled(slot)) is not None:
+                    unsettled.keys.pop(begun.key, None)
+                    asked.unsettled = unsettled
+                if self.has_records:
+                    await self._let_others_replay(slot, asked)
                 if asked.has_code:
                     self._code.performs()
                     self.trace.enter(asked.origin.serial, begun.number, slot.record)
@@ -422,12 +410,7 @@ class Recorder:
                 try:
                     result = await make(begun.target, begun.key)
                 except Exception as error:
-                    if asked.cancels and has_callee_unwound(error, slot.record):
-                        await self._sequencer.doom(slot)
-                    if refusal := self._unrecorded.cannot_wait(asked, error):
-                        await self._end(slot, asked, error=refusal)
-                        raise refusal from None
-                    await self._end(slot, asked, error=error)
+                    await self._fail(slot, asked, error)
                     raise
                 if slot.asked.family == QUESTION:
                     await self._sequencer.let_earlier_waits_end(slot, self._clock())
@@ -436,6 +419,24 @@ class Recorder:
             except asyncio.CancelledError:
                 await self._cancelled(slot, asked, self._clock() - began_s)
                 raise
+
+    async def _let_others_replay(self, slot: Slot, asked: StepRequest) -> None:
+        """Delay a step that is about to run until the changes that it must see have been replayed."""
+        if asked.has_code and self.state.notes and not self._has_settled:
+            await self._code.settle()  # Let the other tasks replay their state changes first.
+            self._has_settled = True
+        was_cut_off = slot.record is not None and not slot.place
+        if asked.is_of_framework or (was_cut_off and is_in_framework(slot)):
+            await self._catch_up(slot)
+
+    async def _fail(self, slot: Slot, asked: StepRequest, error: Exception) -> None:
+        """Record that a step has raised `error`, or record and raise the refusal that replaces it."""
+        if asked.cancels and has_callee_unwound(error, slot.record):
+            await self._sequencer.doom(slot)
+        refusal = self._unrecorded.cannot_wait(asked, error)
+        await self._end(slot, asked, error=refusal or error)
+        if refusal:
+            raise refusal from None
 
     async def _wait_for_event(
         self, slot: Slot, asked: StepRequest, claim: Callable[..., Awaitable[bytes]], *given: str
@@ -669,51 +670,67 @@ class Recorder:
             await sequencer.hold(slot)
             record = slot.record
         if record is not None:
-            self._numbering.adopt(slot, asked, record)
-            if asked.kind in ACTS or record.may_have_acted:
-                note_act(slot)
-            self._calls.cancelled.pop((slot.asked.family, record.begun.key), None)
-            if record.place:
-                slot.place, slot.cancelled_s = record.place, record.cancelled_s
-                await sequencer.replay(slot)
-                lane.records.due.pop(slot.place, None)
-                slot.cancelled_s = None
-            elif not runs_each_time(record):
-                await sequencer.hold(slot)
+            await self._adopt(slot, asked, record)
         if asked.origin.group and asked.is_of_framework and not (record and record.is_replayed):
             await self._take_turn(slot)
         try:
             if self._writer.failure is not None:
                 raise self._writer.failure
-            if record is not None and (record.place or not runs_each_time(record)):
-                self.divergence.arrive(slot, asked, record)
-            if record is not None and record.is_replayed and record.ended is not None:
+            if record is not None and (ended := self._arrive(slot, asked, record)) is not None:
                 check()
-                await self._replay(slot, asked, record, record.ended)
-                return record.begun, record.ended
-            lane.records.is_cut_off = False
-            self.divergence.admit(slot, asked)
-            if record is None and asked.kind == "effect" and self._numbering.keyless.is_taken(asked.key):
-                raise equal_effect(asked.capability, asked.origin.values.where if asked.origin.values else "")
+                await self._replay(slot, asked, record, ended)
+                return record.begun, ended
+            self._admit(slot, asked, record)
             await self._unless_cancelled(slot, asked)
             self._renew(slot, asked)
             sequencer.move(slot, "running")
             begun = self._numbering.begin(slot, asked)
             self._calls.cancelled.pop((slot.asked.family, begun.key), None)
-            if asked.kind in ACTS and not self._writer.is_closed:
-                note_act(slot)
-                await asyncio.shield(self._writer.write_begun(slot, asked))
+            if (written := self._write_ahead(slot, asked)) is not None:
+                await asyncio.shield(written)
                 # An effect's intent and an update's checkpoint commit the earlier records anyway.
                 if asked.kind in ("call", "tell"):
                     await self._steps.committed()
-            elif asked.event and not slot.is_written and not self._writer.is_closed:
-                await asyncio.shield(self._writer.write_begun(slot, asked))
-            elif slot.asked.family == "step aip.checkpoint" and self._noted is not None:
-                # Before a checkpoint saves the agent's state, the records of the state changes must be in the journal.
-                await asyncio.shield(self._noted)
         except AIPError as error:
             await self._park(slot, error)
         return begun, None
+
+    async def _adopt(self, slot: Slot, asked: StepRequest, record: Step) -> None:
+        """Give a step its record, and wait until it is that record's turn."""
+        self._numbering.adopt(slot, asked, record)
+        if asked.kind in ACTS or record.may_have_acted:
+            note_act(slot)
+        self._calls.cancelled.pop((slot.asked.family, record.begun.key), None)
+        if record.place:
+            slot.place, slot.cancelled_s = record.place, record.cancelled_s
+            await self._sequencer.replay(slot)
+            slot.lane.records.due.pop(slot.place, None)
+            slot.cancelled_s = None
+        elif not runs_each_time(record):
+            await self._sequencer.hold(slot)
+
+    def _arrive(self, slot: Slot, asked: StepRequest, record: Step) -> StepEnded | None:
+        """Check that `record` belongs to the step, and return its outcome if that is to be replayed."""
+        if record.place or not runs_each_time(record):
+            self.divergence.arrive(slot, asked, record)
+        return record.ended if record.is_replayed else None
+
+    def _admit(self, slot: Slot, asked: StepRequest, record: Step | None) -> None:
+        """Raise `StepsDiverged` if running the step might repeat a side effect."""
+        slot.lane.records.is_cut_off = False
+        self.divergence.admit(slot, asked)
+        if record is None and asked.kind == "effect" and self._numbering.keyless.is_taken(asked.key):
+            raise equal_effect(asked.capability, asked.origin.values.where if asked.origin.values else "")
+
+    def _write_ahead(self, slot: Slot, asked: StepRequest) -> asyncio.Future[None] | None:
+        """Return the write that must be in the journal before a step runs, if there is one."""
+        if asked.kind in ACTS and not self._writer.is_closed:
+            note_act(slot)
+            return self._writer.write_begun(slot, asked)
+        if asked.event and not slot.is_written and not self._writer.is_closed:
+            return self._writer.write_begun(slot, asked)
+        # Before a checkpoint saves the agent's state, the records of the state changes must be in the journal.
+        return self._noted if slot.asked.family == "step aip.checkpoint" else None
 
     async def _take_turn(self, slot: Slot) -> None:
         """Wait until no other call with the same `Origin.group` is running, before this call is recorded as begun.
@@ -762,7 +779,7 @@ class Recorder:
         lane = slot.lane
         if asked.kind == "model" and asked.capability != EMBED:
             if found.begun.digest != slot.asked.digest:
-                if (renamed := lane.records.conflict(slot.asked, found)) is not None:
+                if (renamed := lane.records.renamed_call(slot.asked, found)) is not None:
                     raise self.divergence.error(renamed, asked)
             elif ended.error is None:
                 self._writer.request = Request.of(found.begun.number, asked.payload)
@@ -830,16 +847,7 @@ class Recorder:
         is_stream: bool = False,
     ) -> asyncio.Future[None]:
         assert slot.begun is not None
-        raised = asked.raised or error
-        if error is None:
-            is_tool = asked.kind == "call" and not asked.is_exact
-            replays = result != b"\xc0" or not (is_tool or asked.runs_framework)
-        elif isinstance(error, AIPError) and ends_attempt(error, self._turn, self._writer):
-            replays = is_handled(asked.origin, error)
-        # A replay raises the recorded error again. The exception is an error raised by a graph's tool: a graph that resumes
-        # from its checkpoint must run the tool again.
-        else:
-            replays = asked.raised is None or not slot.lane.name.startswith("/")
+        raised, replays = asked.raised or error, self._replays(slot, asked, result, error)
         is_foreign = replays and (asked.raised is not None or not isinstance(raised, AIPError))
         packed = typed_values.pack_error(raised) if raised and is_foreign and not self._is_remote else None
         record, labels = None if error is None else to_record(error), tuple(self._turn.seen_labels(()))
@@ -857,6 +865,16 @@ class Recorder:
             if error is not None:
                 self._numbering.keyless.release(slot.begun.key)
         return written
+
+    def _replays(self, slot: Slot, asked: StepRequest, result: bytes | None, error: Exception | None) -> bool:
+        """Return whether a later attempt gets this outcome from its record, and does not run the step again."""
+        if error is None:
+            is_tool = asked.kind == "call" and not asked.is_exact
+            return result != b"\xc0" or not (is_tool or asked.runs_framework)
+        if isinstance(error, AIPError) and ends_attempt(error, self._turn, self._writer):
+            return is_handled(asked.origin, error)
+        # A graph that resumes from its checkpoint must run a tool again that has raised.
+        return asked.raised is None or not slot.lane.name.startswith("/")
 
     def _note_end(self, slot: Slot, asked: StepRequest, place: float, ended: StepEnded) -> None:
         error, slot.given = ended.error, place
@@ -922,3 +940,14 @@ class Recorder:
         if not self._is_for_code(slot, error):
             await self._sequencer.park(slot, error)
         raise error
+
+
+def _retry_of(before: Transcript, envelope: Envelope, name: str) -> tuple[bool, bool]:
+    """Return whether the attempt `name` is a retry, and whether it discards the outcomes that have led to the failure."""
+    if (last := before.outcome) is None:
+        return False, False
+    # A run that starts a new attempt after one that has succeeded has rejected that attempt's answer (R9).
+    is_rejected = last.state == "succeeded" and not envelope.chain and before.attempts[-1].name != name
+    is_retry = is_rejected or last.state == "failed"
+    # After an outage the recorded model answers are still valid, and already paid for.
+    return is_retry, is_retry and not (last.error and outside_cause(last.error))

@@ -139,12 +139,9 @@ class Records:
 
     def exact(self, asked: Identity) -> Step | None:
         """Consume and return the record with the same digest in the same branch (rule 1), if any."""
-        name, digest = asked.former
         self._functions |= _digests(asked.origin.values.code) if asked.origin.values else set()
-        for step in self.former.get(name, ()):
-            if step.begun.digest in (digest, *asked.older) or asked.is_single:
-                self.former[name].remove(step)
-                return self.use(step)
+        if self.former and (older := self._of_older_release(asked)):
+            return older
         skipped = None
         for step in self._families[asked.family].values():
             if asked.family == "step sleep" and step not in self.skipped and self._is_removed(step):
@@ -154,6 +151,14 @@ class Records:
                     return self.use(step, asked)
                 skipped = skipped or step
         return skipped and self.use(skipped, asked)
+
+    def _of_older_release(self, asked: Identity) -> Step | None:
+        name, digest = asked.former
+        for step in self.former.get(name, ()):
+            if step.begun.digest in (digest, *asked.older) or asked.is_single:
+                self.former[name].remove(step)
+                return self.use(step)
+        return None
 
     def is_unused(self, step: Step) -> bool:
         return step in self._unused
@@ -351,29 +356,32 @@ class Records:
             (step for step in unused if step.is_replayed and step.begun.branch == asked.origin.branch), None
         )
 
-    def conflict(self, asked: Identity, found: Step | None = None) -> Step | None:
+    def conflict(self, asked: Identity) -> Step | None:
         """Return an unused record that may belong to this step under an earlier name or with earlier arguments."""
-        edited = [step for step in self._acts.values() if step.version != self.version]
         if asked.kind == "step" and asked.origin.values and asked.origin.values.given:
-            near = (step for step in self.unused(asked) if step.begun.branch == asked.origin.branch)
-            # A retry keeps the late result of a cancelled step without its place. No code has seen it, so it binds nothing.
-            replayed = (record for record in near if record.is_replayed and record.place)
-            return next(
-                (
-                    record
-                    for record in replayed
-                    if self.behaviours.replays_strictly or record.version == self.version
-                ),
-                None,
-            )
+            return next((step for step in self.unused(asked) if self._binds(step, asked)), None)
         if asked.kind not in ACTS:
-            # An older code version may have recorded a tool call that is not replayed yet. A model request then conflicts with
-            # that record. The tool may have been renamed, and the model would call it again under its new name.
-            earlier = (step for step in edited if found is None or step.begun_place < found.begun_place)
-            return next((step for step in earlier if asked.is_single and step.begun.kind == "call"), None)
+            return self.renamed_call(asked)
         if not asked.is_loose and (same := next(self.unused(asked), None)) is not None:
             return same
+        edited = (step for step in self._acts.values() if step.version != self.version)
         return next((step for step in edited if step.begun.digest == asked.digest), None)
+
+    def _binds(self, step: Step, asked: Identity) -> bool:
+        # A retry keeps the late result of a cancelled step without its place. No code has seen it, so it binds nothing.
+        is_seen = step.begun.branch == asked.origin.branch and step.is_replayed and bool(step.place)
+        return is_seen and (self.behaviours.replays_strictly or step.version == self.version)
+
+    def renamed_call(self, asked: Identity, found: Step | None = None) -> Step | None:
+        """Return an older code version's tool call that is not replayed yet, and precedes the model's record `found`.
+
+        The tool may have been renamed, and the model would call it again under its new name.
+        """
+        calls = (
+            step for step in self._acts.values() if step.version != self.version and step.begun.kind == "call"
+        )
+        earlier = (step for step in calls if found is None or step.begun_place < found.begun_place)
+        return next(earlier, None) if asked.is_single else None
 
 
 def _digests(joined: bytes) -> set[bytes]:

@@ -6,7 +6,7 @@ import msgspec
 
 from ...base.ids import plain_type
 from ..ports import Clock
-from ..transcripts.transcript import PARTED, Step, StepBegun, TooManySteps, Transcript
+from ..transcripts.transcript import PARTED, Step, StepBegun, TooManySteps, Transcript, Values
 from .keyless import KeylessKeys
 from .lanes import Lanes
 from .sequencer import RecordedTurn, Slot
@@ -20,6 +20,14 @@ STEPS_MAX = 50_000
 
 def _call(slot: Slot) -> tuple[str, str, bytes]:
     return slot.lane.name, slot.asked.family, slot.asked.digest
+
+
+def _as_recorded(values: Values, slot: Slot, asked: StepRequest) -> Values:
+    """Return a step's `values` without the digest of its variables, if a later attempt must not rely on that digest."""
+    if asked.diverged:
+        return msgspec.structs.replace(values, live=PARTED)
+    # A later attempt could skip a side effect that this one has not reached, if its variables matched the digest.
+    return values if slot.lane.records.unreached() is None else msgspec.structs.replace(values, live=b"")
 
 
 def same_replica(target: str, before: str) -> str:
@@ -61,13 +69,31 @@ class StepNumbering:
 
     def begin(self, slot: Slot, asked: StepRequest) -> StepBegun:
         """Give a step its number, its recipient and its idempotency key."""
-        before = slot.begun
-        if before is None:
+        if slot.begun is None:
             if self._number >= STEPS_MAX:
                 raise TooManySteps(f"this piece of work has made {STEPS_MAX} steps, which is the limit")
             self._number += 1
-        number = self._number if before is None else before.number
-        is_keyless = self.keyless.covers(asked.key)
+        number = self._number if slot.begun is None else slot.begun.number
+        key, target = self._key_and_target(slot, asked, number)
+        identity, record, values, slot.is_written = slot.asked, slot.record, asked.origin.values, False
+        has_request = (record is None and asked.kind != "model") or (values and values.given)
+        request = asked.payload if has_request else b"\xc0"
+        branch = record.begun.branch if record and record.begun.lane is not None else asked.origin.branch
+        if record and record.may_have_acted and identity.is_loose and not asked.has_code:
+            # The earlier attempt may have sent this request. Resend the same payload, so the receiver can deduplicate it.
+            asked.payload, values = record.begun.request, record.begun.values
+        elif values is not None:
+            values = _as_recorded(values, slot, asked)
+        self._lanes.note_run(slot, number)
+        slot.begun = StepBegun(
+            number, self._clock(), asked.kind, identity.former[0], identity.digest, target, asked.capability, key, request,
+            slot.lane.name, identity.family, branch, 0, values,
+        )  # fmt: skip
+        return slot.begun
+
+    def _key_and_target(self, slot: Slot, asked: StepRequest, number: int) -> tuple[str, str]:
+        """Return a step's idempotency key and recipient, which are those of its earlier try if it has had one."""
+        before, is_keyless = slot.begun, self.keyless.covers(asked.key)
         if (
             before is None
             and asked.kind == "call"
@@ -75,38 +101,13 @@ class StepNumbering:
         ):
             before = self._keys.cut_off.pop(_call(slot), None)
         if before is not None:
-            key, target = before.key, same_replica(asked.target, before.target)
-            self.keyless.keep(key)
-        elif is_keyless:
-            key, target = self.keyless.take(asked.key), asked.target
-        elif asked.key and asked.origin.is_numbered:
-            key, target = self._keys.fresh(asked.capability, asked.key, number), asked.target
-        else:
-            key, target = (
-                asked.key or f"{self._turn.idempotency_key}:{self._work_id[-8:]}-{number}",
-                asked.target,
-            )
-        request = asked.payload if slot.record is None and asked.kind != "model" else b"\xc0"
-        if asked.origin.values and asked.origin.values.given:
-            request = asked.payload
-        has_branch = slot.record is not None and slot.record.begun.lane is not None
-        branch = slot.record.begun.branch if slot.record and has_branch else asked.origin.branch
-        identity, slot.is_written, values = slot.asked, False, asked.origin.values
-        if slot.record and slot.record.may_have_acted and identity.is_loose and not asked.has_code:
-            # The earlier attempt may have sent this request. Resend the same payload, so the receiver can deduplicate it.
-            asked.payload, values = slot.record.begun.request, slot.record.begun.values
-        elif values is not None and asked.diverged:
-            values = msgspec.structs.replace(values, live=PARTED)
-        elif values is not None and slot.lane.records.unreached() is not None:
-            # This attempt has not reached a side effect that an earlier attempt recorded. A later attempt could skip that side
-            # effect if its variables matched this step's digest of them (`live`). So do not record the digest.
-            values = msgspec.structs.replace(values, live=b"")
-        self._lanes.note_run(slot, number)
-        slot.begun = StepBegun(
-            number, self._clock(), asked.kind, identity.former[0], identity.digest, target, asked.capability, key, request,
-            slot.lane.name, identity.family, branch, 0, values,
-        )  # fmt: skip
-        return slot.begun
+            self.keyless.keep(before.key)
+            return before.key, same_replica(asked.target, before.target)
+        if is_keyless:
+            return self.keyless.take(asked.key), asked.target
+        if asked.key and asked.origin.is_numbered:
+            return self._keys.fresh(asked.capability, asked.key, number), asked.target
+        return asked.key or f"{self._turn.idempotency_key}:{self._work_id[-8:]}-{number}", asked.target
 
     def note_cut_off(self, slot: Slot, begun: StepBegun) -> None:
         self._keys.cut_off[_call(slot)] = begun

@@ -112,17 +112,13 @@ def identity_of(asked: StepRequest, is_strict: bool = False) -> Identity:
     digest = hashlib.sha256(content).digest()[:DIGEST_BYTES]
     if kind == "step":  # The name of a `ctx.step` already includes its scope and number.
         name, family = asked.name, "step " + asked.name.rpartition("/")[2].rpartition("-")[0]
+        is_loose = bool(origin.fingerprint)
+        known_by = origin.fingerprint or hashlib.sha256(asked.payload).digest()[:DIGEST_BYTES]
     else:
         name = f"{scope.name} {asked.name}" if scope.name else asked.name
         family = f"{scope.name.rpartition('/')[2]} {asked.name}" if scope.single else asked.name
-    is_loose = bool(origin.fingerprint) and (kind == "step" or origin.is_numbered)
-    known_by = (
-        origin.fingerprint
-        if is_loose
-        else hashlib.sha256(asked.payload).digest()[:DIGEST_BYTES]
-        if kind == "step"
-        else digest
-    )
+        is_loose = bool(origin.fingerprint) and origin.is_numbered
+        known_by = origin.fingerprint if is_loose else digest
     # In a strict replay only a sleep may match a record inexactly, since a code update may change its duration.
     is_loose &= not is_strict or family == SLEEP
     is_single = scope.single and kind not in ACTS

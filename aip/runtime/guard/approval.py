@@ -228,11 +228,7 @@ def demand(
     agent = whom.partition("/")[0]
     arguments = codec.as_json(arguments)
     text = json.dumps(arguments, ensure_ascii=False)
-    if not mark:
-        terms = approval.approvers, *([excluded] if excluded else [])
-        marks = (for_key(call_digest(form, text, *terms), form) for form in former)
-        granted = (earlier for earlier in marks if Grants.of(envelope).approvers(earlier))
-        mark = next(granted, "") or for_key(call_digest(envelope, text, *terms), envelope)
+    mark = mark or _mark_of(approval, envelope, text, excluded, former)
     if repeat:
         mark = hashlib.sha256(_encode((mark, repeat))).hexdigest()[:DIGEST_CHARS]
         note += " (An earlier try raised an exception, and may have had its effect: check that first)"
@@ -263,6 +259,16 @@ def demand(
         complete(needed) if complete else needed,
         f"{agent}.{capability} needs the approval of {', '.join(approval.approvers)}",
     )
+
+
+def _mark_of(
+    approval: Approval, envelope: Envelope, text: str, excluded: str, former: Sequence[Envelope]
+) -> str:
+    """Return the digest of a call's approval, or that of a `former` form of the call if that one has been approved."""
+    terms = approval.approvers, *([excluded] if excluded else [])
+    marks = (for_key(call_digest(form, text, *terms), form) for form in former)
+    granted = (earlier for earlier in marks if Grants.of(envelope).approvers(earlier))
+    return next(granted, "") or for_key(call_digest(envelope, text, *terms), envelope)
 
 
 def asked_again(digest: str) -> str:

@@ -56,7 +56,7 @@ def _plain_scalar(value: Any) -> Any:
 
 def with_defaults(value: Any, schema: Any, root: Any = None, depth: int = 0) -> Any:
     """Return the value with its missing properties filled in from the defaults of a JSON Schema."""
-    if not isinstance(schema, Mapping) or depth > DEPTH_MAX:
+    if not isinstance(value, list | dict) or not isinstance(schema, Mapping) or depth > DEPTH_MAX:
         return value
     root = root or schema
     if isinstance(reference := schema.get("$ref"), str):
@@ -64,15 +64,17 @@ def with_defaults(value: Any, schema: Any, root: Any = None, depth: int = 0) -> 
         if isinstance(root.get(folder), Mapping):
             return with_defaults(value, root[folder].get(name), root, depth + 1)
     branches = schema.get("anyOf") or schema.get("oneOf") or schema.get("allOf")
-    if isinstance(branches, list) and not schema.keys() & {
-        "properties",
-        "items",
-    }:  # A union, such as an optional object.
+    # A union, such as an optional object, has defaults only if one branch remains.
+    if isinstance(branches, list) and schema.keys().isdisjoint(("properties", "items")):
         others = [branch for branch in branches if branch != {"type": "null"}]
         return with_defaults(value, others[0], root, depth + 1) if len(others) == 1 else value
+    return _filled(value, schema, root, depth)
+
+
+def _filled(value: list[Any] | dict[str, Any], schema: Mapping[str, Any], root: Any, depth: int) -> Any:
     if isinstance(value, list):
         return [with_defaults(item, schema.get("items"), root, depth + 1) for item in value]
-    if not isinstance(value, dict) or not isinstance(properties := schema.get("properties"), Mapping):
+    if not isinstance(properties := schema.get("properties"), Mapping):
         return value
     defaults = {
         key: field["default"]

@@ -502,7 +502,7 @@ class Cell:
         """Handle a frame from another cell; returns the encoded ack."""
         return encode(await self._frames.receive(decode_frame(data), PEER.get()))
 
-    def handle(self, source: str, item: Item) -> bool:
+    def handle(self, source: str, item: Item) -> bool:  # noqa: C901 - one case for each kind of item
         """Handle one item from another cell or from this one. Return False only for a message whose mailbox is full."""
         match item:
             case Envelope():

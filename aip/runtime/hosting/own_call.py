@@ -25,7 +25,7 @@ from ..transcripts.transcript import AGAIN
 from ..turns.handling import perform
 from ..turns.repeated_tools import audited, check_first_attempt, unlisted
 from ..turns.review import Review
-from ..turns.turn import CURRENT, CellTurn, PartTurn
+from ..turns.turn import CURRENT, CellTurn
 from .host import Host
 
 if TYPE_CHECKING:
@@ -75,7 +75,7 @@ class OwnTurn(CellTurn):
         if self.activation.reentrant:
             return nullcontext()
         self._inner_effects, caller = asyncio.Lock(), self._caller
-        while isinstance(caller := caller.whole if isinstance(caller, PartTurn) else caller, OwnTurn):
+        while isinstance(caller := caller.whole, OwnTurn):
             if caller._inner_effects is not None:
                 return caller._inner_effects
             caller = caller._caller

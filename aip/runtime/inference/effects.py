@@ -81,6 +81,12 @@ class _Effects:
     by_fingerprint: dict[bytes, list[_Effect]] = field(default_factory=dict)
     unsettled: Unsettled = field(default_factory=Unsettled)
 
+    def note_failure(self, effect: _Effect, error: BaseException) -> None:
+        has_ended = isinstance(error, Exception) and not isinstance(error, EffectInDoubt)
+        effect.state = "failed" if has_ended else "doubt"
+        if not has_ended:
+            self.unsettled.keys[effect.key] = None
+
 
 class NumberedEffects:
     """The keyless effects of one turn."""
@@ -104,37 +110,14 @@ class NumberedEffects:
         scope, callers = self._keys.scope().name, self._callers()
         before, parts = self._effects.setdefault((scope, name), _Effects()), parts_of(action)
         alike = before.by_fingerprint.setdefault(fingerprint(action, with_attributes=True), [])
-        ended = (earlier for earlier in reversed(alike) if earlier.state != "begun")
-        effect, refusal, repeated_in = (
-            next((earlier for earlier in ended if _is_alike(earlier.parts, parts)), None),
-            None,
-            None,
-        )
-        if effect is not None and effect.state == "done":
-            verdict, repeated_in = self._verdict(effect, callers)
-            note_guess(
-                where(callers.lines),
-                equal_effect_text(name),
-                GIVE_A_KEY,
-            )
-            refusal = _unsure(name, callers) if verdict == "unknown" else None
-            effect = effect if verdict == "retry" else None
-        if refusal is not None and self._keys.branches is None:
-            self._keys.refusal = refusal
-            raise refusal
+        effect, refusal, repeated_in = self._repeated(name, alike, parts, callers)
         if effect is None and before.unsettled.keys and not callable(action):
             # An earlier effect of this name was interrupted. Reuse its idempotency key: the gateway then refuses this request
             # unless it equals the interrupted request.
             effect = _Effect(next(iter(before.unsettled.keys)), parts)
-        if effect is None or effect.state == "done":
-            # A retry uses up a sequence number too. Earlier AIP releases performed it as a new effect, and later effects must
-            # keep the keys that those releases gave them.
-            before.count += 1
         if effect is None:
-            key = f"{self._keys.key}:{scope}" if scope else self._keys.key if before.count > 1 else ""
-            effect = _Effect(
-                f"{key}#{before.count}" if before.count > 1 else key, parts, repeated_in=repeated_in
-            )
+            before.count += 1
+            effect = _Effect(self._key(scope, before.count), parts, repeated_in=repeated_in)
             self._keys.made.add(effect.key)
             if refusal is not None and self._keys.branches is not None:
                 self._keys.branches.refuse(effect.key, refusal)
@@ -144,6 +127,9 @@ class NumberedEffects:
                 await before.unsettled.check(perform)
             alike.append(effect)
         elif effect.state == "done":
+            # A retry uses up a sequence number too. Earlier AIP releases performed it as a new effect, and later effects must
+            # keep the keys that those releases gave them.
+            before.count += 1
             _log.warning(
                 "effect %r was done already, and this is taken for its retry, which gets that result; "
                 "to do it again, give each one its own key=",
@@ -152,20 +138,37 @@ class NumberedEffects:
         effect.callers, effect.history = callers, replace(self._keys.history)
         effect.numbers = {frame: numbers_of(frame) for frame, _ in callers.lines}
         before.unsettled.keys.pop(effect.key, None)
-        was_done, effect.state = effect.state == "done", "done" if effect.state == "done" else "begun"
+        effect.state = "done" if (was_done := effect.state == "done") else "begun"
         try:
             result = await perform(effect.key)
         except BaseException as error:
             if not was_done:
-                has_ended = isinstance(error, Exception) and not isinstance(error, EffectInDoubt)
-                effect.state = "failed" if has_ended else "doubt"
-                if not has_ended:
-                    before.unsettled.keys[effect.key] = None
+                before.note_failure(effect, error)
             raise
         finally:  # Fingerprint the function again, since running it may have changed its closure's values.
             before.by_fingerprint.setdefault(fingerprint(action, with_attributes=True), []).append(effect)
         effect.state = "done"
         return result
+
+    def _repeated(
+        self, name: str, alike: list[_Effect], parts: Any, callers: Callers
+    ) -> tuple[_Effect | None, AIPError | None, FrameType | None]:
+        """Return the effect that a request retries, or its refusal if that is unsure, and the frame that rules a retry out."""
+        ended = (earlier for earlier in reversed(alike) if earlier.state != "begun")
+        effect = next((earlier for earlier in ended if _is_alike(earlier.parts, parts)), None)
+        if effect is None or effect.state != "done":
+            return effect, None, None
+        verdict, repeated_in = self._verdict(effect, callers)
+        note_guess(where(callers.lines), equal_effect_text(name), GIVE_A_KEY)
+        refusal = _unsure(name, callers) if verdict == "unknown" else None
+        if refusal is not None and self._keys.branches is None:
+            self._keys.refusal = refusal
+            raise refusal
+        return effect if verdict == "retry" else None, refusal, repeated_in
+
+    def _key(self, scope: str, count: int) -> str:
+        key = f"{self._keys.key}:{scope}" if scope else self._keys.key if count > 1 else ""
+        return f"{key}#{count}" if count > 1 else key
 
     def _callers(self) -> Callers:
 

@@ -67,6 +67,10 @@ class Between(NamedTuple):
     answer: bool
     lapse: bool
 
+    @property
+    def has_failed(self) -> bool:
+        return self.failure or self.lapse
+
 
 def judge(
     first: Sequence[Line],
@@ -105,76 +109,132 @@ def _judge(
     `measured` names the integer variables and container lengths that are tracked. `counted` names those that changed between
     the two effects.
     """
-    has_failed = between.failure or between.lapse
     first, second = in_function(path_to(code, before)), in_function(path_to(code, now))
     if not first or not second:
         catches = any(op.opname == "PUSH_EXC_INFO" for op in dis.get_instructions(code))
-        return "again" if not catches else "retry" if has_failed else "unknown"
-    here, there = first[-1], second[-1]
-    loops = [node for node in first if isinstance(node, LOOPS) and start(node) <= start(there) < end(node)]
-    around = loops[0] if loops else first[0]
-    tested = _tested(loops)
-    verdicts: set[Verdict] = set()
-    is_handled = False
-    for block in walk(ast.iter_child_nodes(around)):
-        handlers, body = _handlers(block), getattr(block, "body", [])
-        if handlers is None or (not loops and start(there) < end(body[-1])):
-            continue
+        return "again" if not catches else "retry" if between.has_failed else "unknown"
+    pair = _Pair(code, first, second[-1], between, counted)
+    for block in walk(ast.iter_child_nodes(pair.around)):
+        if (handlers := _handlers(block)) is not None and (verdict := pair.by_block(block, handlers)):
+            return verdict
+    return pair.by_loop(measured) if pair.loops else "unknown" if pair.verdicts else "again"
+
+
+class _Pair:
+    """The places of two equal effects in one function, `here` and `there`, and the evidence that the second is a retry."""
+
+    def __init__(
+        self,
+        code: CodeType,
+        first: Sequence[ast.AST],
+        there: ast.AST,
+        between: Between,
+        counted: frozenset[str],
+    ) -> None:
+        self._code, self._between, self._counted = code, between, counted
+        self._first, self._here, self._there = first, first[-1], there
+        self.loops = [
+            node for node in first if isinstance(node, LOOPS) and start(node) <= start(there) < end(node)
+        ]
+        self.around, self._tested = (self.loops or first)[0], _tested(self.loops)
+        self.verdicts: set[Verdict] = set()  # The verdicts that blocks suggest, but do not prove.
+        self._is_handled = False  # True if a block may have caught an error between the two effects.
+
+    def by_block(self, block: ast.AST, handlers: Sequence[ast.AST]) -> Verdict | None:
+        """Return the verdict that a block with `handlers` proves, or else note the one that it suggests."""
+        here, there, body = self._here, self._there, getattr(block, "body", [])
         rest = [node for node in walk(body) if start(node) >= end(here)]
-        is_inside = block in first
-        if not rest and not is_inside:
-            continue
-        is_handled = True
-        is_within = is_inside and start(block) < start(there) < end(body[-1])
-        if is_within and start(there) > start(here):
-            continue  # Both effects are in this `try` body, in order, so no handler ran between them.
-        if any(start(handler) <= start(there) < end(handler) for handler in handlers) and start(
-            there
-        ) > start(here):
-            return "retry"
-        outer = [loop for loop in loops if start(loop) < start(block) < end(loop)]
-        success = _on_success(block, handlers, outer or [around])
-        leaves = [node for node in walk(success) if start(node) >= end(here) or node in first]
-        endings = [node for node in leaves if _ends(node, tested, outer)]
-        if endings and all(getattr(node, "id", "") in counted for node in endings):
-            continue  # The loop has counted a success, as in `months += 1`, so this is not a retry.
-        if endings or _is_of_library(code, block):
-            is_certain = len(loops) <= 1 and isinstance(success[-1], ast.Break | ast.Return)
-            is_certain &= not any(
-                isinstance(node, ast.Continue) and node not in walk(handlers) for node in walk(outer)
-            )
-            if is_within and (there is not here or start(loops[-1]) > start(block)):
-                # The `try` body performs several effects. After a failure, it is unclear which of them is being retried.
-                if has_failed:
-                    return "unknown"
-            elif has_failed or is_certain:
-                always_ends = any(
-                    ending is statement or ending in getattr(statement, "targets", ())
-                    for ending in endings
-                    for statement in success
-                )
-                return "unknown" if between.period and endings and not always_ends else "retry"
-            awaited = [called(node) for node in walk([here]) if isinstance(node, ast.Call)]
-            if any(map(_may_fail, rest)) or (is_inside and not any(name in _STEPS for name in awaited)):
-                verdicts.add("unknown")
-        elif has_failed and (flags := {ast.unparse(node) for node in walk(handlers) if _sets(node, tested)}):
-            # The handler sets a variable that the loop tests, which suggests a retry. But if that variable is a counter, it may
-            # just count errors while the loop moves to its next item.
-            verdicts.add("unknown" if flags & counted else "retry")
-    if not loops:
-        return "unknown" if verdicts else "again"
-    if has_failed and not is_handled and _goes_on_by_result(loops[-1], counted):
-        return "unknown" if between.period else "retry"
-    if has_failed and is_handled and not verdicts:
-        verdicts.add(_by_progress(loops[-1], tested, counted, measured, between.period))
-    is_at_once = start(there) <= start(here) and not (between.period or between.answer or between.lapse)
-    if verdicts <= {"again"} and is_at_once and _goes_on_by_result(loops[-1], counted, after=here):
-        verdicts = {"unknown" if between.pause else "retry"}
-    if verdicts <= {"again"}:
+        if not (self.loops or start(there) >= end(body[-1])) or not (rest or block in self._first):
+            return None
+        self._is_handled = True
+        is_within = block in self._first and start(block) < start(there) < end(body[-1])
+        if start(there) > start(here):
+            if is_within:
+                return None  # Both effects are in this `try` body, in order, so no handler ran between them.
+            if any(start(handler) <= start(there) < end(handler) for handler in handlers):
+                return "retry"
+        return self._by_exits(block, handlers, rest, is_within)
+
+    def _by_exits(
+        self, block: ast.AST, handlers: Sequence[ast.AST], rest: list[ast.AST], is_within: bool
+    ) -> Verdict | None:
+        outer = [loop for loop in self.loops if start(loop) < start(block) < end(loop)]
+        success = _on_success(block, handlers, outer or [self.around])
+        leaves = [node for node in walk(success) if start(node) >= end(self._here) or node in self._first]
+        endings = [node for node in leaves if _ends(node, self._tested, outer)]
+        if endings and all(getattr(node, "id", "") in self._counted for node in endings):
+            return None  # The loop has counted a success, as in `months += 1`, so this is not a retry.
+        if not (endings or _is_of_library(self._code, block)):
+            self._note_flags(handlers)
+            return None
+        self._note_failures(block, rest)
+        return self._by_retry(
+            block, success, endings, is_within, self._leaves_on_success(success, handlers, outer)
+        )
+
+    def _leaves_on_success(
+        self, success: list[ast.stmt], handlers: Sequence[ast.AST], outer: Sequence[ast.AST]
+    ) -> bool:
+        skips = any(isinstance(node, ast.Continue) and node not in walk(handlers) for node in walk(outer))
+        return len(self.loops) <= 1 and isinstance(success[-1], ast.Break | ast.Return) and not skips
+
+    def _by_retry(
+        self,
+        block: ast.AST,
+        success: list[ast.stmt],
+        endings: list[ast.AST],
+        is_within: bool,
+        is_certain: bool,
+    ) -> Verdict | None:
+        """Judge a retry block. `is_certain` means that only a failure can repeat it."""
+        if is_within and (self._there is not self._here or start(self.loops[-1]) > start(block)):
+            # The `try` body performs several effects. After a failure, it is unclear which of them is being retried.
+            return "unknown" if self._between.has_failed else None
+        if not (self._between.has_failed or is_certain):
+            return None
+        always_ends = any(
+            ending is statement or ending in getattr(statement, "targets", ())
+            for ending in endings
+            for statement in success
+        )
+        return "unknown" if self._between.period and endings and not always_ends else "retry"
+
+    def _note_failures(self, block: ast.AST, rest: list[ast.AST]) -> None:
+        """Doubt a retry block in which other code than steps can fail."""
+        awaited = [called(node) for node in walk([self._here]) if isinstance(node, ast.Call)]
+        if any(map(_may_fail, rest)) or (
+            block in self._first and not any(name in _STEPS for name in awaited)
+        ):
+            self.verdicts.add("unknown")
+
+    def _note_flags(self, handlers: Sequence[ast.AST]) -> None:
+        """Suggest a retry if a handler sets a variable that the loop tests. A counter may just count errors, though."""
+        flags = {ast.unparse(node) for node in walk(handlers) if _sets(node, self._tested)}
+        if self._between.has_failed and flags:
+            self.verdicts.add("unknown" if flags & self._counted else "retry")
+
+    def by_loop(self, measured: frozenset[str]) -> Verdict:
+        """Return the verdict of the innermost loop, if no block has proved one."""
+        between, loop = self._between, self.loops[-1]
+        if between.has_failed and not self._is_handled and _goes_on_by_result(loop, self._counted):
+            return "unknown" if between.period else "retry"
+        if between.has_failed and self._is_handled and not self.verdicts:
+            self.verdicts.add(_by_progress(loop, self._tested, self._counted, measured, between.period))
+        verdicts = self.verdicts - {"again"} or {self._by_later_result()}
+        # A retry is certain only if a single loop repeats the same `await`, and no long sleep came between the two effects.
+        is_plain = len(self.loops) == 1 and self._there is self._here and not between.period
+        return (
+            "again" if verdicts == {"again"} else "retry" if verdicts == {"retry"} and is_plain else "unknown"
+        )
+
+    def _by_later_result(self) -> Verdict:
+        between = self._between
+        is_at_once = start(self._there) <= start(self._here) and not (
+            between.period or between.answer or between.lapse
+        )
+        if is_at_once and _goes_on_by_result(self.loops[-1], self._counted, after=self._here):
+            return "unknown" if between.pause else "retry"
         return "again"
-    # A retry is certain only if a single loop repeats the same `await`, and no long sleep came between the two effects.
-    is_plain = len(loops) == 1 and there is here and not between.period
-    return "retry" if verdicts == {"retry"} and is_plain else "unknown"
 
 
 def _by_progress(
@@ -259,10 +319,12 @@ def _goes_on_by_result(loop: ast.AST, counted: frozenset[str], after: ast.AST | 
     counts. Such a helper may catch a step's failure and report the failure in its result.
     """
 
-    def decides(awaited: ast.Await) -> bool:
+    def decides(node: ast.AST) -> bool:
         if after is not None:
-            return start(awaited) >= end(after)
-        return not (isinstance(awaited.value, ast.Call) and called(awaited.value) in _STEPS)
+            return isinstance(node, ast.Await) and start(node) >= end(after)
+        return isinstance(node, ast.Await) and not (
+            isinstance(node.value, ast.Call) and called(node.value) in _STEPS
+        )
 
     statements = [node for node in walk([loop]) if isinstance(node, ast.If | ast.While | ast.Assign)]
     tested = _tested([loop]) - counted
@@ -270,7 +332,7 @@ def _goes_on_by_result(loop: ast.AST, counted: frozenset[str], after: ast.AST | 
     skips = ast.Continue if isinstance(getattr(loop, "body", [loop])[-1], ast.Break | ast.Return) else ()
     for statement in statements:
         parts = list(walk([statement] if isinstance(statement, ast.Assign) else [statement.test]))
-        if any(decides(part) for part in parts if isinstance(part, ast.Await)) and (
+        if any(map(decides, parts)) and (
             any(_sets(node, tested) for node in parts)
             or statement is loop
             or (

@@ -59,16 +59,9 @@ def read(find: Find, key: str) -> list[Act]:
 
 
 def added(find: Find, to: Attempted, acts: list[Act], reader: str = "") -> list[tuple[str, bytes]]:
-    """Return the ledger's keys and values that add `acts` to a log, which `reader` may have taken over. Raises `Superseded`.
-
-    A log does not begin with a success or a wait that has no data, since these matter only after an act.
-    """
+    """Return the ledger's keys and values that add `acts` to a log, which `reader` may have taken over. Raises `Superseded`."""
     head = _head(find(to.key) or b"\x90")
-    if not head.count and all(
-        act.status == "succeeded" or (act.status in ("waits", "failed") and not act.data) for act in acts
-    ):
-        return []
-    if head.size_bytes > LOG_BYTES_MAX:
+    if head.size_bytes > LOG_BYTES_MAX or not (head.count or any(map(_begins_log, acts))):
         return []
     if made := [act for act in acts if act.status == "made"]:
         if reader not in ("", to.attempt):
@@ -83,6 +76,11 @@ def added(find: Find, to: Attempted, acts: list[Act], reader: str = "") -> list[
         return [(to.key, value)]
     page = f"{to.key}#{head.pages}", value
     return [page, (to.key, _encode(msgspec.structs.replace(head, entries=[], pages=head.pages + 1)))]
+
+
+def _begins_log(act: Act) -> bool:
+    """A success, and a wait or a failure without data, matter only after an act."""
+    return act.status != "succeeded" and (act.status not in ("waits", "failed") or bool(act.data))
 
 
 def _is_behind(find: Find, to: Attempted, head: _Head, made: list[Act]) -> bool:

@@ -21,24 +21,7 @@ encodes what is stored with a status, and says whether an effect may begin. Peop
 Restoring a backup loses the results of later effects. Those effects get the status `made`, which is treated like `begun`. An
 agent's record has its newest `done` effects; older ones stay on disk for 90 days (`effect_archive.py`).
 
-An upgrade (`version_routing.py`) is one record, which names the successor of older versions. The record moves no state. Each
-agent moves to the new version when it is next activated.
-
-    when a cell activates                       the result is
-    an older version that this cell holds       as above, so the agent finishes its work in that cell
-    an older version that is free, or by force  a refusal, which names the successor
-    the successor, while an older one is held   nothing changes, and the answer names the older version and its holder
-    the successor, with all older ones free     the successor gets their newest state and a higher incarnation; the older
-                                                versions are removed, and their running instances get `Fenced`
-    the successor, if it already has a state    the successor keeps its own state
-
-A successor may have started before the upgrade, without a state. Saving then raises `Fenced`, so that the successor restarts
-with the inherited state.
-
-An upgrade can be rolled back until a day after all agents have moved. Meanwhile each agent keeps a copy of the state that it
-inherited. After a rollback the agent continues as the older version, with either its current state or that copy. Incarnations
-and effects are never rolled back, so a completed effect is not repeated. A busy agent finishes its turn. If the rollback
-restores the copy, that turn's further saves are accepted but discarded.
+An upgrade moves each agent to a newer version of its code when it is next activated (`upgrades.py`).
 
 An agent can be *forgotten* (deleted) with its run or its conversation. Any instance that still runs is Fenced, and a new agent
 at the same address gets a higher incarnation than the forgotten one.
@@ -52,15 +35,14 @@ from __future__ import annotations
 
 import re
 from bisect import bisect_left
-from collections import Counter
-from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from ...base.ids import base_type, is_standing, lineage, plain_type, type_of
-from ...errors import Corrupt, Fenced, NotFound, UsageError
+from ...base.ids import is_standing, lineage, plain_type
+from ...errors import Corrupt, Fenced
 from ..journal.records import Record as JournalRecord
 from ..ports import ANY_REQUEST, Act, Activated, Attempted, EffectGrant, EffectRequest, Logged
 from ..transcripts.transcript import StepsDiverged, Superseded
@@ -72,25 +54,21 @@ from .checkpoint_records import (
     DoubtRecord,
     EditRecord,
     EffectRecord,
-    FinalRecord,
     ForgetRecord,
     HeirRecord,
     Record,
     ReleaseRecord,
-    ReturnRecord,
     StateRecord,
-    SuccessionRecord,
-    TakeOverRecord,
     UpdateRecord,
-    WatchRecord,
     _encoder,
     decode_record,
 )
 from .doubt import CLOSED_MAX, DOUBTS_MAX, Doubt, not_in_doubt
 from .effect_archive import Contents, EffectArchive
-from .passivated_agents import BEFORE, HELD, STATE, Directory
-from .shared_keys import KEYS_OF_PLANS, SHARED, shared_address, unmarked
-from .version_routing import ALL, Succession, Upgrade, Watch
+from .passivated_agents import HELD, Directory
+from .shared_keys import SHARED, shared_address, unmarked
+from .upgrades import Upgrades
+from .version_routing import Succession, Upgrade
 
 if TYPE_CHECKING:
     from ..journal.pages import Pages
@@ -100,8 +78,6 @@ if TYPE_CHECKING:
 EFFECTS_KEPT_MAX = 4_096
 
 WHOLE_BYTES = 256  # A state up to this size is journaled in full, since a delta would save nothing.
-# An upgrade becomes final this long after it has reached all agents. Their older states are kept until then.
-RETURN_S = 86_400.0
 FORGOTTEN_AT_ONCE = 1_000  # The maximum number of runs, and of agents, in one `ForgetRecord`.
 
 MADE = "made"
@@ -151,50 +127,51 @@ class _Snapshot(msgspec.Struct, array_like=True):
 
 
 class CheckpointTable:
-    """Holds the checkpoints, incarnations, effects and upgrades of one shard. Without `pages` all agents stay in memory."""
+    """Holds the checkpoints, incarnations and effects of one shard. Without `pages` all agents stay in memory."""
 
-    def __init__(self, pages: Pages | None = None) -> None:
-        self._agents = AgentStore(pages)
-        self.archive = EffectArchive(pages)
-        self._succession = Succession()
-        self._forgotten = _Forgotten()
+    def __init__(self, pages: Pages | None = None, snapshot: _Snapshot | None = None) -> None:
+        snapshot = snapshot or _Snapshot({}, {})
+        self.store = AgentStore(pages, snapshot.agents, snapshot.sleepers)
+        self.archive = EffectArchive(pages, snapshot.archive)
+        self.succession = Succession(snapshot.successors, snapshot.upgrades)
+        self.upgrades = Upgrades(self.succession, self.store, self.archive)
+        self._forgotten = snapshot.forgotten
         self.doubts: dict[str, Doubt] = {}  # The effects in doubt by id, oldest first.
-        self.closed_doubts: dict[str, Doubt] = {}  # The latest doubts that have ended, by id.
+        # The latest doubts that have ended, by id.
+        self.closed_doubts = {doubt.id: doubt for doubt in snapshot.closed_doubts}
         self._doubted: dict[str, set[str]] = {}  # The ids of the effects in doubt, by idempotency key.
         # For each held agent, the latest attempt to take logs of acts over, and their keys. Its loss only fails that attempt.
         self._readers: dict[str, tuple[str, tuple[str, ...]]] = {}
-
-    @property
-    def store(self) -> AgentStore:
-        return self._agents
+        for doubt in snapshot.doubts:
+            self._list(doubt)
 
     def __len__(self) -> int:
-        return len(self._agents)
+        return len(self.store)
 
     # Decide ---------------------------------------------------------------------------------------------------------
 
     def decide_activate(
         self, agent: str, cell: str, epoch: int, force: bool
     ) -> tuple[Activated, ActivationRecord | ReleaseRecord | None]:
-        stored = self._agents.get(agent)
+        stored = self.store.get(agent)
         held = stored is not None and stored.cell and stored.cell != cell
         if stored is not None and held and not (force and epoch >= stored.epoch):
             return Activated(held_by=stored.cell, epoch=stored.epoch), None
-        if successor := self._succession.successor(agent):
+        if successor := self.succession.successor(agent):
             return Activated(successor=successor), ReleaseRecord(agent) if stored and stored.cell else None
-        predecessors = self._predecessors(agent)
+        predecessors = self.upgrades.predecessors(agent)
         for predecessor in predecessors:
-            old = self._agents[predecessor]
+            old = self.store[predecessor]
             if old.cell:
                 return Activated(held_by=old.cell, epoch=old.epoch, predecessor=predecessor), None
         if predecessors:
-            stored = self._inherited(agent, predecessors)
+            stored = self.upgrades.inherited(agent, predecessors)
         incarnation = (stored.incarnation if stored else 0) + 1
         if stored is None or predecessors:
             incarnation = max(incarnation, self._forgotten.incarnation(agent) + 1)
         state, written_by = (stored.state, stored.written_by) if stored else (None, "")
         logging, twin = (stored.logging, stored.twin) if stored else ((), "")
-        by_name = {plain_type(version): version for version in reversed(self.versions(agent))}
+        by_name = {plain_type(version): version for version in reversed(self.upgrades.versions(agent))}
         former = tuple(version for version in by_name.values() if version != agent)
         answer = Activated(
             incarnation, state, written_by=written_by, logging=logging, twin=twin, renamed_from=former
@@ -219,7 +196,7 @@ class CheckpointTable:
 
     def _saved(self, agent: str, stored: StoredAgent, state: bytes) -> StateRecord | EditRecord | None:
         if stored.forgets:
-            if self._succession.successor(agent):
+            if self.succession.successor(agent):
                 return None
             raise Fenced(
                 f"cannot save: {agent} was rolled back, and must restart with its earlier state",
@@ -233,7 +210,7 @@ class CheckpointTable:
 
     def decide_release(self, agent: str, incarnation: int) -> ReleaseRecord | None:
         """Return the record that releases an agent; None if the incarnation is outdated, since a newer one may hold the agent."""
-        stored = self._agents.get(agent)
+        stored = self.store.get(agent)
         return ReleaseRecord(agent) if stored is not None and stored.incarnation == incarnation else None
 
     def decide_begin(
@@ -289,12 +266,12 @@ class CheckpointTable:
         # An earlier release has recorded the effects of each replica at that replica.
         if SHARED not in key or self._entry(keeper, own_key):
             return keeper, own_key
-        first = self._succession.successor(shared := shared_address(agent, key)) or shared
-        versions = (first, *self._succession.predecessors(first))
+        first = self.succession.successor(shared := shared_address(agent, key)) or shared
+        versions = (first, *self.succession.predecessors(first))
         return next((version for version in versions if self._entry(version, own_key)), first), own_key
 
     def _entry(self, agent: str, key: str) -> tuple[str, bytes | None] | None:
-        stored = self._agents.get(agent)
+        stored = self.store.get(agent)
         return None if stored is None else stored.effects.get(key) or self.archive.find(agent, key)
 
     def acts(self, agent: str, incarnation: int, key: str, attempt: str = "") -> list[Act]:
@@ -316,7 +293,7 @@ class CheckpointTable:
             return values.get((keeper, key)) or (self._entry(keeper, key) or ("", None))[1]
 
         for to, acts in additions:
-            if (keeper := self._keeper(to.agent)) in self._agents and to.key.startswith(act_log.PREFIX):
+            if (keeper := self._keeper(to.agent)) in self.store and to.key.startswith(act_log.PREFIX):
                 reader, keys = self._readers.get(keeper, ("", ()))
                 for key, value in act_log.added(
                     partial(find, keeper), to, acts, reader if to.key in keys else ""
@@ -327,7 +304,7 @@ class CheckpointTable:
     def decide_end(self, agent: str, key: str, result: bytes | None) -> EffectRecord | None:
         """Return the record of an effect's outcome. A fenced incarnation may report it too, since its effect did happen."""
         agent, key = self.place(agent, key)
-        stored = self._agents.get(agent)
+        stored = self.store.get(agent)
         if stored is None or stored.effects.get(key, ("", None))[0] not in _OPEN:
             return None
         return EffectRecord(agent, key, "failed" if result is None else "done", result)
@@ -373,7 +350,7 @@ class CheckpointTable:
         Each of `conversations` is the 32-digit id that appears in its agents' keys. A conversation is skipped if a cell holds
         one of its agents.
         """
-        matches = list(self._agents.marked(_MARK, set(conversations))) if conversations else []
+        matches = list(self.store.marked(_MARK, set(conversations))) if conversations else []
         held = {mark for mark, _, flags in matches if flags & HELD}
         agents = list(dict.fromkeys(agent for mark, agent, _ in matches if mark not in held))
         step = FORGOTTEN_AT_ONCE
@@ -385,13 +362,13 @@ class CheckpointTable:
 
     def check(self, agent: str, incarnation: int) -> StoredAgent:
         """Return the agent's record. Raises `Fenced` unless this incarnation may change it."""
-        stored = self._agents.get(agent)
+        stored = self.store.get(agent)
         if stored is None or stored.incarnation != incarnation:
             current = stored.incarnation if stored else 0
             raise Fenced(
                 f"{agent}: incarnation {incarnation} is not the current one ({current})", current=current
             )
-        if stored.state is None and self._predecessors(agent):
+        if stored.state is None and self.upgrades.predecessors(agent):
             raise Fenced(
                 f"{agent} must restart to load the state of the version that it replaces",
                 current=incarnation,
@@ -406,7 +383,7 @@ class CheckpointTable:
         The status is "" if its record may have been dropped.
         """
         agent, key = self.place(agent, key)
-        if (stored := self._agents.get(agent)) is None:
+        if (stored := self.store.get(agent)) is None:
             return "", None
         return self._entry(agent, key) or (
             "failed" if len(stored.effects) < EFFECTS_KEPT_MAX - 1 else "",
@@ -415,8 +392,8 @@ class CheckpointTable:
 
     def _keeper(self, agent: str) -> str:
         """Return the address that holds this agent's effects: its own, its successor's after an upgrade, or a twin's heir."""
-        if (stored := self._agents.get(agent)) is None:
-            successor = self._succession.successor(agent)
+        if (stored := self.store.get(agent)) is None:
+            successor = self.succession.successor(agent)
             # The successor of a service's agent may have handed its record back.
             return self._keeper(successor) if successor and not is_standing(agent) else successor or agent
         return self._keeper(stored.heir) if stored.heir else agent
@@ -472,335 +449,57 @@ class CheckpointTable:
         for doubt in [doubt for doubt in self.doubts.values() if is_meant(doubt.agent)]:
             self._list(msgspec.structs.replace(doubt, why="its details were erased", says="", person=""))
 
-    # Upgrades -------------------------------------------------------------------------------------------------------
-
-    def successor(self, agent: str) -> str:
-        """Return the address of this agent under the version that replaces it; "" if it is not replaced."""
-        return self._succession.successor(agent)
-
-    def in_charge(self, types: Iterable[str]) -> dict[str, str]:
-        """Map each agent type in `types` to the version of the code that currently runs its agents, keeping their order."""
-        return {kind: self._succession.in_charge(kind) for kind in types}
-
-    def decide_succeed(
-        self,
-        successor: str,
-        older: Sequence[str],
-        share: int = ALL,
-        seen: Mapping[str, str] | None = None,
-    ) -> SuccessionRecord | ReturnRecord | None:
-        """Return the record that upgrades the agents of the `older` types to `successor`; None if that is already done.
-
-        `seen` is the result of `in_charge(older)` when the upgrade began. Raise `UsageError` if another upgrade has taken
-        effect since, or if an earlier upgrade is still in its canary phase.
-        """
-        versions = self._succession
-        upgrade = versions.upgrades.get(successor)
-        is_successor = successor not in versions.successors and all(
-            versions.in_charge(old) == successor for old in older
-        )
-        has = 0 if not is_successor else upgrade.share if upgrade else ALL
-        if has in (share, ALL):
-            return None
-        if share < has:
-            raise UsageError(
-                f"cannot reduce the share: {successor} has {has} % of the agents already",
-                hint="roll the upgrade back with --back, and begin again with a smaller share",
-            )
-        in_charge = self.in_charge(older)
-        for kind in dict.fromkeys(in_charge.values()):
-            canary = versions.upgrades.get(kind)
-            if kind != successor and canary is not None and canary.share < ALL:
-                if (successor, share) == (canary.before, ALL):
-                    return ReturnRecord(kind, before=False)
-                raise UsageError(
-                    f"an upgrade is in progress: {kind} is a canary for {canary.share} % of the agents",
-                    hint="promote it with --share 100%, or roll it back with --back; then upgrade again",
-                )
-        if seen is not None and seen != in_charge:
-            raise UsageError(
-                f"conflicting upgrades: another upgrade of {base_type(successor)} came first",
-                hint="check which code the agents should run, and upgrade again",
-            )
-        # Also replace the versions that currently run the agents. `older` lacks such a version if the agent's class was moved
-        # to another module and back.
-        every = [kind for kind in dict.fromkeys((*in_charge.values(), *older)) if kind != successor]
-        return SuccessionRecord(successor, every, share)
-
-    def decide_whole(self, successor: str) -> SuccessionRecord:
-        """Return the record that promotes a canary version to all agents."""
-        return SuccessionRecord(successor, list(self._succession.older(successor)))
-
-    def decide_watch(
-        self, successor: str, duration_s: float, before: bool, now: float, *, is_new: bool
-    ) -> WatchRecord:
-        """Return the record that starts or adjusts the evaluation of the canary version `successor`.
-
-        The evaluation lasts `duration_s`. A running evaluation keeps its start time unless `is_new` is set. If `before` is set,
-        a rollback also restores the agents' states from before the upgrade.
-        """
-        upgrade = self._succession.upgrades.get(successor)
-        if upgrade is None or upgrade.watch is None or is_new:
-            return WatchRecord(successor, Watch(now, now + duration_s, before))
-        until_s = upgrade.watch.since_s + duration_s
-        return WatchRecord(successor, msgspec.structs.replace(upgrade.watch, until_s=until_s, before=before))
-
-    def decide_return(self, successor: str, before: bool) -> ReturnRecord:
-        """Return the record that rolls back the last upgrade to this version. Raise `NotFound` if that is not possible."""
-        if successor not in self._succession.upgrades:
-            raise NotFound(
-                f"there is no upgrade to {successor} that could be rolled back",
-                hint="an upgrade is final a day after all agents run the new code; to go back, upgrade to the older code",
-            )
-        return ReturnRecord(successor, before)
-
-    def decide_final(self, now: float) -> Iterator[FinalRecord]:
-        """Yield the records that start a completed upgrade's rollback period, or make the upgrade final after that period."""
-        for successor, upgrade in self._succession.upgrades.items():
-            if upgrade.share == ALL and not upgrade.until_s:
-                yield FinalRecord(successor, now + RETURN_S)
-            elif upgrade.share == ALL and upgrade.until_s <= now:
-                yield FinalRecord(successor, 0.0)
-
-    def upgrades(self) -> dict[str, Upgrade]:
-        """Return the upgrades that can still be rolled back, by successor."""
-        return dict(self._succession.upgrades)
-
-    def version_beside(self, successor: str, older: Sequence[str], share: int) -> str:
-        """Return the version that runs the remaining agents while the canary `successor` runs `share` percent of them.
-
-        Return "" if `share` is 100, or if `successor` already runs all agents.
-        """
-        upgrade = self._succession.upgrades.get(successor)
-        is_whole = set(self.in_charge(older).values()) <= {successor} and (
-            upgrade is None or upgrade.share == ALL
-        )
-        return "" if share == ALL or is_whole else self.version_before(successor, older)
-
-    def version_before(self, successor: str, older: Sequence[str]) -> str:
-        """Return the version that rolling back the upgrade to `successor` would restore.
-
-        Several versions may currently run agents of the `older` types, since a version that was deployed without an upgrade
-        runs its own agents. The version with the most agents is chosen.
-        """
-        if "/" in successor:
-            return ""  # The upgrade of a run's agents cannot be rolled back.
-        upgrade = self._succession.upgrades.get(successor)
-        in_charge = dict.fromkeys(
-            kind for old in older if (kind := self._succession.in_charge(old)) != successor
-        )
-        if len(in_charge) < 2:
-            return next(iter(in_charge), upgrade.before if upgrade else "")
-        sizes: Counter[str] = Counter()
-        for kind, (count, _) in self.standing().items():
-            sizes[self._succession.in_charge(kind)] += count
-        return max(in_charge, key=sizes.__getitem__)
-
-    def _predecessors(self, agent: str) -> list[str]:
-        """Return the addresses of this agent's stored older versions, from which it will inherit a state.
-
-        Return [] if the agent already has a state of its own.
-        """
-        predecessors = self._succession.predecessors(agent)
-        if not predecessors:
-            return []
-        existing = [predecessor for predecessor in predecessors if predecessor in self._agents]
-        if existing and (stored := self._agents.get(agent)) is not None and stored.state is not None:
-            return []
-        return existing
-
-    def _inherited(self, agent: str, predecessors: Sequence[str]) -> StoredAgent:
-        """Build the successor's initial record: the newest state, all effects, and the highest incarnation of any version."""
-        family = {
-            version: self._agents[version] for version in (agent, *predecessors) if version in self._agents
-        }
-        effects: dict[str, tuple[str, bytes | None]] = {}
-        for address, stored in reversed(family.items()):
-            effects |= {
-                # The external system knows an unfinished effect by the address of the agent that began it, so keep that
-                # address.
-                key: (status, effect_table.moved(result, address))
-                if status == "begun" and address != agent
-                else (status, result)
-                for key, (status, result) in stored.effects.items()
-            }
-        successor = StoredAgent(max(member.incarnation for member in family.values()), "", None, effects)
-        successor.logging = tuple({name: None for member in family.values() for name in member.logging})
-        successor.twin = next((member.twin for member in family.values() if member.twin), "")
-        if last := self._last(predecessors):
-            left = self._agents[last]
-            author = left.written_by or type_of(last)
-            successor.state, successor.written_by = left.state, "" if author == type_of(agent) else author
-            if left.state is not None and lineage(agent) in self._succession.upgrades:
-                successor.before = left.state, author
-        return successor
-
-    def _last(self, predecessors: Sequence[str]) -> str:
-        """Return the newest predecessor that has a state, or ""."""
-        return next((predecessor for predecessor in predecessors if self.state(predecessor) is not None), "")
-
-    def _inherit(self, agent: str) -> None:
-        if predecessors := self._predecessors(agent):
-            successor, last = self._inherited(agent, predecessors), self._last(predecessors)
-            self.archive.inherit(agent, predecessors)
-            for predecessor in predecessors:
-                # Delete an older version only if it has no state, or if the successor has just inherited its state. A rollback
-                # may need the states of the other versions.
-                if predecessor == last or self._agents[predecessor].state is None:
-                    del self._agents[predecessor]
-                    self.archive.forget(predecessor)
-            self._agents[agent] = successor
-
-    def _take_over(self, record: TakeOverRecord) -> None:
-        agent, twins = record.agent, sorted(record.twins, key=lambda twin: twin != record.kept)
-        self._inherit(agent)
-        own, heir = self._agents.get(agent) or StoredAgent(), self._inherited(agent, twins)
-        if not record.kept:
-            heir.state, heir.written_by = own.state, own.written_by
-        elif self._agents[record.kept].state is None:
-            heir.state, heir.written_by = None, ""
-        # A higher incarnation fences the instances that still run when a person chooses a state.
-        heir.incarnation, heir.twin = heir.incarnation + 1, twins[0]
-        self._agents[agent] = heir
-        self.archive.inherit(agent, twins)
-        for twin in twins:
-            self._agents[twin] = StoredAgent(heir.incarnation, effects={}, heir=agent)
-            self.archive.forget(twin)
-
-    def versions(self, agent: str) -> list[str]:
-        """Return the agent's address, and its addresses under the versions that it replaces."""
-        return [agent, *self._succession.predecessors(agent)]
-
-    def replaced_in_runs(self, kind: str) -> Collection[str]:
-        """Return the types that an update of a run has replaced with the type `kind`."""
-        return self._succession.in_runs.get(kind, ())
-
-    def starting_state(self, agent: str) -> bytes | None:
-        """Return the state with which the agent would start: its own, or that of an older version."""
-        return self.state(self._last(self._predecessors(agent)) or agent)
-
-    def _return(self, record: ReturnRecord) -> None:
-        """Apply a rollback: choose the state with which each agent continues under the previous version."""
-        older = self._succession.upgrades[record.successor].before
-        for agent in list(self._agents.of_lineages({record.successor})):
-            stored = self._agents[agent]
-            left = self._agents.get(f"{older}/{agent.partition('/')[2]}")
-            if left is not None and left.state is not None:
-                if stored.state is None:
-                    continue  # This agent has not moved to the new version yet.
-                # The agent has a state under both versions, so the new version has inherited nothing. The older version's state
-                # is thus the state from before the upgrade.
-                stored.before, left.state = (left.state, left.written_by or older), None
-            if record.before and not self._succession.successor(agent):
-                stored.state, stored.written_by = stored.before or (None, "")
-                stored.forgets = bool(stored.cell)
-        self._succession.take_back(record.successor)
-        self._forget_before(older)
-
-    def _keep_before(self, successor: str) -> None:
-        """Save the existing states of this version's agents for a rollback, before the version takes over."""
-        is_new = successor not in self._succession.upgrades
-        for agent in list(self._agents.of_lineages({successor}, STATE)):
-            if is_new or self._succession.successor(agent):
-                stored = self._agents[agent]
-                assert stored.state is not None
-                stored.before = stored.state, stored.written_by or successor
-
-    def _forget_before(self, successor: str) -> None:
-        """Drop the states that were kept for rolling back the last upgrade."""
-        kinds = {successor, *self._succession.older(successor)}
-        in_charge = {kind for kind in kinds if self._succession.in_charge(kind) == successor}
-        for agent in list(self._agents.of_lineages(in_charge, BEFORE)):
-            self._agents[agent].before = None
-
-    def outdated(self, among: Iterable[str] | None = None) -> dict[str, dict[str, int]]:
-        """Return the running agents that must stop so that their successors can start, as {cell: {address: incarnation}}.
-
-        `among` limits the search to these addresses. After an upgrade the result only shrinks, so a caller can pass the agents
-        that it found last time.
-        """
-        by_cell: dict[str, dict[str, int]] = {}
-        if among is None:
-            # Without an upgrade, an agent is outdated only if its saves are ignored (`StoredAgent.forgets`). Such agents are
-            # never paged out, so the search can skip those on disk.
-            among = self._agents.held(sleepers_too=bool(self._succession.successors))
-        for agent in among:
-            if self._agents.forgets(agent) or self._succession.successor(agent) or self._predecessors(agent):
-                stored = self._agents.get(agent)
-                if stored is not None and stored.cell:
-                    by_cell.setdefault(stored.cell, {})[agent] = stored.incarnation
-        return by_cell
-
-    def count_inherited(self, successor: str) -> tuple[int, int]:
-        """Count the agents that the version `successor` takes over from older versions.
-
-        Return (agents that will inherit the older state, agents that already have a state under `successor`).
-        """
-        versions = self._succession
-        head = versions.in_charge(successor)
-        others = self._agents.of_lineages({head, *versions.older(head)} - {successor})
-        heirs = {heir for agent in others if lineage(heir := versions.successor(agent)) == successor}
-        with_state = sum(agent in heirs for agent in self._agents.of_lineages({successor}, STATE))
-        return len(heirs) - with_state, with_state
-
-    def count_staying(self, types: Container[str]) -> int:
-        """Count the agents of these types that are still running in a cell, but must stop for another version to take over."""
-        return sum(type_of(agent) in types for agents in self.outdated().values() for agent in agents)
-
-    def standing(self) -> dict[str, list[int]]:
-        """Return, for each type, the number of its agents that belong to no run, and how many of those a cell holds."""
-        return {
-            kind: counts
-            for kind, counts in self._agents.standing().items()
-            if not kind.startswith(KEYS_OF_PLANS)
-        }
-
     # Apply ----------------------------------------------------------------------------------------------------------
 
     def apply(self, record: Record) -> None:
-        if isinstance(record, UpdateRecord):
-            for part in record.parts:
-                self.apply(part)
-            return
-        if isinstance(record, SuccessionRecord | ReturnRecord | FinalRecord | WatchRecord):
-            self._apply_upgrade(record)
-            return
-        if isinstance(record, TakeOverRecord):
-            self._take_over(record)
-            return
-        if isinstance(record, HeirRecord):
-            incarnation = max(self.incarnation(record.twin), self._forgotten.incarnation(record.twin))
-            self._agents[record.twin] = StoredAgent(incarnation, effects={}, heir=record.heir)
-            return
-        if isinstance(record, DayRecord):
-            self.archive.begin_day(record.at_s)
-            return
-        if isinstance(record, DoubtRecord):
-            (self._list if record.is_open else self._unlist)(record.doubt)
-            return
-        if (
-            self.doubts
-            and isinstance(record, EffectRecord)
-            and (doubt := self.doubt_of(record.agent, record.key))
-        ):
-            self._unlist(doubt)
-        if isinstance(record, ForgetRecord):
-            self._blank_doubts(set(record.agents).__contains__)
-            for agent, incarnation in self._agents.forget(record.runs, record.agents):
-                self._forgotten.add(agent, incarnation)
-                self._readers.pop(agent, None)
-                self.archive.forget(agent)
-            self._succession.forget(set(record.runs))
-            return
-        if isinstance(record, ActivationRecord):
-            self._inherit(record.agent)
-        stored = self._agents.get(record.agent)
-        if stored is None:
-            stored = self._agents[record.agent] = StoredAgent(effects={})
         match record:
-            case ActivationRecord():
-                stored.incarnation, stored.cell, stored.epoch = record.incarnation, record.cell, record.epoch
-                stored.forgets, stored.heir = False, ""
+            case EffectRecord():
+                self._apply_effect(record)
+            case StateRecord() | EditRecord() | ActivationRecord() | ReleaseRecord():
+                self._apply_to_agent(record)
+            case UpdateRecord():
+                for part in record.parts:
+                    self.apply(part)
+            case HeirRecord():
+                incarnation = max(self.incarnation(record.twin), self._forgotten.incarnation(record.twin))
+                self.store[record.twin] = StoredAgent(incarnation, effects={}, heir=record.heir)
+            case DayRecord():
+                self.archive.begin_day(record.at_s)
+            case DoubtRecord():
+                (self._list if record.is_open else self._unlist)(record.doubt)
+            case ForgetRecord():
+                self._blank_doubts(set(record.agents).__contains__)
+                for agent, incarnation in self.store.forget(record.runs, record.agents):
+                    self._forgotten.add(agent, incarnation)
+                    self._readers.pop(agent, None)
+                    self.archive.forget(agent)
+                self.succession.forget(set(record.runs))
+            case _:
+                self.upgrades.apply(record)
+
+    def _apply_effect(self, record: EffectRecord) -> None:
+        if self.doubts and (doubt := self.doubt_of(record.agent, record.key)):
+            self._unlist(doubt)
+        stored = self.store.get(record.agent) or self._added(record.agent)
+        if record.status == "failed":
+            stored.effects.pop(record.key, None)
+            return
+        stored.effects[record.key] = (record.status, record.result)
+        if (
+            record.key.startswith(act_log.PREFIX)
+            and (name := act_log.capability_in(record.key)) not in stored.logging
+        ):
+            stored.logging += (name,)
+        if len(stored.effects) > EFFECTS_KEPT_MAX:
+            oldest = next((key for key, (status, _) in stored.effects.items() if status != "begun"), None)
+            if oldest is not None:
+                self.archive.add(record.agent, oldest, stored.effects.pop(oldest)[1])
+
+    def _apply_to_agent(self, record: StateRecord | EditRecord | ActivationRecord | ReleaseRecord) -> None:
+        if isinstance(record, ActivationRecord):
+            self.upgrades.inherit(record.agent)
+        stored = self.store.get(record.agent) or self._added(record.agent)
+        match record:
             case StateRecord():
                 stored.state, stored.written_by = record.state, ""
             case EditRecord():
@@ -811,39 +510,17 @@ class CheckpointTable:
                     )
                 stored.state = state[: record.before] + record.middle + state[len(state) - record.after :]
                 stored.written_by = ""
+            case ActivationRecord():
+                stored.incarnation, stored.cell, stored.epoch = record.incarnation, record.cell, record.epoch
+                stored.forgets, stored.heir = False, ""
             case ReleaseRecord():
                 stored.cell, stored.forgets = "", False
-                self._agents.released(stored)
+                self.store.released(stored)
                 self._readers.pop(record.agent, None)
-            case EffectRecord(status="failed"):
-                stored.effects.pop(record.key, None)
-            case EffectRecord():
-                stored.effects[record.key] = (record.status, record.result)
-                if (
-                    record.key.startswith(act_log.PREFIX)
-                    and (name := act_log.capability_in(record.key)) not in stored.logging
-                ):
-                    stored.logging += (name,)
-                if len(stored.effects) > EFFECTS_KEPT_MAX:
-                    oldest = next((k for k, (status, _) in stored.effects.items() if status != "begun"), None)
-                    if oldest is not None:
-                        self.archive.add(record.agent, oldest, stored.effects.pop(oldest)[1])
 
-    def _apply_upgrade(self, record: SuccessionRecord | ReturnRecord | FinalRecord | WatchRecord) -> None:
-        match record:
-            case SuccessionRecord():
-                before = self.version_before(record.successor, record.older)
-                if before:
-                    self._keep_before(record.successor)
-                self._succession.settle(record.successor, record.older, record.share, before)
-            case ReturnRecord():
-                self._return(record)
-            case FinalRecord():
-                self._succession.date(record.successor, record.until_s)
-                if not record.until_s:
-                    self._forget_before(record.successor)
-            case WatchRecord():
-                self._succession.watch(record.successor, record.watch)
+    def _added(self, agent: str) -> StoredAgent:
+        stored = self.store[agent] = StoredAgent(effects={})
+        return stored
 
     def erase(self, is_meant: Callable[[str], bool], containing: str = "") -> list[str]:
         """Erase the states and effect results of the agents whose address satisfies `is_meant`. Return their addresses.
@@ -855,10 +532,10 @@ class CheckpointTable:
         until it stops. Completed effects still count as done.
         """
         self._blank_doubts(is_meant)
-        erased = self._agents.take_from_disk(is_meant, containing)
+        erased = self.store.take_from_disk(is_meant, containing)
         self.archive.erase(erased)
         for agent in erased:
-            stored = self._agents[agent]
+            stored = self.store[agent]
             stored.state, stored.before, stored.written_by, stored.forgets = None, None, "", bool(stored.cell)
             stored.effects = {
                 key: (status, None if status == "done" else result)
@@ -867,26 +544,25 @@ class CheckpointTable:
         return erased
 
     def incarnation(self, agent: str) -> int:
-        stored = self._agents.get(agent)
+        stored = self.store.get(agent)
         return stored.incarnation if stored else 0
 
     def holder(self, agent: str) -> str:
         """Return the cell that holds this agent; "" if none does."""
-        stored = self._agents.get(agent)
+        stored = self.store.get(agent)
         return stored.cell if stored else ""
 
     def state(self, agent: str) -> bytes | None:
-        stored = self._agents.get(agent)
+        stored = self.store.get(agent)
         return stored.state if stored else None
 
     def snapshot(self) -> bytes:
-        awake, sleepers = self._agents.contents()
-        versions = self._succession
+        awake, sleepers = self.store.contents()
         return msgspec.msgpack.encode(
             _Snapshot(
                 awake,
-                versions.successors,
-                versions.upgrades,
+                self.succession.successors,
+                self.succession.upgrades,
                 self._forgotten,
                 sleepers,
                 list(self.doubts.values()),
@@ -897,18 +573,7 @@ class CheckpointTable:
 
     @classmethod
     def restore(cls, snapshot: bytes, pages: Pages | None = None) -> CheckpointTable:
-        table = cls()
-        decoded = msgspec.msgpack.decode(snapshot, type=_Snapshot)
-        table._agents = AgentStore(pages, decoded.agents, decoded.sleepers)
-        table.archive = EffectArchive(pages, decoded.archive)
-        table._succession, table._forgotten = (
-            Succession(decoded.successors, decoded.upgrades),
-            decoded.forgotten,
-        )
-        for doubt in decoded.doubts:
-            table._list(doubt)
-        table.closed_doubts = {doubt.id: doubt for doubt in decoded.closed_doubts}
-        return table
+        return cls(pages, msgspec.msgpack.decode(snapshot, type=_Snapshot))
 
 
 def _kept(old: bytes, new: bytes) -> tuple[int, int]:

@@ -72,7 +72,7 @@ def decide_respelling(table: CheckpointTable, agent: str) -> TakeOverRecord | No
     for address in [agent] if is_standing(agent) else _possible_twins(table, agent):
         written = f"{type_of(address)}/{key_as_written(address)}"
         records = _records(table, written) if written != address else []
-        if records and table.starting_state(address) is None:
+        if records and table.upgrades.starting_state(address) is None:
             kept = next((record for record in records if table.state(record) is not None), "")
             return TakeOverRecord(address, records, kept)
     return None
@@ -131,7 +131,7 @@ def decide_choice(table: CheckpointTable, book: AddressBook, agent: str, keep: s
 
 
 def conflict_of(table: CheckpointTable, book: AddressBook, agent: str) -> Conflict | None:
-    states, is_shared = {OWN: table.starting_state(agent)}, False
+    states, is_shared = {OWN: table.upgrades.starting_state(agent)}, False
     for twin in _twins(table, book, agent):
         stored, has_others = table.store[twin], len(book.owners(twin)) > 1
         if stored.state is not None or (has_others and stored.effects):
@@ -153,12 +153,12 @@ def conflicts(table: CheckpointTable, book: AddressBook) -> Iterator[Conflict]:
 def _possible_twins(table: CheckpointTable, agent: str) -> list[str]:
     keys = served_parts(agent)[2]
     return _with_older(
-        table, (f"{type_of(version)}/{key}" for key in keys for version in table.versions(agent))
+        table, (f"{type_of(version)}/{key}" for key in keys for version in table.upgrades.versions(agent))
     )
 
 
 def _with_older(table: CheckpointTable, twins: Iterable[str]) -> list[str]:
-    return list(dict.fromkeys(version for twin in twins for version in table.versions(twin)))
+    return list(dict.fromkeys(version for twin in twins for version in table.upgrades.versions(twin)))
 
 
 def _twins(table: CheckpointTable, book: AddressBook, agent: str) -> list[str]:
@@ -180,7 +180,7 @@ class _Loan(NamedTuple):
 
 def decide_heir(table: CheckpointTable, agent: str) -> HeirRecord | None:
     """Return the record by which a service's agent stands for its twin; None if it does already, or will take the twin over."""
-    agent = table.successor(agent) or agent
+    agent = table.succession.successor(agent) or agent
     twin = _possible_twins(table, agent)[0]
     if _is_stored(table, twin) or ((heir := _heir(table, twin)) and (heir == agent or _records(table, heir))):
         return None
@@ -211,24 +211,24 @@ def decide_hand_back(
 
 def decide_end(table: CheckpointTable, runs: Sequence[str]) -> Iterator[TakeOverRecord | DoubtRecord]:
     """Yield the records that save what the agents of these runs hold for twins. Apply each before taking the next."""
-    agents = dict.fromkeys(table.successor(agent) or agent for agent in table.store.of_runs(runs))
+    agents = dict.fromkeys(table.succession.successor(agent) or agent for agent in table.store.of_runs(runs))
     for agent in agents:
         twins = _possible_twins(table, agent)
         if (lenders := [twin for twin in twins if _heir(table, twin) == agent]) and _records(table, agent):
             newest = f"{type_of(agent)}/{lenders[0].partition('/')[2]}"
             yield _handed_back(table, _loan(table, newest, agent) or _Loan(lenders[0], agent))
     for doubt in list(table.doubts.values()):
-        agent = table.successor(doubt.agent) or doubt.agent
+        agent = table.succession.successor(doubt.agent) or doubt.agent
         if agent in agents and (twin := _heir(table, agent)):
             yield DoubtRecord(msgspec.structs.replace(doubt, agent=twin))
 
 
 def _loan(table: CheckpointTable, twin: str, only: str = "") -> _Loan | None:
     """Return the loan of the record with which `twin` would start, if there is one. `only` admits no other heir."""
-    versions, key = table.versions(twin), twin.partition("/")[2]
+    versions, key = table.upgrades.versions(twin), twin.partition("/")[2]
     lenders = {version: version for version in versions if version in table.store}
     if not lenders:  # An update of the service may have brought the heir to this version.
-        lenders = {f"{older}/{key}": twin for older in table.replaced_in_runs(type_of(twin))}
+        lenders = {f"{older}/{key}": twin for older in table.succession.in_runs.get(type_of(twin), ())}
     elif table.state(twin) is not None:
         return None
     for lender, returns_to in lenders.items():
@@ -254,11 +254,11 @@ def _heir(table: CheckpointTable, address: str) -> str:
     # An upgrade of a twin can lead back to an address that has lent it the record.
     seen = {address}
     while (stored := table.store.get(address)) is not None and stored.heir:
-        if (address := table.successor(stored.heir) or stored.heir) in seen:
+        if (address := table.succession.successor(stored.heir) or stored.heir) in seen:
             return address
         seen.add(heir := address)
     return heir
 
 
 def _records(table: CheckpointTable, agent: str) -> list[str]:
-    return [version for version in table.versions(agent) if _is_stored(table, version)]
+    return [version for version in table.upgrades.versions(agent) if _is_stored(table, version)]

@@ -555,11 +555,9 @@ class Actions:
         turn = self.turn
         turn.check_running()
         async with keyed_effect(turn, connector, key) as own_key:
-            return await self._ask_effect(connector, request, own_key, timeout_s)
+            return await self._ask_effect(connector, request, own_key or turn.idempotency_key, timeout_s)
 
-    async def _ask_effect(
-        self, connector: str, request: Any, key: str | None, timeout_s: float | None
-    ) -> Any:
+    async def _ask_effect(self, connector: str, request: Any, key: str, timeout_s: float | None) -> Any:
         turn = self.turn
         until = turn.cell.clock() + (turn.cell.limits.call_timeout_s if timeout_s is None else timeout_s)
         if turn.envelope.deadline:
@@ -567,10 +565,7 @@ class Actions:
         activation = turn.activation
         await turn.cell.services.know_budget(turn.envelope.budget)
         note = functools.partial(
-            turn.cell.services.note_effect,
-            turn.envelope,
-            turn.agent,
-            f"{connector}:{key or turn.idempotency_key}",
+            turn.cell.services.note_effect, turn.envelope, turn.agent, f"{connector}:{key}"
         )
         is_read = (
             isinstance(request, dict) and "url" in request and request.get("method", "GET") in ("GET", "HEAD")
@@ -584,7 +579,7 @@ class Actions:
                 activation.incarnation,
                 connector,
                 request,
-                (key or turn.idempotency_key) + await sharing(turn, key or turn.idempotency_key),
+                key + await sharing(turn, key),
                 until,
                 turn.in_queue() if timeout_s is None else None,
             )

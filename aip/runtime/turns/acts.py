@@ -51,7 +51,7 @@ from ..transcripts import typed_values
 from ..transcripts.transcript import ENDS_THE_ATTEMPT, StepsDiverged, id_of_work, party
 from ..waits import OF_DURABLE_WORK, WAITS, each
 from .client_call import before_act
-from .turn import DIVERGED, CellTurn, PartTurn
+from .turn import DIVERGED, CellTurn
 
 # The beginning of the label by which a call names its entry in its caller's log. The length of the call's chain follows.
 CALLER = "aip:act:"
@@ -65,6 +65,7 @@ BEGIN_ANEW = (
 )
 
 T = TypeVar("T")
+_UNLOGGED = Act("made")  # Stands for an act of work that has no log.
 _encode = msgspec.msgpack.Encoder().encode
 _label = msgspec.json.Decoder(tuple[Attempted, Act])
 _log = logging.getLogger("aip.agent")  # This is the logger of `ctx.log`.
@@ -207,10 +208,8 @@ class Acts:
                 digest := id_of(party(envelope.recipient), capability, envelope.payload)
             ]
             id = f"{digest}-{equal.setdefault(key, len(equal))}"
-            if (made := self.earlier.made.get(id)) and (
-                key := made.data.decode()
-            ) != envelope.idempotency_key:
-                envelope = msgspec.structs.replace(envelope, idempotency_key=key)
+            if made := self.earlier.made.get(id):
+                envelope = msgspec.structs.replace(envelope, idempotency_key=(key := made.data.decode()))
         asked = self.ask(id, f"call {capability}", key.encode())
         call = OpenCall("" if is_own else envelope.recipient, capability, envelope.payload, key)
         is_sent, began = False, turn.cell.clock()
@@ -306,6 +305,17 @@ class Acts:
             await asyncio.wait([self.committing])  # The log must show whether that update was made.
         if self.writes_ahead:  # No act has followed the failures that are still unwritten.
             self._unwritten = [act for act in self._unwritten if act.status != "failed" or not act.data]
+        self._note_stop(error)
+        # The capability's other asyncio tasks may go on, and no later flush would write their acts.
+        has_key, self.writes_ahead = self.writes_ahead, True
+        if self._unwritten:
+            # Work without a key must not wait without its log, since its next attempt would repeat its acts.
+            with suppress(AIPError) if has_key else nullcontext():
+                await self._flush(syncs=not has_key)
+        raise error
+
+    def _note_stop(self, error: BaseException) -> None:
+        """Prepare the entries about the waits and refusals at which the attempt has stopped with `error`."""
         if isinstance(error, WAITS):
             self._take_back_updates()
         if isinstance(error, AIPError) and REFUSAL in error.details:
@@ -317,13 +327,22 @@ class Acts:
             # The acts after a wait of the capability's own task are in the handlers of that wait.
             is_last = isinstance(error, WAITS) and not act.is_concurrent and act.place != (0, 0)
             self._unwritten.append(msgspec.structs.replace(act, until=next(self._asked) if is_last else 0))
-        # The capability's other asyncio tasks may go on, and no later flush would write their acts.
-        has_key, self.writes_ahead = self.writes_ahead, True
-        if self._unwritten:
-            # Work without a key must not wait without its log, since its next attempt would repeat its acts.
-            with suppress(AIPError) if has_key else nullcontext():
-                await self._flush(syncs=not has_key)
-        raise error
+
+    def new_entries(self, asked: Act, token: str) -> list[Act]:
+        """Return the entry that logs `asked` as made, unless steps record it or an earlier attempt has logged it."""
+        if self.is_durable or asked.id in self.earlier.made:
+            return []
+        entry = msgspec.structs.replace(asked, token=token)
+        if asked.what.startswith("update "):
+            self.updates(entry)
+        return [entry]
+
+    async def undo(self, id: str, error: Exception, made: list[Act], is_logged: bool) -> None:
+        """Take back the entries `made` of an act whose `error` shows that it has changed nothing."""
+        for entry in made:
+            await self.write(Act("undone", id, token=entry.token))
+        if made or not is_logged:
+            self.ended(id, error)
 
     def updates(self, entry: Act) -> None:
         """Note that this attempt is about to make an update."""
@@ -344,7 +363,7 @@ class Acts:
 
 def acts_of(turn: CellTurn) -> Acts | None:
     """Return the log of the work that `turn` does; None unless a user's capability has `logs_acts`, and may run again."""
-    turn = _whole(turn)
+    turn = turn.whole
     if turn.running is None or _is_in_on_failure(turn):
         return None
     if (
@@ -360,8 +379,12 @@ def acts_of(turn: CellTurn) -> Acts | None:
 
 def plain_acts_of(turn: CellTurn) -> Acts | None:
     """Return `acts_of` the turn, unless steps record the work and have done so from its beginning."""
-    turn = _whole(turn)
+    turn = turn.whole
     return acts_of(turn) if turn.recorder is None or (turn.acts and turn.acts.earlier.made) else None
+
+
+def _was_refused(error: BaseException) -> bool:
+    return isinstance(error, Refused | EffectFailed | StepsDiverged) and not error.details.get(MAY_HAVE_ACTED)
 
 
 @asynccontextmanager
@@ -372,7 +395,7 @@ async def acting(
     *,
     data: bytes = b"",
     is_logged: bool = True,
-    has_failed: Callable[[BaseException], bool] | None = None,
+    has_failed: Callable[[BaseException], bool] = _was_refused,
 ) -> AsyncIterator[bytes | None]:
     """Enclose an act, and log it for this work and for the calls that have led to it. Yields its logged result, if it has one.
 
@@ -380,9 +403,9 @@ async def acting(
     tells which exceptions show that the act has changed nothing.
     """
     acts = plain_acts_of(turn) if id else None
-    asked = acts.ask(id, what, data) if acts else None
+    asked = acts.ask(id, what, data) if acts else _UNLOGGED
     await before_act(turn)
-    if acts and asked and (is_logged or acts.earlier.has_answered(id)):
+    if acts and (is_logged or acts.earlier.has_answered(id)):
         await acts.admit(asked)
         if id in acts.earlier.results:
             await acts.write()
@@ -392,27 +415,26 @@ async def acting(
     token, syncs, callers = turn.cell.new_id(), what.startswith("send "), list(logs_of_callers(turn))
     for log, call in callers:
         await _add(turn, log, [msgspec.structs.replace(call, token=token)], syncs)
-    is_new = bool(acts and is_logged and not acts.is_durable and id not in acts.earlier.made)
-    if acts and asked and is_logged:
-        entry = msgspec.structs.replace(asked, token=token)
-        if is_new and what.startswith("update "):
-            acts.updates(entry)
-        await acts.write(*[entry] * is_new, syncs=syncs)
+    made: list[Act] = []
+    if acts and is_logged:
+        await acts.write(*(made := acts.new_entries(asked, token)), syncs=syncs)
     try:
-        with acts.waiting(asked) if acts and asked else nullcontext():
+        with acts.waiting(asked) if acts else nullcontext():
             yield None
     except Exception as error:
-        if (has_failed or _was_refused)(error):
+        if has_failed(error):
             with suppress(AIPError):  # The act then stays logged, which at worst stops a further attempt.
-                for log, call in callers:
-                    await _add(turn, log, [Act("undone", call.id, token=token)], False)
-                if acts and is_new:
-                    await acts.write(Act("undone", id, token=token))
-                if acts and (is_new or not is_logged):
-                    acts.ended(id, error)
+                await _undo_for_callers(turn, callers, token)
+                if acts:
+                    await acts.undo(id, error, made, is_logged)
         raise
     if acts:
         acts.ended(id, None)
+
+
+async def _undo_for_callers(turn: CellTurn, callers: list[tuple[Attempted, Act]], token: str) -> None:
+    for log, call in callers:
+        await _add(turn, log, [Act("undone", call.id, token=token)], False)
 
 
 def work_of(turn: CellTurn) -> str:
@@ -439,22 +461,14 @@ def id_of(*about: Any) -> str:
     return hashlib.sha256(repr(about).encode(errors="backslashreplace")).hexdigest()[:24]
 
 
-def _whole(turn: CellTurn) -> CellTurn:
-    return turn.whole if isinstance(turn, PartTurn) else turn
-
-
 def _is_in_on_failure(turn: CellTurn) -> bool:
     """Return whether `on_failure` is the caller, and not an asyncio task that has outlived the failed capability."""
     return turn.has_failed and asyncio.current_task() is turn.task
 
 
-def _was_refused(error: BaseException) -> bool:
-    return isinstance(error, Refused | EffectFailed | StepsDiverged) and not error.details.get(MAY_HAVE_ACTED)
-
-
 def logs_of_callers(turn: CellTurn) -> Iterator[tuple[Attempted, Act]]:
     """Yield the log and the entry of each call in the turn's chain that its caller wants logged."""
-    turn = _whole(turn)
+    turn = turn.whole
     envelope = turn.envelope
     for name, value in (
         envelope.labels if envelope.chain and turn.running is not None and not _is_in_on_failure(turn) else ()

@@ -29,7 +29,7 @@ from ..transcripts.client_calls import (
     call_id,
 )
 from ..waits import DIVERGED
-from .turn import CellTurn, PartTurn
+from .turn import CellTurn
 
 LABEL = "aip:call"  # Names the attempt at a client's call, in the calls that it makes.
 # Work with one of these labels has a message, a task, another agent or a purchase behind it.
@@ -41,7 +41,7 @@ async def before_call(turn: CellTurn) -> None:
     if turn.may_record_call and (recorded := _recorded(turn, has_acted=False)) is not None:
         if LABEL not in turn.labels:
             # The label of approvals must stay last.
-            labels, label = turn.envelope.labels, (LABEL, _whole(turn).envelope.id)
+            labels, label = turn.envelope.labels, (LABEL, turn.whole.envelope.id)
             turn.envelope = msgspec.structs.replace(turn.envelope, labels=(*labels[:-1], label, *labels[-1:]))
         await asyncio.shield(recorded)
     turn.may_record_call = False
@@ -51,7 +51,7 @@ async def before_act(turn: CellTurn) -> None:
     """Mark the client's call that has led to this turn, if one has, as having acted."""
     if not turn.envelope.chain and (recorded := _recorded(turn, has_acted=True)) is not None:
         await asyncio.shield(recorded)
-        attempt = _whole(turn).envelope.id
+        attempt = turn.whole.envelope.id
     else:
         attempt = turn.labels.get(LABEL, "")
     if attempt and turn.cell.steps is not None:
@@ -72,15 +72,11 @@ async def report_end(turn: CellTurn, error: AIPError | None) -> None:
         await asyncio.shield(cast(CallRecorder, turn.cell.steps).record_call(ended))
 
 
-def _whole(turn: CellTurn) -> CellTurn:
-    return turn.whole if isinstance(turn, PartTurn) else turn
-
-
 def _recorded(part: CellTurn, *, has_acted: bool) -> asyncio.Future[Any] | None:
     """Return the write of the turn's record, and begin it if necessary. Return None if the turn handles no client's call."""
-    turn = _whole(part)
+    turn = part.whole
     if turn.client_call is None and turn.running is not None:
-        call = _call_of(turn, has_acted)
+        call = None if turn.running.effect else _call_of(turn, has_acted)
         turn.client_call = call is not None and cast(CallRecorder, turn.cell.steps).record_call(call)
     return turn.client_call or None
 
@@ -92,7 +88,6 @@ def _call_of(turn: CellTurn, has_acted: bool) -> ClientCall | None:
         not (is_direct or (envelope.sender.startswith("run/") and "task" in labels))
         or envelope.kind == Kind.TELL
         or not _OF_OTHERS.isdisjoint(labels)
-        or (turn.running is not None and turn.running.effect)
         or not (hasattr(cell.steps, "record_call") and pool_of(cell.name))
     ):
         return None

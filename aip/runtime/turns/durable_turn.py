@@ -64,46 +64,22 @@ async def attempt(
 ) -> bytes:
     """Run one attempt at the durable capability of this turn."""
     cell, cancels = turn.cell, CANCEL in turn.labels
-    assert cell.steps is not None
-    # The message label `CANCEL` asks this attempt to cancel the work and run its `finally` blocks. Remove the label, or the
-    # calls in those blocks would inherit it.
-    if cancels:
-        labels = tuple(label for label in turn.envelope.labels if label[0] != CANCEL)
-        turn.envelope = msgspec.structs.replace(turn.envelope, labels=labels)
+    recorder = turn.recorder = await _open(turn, is_effect, sent, cancels)
     envelope, agent = turn.envelope, turn.activation.instance
-    player = None if cell.player_of is None else cell.player_of(envelope)
-    refs = cell.extension.references(envelope) if cell.extension else None
-    release, as_twin = Actions(turn).release_events, ids_as_twin(turn, sent)
-    recorder = turn.recorder = player or await Recorder.open(
-        turn,
-        cell.steps,
-        cell.clock,
-        cell.services.claims(envelope),
-        release,
-        is_effect,
-        refs,
-        sent,
-        cancels,
-        as_twin,
+    code = Branches(
+        turn.keys, agent, DurableTurn(turn, recorder).timer if isinstance(recorder, Recorder) else None
     )
-    if isinstance(recorder, Recorder):
-        # Steps may have the twin's address in their arguments. It stays valid, since the twin's messages are forwarded.
-        of_twin = as_twin[len(turn.activation.renamed_from) :]
-        if recorder.id in of_twin and is_standing(twin := turn.activation.twin):
-            turn.keys.twin = f"{type_of(turn.agent)}/{twin.partition('/')[2]}"
-        turn.envelope = msgspec.structs.replace(turn.envelope, trace=recorder.trace.for_callees())
-    code = Branches(turn.keys, agent, None if player else DurableTurn(turn, recorder).timer)
     try:
         try:
             if not isinstance(recorder, Recorder):
                 answer = await handle()
-            elif cancels and not recorder.has_records:
-                raise cancelled(turn.agent)
             else:
-                if (
-                    recorder.has_records
-                ):  # An earlier attempt may be listed as abandoned, and a replay makes no call.
-                    await before_call(turn)
+                if recorder.has_records:
+                    await before_call(
+                        turn
+                    )  # An earlier attempt may be listed as abandoned, and a replay makes no call.
+                elif cancels:
+                    raise cancelled(turn.agent)
                 code.follow_state(
                     recorder.state, envelope.capability, recorder.note_state, lambda: stop_of(turn.stopped)
                 )
@@ -135,6 +111,35 @@ async def attempt(
     return answer
 
 
+async def _open(turn: CellTurn, is_effect: bool, sent: bytes, cancels: bool) -> Recorder | Player:
+    """Return the recorder of a new attempt at the turn's work, or the player that rehearses it."""
+    cell, envelope = turn.cell, turn.envelope
+    assert cell.steps is not None
+    # The message label `CANCEL` asks this attempt to cancel the work and run its `finally` blocks. Remove the label, or the
+    # calls in those blocks would inherit it.
+    if cancels:
+        labels = tuple(label for label in envelope.labels if label[0] != CANCEL)
+        envelope = turn.envelope = msgspec.structs.replace(envelope, labels=labels)
+    if cell.player_of is not None and (player := cell.player_of(envelope)):
+        return player
+    refs = cell.extension.references(envelope) if cell.extension else None
+    release, as_twin, claims = (
+        Actions(turn).release_events,
+        ids_as_twin(turn, sent),
+        cell.services.claims(envelope),
+    )
+    recorder = await Recorder.open(
+        turn, cell.steps, cell.clock, claims, release, is_effect, refs, sent, cancels, as_twin
+    )
+    # Steps may have the twin's address in their arguments. It stays valid, since the twin's messages are forwarded.
+    if recorder.id in as_twin[len(turn.activation.renamed_from) :] and is_standing(
+        twin := turn.activation.twin
+    ):
+        turn.keys.twin = f"{type_of(turn.agent)}/{twin.partition('/')[2]}"
+    turn.envelope = msgspec.structs.replace(turn.envelope, trace=recorder.trace.for_callees())
+    return recorder
+
+
 async def _end_calls(turn: CellTurn, recorder: Recorder, raised: BaseException) -> None:
     """Run the clean-ups of the cancelled calls of an attempt that ends in an error, and tell its caller what it needs for one.
 
@@ -160,26 +165,13 @@ async def _run(
     turn: CellTurn, recorder: Recorder, code: Branches, handle: Callable[[], Awaitable[bytes]]
 ) -> bytes:
     """Run the capability until all its branches have ended."""
-
-    def is_running() -> bool:
-        return turn.stopped is None and not turn.cell.tasks.ended
-
     try:
         try:
             answer = await handle()
         except (Exception, asyncio.CancelledError) as raised:
-            if code.is_cancelled and is_running():
-                await code.unwound()
-            if isinstance(raised, Exception):
-                if turn.stopped is None and turn.keys.code is code:
-                    await code.settle()
-                    await recorder.drain()
-                    if not isinstance(raised, ENDS_THE_ATTEMPT):
-                        code.finished()  # Check for divergence, which may be the real cause of the exception.
-            elif code.is_cancelled and is_running():
-                raise turn.keys.misuse or cancelled(turn.agent) from None
+            await _end_branches(turn, recorder, code, raised)
             raise
-        if code.is_cancelled and is_running():
+        if code.is_cancelled and _is_running(turn):
             await code.unwound()
     except asyncio.CancelledError:
         if turn.stopped is not None and code.has_other_tasks and not turn.cell.tasks.ended:
@@ -199,6 +191,24 @@ async def _run(
     if turn.keys.at_end is not None:
         await turn.keys.at_end()
     return answer
+
+
+async def _end_branches(turn: CellTurn, recorder: Recorder, code: Branches, raised: BaseException) -> None:
+    """Let the other branches end after the capability has raised, and raise the error that replaces `raised`, if any."""
+    if code.is_cancelled and _is_running(turn):
+        await code.unwound()
+    if not isinstance(raised, Exception):
+        if code.is_cancelled and _is_running(turn):
+            raise turn.keys.misuse or cancelled(turn.agent) from None
+    elif turn.stopped is None and turn.keys.code is code:
+        await code.settle()
+        await recorder.drain()
+        if not isinstance(raised, ENDS_THE_ATTEMPT):
+            code.finished()  # Check for divergence, which may be the real cause of the exception.
+
+
+def _is_running(turn: CellTurn) -> bool:
+    return turn.stopped is None and not turn.cell.tasks.ended
 
 
 class DurableTurn:

@@ -237,6 +237,10 @@ class CellTurn:
         return self.cell.context_of(self)
 
     @property
+    def whole(self) -> CellTurn:
+        return self  # A `PartTurn` has the turn that it is a view of here.
+
+    @property
     def keys(self) -> TurnKeys:
         if self._keys is None:
             self._keys = TurnKeys(self.idempotency_key, self.task, self.behaviours, self.cell.inference)
@@ -323,7 +327,7 @@ class CellTurn:
     @contextlib.contextmanager
     def moving(self, limit: asyncio.Timeout) -> Iterator[None]:
         """Let a default time limit stand still while this turn's deadline does (D1′)."""
-        turn = self.whole if isinstance(self, PartTurn) else self
+        turn = self.whole
         turn.time_limits += (limit,)
         try:
             yield
@@ -777,7 +781,7 @@ class PartTurn(CellTurn):
     __slots__ = ("whole",)
 
     def __init__(self, parent: CellTurn, envelope: Envelope) -> None:
-        whole = parent.whole if isinstance(parent, PartTurn) else parent
+        whole = parent.whole
         super().__init__(whole.cell, whole.activation, envelope)
         self.whole: CellTurn = whole
         self.restored = whole.restored

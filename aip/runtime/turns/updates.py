@@ -10,7 +10,7 @@ known. The agent's next update waits for that.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any
 
 import msgspec
@@ -20,10 +20,10 @@ from .. import codec
 from ..journal.log import JournalFailed
 from ..ports import Act, Logged
 from .activation import State
-from .acts import logs_of_callers, plain_acts_of
+from .acts import Acts, logs_of_callers, plain_acts_of
 from .client_call import before_act
 from .declared_kind import key_for_caller
-from .turn import CellTurn, PartTurn
+from .turn import CellTurn
 
 AGAIN_S = 1.0  # The pause before a commit with an unknown outcome is repeated.
 
@@ -71,14 +71,8 @@ async def update(
         result, counter, is_logged = codec.encode(packed), "", bool(acts and acts.writes_ahead)
         if acts and is_logged:
             entries.append(acts.take_unwritten([*made, Act("result", id, result)]))
-            counter = key_for_caller(turn.whole if isinstance(turn, PartTurn) else turn)
-        # This bypasses the loop's task factory, which is meant for the tasks of agents (`context_propagation.py`).
-        task = asyncio.Task(commit(state, Logged(entries, counter), result, is_logged))
-        turn.cell.tasks.running[task] = None
-        task.add_done_callback(turn.cell.tasks.running.pop)
-        if acts:
-            acts.committing = task
-        return task
+            counter = key_for_caller(turn.whole)
+        return _start(turn, acts, commit(state, Logged(entries, counter), result, is_logged))
 
     try:
         result = await change(begin)
@@ -89,3 +83,13 @@ async def update(
     if acts:
         acts.ended(id, None)
     return result
+
+
+def _start(turn: CellTurn, acts: Acts | None, commit: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+    # This bypasses the loop's task factory, which is meant for the tasks of agents (`context_propagation.py`).
+    task = asyncio.Task(commit)
+    turn.cell.tasks.running[task] = None
+    task.add_done_callback(turn.cell.tasks.running.pop)
+    if acts:
+        acts.committing = task
+    return task

@@ -198,10 +198,10 @@ class LifecycleWorld(World):
             return
         if self._share == ALL or (self._share and self.rng.random() < 0.5):
             self._share = 0
-            shard.keep(shard.table.decide_return(new, before=False))
+            shard.keep(shard.table.upgrades.decide_return(new, before=False))
         else:
             self._share = ALL if self._share else self.rng.choice([50, ALL])
-            shard.keep(shard.table.decide_succeed(new, [old], self._share))
+            shard.keep(shard.table.upgrades.decide_succeed(new, [old], self._share))
         self.checker.event("share", self._share)
 
     async def _retire(self) -> None:
@@ -209,7 +209,7 @@ class LifecycleWorld(World):
         while True:
             await asyncio.sleep(LOOK_EVERY_S)
             shard = self.shard
-            for name, agents in (shard.table.outdated() if shard else {}).items():
+            for name, agents in (shard.table.upgrades.outdated() if shard else {}).items():
                 holder = cast(CellProcess | None, self.living(name))
                 for address, incarnation in agents.items():
                     activation = holder.cell.host.agents.get(address) if holder else None

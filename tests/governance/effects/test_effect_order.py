@@ -259,7 +259,7 @@ async def test_idempotency_key_is_stable_across_agent_versions() -> None:
     await world.checkpoints.release(AGENT, 1)
     newer = f"newer/{AGENT.partition('/')[2]}"
     table = world.checkpoints.table
-    upgrade = table.decide_succeed("newer", [type_of(AGENT)])
+    upgrade = table.upgrades.decide_succeed("newer", [type_of(AGENT)])
     assert upgrade is not None
     table.apply(upgrade)
     await world.checkpoints.activate(newer, "cell-1", 0, False)

@@ -48,7 +48,7 @@ from aip.runtime.journal.records import Form, Lift
 from aip.runtime.journal.state_journal import replay
 from aip.runtime.ports import Activated
 from aip.runtime.state import checkpoint, checkpoint_records, effect_table
-from aip.runtime.state.checkpoint import RETURN_S
+from aip.runtime.state.upgrades import RETURN_S
 from aip.runtime.state.version_routing import Upgrade
 from aip.runtime.transcripts import step_log
 from aip.storage import stores
@@ -255,7 +255,7 @@ def test_stored_checkpoints_are_read(folder: Path) -> None:
         forgotten = f"bear@000000000000/r-{'0' * 18}.bear.0"
         assert table.decide_activate(forgotten, "cell-0-1", 8, False)[0] == Activated(2)
     if version >= 3:
-        assert table.upgrades() == {
+        assert table.succession.upgrades == {
             "clerk@3f2a9c01d2e4": Upgrade("clerk@000000000000", 100, 1_000.0 + RETURN_S),
             "guide@000000000002": Upgrade("guide@000000000000", 50),
         }

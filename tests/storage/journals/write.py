@@ -236,17 +236,17 @@ def shard(journal: Journal) -> None:
     keep(table.decide_begin(ada, 1, "open", False)[1])
     keep(table.decide_save(ada, 1, b"whole " * 60 + b"and more"))
     keep(table.decide_release(ada, 1))
-    keep(table.decide_succeed("clerk@3f2a9c01d2e4", ["clerk@000000000000"]))
-    for final in table.decide_final(1_000.0):
+    keep(table.upgrades.decide_succeed("clerk@3f2a9c01d2e4", ["clerk@000000000000"]))
+    for final in table.upgrades.decide_final(1_000.0):
         keep(final)
     guide = "guide@000000000000/ada"
     keep(table.decide_activate(guide, "cell-0-0", 7, False)[1])
     keep(table.decide_save(guide, 1, b"before"))
     keep(table.decide_release(guide, 1))
     for number, share in enumerate((100, 50), start=1):
-        keep(table.decide_succeed(f"guide@{number:012}", ["guide@000000000000"], share))
+        keep(table.upgrades.decide_succeed(f"guide@{number:012}", ["guide@000000000000"], share))
         if share == 100:
-            keep(table.decide_return(f"guide@{number:012}", before=True))
+            keep(table.upgrades.decide_return(f"guide@{number:012}", before=True))
 
 
 def sleeping(journal: Journal) -> None:

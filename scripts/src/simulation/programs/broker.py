@@ -234,7 +234,7 @@ class Broker:
         if how == "update":
             older, table = self._type, self.checkpoints.table
             self._version += 1
-            if record := table.decide_succeed(self._type, [older]):
+            if record := table.upgrades.decide_succeed(self._type, [older]):
                 table.apply(record)
         await self._start()
 
