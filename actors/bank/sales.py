@@ -102,6 +102,12 @@ class Sales:
         # The types of offered agents by name, plan and project, each with its expiry time.
         self._types: dict[tuple[str, str, str], tuple[str, float]] = {}
 
+    def _check_orders(self, buyer: str) -> None:
+        # The sold call belongs to the seller's project, so its guard does not see an order on the buyer.
+        for order in self._bank.kill_check.orders.covering([f"tenant:{buyer}"]):
+            if order.level is not Level.THROTTLE:
+                raise refusal(order)
+
     async def buy(
         self,
         offer: str,
@@ -137,10 +143,7 @@ class Sales:
             )
         with nullcontext() if is_paid else self.running(sale):
             try:
-                # The sold call belongs to the seller's project, so its guard does not see an order on the buyer.
-                for order in self._bank.kill_check.orders.covering([f"tenant:{buyer}"]):
-                    if order.level is not Level.THROTTLE:
-                        raise refusal(order)
+                self._check_orders(buyer)
                 if credential:
                     counted = await self._guard.check(
                         sender_of(by), address, "buy", arguments, timeout_s, is_repeat=is_paid,
