@@ -337,18 +337,7 @@ def test_the_approvers_of_a_call_resolve_the_request_of_its_connector(untrusted,
             platform.send("help.till/b", {"invoice": 2}, "wire")
             assert until(staff.approvals)[0]["doubts"] == [row["id"]]
             staff.resolve_effect(row["id"], True, {"status": 200})
-            if (
-                not untrusted
-            ):  # The first try has labelled the work, so its replay needs an operator's approval.
-                (again,) = until(
-                    lambda: [
-                        ask
-                        for ask in platform.approvals(all=True)
-                        if ask["message"] == message and ask["kind"] == "approval"
-                    ]
-                )
-                assert again["effect_key"] == row["key"]
-                platform.decide_approval(again["id"])
+            # The first try has read untrusted text, but the record answers its replay without a further approval.
             until(lambda: platform.message(message)["state"] == "done")
             bank.setblocking(False)
             with pytest.raises(BlockingIOError):
