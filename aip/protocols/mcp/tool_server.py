@@ -335,8 +335,9 @@ class ToolServer(Agent):
 
         turn, (name, key) = cell_turn(ctx), self._recorded_as(tool)
         async with keyed_effect(turn, name, key):
+            effect = of_call(turn, name, key)
             # An earlier release has wrapped the recorded result.
-            return unpack(await of_call(turn, name, key).perform(once, None))
+            return unpack(await effect.perform(once, None))
 
 
 def _current() -> Context:

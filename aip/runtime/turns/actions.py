@@ -148,8 +148,6 @@ class Actions:
         if not is_placed(target):
             target = await turn.find(target, capability, key)
         if turn.may_record_call and kind_of(target, capability) == "call":
-            if has_clients_key(turn):
-                await note_kind(turn)
             await before_call(turn)
         envelope = turn.new_envelope(Kind.CALL, target, capability, arguments, timeout_s, key)
         try:
