@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import cache, lru_cache, partial
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -41,27 +41,15 @@ from ..storage import stores
 from ..storage.settings import Home
 
 if TYPE_CHECKING:
-    from collections.abc import Coroutine
-
-    from aip.actors.clients.broker import BrokerClient
-    from aip.actors.clients.orchestrator import OrchestratorClient
-    from aip.actors.clients.rule_memory import RuleMemoryClient
-    from aip.actors.clients.shard import ShardClient
-
-    from ..orchestration.stored_runs.listing import RunList
     from ..results.approvals import (
         ApprovalRow,
-        BudgetStatus,
         Decided,
         Resolved,
         WaitPage,
     )
-    from ..results.messages import FailureRow
-    from ..results.runs import RetryEffects, RunRow
     from ..runtime.state.doubt import Doubt
-    from .local_runs import LiveRuns
+    from .connection import Connection
 
-T = TypeVar("T")
 Members = Mapping[str, Sequence[str]]
 
 
@@ -69,53 +57,7 @@ def is_of_message(id: str) -> bool:
     return id.startswith("m-")
 
 
-class WaitSource(Protocol):
-    """The part of `Platform` (`local.py`) that is needed to list waiting work and decide approvals."""
-
-    home: Home
-
-    @property
-    def broker(self) -> BrokerClient: ...
-
-    @property
-    def orchestrator(self) -> OrchestratorClient: ...
-
-    @property
-    def shard(self) -> ShardClient: ...
-
-    @property
-    def rule_memory(self) -> RuleMemoryClient: ...
-
-    @property
-    def _runs(self) -> LiveRuns: ...
-
-    @property
-    def _run_list(self) -> RunList: ...
-
-    def runs(self) -> list[RunRow]: ...
-
-    def retry_effects(self, run_id: str, task: str) -> RetryEffects: ...
-
-    def retry(self, run_id: str, task: str, by: str = "", *, keep: bool = False) -> RetryEffects: ...
-
-    def get(self, request: Coroutine[Any, Any, T]) -> T: ...
-
-    def _across_takeover(self, repeatable: Callable[[], T]) -> T: ...
-
-    def _waits(self, reader: Reader, query: WaitQuery) -> WaitPage: ...
-
-    def _doubts(self, project: str | None, with_closed: bool = False) -> list[Doubt]: ...
-
-    def _budgets(self, project: str | None) -> list[BudgetStatus]: ...
-
-    def _failures(self, chosen: Selection, project: str | None) -> list[FailureRow]: ...
-
-    def _act(self, run_id: str, verb: str, by: str, **details: Any) -> None: ...
-
-    def _answer_as(self, by: str, id: str, answers: Mapping[str, Any]) -> object: ...
-
-
-def waiting(platform: WaitSource, reader: Reader, query: WaitQuery) -> WaitPage:
+def waiting(platform: Connection, reader: Reader, query: WaitQuery) -> WaitPage:
     """Return one page of the waiting work that the reader may see."""
     is_member, kinds = reader.sees in ("all", "shared"), set(query.kinds)
     is_approver = _approver_check(platform.home, reader.person, reader.role)
@@ -166,7 +108,7 @@ def waiting(platform: WaitSource, reader: Reader, query: WaitQuery) -> WaitPage:
 
 
 def _with_current_totals(
-    platform: WaitSource, project: str | None, rows: list[ApprovalRow]
+    platform: Connection, project: str | None, rows: list[ApprovalRow]
 ) -> list[ApprovalRow]:
     """Update each row's `totals`, the running sums that policy rules limit.
 
@@ -195,7 +137,7 @@ def _with_current_totals(
 
 
 def _of_runs(
-    platform: WaitSource, reader: Reader, is_approver: IsApprover, *, has_budgets: bool, has_restored: bool
+    platform: Connection, reader: Reader, is_approver: IsApprover, *, has_budgets: bool, has_restored: bool
 ) -> list[ApprovalRow]:
     from ..orchestration.stored_runs.listing import run_list
 
@@ -214,12 +156,12 @@ def _of_runs(
     return rows
 
 
-def _in_doubt(platform: WaitSource, project: str | None) -> list[ApprovalRow]:
+def _in_doubt(platform: Connection, project: str | None) -> list[ApprovalRow]:
     """Return a row for each message that is blocked because the outcome of one of its effects is unknown."""
     return platform._waits(Reader("aip", project=project), WaitQuery(all=True, kinds=("doubt",)))["rows"]
 
 
-def listed(platform: WaitSource, reader: Reader, limit: int | None, **wanted: Any) -> list[ApprovalRow]:
+def listed(platform: Connection, reader: Reader, limit: int | None, **wanted: Any) -> list[ApprovalRow]:
     """Return up to `limit` rows of the work that waits for people. `wanted` holds the filters for `WaitQuery.of`."""
     size = PAGE_MAX if limit is None else min(limit, PAGE_MAX)
 
@@ -300,7 +242,7 @@ def _members(home: Home, version: object) -> Members:
 
 
 def decide(
-    platform: WaitSource, id: str, decision: Decision, by: str, role: str = "", project: str | None = None
+    platform: Connection, id: str, decision: Decision, by: str, role: str = "", project: str | None = None
 ) -> Decided:
     """Decide the approval or answer the question with this id. If `project` is set, only that project's messages are found."""
     of, _, name = id.partition("/")
@@ -338,7 +280,7 @@ def decide(
 
 
 def resolve(
-    platform: WaitSource,
+    platform: Connection,
     id: str,
     happened: bool,
     result: Any,
@@ -379,7 +321,7 @@ def resolve(
         if messages:
             platform.get(platform.broker.take_resolved())
         for run, gate in gates:
-            platform._runs.act(run, "resolved", by, task=gate)
+            platform._act(run, "resolved", by, task=gate)
     return {"id": id, "happened": happened, "continues": [*messages, *dict(gates)]}
 
 

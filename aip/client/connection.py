@@ -2,15 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
+from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Mapping
 from typing import Any, Protocol, TypeVar
 
+from aip.actors.clients.broker import BrokerClient
 from aip.actors.clients.orchestrator import OrchestratorClient
+from aip.actors.clients.registry import RegistryClient
+from aip.actors.clients.rule_memory import RuleMemoryClient
 from aip.actors.clients.shard import ShardClient
 from aip.actors.ipc.peers import Peers
 from aip.actors.records.platform import PlatformRecord
 
 from ..orchestration.stored_runs.listing import RunList
+from ..results.approvals import BudgetStatus, WaitPage
+from ..results.messages import FailureRow
+from ..results.runs import RetryEffects, RunRow
+from ..runtime.failure_selection import Selection
+from ..runtime.guard.waiting import Reader, WaitQuery
+from ..runtime.state.doubt import Doubt
 from ..storage.settings import Home
 
 T = TypeVar("T")
@@ -27,7 +36,16 @@ class Connection(Protocol):
     def peers(self) -> Peers: ...
 
     @property
+    def broker(self) -> BrokerClient: ...
+
+    @property
     def orchestrator(self) -> OrchestratorClient: ...
+
+    @property
+    def registry(self) -> RegistryClient: ...
+
+    @property
+    def rule_memory(self) -> RuleMemoryClient: ...
 
     @property
     def shard(self) -> ShardClient: ...
@@ -36,6 +54,12 @@ class Connection(Protocol):
     def _run_list(self) -> RunList: ...
 
     def get(self, request: Coroutine[Any, Any, T]) -> T: ...
+
+    def runs(self) -> list[RunRow]: ...
+
+    def retry_effects(self, run_id: str, task: str) -> RetryEffects: ...
+
+    def retry(self, run_id: str, task: str, by: str = "", *, keep: bool = False) -> RetryEffects: ...
 
     def _each(self, parts: AsyncGenerator[T, None]) -> Generator[T, None, None]: ...
 
@@ -46,3 +70,15 @@ class Connection(Protocol):
     def _address(self, target: str) -> str: ...
 
     def _full(self, address: str) -> str: ...
+
+    def _waits(self, reader: Reader, query: WaitQuery) -> WaitPage: ...
+
+    def _doubts(self, project: str | None, with_closed: bool = False) -> list[Doubt]: ...
+
+    def _budgets(self, project: str | None) -> list[BudgetStatus]: ...
+
+    def _failures(self, chosen: Selection, project: str | None) -> list[FailureRow]: ...
+
+    def _act(self, run_id: str, verb: str, by: str, **details: Any) -> None: ...
+
+    def _answer_as(self, by: str, id: str, answers: Mapping[str, Any]) -> object: ...

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from .users import NamedUser
 
 
-class _Platform(approvals.WaitSource, Connection, Protocol):
+class _Platform(Connection, Protocol):
     @property
     def _calls(self) -> Caller: ...
 

@@ -9,9 +9,9 @@ The broker builds the rows for messages.
 
 from __future__ import annotations
 
-from collections.abc import Coroutine, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from ..errors import AIPError, Denied, NotFound, UsageError
 from ..runtime import codec
@@ -21,32 +21,14 @@ from ..runtime.waits import OPERATORS, RESTORED
 from ..storage.settings import Home
 
 if TYPE_CHECKING:
-    from aip.actors.clients.broker import BrokerClient
-    from aip.actors.clients.orchestrator import OrchestratorClient
     from aip.actors.records.run_spec import RunSpec
 
     from ..results.approvals import ApprovalRow, HoldsEnded
     from ..results.runs import RunRow
+    from .connection import Connection
 
-T = TypeVar("T")
 FIRING = "schedule/"  # The id prefix of a missed schedule firing that is held after a restore.
 MESSAGES_AT_ONCE = 1_000  # The ids of this many messages fit into one audit entry.
-
-
-class HoldSource(Protocol):
-    """The part of `Platform` (`local.py`) that is needed to list and end the holds on work restored from a backup."""
-
-    home: Home
-
-    @property
-    def broker(self) -> BrokerClient: ...
-
-    @property
-    def orchestrator(self) -> OrchestratorClient: ...
-
-    def get(self, request: Coroutine[Any, Any, T]) -> T: ...
-
-    def _act(self, run_id: str, verb: str, by: str, **details: Any) -> None: ...
 
 
 def work_of(row: ApprovalRow) -> str:
@@ -55,7 +37,7 @@ def work_of(row: ApprovalRow) -> str:
 
 
 def held_rows(
-    platform: HoldSource, runs: Sequence[RunRow], project: str | None, is_approver: IsApprover
+    platform: Connection, runs: Sequence[RunRow], project: str | None, is_approver: IsApprover
 ) -> Iterator[ApprovalRow]:
     """Yield an approval row for each run and each schedule firing that `aip restore` has paused.
 
@@ -141,7 +123,7 @@ def chosen(rows: Sequence[ApprovalRow], ids: Sequence[str]) -> list[ApprovalRow]
 
 
 def end_holds(
-    platform: HoldSource,
+    platform: Connection,
     rows: Sequence[ApprovalRow],
     action: Action,
     by: str,

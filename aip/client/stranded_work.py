@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from itertools import chain
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING
 
 from aip.actors.clients.stranded import all_stranded
 
@@ -29,42 +29,11 @@ from ..runtime.stranded import Action, Stranded, named
 from ..runtime.work_filter import AgentPattern, WorkFilter
 
 if TYPE_CHECKING:
-    from collections.abc import Coroutine
-    from typing import Any, TypeVar
-
-    from aip.actors.clients.broker import BrokerClient
-    from aip.actors.clients.orchestrator import OrchestratorClient
-    from aip.actors.clients.shard import ShardClient
-
     from ..results.approvals import StrandedEnded, StrandedRow
-    from ..results.runs import RetryEffects
-    from ..storage.settings import Home
-
-    T = TypeVar("T")
+    from .connection import Connection
 
 
-class StrandedSource(Protocol):
-    """The part of `Platform` (`local.py`) that this module needs."""
-
-    home: Home
-
-    @property
-    def broker(self) -> BrokerClient: ...
-
-    @property
-    def orchestrator(self) -> OrchestratorClient: ...
-
-    @property
-    def shard(self) -> ShardClient: ...
-
-    def get(self, request: Coroutine[Any, Any, T]) -> T: ...
-
-    def retry_effects(self, run_id: str, task: str) -> RetryEffects: ...
-
-    def retry(self, run_id: str, task: str, by: str = "", *, keep: bool = False) -> RetryEffects: ...
-
-
-def _visible(platform: StrandedSource, reader: Reader, id: str) -> Iterator[Stranded]:
+def _visible(platform: Connection, reader: Reader, id: str) -> Iterator[Stranded]:
     is_staff = reader.role == "approver" and issuer_of(reader.person).startswith(f"{APP}/")
     if not is_staff and reader.sees not in ("all", "shared"):
         return
@@ -98,7 +67,7 @@ def _is_of(pattern: AgentPattern, work: Stranded) -> bool:
     return pattern.fits(address) or (in_run and pattern.key in ("", key_as_written(address)))
 
 
-def rows(platform: StrandedSource, reader: Reader, id: str, agent: str) -> Iterator[StrandedRow]:
+def rows(platform: Connection, reader: Reader, id: str, agent: str) -> Iterator[StrandedRow]:
     """Yield the rows that `reader` sees. `agent` has the meaning that it has in all lists of work (`work_filter.py`)."""
     restore, pattern = last_restore(platform.home), agent_pattern(platform.home, WorkFilter(agent).agent)
     for work in (work for work in _visible(platform, reader, id) if _is_of(pattern, work)):
@@ -107,7 +76,7 @@ def rows(platform: StrandedSource, reader: Reader, id: str, agent: str) -> Itera
         yield row
 
 
-def decide(platform: StrandedSource, reader: Reader, id: str, action: Action) -> StrandedEnded:
+def decide(platform: Connection, reader: Reader, id: str, action: Action) -> StrandedEnded:
     """Continue or dismiss the stranded work with this id. Raises `NotFound`, `Denied` and `UsageError`."""
     work, by = named(_visible(platform, reader, id) if id else (), id), reader.person
     if not _may_decide(reader, work):
@@ -128,7 +97,7 @@ def decide(platform: StrandedSource, reader: Reader, id: str, action: Action) ->
     return {"id": id, "action": action, "continues": continues}
 
 
-def _check_continues(platform: StrandedSource, run: Stranded) -> None:
+def _check_continues(platform: Connection, run: Stranded) -> None:
     """Raise `UsageError` unless the run can go on from all its unfinished tasks without repeating an effect."""
     from aip.actors.records.made_effects import why_not_gone_on
 

@@ -23,10 +23,10 @@ from aip.actors.records.run_spec import RunSpec
 from ...base.ids import OWN_CODE, base_type, is_well_known, plain_type, project_of, project_of_pool, type_of
 
 if TYPE_CHECKING:
-    from .upgrade import Platform
+    from ..connection import Connection
 
 
-def continue_own_agents(platform: Platform, spec: RunSpec) -> None:
+def continue_own_agents(platform: Connection, spec: RunSpec) -> None:
     """Let the built-in agents in `spec` that have a `key` inherit the state that they had under earlier versions of AIP.
 
     Any agent with a `key` inherits the state that it had under another `apiVersion`.
@@ -54,7 +54,7 @@ def continue_own_agents(platform: Platform, spec: RunSpec) -> None:
             platform.get(platform.shard.succeed(successor=kind, predecessors=older, by=spec.submitted_by))
 
 
-def fresh_start_warnings(platform: Platform, spec: RunSpec) -> list[str]:
+def fresh_start_warnings(platform: Connection, spec: RunSpec) -> list[str]:
     """Return a warning for each agent with a `key` whose edited code is about to start without its state and effect records."""
     kinds = dict(_keyed(spec, are_own=False))
     standing, warnings = platform.get(platform.shard.standing()) if kinds else (), []

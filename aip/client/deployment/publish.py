@@ -9,7 +9,7 @@ import time
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from aip.actors.published_plan import templates
 from aip.actors.records.deployed_types import TypeRecord
@@ -23,13 +23,15 @@ from ...orchestration.plan import Plan
 from ...results.deployment import PublishedRow
 from ...storage.settings import DEFAULT_LIMITS
 from .build import PUBLISHED_PLAN, prepare, read_plan, single_own
-from .upgrade import Platform
+
+if TYPE_CHECKING:
+    from ..connection import Connection
 
 NAME_CHARS_MAX = 54  # An agent type has up to 63 characters, of which 9 identify the version.
 Json = dict[str, Any]
 
 
-def publish(platform: Platform, plan_path: Path, by: str, density: int) -> PublishedRow:
+def publish(platform: Connection, plan_path: Path, by: str, density: int) -> PublishedRow:
     """Check a plan, pack its code and publish it. Raises `PlanInvalid`, or `UsageError` if its name is taken."""
     home, source = platform.home, read_plan(plan_path)
     plan = parse(source, str(plan_path), DEFAULT_LIMITS)
@@ -67,12 +69,12 @@ def _check_name(name: str) -> None:
         )
 
 
-def published(platform: Platform) -> list[PublishedRow]:
+def published(platform: Connection) -> list[PublishedRow]:
     """List the published plans, sorted by name."""
     return [_shown(kind.manifest) for kind in sorted(_published(platform), key=lambda kind: kind.name)]
 
 
-def unpublish(platform: Platform, name: str) -> PublishedRow:
+def unpublish(platform: Connection, name: str) -> PublishedRow:
     """Withdraw a published plan; runs in progress continue. Raises `NotFound`."""
     records = [record for record in _published(platform) if record.manifest["published"]["plan"] == name]
     if not records:
@@ -82,20 +84,20 @@ def unpublish(platform: Platform, name: str) -> PublishedRow:
     return _shown(records[-1].manifest)
 
 
-def _retract(platform: Platform, published: TypeRecord) -> None:
+def _retract(platform: Connection, published: TypeRecord) -> None:
     platform.get(platform.registry.retract(name=published.name))
     template = published.manifest["published"]["template"]
     with suppress(OSError):
         remove_path(folder(templates(platform.home), template))
 
 
-def _types(platform: Platform) -> list[TypeRecord]:
+def _types(platform: Connection) -> list[TypeRecord]:
     """Return the agent types of the default project."""
     types = platform.get(platform.registry.manifests())
     return [record for record in types if not project_of(record.name)]
 
 
-def _published(platform: Platform) -> Iterator[TypeRecord]:
+def _published(platform: Connection) -> Iterator[TypeRecord]:
     return (record for record in _types(platform) if "published" in record.manifest)
 
 

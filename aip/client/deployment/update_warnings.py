@@ -9,12 +9,12 @@ from aip.actors.records.run_spec import RunSpec, read_spec
 from ...base.ids import name_of
 
 if TYPE_CHECKING:
-    from .upgrade import Platform
+    from ..connection import Connection
 
 SEARCHED_MAX = 1_000  # The number of scheduled messages among which the timers are searched.
 
 
-def timer_warnings(platform: Platform, run: str) -> list[str]:
+def timer_warnings(platform: Connection, run: str) -> list[str]:
     """Return a warning for each removed agent of the service `run` that has, or may have, timers or sleeping work."""
     spec = read_spec(platform.home, run)
     if not (removed := sorted(spec.earlier.keys() - spec.types.keys())):

@@ -31,16 +31,12 @@ keep their checkpoints and the record of their effects. `with_current_code` rais
 from __future__ import annotations
 
 import time
-from collections.abc import Container, Coroutine, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple, Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import msgspec
 
-from aip.actors.clients.broker import BrokerClient
-from aip.actors.clients.orchestrator import OrchestratorClient
-from aip.actors.clients.registry import RegistryClient
-from aip.actors.clients.shard import ShardClient
 from aip.actors.records.pool import PoolSpec, is_sandboxed
 from aip.actors.records.run_spec import RunSpec, read_spec, renamed
 from aip.actors.runs.service_update import updated
@@ -60,6 +56,9 @@ from ...runtime.state.version_routing import ALL
 from ...storage.settings import DEFAULT_LIMITS, Home
 from .build import invalid, prepare, read_plan, single
 
+if TYPE_CHECKING:
+    from ..connection import Connection
+
 # On a cluster, a new cell may have to wait for a machine. The old version keeps serving meanwhile.
 START_WITHIN_S = 120.0
 POLL_EVERY_S = 0.2
@@ -72,23 +71,6 @@ ENDING = frozenset({RunState.COMPENSATING, RunState.CLOSING})
 ANNOTATIONS = ("title", "description", "default", "examples")
 
 Json = dict[str, Any]
-T = TypeVar("T")
-
-
-class Platform(Protocol):
-    """The part of `aip.client.Platform` that an upgrade uses."""
-
-    home: Home
-
-    @property
-    def orchestrator(self) -> OrchestratorClient: ...
-    @property
-    def broker(self) -> BrokerClient: ...
-    @property
-    def registry(self) -> RegistryClient: ...
-    @property
-    def shard(self) -> ShardClient: ...
-    def get(self, request: Coroutine[Any, Any, T]) -> T: ...
 
 
 # Agents outside of runs -----------------------------------------------------------------------------------------------
@@ -117,7 +99,7 @@ class WatchFor(NamedTuple):
 
 
 def upgrade(
-    platform: Platform,
+    platform: Connection,
     folder: Path,
     entry: str,
     *,
@@ -159,7 +141,7 @@ def upgrade(
 
 
 def take_back(
-    platform: Platform,
+    platform: Connection,
     folder: Path,
     entry: str,
     *,
@@ -191,7 +173,7 @@ def take_back(
     return rows
 
 
-def _pools_of(platform: Platform, project: str) -> list[PoolSpec]:
+def _pools_of(platform: Connection, project: str) -> list[PoolSpec]:
     """Return the pools of a project. Raises `NotFound` if there is no such project."""
     if project:
         ProjectStore(platform.home).page().project(project)
@@ -199,7 +181,7 @@ def _pools_of(platform: Platform, project: str) -> list[PoolSpec]:
     return [pool for pool in pools if project_of_pool(pool.pool) == project and not pool.rehearses]
 
 
-def _await_idle(platform: Platform, rows: list[UpgradeRow], drain: bool) -> None:
+def _await_idle(platform: Connection, rows: list[UpgradeRow], drain: bool) -> None:
     """Wait until the idle agents have moved to the new version or, with `drain`, until all agents have."""
     until = time.monotonic() + IDLE_GONE_S
     while any(row["at_work"] for row in rows) and (drain or time.monotonic() < until):
@@ -208,7 +190,7 @@ def _await_idle(platform: Platform, rows: list[UpgradeRow], drain: bool) -> None
             row["at_work"] = platform.get(platform.shard.staying(row["from"]))
 
 
-def _deployed_entries(platform: Platform, folder: Path, pools: list[PoolSpec]) -> list[str]:
+def _deployed_entries(platform: Connection, folder: Path, pools: list[PoolSpec]) -> list[str]:
     """Return the classes in this folder that have agents outside of runs."""
     standing = platform.get(platform.shard.standing())
     entries = {entry for pool in pools for kind, entry in _entries(pool).items() if kind in standing}
@@ -279,7 +261,7 @@ def _version(
 
 
 def _upgrade(
-    platform: Platform,
+    platform: Connection,
     version: Version,
     charge: tuple[dict[str, str], str],
     pools: list[PoolSpec],
@@ -312,7 +294,7 @@ def _upgrade(
 
 
 def _take_back(
-    platform: Platform, pools: list[PoolSpec], new: str, old: str, before: bool, by: str
+    platform: Connection, pools: list[PoolSpec], new: str, old: str, before: bool, by: str
 ) -> UpgradeRow:
     row = _row(old, [new], ALL)
     _start_cell(platform, old, _let_precede(platform, pools, old, [new]))
@@ -335,7 +317,7 @@ def _row(to: str, older: list[str], share: int) -> UpgradeRow:
     }
 
 
-def _let_precede(platform: Platform, pools: list[PoolSpec], kind: str, others: list[str]) -> str:
+def _let_precede(platform: Connection, pools: list[PoolSpec], kind: str, others: list[str]) -> str:
     """Let the deployed agent type `kind` take messages addressed to the types in `others`.
 
     Return the id of the pool that hosts `kind`.
@@ -345,7 +327,7 @@ def _let_precede(platform: Platform, pools: list[PoolSpec], kind: str, others: l
     return pool.pool
 
 
-def _start_cell(platform: Platform, kind: str, pool: str) -> None:
+def _start_cell(platform: Connection, kind: str, pool: str) -> None:
     platform.get(platform.orchestrator.wake(address=f"{kind}/any"))
     until = time.monotonic() + START_WITHIN_S
     while not platform.get(platform.orchestrator.membership()).pools.get(pool):
