@@ -31,6 +31,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from aip.base.system import all_processes, process_errors
+from aip.base.system.private_file import write_private
 from aip.errors import PlatformUnavailable, UsageError
 from aip.storage.settings import Home
 
@@ -40,7 +41,6 @@ from ..records.platform import (
     TLS_SETTINGS,
     PlatformRecord,
     connect_environment,
-    write_private,
     write_record,
 )
 from ..records.processes import Stopped, end, owned_processes, signal_all, wait_until_gone
@@ -74,7 +74,7 @@ def attach(home: Home, address: str, limits: dict[str, float]) -> PlatformRecord
         record.versions_of_ray(raylet.python), "install AIP in the environment that Ray runs in"
     )
     token_path = home.platform / "token"
-    write_private(token_path, token_of(raylet.environment, os.environ).encode())
+    write_private(token_path, token_of(raylet.environment, os.environ), replace=True, sync=False)
     settings = {**os.environ, **raylet.environment}
     platform = PlatformRecord(
         uuid.uuid4().hex,

@@ -47,10 +47,11 @@ from dataclasses import replace
 from pathlib import Path
 
 from aip.base.system import birth_of
+from aip.base.system.private_file import write_private
 from aip.errors import AIPError, PlatformUnavailable, Unavailable, UsageError
 from aip.governance.kill.nodes import NodeReports
 from aip.storage import stores
-from aip.storage.settings import DATABASE_URL, Home
+from aip.storage.settings import DATABASE_URL, RECOVERY_RECORD, Home
 
 from ..records.platform import (
     LOOPBACK,
@@ -67,7 +68,6 @@ from ..records.platform import (
     refuse_half_restored,
     refuse_without_database,
     versions_here,
-    write_private,
     write_record,
 )
 from ..records.processes import Stopped, end
@@ -244,7 +244,6 @@ def _require_extras(home: Home) -> None:
     # Imported late: every command imports this module.
     from aip.base.system.extras import lacks, require
     from aip.governance.policy.opa_client import load_settings
-    from aip.storage.settings import RECOVERY_RECORD
 
     for extra, path in (
         ("memory", stores.MEMORY.at(home)),
@@ -353,7 +352,7 @@ def _prepare(home: Home, limits: dict[str, float], options: LaunchOptions) -> Pl
         limits=limits,
     )
     write_record(home, starting)
-    write_private(token_path, (options.token or secrets.token_hex(32)).encode())
+    write_private(token_path, options.token or secrets.token_hex(32), replace=True, sync=False)
     return starting
 
 
@@ -369,7 +368,7 @@ def _bring_up(
         local_nodes.write_autoscaler_config(starting, options)
         environment |= local_nodes.autoscaled_head_settings()
     log_path = head_log_path(home)
-    write_private(log_path, b"")
+    write_private(log_path, b"", replace=True, sync=False)
     with log_path.open("ab") as log:
         head = subprocess.Popen(  # noqa: S603  # our own interpreter and arguments
             head_command(starting, options),

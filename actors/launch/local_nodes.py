@@ -29,7 +29,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-from aip.errors import NotFound, PlatformUnavailable
+from aip.errors import PlatformUnavailable
 
 from ..ipc.paths import NODE_ROOT
 from ..records.platform import LOOPBACK, POLL_S, LocalNode, PlatformRecord, autoscaler_file, nodes_of
@@ -78,14 +78,6 @@ def start(
         for _, node in begun:
             kill(platform, node)
         raise
-
-
-def find(platform: PlatformRecord, node_id: str) -> LocalNode:
-    """Return the node whose Ray id starts with `node_id`. Raises `NotFound`."""
-    for node in nodes_of(platform):
-        if node.node_id and node.node_id.startswith(node_id):
-            return node
-    raise NotFound(f"this platform has no local Ray node {node_id}")
 
 
 def kill(platform: PlatformRecord, node: LocalNode) -> None:

@@ -13,8 +13,6 @@ from aip.runtime.stranded import Stranded
 
 from .pool import PoolSpec
 
-_encode = msgspec.msgpack.Encoder().encode
-
 
 class Kind(IntEnum):
     """The kinds of record in the orchestrator's journal."""
@@ -198,7 +196,9 @@ class Declarations:
         pools, active = list(self.pools.values()), list(self.active.values())
         declared = self.term, pools, active, self.alarms, self.keys, self.predecessors, self.nodes, schedules
         retention = self.has_filed_keys, self.removal, sorted(self.to_forget)
-        return _encode(_Snapshot(*declared, *retention, self.knows_plain_results, list(self.failed.values())))
+        return msgspec.msgpack.encode(
+            _Snapshot(*declared, *retention, self.knows_plain_results, list(self.failed.values()))
+        )
 
     def restore(self, snapshot: bytes) -> None:
         state = _snapshots.decode(snapshot)

@@ -23,7 +23,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
-from aip.base.system.private_file import try_lock
+from aip.base.system.private_file import try_lock, write_private
 from aip.base.system.record_locks import is_locked, is_locked_from_other_namespace
 from aip.errors import Corrupt, PlatformUnavailable, UsageError
 from aip.storage.settings import DATABASE_URL, DEFAULT_LIMITS, VERSION, Home, Limits
@@ -256,17 +256,7 @@ def _stored(home: Home) -> PlatformRecord | None:
 
 def write_record(home: Home, record: PlatformRecord) -> None:
     """Replace the record atomically: a reader sees the old one or the new one."""
-    path = record_path(home)
-    draft = path.with_suffix(".new")
-    write_private(draft, json.dumps(asdict(record), indent=1).encode())
-    draft.replace(path)
-
-
-def write_private(path: Path, data: bytes) -> None:
-    path.unlink(missing_ok=True)  # An existing file would keep its permissions.
-    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-    with open(descriptor, "wb") as file:
-        file.write(data)
+    write_private(record_path(home), json.dumps(asdict(record), indent=1), replace=True, sync=False)
 
 
 @contextlib.contextmanager

@@ -9,7 +9,6 @@ from __future__ import annotations
 import shutil
 import time
 from contextlib import closing, suppress
-from pathlib import Path
 
 import msgspec
 
@@ -37,20 +36,16 @@ from aip.storage.settings import Home
 FORMER = stores.FORMER_PROXY, stores.FORMER_CALLS
 
 
-def ledger_folder(home: Home) -> Path:
-    return stores.LEDGER.at(home)
-
-
 def stored_ledger(home: Home) -> PlatformLedger:
     """Return a read-only copy of the ledger, whether or not the platform is running."""
     ledger = PlatformLedger()
-    if not replay(open_copy(ledger_folder(home), FORM), ledger)[0]:
+    if not replay(open_copy(stores.LEDGER.at(home), FORM), ledger)[0]:
         _take_former(home, ledger)
     return ledger
 
 
 def open_ledger(home: Home, holder: str) -> tuple[PlatformLedger, StateJournal]:
-    ledger, storage = PlatformLedger(), DiskStorage(ledger_folder(home), holder=holder)
+    ledger, storage = PlatformLedger(), DiskStorage(stores.LEDGER.at(home), holder=holder)
     try:
         journal = StateJournal(storage, ledger, form=FORM)
         if not journal.journal.snapshot_index:

@@ -39,8 +39,6 @@ from .removal import Root, used_by_messages
 
 TEMPLATES = stores.SCHEDULES, stores.PUBLISHED  # These stores contain run specifications too.
 
-_encode = msgspec.msgpack.Encoder().encode
-
 
 @dataclass(frozen=True, slots=True)
 class UnusedCode:
@@ -179,7 +177,7 @@ class CodeRemover:
         for kind in found.types:
             await root.registry.retract(kind)
         pools = [name for name in found.pools if not self._has_cells(name)]
-        root.write(Kind.CODE_REMOVED, _encode((found.types, pools)))
+        root.write(Kind.CODE_REMOVED, msgspec.msgpack.encode((found.types, pools)))
         self._changed()
         await root.durable()
 

@@ -48,8 +48,6 @@ LEAVES_WITHIN_S = 10.0  # How long to wait for an ended run's process and agents
 LOOK_AGAIN_S = 0.2
 CONVERSATIONS_MAX = 1_000  # The maximum number of conversations in one removal.
 
-_encode = msgspec.msgpack.Encoder().encode
-
 
 @dataclass(frozen=True, slots=True)
 class Root:
@@ -207,7 +205,9 @@ class Remover:
             needed |= dict.fromkeys(continued.intersection(runs), "its process is at work")
             going = [run for run in runs if run not in needed]
             if going and not (needed and before_s is None):
-                self._root.write(Kind.REMOVAL, _encode(Removal(by, before_s, runs=tuple(going))))
+                self._root.write(
+                    Kind.REMOVAL, msgspec.msgpack.encode(Removal(by, before_s, runs=tuple(going)))
+                )
                 await self._complete()
             return needed
 
@@ -223,7 +223,7 @@ class Remover:
                 if not idle:
                     break
                 removal = Removal(by, before_s, conversations=tuple(idle))
-                self._root.write(Kind.REMOVAL, _encode(removal))
+                self._root.write(Kind.REMOVAL, msgspec.msgpack.encode(removal))
                 count += await self._complete()
         return count
 
@@ -280,7 +280,7 @@ class Remover:
         assert removal.before_s is not None
         gone = await self._root.broker.expire_chats(list(removal.conversations), removal.before_s)
         if held := (await self._root.shard.forget(conversations=gone))["held"]:
-            self._root.write(Kind.TO_FORGET, _encode(held))
+            self._root.write(Kind.TO_FORGET, msgspec.msgpack.encode(held))
         await self._root.forget_in_rules(chats=gone)
         return len(gone)
 
@@ -325,7 +325,7 @@ class Remover:
         for run in runs:
             root.note("run.agents_forgotten", run, {})
         if done := [name for name in (*free, *marks) if name not in held]:
-            root.write(Kind.FORGOTTEN, _encode(done))
+            root.write(Kind.FORGOTTEN, msgspec.msgpack.encode(done))
             self.is_purge_due = True
 
 

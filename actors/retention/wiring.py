@@ -47,8 +47,6 @@ FORGET_AFTER_S = 1.0
 # long, since a platform on a laptop may stop sooner.
 FIRST_SWEEP_S = 60.0
 
-_encode = msgspec.msgpack.Encoder().encode
-
 
 class Retention:
     def __init__(
@@ -104,7 +102,7 @@ class Retention:
 
     def service_ended(self, run: str) -> None:
         """Schedule the deletion of the stored agents of the ended service `run`. They are deleted once they have stopped."""
-        self._root.write(Kind.TO_FORGET, _encode([run]))
+        self._root.write(Kind.TO_FORGET, msgspec.msgpack.encode([run]))
         self._has_work.set()
 
     async def keep(self) -> None:

@@ -20,7 +20,7 @@ from aip.governance.projects import FairScheduler, ProjectStore, RunQueued
 from aip.governance.projects.project import DEFAULT
 from aip.governance.projects.quota import PoolAgents
 from aip.orchestration.machine.run_lifecycle import BY_KILL_ORDER, ENDED
-from aip.orchestration.stored_runs import ADMISSION, last_view
+from aip.orchestration.stored_runs import ADMISSION, has_begun, last_view
 from aip.results.platform import SlotBid
 from aip.runtime.journal.disk_space import is_no_room, with_room
 from aip.runtime.state.version_routing import ALL
@@ -46,7 +46,7 @@ from .pools import LOOK_EVERY_S, Pools, refuse_in_lockdown
 from .project_quotas import ProjectQuotas
 from .run_supervisors import RunSupervisors, journaled_bytes
 from .schedules import Schedules
-from .slot_markets import Money, SlotMarkets
+from .slot_markets import Money, SlotMarkets, Start
 from .spreading import node_slots
 
 START_AGAIN_S = 1.0  # The delay before retrying a start that failed on a full disk.
@@ -54,8 +54,6 @@ START_AGAIN_S = 1.0  # The delay before retrying a start that failed on a full d
 # polling.
 STARTED_WITHIN_S = 1.0
 NAMES_FREE_WITHIN_S = 20.0  # The timeout for an ended service to free its agents' names (usually 1 s).
-
-_encode = msgspec.msgpack.Encoder().encode
 
 
 @dataclass(eq=False)
@@ -96,7 +94,7 @@ class Runs:
         await self.slot_markets.keep()
 
     def _slots(self, kind: str) -> int:
-        return slots_in_reach(self._home, self.pools.staying_nodes(), kind)
+        return slots_in_reach(self._home, self.pools.staying_nodes().values(), kind)
 
     def _largest_node(self) -> float:
         """Return the slots of the largest ordinary node. Before the first one has joined, any cell may turn out to fit."""
@@ -184,7 +182,7 @@ class Runs:
             await ShardClient(self.process.peers).succeed(
                 successor=kind, predecessors=later, by=run.submitted_by
             )
-        self.write(Kind.RUN, _encode(RunRecord(run.run, run.idempotency_key, time.time())))
+        self.write(Kind.RUN, msgspec.msgpack.encode(RunRecord(run.run, run.idempotency_key, time.time())))
         if service is not None:
             await self.pools.declare_service(service)
         await self.durable()
@@ -291,7 +289,7 @@ class Runs:
                     await self.quotas.ended(run)
                     raise
             if run not in self._active:
-                self.write(Kind.RUN, _encode(RunRecord(run, "", time.time())))
+                self.write(Kind.RUN, msgspec.msgpack.encode(RunRecord(run, "", time.time())))
                 await self.retention.keeper.changed(run)
             self._waking.discard(run)
             await self.durable()
@@ -369,12 +367,12 @@ class Runs:
                 self.retention.service_ended(run)
             # A run that had failed earlier reports that again each time it is woken, such as to remove expired results.
             if failure and failure.since_s >= self._active[run].at:
-                self.write(Kind.RUN_FAILED, _encode(failure))
+                self.write(Kind.RUN_FAILED, msgspec.msgpack.encode(failure))
                 announce(failure)
             elif not failure and run in self.declarations.failed:
                 self.write(Kind.RUN_UNLISTED, run.encode())
             if wake_at:
-                self.write(Kind.RUN_RESTS, _encode((run, wake_at)))
+                self.write(Kind.RUN_RESTS, msgspec.msgpack.encode((run, wake_at)))
             else:
                 self.write(Kind.RUN_ENDED, run.encode())
             await self.durable()
@@ -412,8 +410,6 @@ CLAIM_S = 10.0
 CAPACITY_FRESH_S = 1.0  # How long the slot count is cached. Asking Ray takes longer than a small run does.
 GROWTH = 2  # A long queue requests this multiple of the current slots, up to the maximum of the cluster.
 
-Start = Callable[[str], Awaitable[None]]
-
 
 class RunQueue:
     def __init__(
@@ -437,7 +433,7 @@ class RunQueue:
         owner = ownership(self._home, run)
         if not owner.demand.ordinary().slots:
             await self._start(run)
-        elif self._has_begun(run):
+        elif has_begun(self._home, run):
             self._scheduler.began(run, *self._scheduling_of(owner))
             await self._start(run)
         else:
@@ -451,7 +447,7 @@ class RunQueue:
             self._scheduler.holds(run) and run not in self._claimed_until
         ):
             return
-        if self._has_begun(run):
+        if has_begun(self._home, run):
             self._claimed_until[run] = time.monotonic() + CLAIM_S
             self._scheduler.enqueue(run, *self._scheduling_of(owner))
         await self.start_fitting()
@@ -461,14 +457,11 @@ class RunQueue:
 
     async def resume(self, runs: Sequence[str]) -> None:
         """Queue `runs` after the orchestrator restarts. Runs that had already started keep their slots, and go first."""
-        begun = await asyncio.to_thread(lambda: [run for run in runs if self._has_begun(run)])
+        begun = await asyncio.to_thread(lambda: [run for run in runs if has_begun(self._home, run)])
         await asyncio.gather(*(self.begin(run) for run in begun))
         for run in runs:
             if run not in begun:
                 await self.begin(run)
-
-    def _has_begun(self, run: str) -> bool:
-        return (folder(self._home, run) / "journal").is_dir()
 
     async def ended(self, run: str) -> None:
         """Release the slots of a run that has ended or is passivated."""

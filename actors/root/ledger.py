@@ -45,6 +45,7 @@ from aip.results.approvals import BudgetStatus
 from aip.runtime.delivery.frame_auth import SenderNotAllowed
 from aip.runtime.delivery.peer_identity import PEER, VISITOR
 from aip.runtime.spending import Charge
+from aip.storage import stores
 from aip.storage.settings import Home
 from aip.telemetry.metrics import Measure
 
@@ -53,7 +54,7 @@ from ..clients.orchestrator import OrchestratorClient
 from ..clients.proxy_ledger import WAITS, Change, Changed, ProxyLedgerClient
 from ..clients.run import run_process
 from ..ipc.request import handles
-from ..records.stored_ledger import ledger_folder, open_ledger
+from ..records.stored_ledger import open_ledger
 from ..runs.budget import PARTS_KEPT_MAX, RunLedger
 from ..runs.hold_queue import HoldQueue
 from .rule_memory import RuleMemoryKeeper
@@ -104,7 +105,7 @@ class LedgerKeeper:
 
     @property
     def _is_used(self) -> bool:
-        return "state" in vars(self) or ledger_folder(self._home).exists()
+        return "state" in vars(self) or stores.LEDGER.at(self._home).exists()
 
     async def close(self) -> None:
         await self.rules.close()

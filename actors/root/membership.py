@@ -26,8 +26,6 @@ from ..records.pool import Pool
 CLIENT_LEASE_S = 15.0
 PUSH_TIMEOUT_S = 5.0
 
-_encode = msgspec.msgpack.Encoder().encode
-
 
 class ClientLease(NamedTuple):
     """A connected client's lease: when it expires unless renewed, and how many agents the client hosts."""
@@ -71,7 +69,7 @@ class MembershipPublisher:
 
     async def join(self, name: str, agents: int = 0) -> bytes:
         self.clients[name] = ClientLease(time.monotonic() + CLIENT_LEASE_S, agents)
-        return _encode(await self.newest())
+        return msgspec.msgpack.encode(await self.newest())
 
     @handles(OrchestratorClient.epoch)
     async def _epoch(self) -> int:
@@ -103,7 +101,7 @@ class MembershipPublisher:
         if self.is_complete.is_set():
             self.epoch += 1
             self._published = await self.newest()
-            payload = _encode(self._published)
+            payload = msgspec.msgpack.encode(self._published)
             cells = [name for pool in self._pools.values() for name in pool.members]
             names = (*cells, *self.run_processes, *self.clients)
             await asyncio.gather(*(self._push(name, payload) for name in names))

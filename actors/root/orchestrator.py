@@ -120,8 +120,6 @@ ON_DEMAND = {
     BANK: "aip.actors.bank.process:Bank",
 }
 
-_encode = msgspec.msgpack.Encoder().encode
-
 
 class Orchestrator(Process):
     role = "orchestrator"
@@ -183,7 +181,7 @@ class Orchestrator(Process):
         self._write(Kind.TERM, self.generation.to_bytes(8, "big"))
         if not declarations.knows_plain_results:
             old = plain_pools(home, declarations.pools.values(), stores.CHECKPOINTS.at(home))
-            self._write(Kind.PLAIN_RESULTS, _encode(old))
+            self._write(Kind.PLAIN_RESULTS, msgspec.msgpack.encode(old))
         # Wait only for the local sync, not for a majority of replicas, because this process has yet to start them.
         await self._journal.synced()
         self.started_at = time.time()
@@ -209,7 +207,7 @@ class Orchestrator(Process):
         colocation = Colocation(
             self.cluster,
             self._pools.values,
-            lambda *moved: self._write(Kind.COLOCATED, _encode(moved)),
+            lambda *moved: self._write(Kind.COLOCATED, msgspec.msgpack.encode(moved)),
             self.site.limits.density,
         )
         colocation.last.update(self._declarations.nodes)
@@ -523,7 +521,7 @@ class Orchestrator(Process):
                 self._used_at = now
             if self._idle_stop_s and now - self._used_at > self._idle_stop_s:
                 if not any(is_asleep(self.site.home, run) for run in declarations.alarms):
-                    self._stop_platform()
+                    self.host.stop_platform(self.site)
                     return
                 self._used_at = now
             is_busy = bool(self.runs.accepting) or self.pools.naming.locked() or self._drained is not None
@@ -565,7 +563,7 @@ class Orchestrator(Process):
             return await WorkerClient(self.peers, name).drain.once(step)
 
         drained = await Drain(self._working, ask).run(finish_s)
-        asyncio.get_running_loop().call_later(ENDED_WITHIN_S, self._stop_platform)
+        asyncio.get_running_loop().call_later(ENDED_WITHIN_S, self.host.stop_platform, self.site)
         if drained != Drained():
             self.feed.note("platform.cut_off", self.name, msgspec.to_builtins(drained))
             with contextlib.suppress(TimeoutError):
@@ -582,9 +580,6 @@ class Orchestrator(Process):
             role = Role.OWN_AGENTS if is_own else Role.AGENTS
             roles |= dict.fromkeys(self.pools.supervisors[name].living, role)
         return roles
-
-    def _stop_platform(self) -> None:
-        self.host.stop_platform(self.site)
 
     # Status
 

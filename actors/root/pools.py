@@ -53,8 +53,6 @@ from .well_known import well_known_manifests, well_known_pool
 CELLS_WITHIN_S = 120.0
 LOOK_EVERY_S = 0.1
 
-_encode = msgspec.msgpack.Encoder().encode
-
 
 def refuse_in_lockdown(kill_check: KillCheck, *names: str) -> None:
     """Refuse to start a run or a cell under a lockdown. Raises `Killed`."""
@@ -139,11 +137,11 @@ class Pools:
             refuse_in_lockdown(self.process.kill_check, f"pool:{declared.pool}")
         await self.code.declaring(declared)
         if declared.pool not in self.by_name:
-            self.write(Kind.POOL, _encode(declared))
+            self.write(Kind.POOL, msgspec.msgpack.encode(declared))
         pool = self._pool(declared)
         merged = pool.spec.joined(declared)
         if merged != pool.spec:
-            self.write(Kind.POOL, _encode(merged))
+            self.write(Kind.POOL, msgspec.msgpack.encode(merged))
             pool.spec = merged
             # Send nothing for a service's pool: the service's process reads the types from the run's specification.
             await asyncio.gather(*(self._send_types(cell, pool) for cell in pool.members if not merged.run))
@@ -153,7 +151,7 @@ class Pools:
             known = self.declarations.predecessors.get(successor, ())
             older = tuple(dict.fromkeys([*predecessors[successor], *known]))
             if older != known:
-                self.write(Kind.SUCCESSOR, _encode((successor, older)))
+                self.write(Kind.SUCCESSOR, msgspec.msgpack.encode((successor, older)))
         if run:
             pool.hold(run, len(use.warm))
         pool.want(use.dedicated, use.warm, time.monotonic())
@@ -266,7 +264,7 @@ class Pools:
     async def end_service(self, pool: Pool) -> None:
         """Remove the agent types of a service whose run has ended, so that their names can be used again."""
         ended, empty = pool.spec, msgspec.structs.replace(pool.spec, types={}, configs={})
-        self.write(Kind.POOL, _encode(empty))
+        self.write(Kind.POOL, msgspec.msgpack.encode(empty))
         pool.spec, pool.service = empty, None
         self.ending.add(ended.pool)
         try:
@@ -320,7 +318,7 @@ class Pools:
             if home_node not in self.cluster.living:
                 raise PlatformUnavailable(f"the cell cannot start, since its node {home_node} was lost")
             return on_node(self.cluster.living[home_node]["NodeID"])
-        staying = self._staying()
+        staying = self.staying_nodes()
         nodes = {name: node for name, node in staying.items() if not self.cluster.is_avoided(name)}
         # Leave a pool's only cell to Ray, which packs cells tightly so that nodes can become empty, but avoids no node.
         is_left_to_ray = len(nodes) == len(staying) and (len(nodes) < 2 or len(pool.serving()) < 2)
@@ -376,7 +374,7 @@ class Pools:
             has_new_nodes = False
             while run in pool.runs and time.monotonic() < until and not pool.spec.together:
                 to_come = [slots for slots in await self._nodes_to_add(kind) or () if slots >= pool.density]
-                nodes, starting = self._staying(), pool.starting()
+                nodes, starting = self.staying_nodes(), pool.starting()
                 coming, room = pool.coming(self.cells_max()), self.spreading.cells_with_room(pool, nodes)
                 fit = max(0, self.spreading.cells_to_add(pool, nodes, to_come))
                 # There are two ways to get more nodes. If `is_hinted`, AIP asks the autoscaler for the slots of the new cells.
@@ -479,7 +477,7 @@ class Pools:
             and (pool.wanted - pool.members.keys() or pool.cells_needed(limit) > len(pool.serving()))
         }
         addable = {kind: await self._nodes_to_add(kind) for kind in kinds if limit > 1}
-        draining, nodes = self._draining(), self._staying()
+        draining, nodes = self._draining(), self.staying_nodes()
         self._make_room(now)
         self.spreading.short.clear()
         self._grow_busy(now)
@@ -503,7 +501,7 @@ class Pools:
             await self.membership.publish()
 
     def _grow_busy(self, now: float) -> None:
-        nodes = self._staying()
+        nodes = self.staying_nodes()
         if self.cluster.has_room_here and len(nodes) < 2:
             return
         # Skip pools whose slots are limited by a quota or paid for. They were granted only enough slots for their number of
@@ -520,7 +518,7 @@ class Pools:
             self._reconcile(pool)
 
     async def _nodes_to_add(self, kind: str) -> list[int] | None:
-        running = node_slots(kind, self._staying())
+        running = node_slots(kind, self.staying_nodes())
         return await asyncio.to_thread(nodes_to_add, self.process.site.home, running, kind)
 
     def _fit(self, pool: Pool, nodes: Nodes, to_come: Sequence[int]) -> bool:
@@ -537,7 +535,7 @@ class Pools:
         )
         return has_withdrawn or pool.is_unplaceable != was_unplaceable
 
-    def _staying(self) -> dict[str, Mapping[str, Any]]:
+    def staying_nodes(self) -> dict[str, Mapping[str, Any]]:
         return {name: node for name, node in self.cluster.living.items() if name not in self.cluster.leaving}
 
     def _draining(self) -> frozenset[str]:
@@ -546,7 +544,7 @@ class Pools:
     def _make_room(self, now: float) -> None:
         """End idle cells where other work waits for their slots: within a project's quota, and on nodes of each kind."""
         self.quotas.make_room()
-        staying = self._staying()
+        staying = self.staying_nodes()
         elsewhere = [pool for pool in self.by_name.values() if not pool.spec.at_control]
         for kind in {pool.spec.node for pool in elsewhere} if staying else ():
             slots = node_slots(kind, staying)
@@ -559,9 +557,6 @@ class Pools:
                 now,
                 max(slots, default=math.inf),
             )
-
-    def staying_nodes(self) -> list[Mapping[str, Any]]:
-        return list(self._staying().values())
 
     def cells_max(self) -> int:
         """Return the maximum number of cells per pool.

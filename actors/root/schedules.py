@@ -53,7 +53,6 @@ from ..records.run_spec import RunSpec, copy_for_run, folder, read_spec, write_s
 LOOK_S = 5.0  # The longest sleep, which bounds how late a clock change or a laptop's suspend is noticed.
 UPCOMING_SHOWN = 5
 
-_encode = msgspec.msgpack.Encoder().encode
 
 Submit = Callable[[RunSpec], Awaitable[str]]
 Note = Callable[[str, str, dict[str, Any]], None]
@@ -206,7 +205,7 @@ class Schedules:
 
     def _keep(self, entry: ScheduleEntry, progress: ScheduleState) -> None:
         if progress != (before := entry.progress):
-            self._write(Kind.SCHEDULE_PROGRESS, _encode((entry.schedule.name, progress)))
+            self._write(Kind.SCHEDULE_PROGRESS, msgspec.msgpack.encode((entry.schedule.name, progress)))
             if progress.dropped and progress.dropped != before.dropped:
                 announce(core.stranded(entry.schedule, progress.dropped), before.dropped)
 
@@ -282,7 +281,7 @@ class Schedules:
                 if old and (old.schedule.cron, old.schedule.timezone) != (new.cron, new.timezone):
                     # Start the changed schedule from now, so that its past times do not count as missed runs.
                     self._keep(old, msgspec.structs.replace(old.progress, upto=time.time()))
-                self._write(Kind.SCHEDULE, _encode(new))
+                self._write(Kind.SCHEDULE, msgspec.msgpack.encode(new))
             await self._settled()
             for old in (entry for entry in current.values() if entry.schedule.template):
                 await asyncio.to_thread(shutil.rmtree, folder(self._templates, old.schedule.template), True)
@@ -307,7 +306,7 @@ class Schedules:
                         hint="remove one with `aip schedule rm NAME`",
                     )
                 await asyncio.to_thread(write_spec, self._templates, template)
-                self._write(Kind.SCHEDULE, _encode(checked))
+                self._write(Kind.SCHEDULE, msgspec.msgpack.encode(checked))
                 await self._settled()
             elif entry.schedule != checked:
                 raise UsageError(

@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import Any
 
 from aip.base.system import require_linux
+from aip.base.system.private_file import write_private
 from aip.errors import PlatformUnavailable, Unavailable
 from aip.storage.settings import Home
 
@@ -119,7 +120,7 @@ def write(home: Home, deployed: Deployment) -> None:
     running = launcher.find(home)
     assert running is not None
     data = json.dumps({"platform_id": running.platform_id, **asdict(deployed)}).encode()
-    record.write_private(record_path(home), data)
+    write_private(record_path(home), data, replace=True, sync=False)
 
 
 def _check_ports(home: Home, wanted: Deployment) -> None:

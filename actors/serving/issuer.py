@@ -41,7 +41,7 @@ from aip.identity import credential
 from aip.identity.card import Card, card
 from aip.identity.credential import Issuers, Kind
 from aip.identity.did import agent_key, agent_name, did_of, keys_of
-from aip.identity.proof import SigningKey
+from aip.identity.proof import Json, SigningKey
 from aip.identity.reputation import FORM as REPUTATION_FORM
 from aip.identity.reputation import Reputations, summary
 from aip.identity.status import Issued, IssuedCredentials, entry, list_credential
@@ -66,8 +66,6 @@ VERSION_S = 300.0
 LIST_PATH = "/v1/credentials/status"
 # How long, and how often, to retry a journal that another command has locked.
 HELD_S, HELD_EVERY_S = 10.0, 0.05
-
-Json = dict[str, Any]
 
 
 class Change(NamedTuple):

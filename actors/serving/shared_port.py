@@ -15,6 +15,7 @@ import errno
 import os
 import socket
 from collections.abc import Iterator
+from contextlib import suppress
 from ipaddress import ip_address
 from typing import NamedTuple
 
@@ -117,11 +118,9 @@ def _home_of(pid: int) -> str:
 
     The session leader is checked too, since Ray's workers overwrite their environment.
     """
-    try:
+    with suppress(*process_errors()):  # The process has exited, or is another user's.
         for candidate in (pid, os.getsid(pid)):
             environment = psutil.Process(candidate).environ()
             if MARKER in environment:
                 return environment.get("AIP_HOME", "")
-    except process_errors():  # The process has exited, or is another user's.
-        return ""
     return ""

@@ -20,6 +20,7 @@ from .framework import text
 from .framework.command import Command
 from .framework.output import show_value
 from .framework.session import Session, person
+from .framework.signals import handling
 
 if TYPE_CHECKING:
     from ..operations.backup.report import BackupResult
@@ -56,7 +57,8 @@ def backup(session: Session, file: str, without_keys: bool, without_data: bool, 
             "the backup cannot go to standard output, which is a terminal or is used for JSON output",
             hint="name a file, or redirect the output and leave out -o",
         )
-    with _interrupted_by_sigterm(), _resting_copy(session.home) as copy:
+    # SIGTERM, as from a timer or `timeout`, acts like Ctrl-C, so that half-written files are removed.
+    with handling(signal.SIGTERM), _resting_copy(session.home) as copy:
         target = sys.stdout.buffer if is_stream else Path(file)
         report = back_up(
             copy or session.home,
@@ -130,7 +132,7 @@ def restore(
     if drill:
         _drill(session, file)
         return
-    with _interrupted_by_sigterm(), _as_file(session, file) as path:
+    with handling(signal.SIGTERM), _as_file(session, file) as path:
         report = restore_home(
             session.home, path, person(), dry_run=dry_run, hold=hold if hold or resume else None
         )
@@ -166,7 +168,7 @@ def _drill(session: Session, file: Path) -> None:
             "--drill cannot run in a Kubernetes pod, since it starts a separate platform from the backup",
             hint="run it on another machine",
         )
-    with _interrupted_by_sigterm(), _as_file(session, file) as path:
+    with handling(signal.SIGTERM), _as_file(session, file) as path:
         result = drill(path, person(), session.say)
 
     def counted(counts: dict[str, int]) -> str:
@@ -253,13 +255,3 @@ def _keys(paths: Sequence[str]) -> str:
 def _raise_audit_problems(report: BackupResult, message: str) -> None:
     if report.audit_problems:
         raise Corrupt(message, hint="see `aip audit verify`", problems=list(report.audit_problems))
-
-
-@contextmanager
-def _interrupted_by_sigterm() -> Iterator[None]:
-    """Treat SIGTERM, as from a timer or `timeout`, like Ctrl-C, so that half-written files are removed."""
-    before = signal.signal(signal.SIGTERM, signal.default_int_handler)
-    try:
-        yield
-    finally:
-        signal.signal(signal.SIGTERM, before)

@@ -6,14 +6,14 @@ import os
 import secrets
 import subprocess
 import sys
-from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from ..base.system.private_file import write_private
 from ..errors import AIPError, NotFound, UsageError
+from .framework.arguments import option_set
 from .framework.command import CommandGroup
 from .framework.output import show_value
 from .framework.session import Session
@@ -21,7 +21,6 @@ from .framework.session import Session
 if TYPE_CHECKING:
     from ..operations.cluster import ClusterSpec
 
-F = TypeVar("F", bound=Callable[..., Any])
 FILE = click.Path(path_type=Path, dir_okay=False)
 
 
@@ -64,35 +63,32 @@ _NESTED = {
 }
 
 
-def _spec_options(function: F) -> F:
-    """Add the `cluster.yaml` argument to a command, and the options that override values in that file."""
-    providers = click.Choice(["aws", "gcp", "local", "kuberay"])
-    options = [
-        click.argument("file", required=False, type=FILE),
-        click.option("--provider", type=providers, help="The provider of the machines."),
-        click.option("--name", help="The cluster's name."),
-        click.option("--region", help="aws, gcp: the region."),
-        click.option("--zone", help="aws, gcp: the zone in the region."),
-        click.option("--project", help="gcp: the project's id."),
-        click.option("--head-type", help="The head's machine type."),
-        click.option("--worker-type", help="The workers' machine type."),
-        click.option("--min-workers", type=click.IntRange(0), help="The minimum number of workers."),
-        click.option("--max-workers", type=click.IntRange(0), help="The maximum number of workers."),
-        click.option("--slots", type=click.IntRange(1), help="The number of agents that a worker takes."),
-        click.option(
-            "--edge-workers", type=click.IntRange(0), help="The maximum number of workers of the kind `edge`."
-        ),
-        click.option("--image", help="A container image with AIP."),
-        click.option("--environment", help="Instead of an image: the Python environment on each node."),
-        click.option(
-            "--redis", metavar="HOST:PORT", help="A Redis that keeps Ray's state if the head fails."
-        ),
-        click.option("--replicas", type=int, help="kuberay: 3 or 5 pods keep the journals."),
-        click.option("--tls", is_flag=True, default=None, help="Encrypt Ray's own traffic."),
-    ]
-    for option in reversed(options):
-        function = option(function)
-    return function
+# The argument `cluster.yaml`, and the options that override values in that file.
+_spec_options = option_set(
+    click.argument("file", required=False, type=FILE),
+    click.option(
+        "--provider",
+        type=click.Choice(["aws", "gcp", "local", "kuberay"]),
+        help="The provider of the machines.",
+    ),
+    click.option("--name", help="The cluster's name."),
+    click.option("--region", help="aws, gcp: the region."),
+    click.option("--zone", help="aws, gcp: the zone in the region."),
+    click.option("--project", help="gcp: the project's id."),
+    click.option("--head-type", help="The head's machine type."),
+    click.option("--worker-type", help="The workers' machine type."),
+    click.option("--min-workers", type=click.IntRange(0), help="The minimum number of workers."),
+    click.option("--max-workers", type=click.IntRange(0), help="The maximum number of workers."),
+    click.option("--slots", type=click.IntRange(1), help="The number of agents that a worker takes."),
+    click.option(
+        "--edge-workers", type=click.IntRange(0), help="The maximum number of workers of the kind `edge`."
+    ),
+    click.option("--image", help="A container image with AIP."),
+    click.option("--environment", help="Instead of an image: the Python environment on each node."),
+    click.option("--redis", metavar="HOST:PORT", help="A Redis that keeps Ray's state if the head fails."),
+    click.option("--replicas", type=int, help="kuberay: 3 or 5 pods keep the journals."),
+    click.option("--tls", is_flag=True, default=None, help="Encrypt Ray's own traffic."),
+)
 
 
 def _spec(session: Session, file: Path | None, options: dict[str, Any]) -> ClusterSpec:

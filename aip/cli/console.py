@@ -87,15 +87,9 @@ def gateway_url(session: Session) -> str:
 
 async def _serve(session: Session, port: int | None, view: RunAddress | str | None, no_browser: bool) -> None:
     from ..gateway.on_demand import OnDemand
-    from .framework.server import LOOPBACK, http_server, listen, url_of
+    from .framework.server import http_server, listen_locally, url_of
 
-    try:
-        server = listen(LOOPBACK, PORT if port is None else port)
-    except UsageError:
-        if port is not None:
-            raise
-        server = listen(LOOPBACK, 0)
-    with server:
+    with listen_locally(port, PORT) as server:
         serving = asyncio.ensure_future(http_server(OnDemand(session.home), SHUTDOWN_S).serve([server]))
         _open(session, url_of(server), local_code(session), view, no_browser, "; Ctrl-C ends it")
         await serving

@@ -13,7 +13,7 @@ import click
 from ..base.system.extras import version_of
 from ..errors import Unavailable, UsageError
 from ..storage.settings import VERSION
-from .framework import text
+from .framework import platforms, text
 from .framework.command import Command, CommandGroup
 from .framework.output import Column, show_rows, show_value
 from .framework.session import Json, Session
@@ -63,7 +63,6 @@ def login(
     the platform and this machine are printed.
     """
     from ..client import Place, RemotePlatform
-    from .framework import platforms
 
     parts = urlsplit(url)
     if parts.scheme not in ("http", "https") or not parts.hostname:
@@ -167,7 +166,6 @@ COLUMNS = (
 @context.command("list", examples="aip context list")
 def list_contexts(session: Session) -> None:
     """List the contexts, and mark the current one."""
-    from .framework import platforms
 
     chosen, _ = session.place
     places = {platforms.LOCAL: "", **{name: place.url for name, place in platforms.load().places.items()}}
@@ -179,7 +177,6 @@ def list_contexts(session: Session) -> None:
 @click.argument("name")
 def use(session: Session, name: str) -> None:
     """Use this platform from now on; local is the platform of this machine."""
-    from .framework import platforms
 
     contexts = platforms.load()
     if name != platforms.LOCAL:
@@ -193,7 +190,6 @@ def use(session: Session, name: str) -> None:
 @click.argument("name")
 def remove(session: Session, name: str) -> None:
     """Remove a context and its key from this machine. The key stays valid: revoke it on the platform."""
-    from .framework import platforms
 
     contexts = platforms.load()
     contexts.place(name)

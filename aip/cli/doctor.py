@@ -674,7 +674,7 @@ def gather(home: Home) -> Facts:
         installed_at_s=Path(launcher.__file__).stat().st_mtime,
         headquarters=headquarters_status(stores.KILL.at(home), time.time()),
         clocks_off=NodeReports(stores.KILL.at(home)).clocks_off(),
-        home_file_system=file_system_of(home.root),
+        home_file_system=lasting_disk.mount_of(home.root).kind,
         loss_warning="" if home.is_replicated or home.has_database else lasting_disk.loss_warning(home.root),
         out_of_reach=out_of_reach,
         is_embedded=holder_lock_path(home).exists(),
@@ -860,11 +860,6 @@ def _podman(place: str) -> tuple[Podman | None, str]:
         return podman_here(place), ""
     except AIPError as error:
         return None, error.message
-
-
-def file_system_of(path: Path) -> str:
-    """Return the type of the file system that holds this path, which need not exist yet; empty if unknown."""
-    return lasting_disk.mount_of(path).kind
 
 
 def _nearest(path: Path) -> Path:

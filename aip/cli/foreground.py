@@ -52,6 +52,7 @@ from .audit.log import LogReader
 from .framework import text
 from .framework.exit_code import ExitCode
 from .framework.session import Json, Session
+from .framework.signals import handling
 
 if TYPE_CHECKING:
     from aip.actors.launch.database_head import Head
@@ -90,7 +91,12 @@ def serve(
     home, say = session.home, logger(session)
     manager = os.environ.pop("NOTIFY_SOCKET", "")  # The platform's processes must not inherit this variable.
     options = options or LaunchOptions()
-    with _only_foreground(home), _Signals() as signals, head or nullcontext():
+    signals = _Signals()
+    with (
+        _only_foreground(home),
+        handling(signal.SIGTERM, signal.SIGINT, signal.SIGHUP, handler=signals.handle),
+        head or nullcontext(),
+    ):
         with (
             suppress(KeyboardInterrupt),
             closing(
@@ -256,19 +262,7 @@ class _Signals:
         # Whether the first signal raises `KeyboardInterrupt`. This is true only during startup.
         self.interrupts = True
 
-    def __enter__(self) -> _Signals:
-        numbers = [signal.SIGTERM, signal.SIGINT]
-        # Under nohup(1) SIGHUP is ignored, and it must stay ignored.
-        if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
-            numbers.append(signal.SIGHUP)
-        self._former = {number: signal.signal(number, self._handle) for number in numbers}
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        for number, handler in self._former.items():
-            signal.signal(number, handler)
-
-    def _handle(self, number: int, _: FrameType | None) -> None:
+    def handle(self, number: int, _: FrameType | None) -> None:
         interrupts = number == signal.SIGINT if self.received else self.interrupts
         self.received = self.received or signal.Signals(number).name
         if interrupts:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from ..base.ids import key_of
+from ..base.ids import ANY, key_of
 from ..errors import UsageError
 from .framework import text
 from .framework.command import CommandGroup
@@ -22,7 +22,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 PAGE = 1_000  # The number of items requested per call: the maximum that one answer can hold.
-ANY = "any"  # An arbitrary memory name. Every memory's agent can list all memories.
 
 
 @contextmanager
@@ -96,7 +95,7 @@ def memory() -> None:
 )
 def list_memories() -> None:
     """List the memories of the project."""
-    with _memory(ANY) as call:
+    with _memory(ANY) as call:  # Every memory's agent can list all memories.
         rows = call("memories")
     columns = (
         Column("MEMORY", lambda row: row["name"]),

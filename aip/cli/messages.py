@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -11,7 +11,15 @@ from ..base.ids import is_channel
 from ..errors import AIPError, UsageError
 from ..runtime.waits import how_to_resolve
 from .framework import text
-from .framework.arguments import DURATION, TIME, collect_inputs, input_option, parse_arguments, work_options
+from .framework.arguments import (
+    DURATION,
+    TIME,
+    collect_inputs,
+    input_option,
+    option_set,
+    parse_arguments,
+    work_options,
+)
 from .framework.command import CommandGroup
 from .framework.output import Column, Row, show_rows, show_value
 from .framework.session import Json, Session
@@ -205,40 +213,37 @@ def cancel(session: Session, message: str) -> None:
     show_value(session, record, lambda: session.say(f"{message} is cancelled{more}"))
 
 
-def _selecting(command: Callable[..., None]) -> Callable[..., None]:
-    """Add the options that select failed messages."""
-    for option in (
-        click.option(
-            "--until",
-            "until_s",
-            type=TIME,
-            default=0.0,
-            metavar="TIME",
-            help="Only those that failed up to then.",
-        ),
-        click.option(
-            "--since",
-            "since_s",
-            type=TIME,
-            default=0.0,
-            metavar="TIME",
-            help="Only those that failed since then: 2h, or a date.",
-        ),
-        click.option(
-            "--agent",
-            default="",
-            metavar="NAME",
-            help="Only those to SERVICE.AGENT, or to any agent of SERVICE.",
-        ),
-        click.option(
-            "--cause",
-            default="",
-            metavar="CODE",
-            help="Only this error code, or its beginning, such as model.",
-        ),
-    ):
-        command = option(command)
-    return command
+# These options select failed messages.
+_selecting = option_set(
+    click.option(
+        "--cause",
+        default="",
+        metavar="CODE",
+        help="Only this error code, or its beginning, such as model.",
+    ),
+    click.option(
+        "--agent",
+        default="",
+        metavar="NAME",
+        help="Only those to SERVICE.AGENT, or to any agent of SERVICE.",
+    ),
+    click.option(
+        "--since",
+        "since_s",
+        type=TIME,
+        default=0.0,
+        metavar="TIME",
+        help="Only those that failed since then: 2h, or a date.",
+    ),
+    click.option(
+        "--until",
+        "until_s",
+        type=TIME,
+        default=0.0,
+        metavar="TIME",
+        help="Only those that failed up to then.",
+    ),
+)
 
 
 def _check_named(message: str | None, of_all: bool, chosen: Json) -> None:

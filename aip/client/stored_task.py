@@ -7,17 +7,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 from aip.actors.records.run_spec import folder, read_spec
 
 from ..orchestration.stored_runs import has_begun
 from ..orchestration.views.stored_journal import journaled_drawing, journaled_task, journaled_values
-from ..orchestration.views.task_detail import TaskValues
+from ..orchestration.views.task_detail import Json, TaskValues
 from ..results.runs import TaskDetail
 from ..storage.settings import Home
-
-Json = dict[str, Any]
 
 LINES_AROUND = 3  # The number of source lines shown before and after the line that raised an error.
 SOURCE_BYTES_MAX = 2**20

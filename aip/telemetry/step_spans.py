@@ -36,9 +36,7 @@ from .otel import (
     spending,
     trace_id,
 )
-from .trace import Node, Trace
-
-Json = Mapping[str, Any]
+from .trace import Json, Node, Trace
 
 CONTENT_CHARS_MAX = 32_000  # The maximum length of a content attribute.
 SLACK_S = 0.001  # Times in the audit log are rounded.

@@ -39,6 +39,7 @@ from aip.actors.records.platform import (
     versions_of_ray,
     write_record,
 )
+from aip.base.system import lasting_disk
 from aip.cli import doctor
 from aip.compute.sandbox import HostFeature, HostFeatures, Podman
 from aip.errors import Corrupt, PlatformUnavailable, UsageError
@@ -551,8 +552,8 @@ def test_file_system_detection_follows_symlinks_to_the_nearest_mount(
     table = [("/", "ext4"), (str(share), "autofs"), (str(share), "nfs4")]
     mounts = [SimpleNamespace(mountpoint=place, fstype=kind) for place, kind in table]
     monkeypatch.setattr(doctor.psutil, "disk_partitions", lambda all: mounts)
-    assert doctor.file_system_of(tmp_path / "link" / "home") == "nfs4"
-    assert doctor.file_system_of(tmp_path / "shared") == "ext4"
+    assert lasting_disk.mount_of(tmp_path / "link" / "home").kind == "nfs4"
+    assert lasting_disk.mount_of(tmp_path / "shared").kind == "ext4"
 
 
 def test_a_healthy_machine_passes_all_doctor_checks() -> None:

@@ -18,7 +18,8 @@ from aip.cli.main import aip
 from aip.consensus.file_treatment import Treatment, treatment_of
 from aip.gateway import lifecycle
 from aip.gateway.transport.listen import Endpoint
-from aip.storage.settings import GATEWAY_RECORD, Home
+from aip.storage import stores
+from aip.storage.settings import Home
 
 UNIT = Path(__file__).parents[2] / "configs" / "systemd" / "aip.service"
 OPENING = lifecycle.Opening(Endpoint("127.0.0.1", 8701), replicas=2)
@@ -85,7 +86,7 @@ def test_a_gateway_reopens_with_its_options_and_the_current_settings(
     assert lifecycle.reopen_gateway(home) == "http://127.0.0.1:8701"
     first, again = deployed
     assert (again.places, again.replicas, again.url) == (first.places, 2, "https://agents.example.com")
-    assert treatment_of(GATEWAY_RECORD) is Treatment.WHOLE
+    assert treatment_of(stores.GATEWAY.path) is Treatment.WHOLE
 
 
 def test_a_gateway_can_be_closed_while_no_platform_runs(
@@ -110,7 +111,7 @@ def test_a_gateway_that_cannot_reopen_is_reported_and_never_opens_without_tls(
     record: str,
     fault: str,
 ) -> None:
-    (home.root / GATEWAY_RECORD).write_text(record)
+    (home.root / stores.GATEWAY.path).write_text(record)
     Session(home=home).reopen_gateway()
     assert fault in capsys.readouterr().err
     assert deployed == []

@@ -15,8 +15,7 @@ from typing import Any
 
 from click.testing import CliRunner
 
-from aip.actors.launch import local_nodes
-from aip.actors.records.platform import PlatformRecord, connect_environment
+from aip.actors.records.platform import LocalNode, PlatformRecord, connect_environment, nodes_of
 from aip.cli.framework.session import Session
 from aip.cli.main import aip
 from aip.client import Platform
@@ -86,7 +85,7 @@ def send_away(ray: PlatformRecord, node: str, within_s: int = 200) -> None:
     """As `ray start --block` does on SIGTERM, and as people do."""
     words = {
         "address": ray.address,
-        "node-id": local_nodes.find(ray, node.removeprefix("node-")).node_id,
+        "node-id": local_node(ray, node.removeprefix("node-")).node_id,
         "reason": "DRAIN_NODE_REASON_PREEMPTION",
         "reason-message": "a test",
         "deadline-remaining-seconds": within_s,
@@ -148,3 +147,8 @@ class CommandLine:
                 "audit", "query", "--run", run, "--kind", kind, "-n", 1000, "-o", "ndjson"
             ).splitlines()
         ]
+
+
+def local_node(platform: PlatformRecord, node_id: str) -> LocalNode:
+    """Return the local node whose Ray id starts with `node_id`."""
+    return next(node for node in nodes_of(platform) if node.node_id and node.node_id.startswith(node_id))

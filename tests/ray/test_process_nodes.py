@@ -12,6 +12,7 @@ from pathlib import Path
 
 import psutil
 import pytest
+from ray_kit import local_node
 
 from aip.actors.launch import launcher, local_nodes, ray_head
 from aip.actors.records import processes
@@ -93,7 +94,7 @@ def test_nodes_listen_only_on_loopback(platform: PlatformRecord) -> None:
 @pytest.mark.nightly  # Ray takes its time to see it.
 def test_dead_node_loses_its_actors_and_a_new_node_replaces_it(home: Home, platform: PlatformRecord) -> None:
     before = drive(platform, "print(json.dumps({name: place(name) for name in ('a', 'b')}))")
-    victim = local_nodes.find(platform, before["a"]["node"])
+    victim = local_node(platform, before["a"]["node"])
     theirs = processes.of_node(platform, victim)
     assert int(before["a"]["pid"]) in {process.pid for process in theirs}
 

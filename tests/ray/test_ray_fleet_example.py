@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 import yaml
-from ray_kit import until
+from ray_kit import local_node, until
 
 import aip
 from aip.actors.launch import launcher, local_nodes
@@ -67,6 +67,6 @@ def test_each_trip_counts_once_although_a_node_is_killed_halfway(victim, two_nod
     counts = until(lambda: sum((counts := agents()).values()) >= TRUCKS / 2 and counts)
     assert two_nodes.run(run)["state"] == "running"
     lost = victim(counts, key=counts.get)
-    local_nodes.kill(two_nodes.record, local_nodes.find(two_nodes.record, lost.removeprefix("node-")))
+    local_nodes.kill(two_nodes.record, local_node(two_nodes.record, lost.removeprefix("node-")))
     assert trips(two_nodes, run) == TRUCKS
     assert trips(two_nodes, two_nodes.submit(PLAN, {})) == 2 * TRUCKS

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from ray_kit import AGENTS, CommandLine, at_work, pids, send_away, until
+from ray_kit import AGENTS, CommandLine, at_work, local_node, pids, send_away, until
 
 from aip.actors.launch import launcher, local_nodes
 from aip.actors.launch.ray_head import LaunchOptions
@@ -300,7 +300,7 @@ def test_a_lost_node_costs_no_checkpoint(cluster: Platform, pair: tuple[str, str
     here, _ = pair
     value = cluster.call(here, "add", {"amount": 5})
     lost = node_of(cluster, here)
-    local_nodes.kill(cluster.record, local_nodes.find(cluster.record, lost.removeprefix("node-")))
+    local_nodes.kill(cluster.record, local_node(cluster.record, lost.removeprefix("node-")))
     local_nodes.start(cluster.record, OPTIONS)
     until(lambda: cluster.status()["nodes"][lost]["state"] == "lost")
     assert cluster.call(here, "add", {"amount": 0}, timeout_s=200.0) == value
@@ -374,7 +374,7 @@ def test_a_call_after_the_death_of_a_node_waits_for_another_and_one_that_had_beg
             )
             at_work(platform, "/ada")
             dead = node_of(platform, keeper)
-            local_nodes.kill(platform.record, local_nodes.find(platform.record, dead.removeprefix("node-")))
+            local_nodes.kill(platform.record, local_node(platform.record, dead.removeprefix("node-")))
             assert platform.call(counter, "add", {"amount": 1}, timeout_s=200.0) == 1
             with pytest.raises(AgentLost):
                 begun.result()

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from ray_kit import AGENTS, CommandLine, contents, kill9, pids, until
+from ray_kit import AGENTS, CommandLine, contents, kill9, local_node, pids, until
 
 from aip.actors.launch import launcher, local_nodes
 from aip.actors.launch.ray_head import LaunchOptions
@@ -196,7 +196,7 @@ def test_nodes_are_lost_and_an_old_home_returns(tmp_path: Path) -> None:
         aip("project", "create", "acme")
         aip("consensus", "transfer", "m-2")
         record = launcher.find(home)
-        local_nodes.kill(record, local_nodes.find(record, before["m-2"]["node"].removeprefix("node-")))
+        local_nodes.kill(record, local_node(record, before["m-2"]["node"].removeprefix("node-")))
         aip("bank", "deposit", "acme", 1)
         assert set(whole(aip)) == {"m-1", "m-3", "m-4"}
         lost = lose_control_node(home)

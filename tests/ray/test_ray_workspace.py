@@ -16,7 +16,7 @@ import psutil
 import pytest
 
 sys.path += [str(Path(__file__).parents[1] / one) for one in ("models", "compute/sandbox")]
-from ray_kit import CommandLine, contents, kill9, pids, until
+from ray_kit import CommandLine, contents, kill9, local_node, pids, until
 from sandbox_kit import needs_container
 from scripted_server import Say, scripted
 
@@ -363,9 +363,7 @@ def test_the_files_follow_to_another_node_and_outlast_aip_down_and_a_restored_ba
                     send(platform, f"echo 2 >> log; sleep {mark}", after=first),
                 )
                 until(lambda: sleeper(mark))
-                local_nodes.kill(
-                    platform.record, local_nodes.find(platform.record, lost.removeprefix("node-"))
-                )
+                local_nodes.kill(platform.record, local_node(platform.record, lost.removeprefix("node-")))
                 assert ended(platform, turn)["state"] == "done"
                 assert node_of_workspace(platform) not in (lost, "node-0")
                 CommandLine(homes[0])("backup", tmp_path / "backup.tar")

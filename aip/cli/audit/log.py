@@ -13,14 +13,14 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, BinaryIO, TypeVar
+from typing import TYPE_CHECKING, Any, BinaryIO
 
 import click
 
 from ...base.ids import LAST
 from ...errors import Corrupt, NotFound, UsageError
 from ...storage import stores
-from ..framework.arguments import TIME, find_run
+from ..framework.arguments import TIME, find_run, option_set
 from ..framework.session import Session, current_session, person
 
 if TYPE_CHECKING:
@@ -29,7 +29,6 @@ if TYPE_CHECKING:
     from ...governance.audit.log_writer import OfflineLog
     from ...governance.audit.signed_note import Verifier
 
-F = TypeVar("F", bound=Callable[..., Any])
 
 Change = tuple[str, str, dict[str, Any]]  # The kind, subject and detail of an audit entry.
 PATH = click.Path(path_type=Path)
@@ -39,32 +38,26 @@ KEY_FILE_BYTES_MAX = 64 * 2**10  # Enough for several hundred public keys, one p
 # Options --------------------------------------------------------------------------------------------------------------
 
 
-def filters(command: F) -> F:
-    """Add the options that select audit entries. The command passes their values to `selection_of`."""
-    options = (
-        click.option("--kind", "kinds", multiple=True, help="Only kinds that begin with this; repeatable."),
-        click.option("--subject", default="", help="Only entries whose subject contains this."),
-        click.option(
-            "--run", default="", help="Only entries of this run: an id, the beginning of one, or `last`."
-        ),
-        click.option("--agent", default="", help="Only entries that name this agent (type/key) or type."),
-        click.option("--tenant", default="", help="Only entries of this tenant."),
-        click.option("--refused", is_flag=True, help="Only refusals."),
-    )
-    for option in reversed(options):
-        command = option(command)
-    return times(command)
-
-
-def times(command: F) -> F:
-    """Add the options `--since` and `--until` to a command."""
-    since = click.option(
+times = option_set(
+    click.option(
         "--since",
         type=TIME,
         help="From this time on: 2027-01-31, 2027-01-31T12:00Z, or 36h for 36 hours ago.",
-    )
-    until = click.option("--until", type=TIME, help="Before this time.")
-    return since(until(command))
+    ),
+    click.option("--until", type=TIME, help="Before this time."),
+)
+# These options select audit entries. A command passes their values to `selection_of`.
+filters = option_set(
+    times,
+    click.option("--kind", "kinds", multiple=True, help="Only kinds that begin with this; repeatable."),
+    click.option("--subject", default="", help="Only entries whose subject contains this."),
+    click.option(
+        "--run", default="", help="Only entries of this run: an id, the beginning of one, or `last`."
+    ),
+    click.option("--agent", default="", help="Only entries that name this agent (type/key) or type."),
+    click.option("--tenant", default="", help="Only entries of this tenant."),
+    click.option("--refused", is_flag=True, help="Only refusals."),
+)
 
 
 def selection_of(options: dict[str, Any]) -> Selection:

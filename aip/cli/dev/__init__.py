@@ -12,7 +12,7 @@ import fcntl
 import os
 import re
 import signal
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
 from urllib.parse import urlencode
@@ -25,6 +25,7 @@ from ..framework import text
 from ..framework.arguments import collect_inputs, input_option
 from ..framework.command import Command
 from ..framework.session import Format, Session, current_session
+from ..framework.signals import handling
 
 if TYPE_CHECKING:
     from ...client import Platform
@@ -68,7 +69,11 @@ def dev(path: Path, inputs: tuple[tuple[str, str], ...], port: int | None, no_op
     require("ray", "`aip dev`")
     session, file = current_session(), plan_file(path)
     collect_inputs(inputs)  # Reject invalid inputs before anything starts.
-    with contextlib.suppress(KeyboardInterrupt), _ended_by_signals(), contextlib.ExitStack() as stack:
+    with (
+        contextlib.suppress(KeyboardInterrupt),
+        handling(signal.SIGINT, signal.SIGTERM, signal.SIGHUP),
+        contextlib.ExitStack() as stack,
+    ):
         stack.enter_context(serving())
         # Services resume as soon as the platform starts, and may need secrets from the `.env` file in the plan's folder. So
         # store that folder's path in the data directory first. This also creates the data directory if it is missing.
@@ -119,19 +124,6 @@ def _is_plan(file: Path) -> bool:
     with contextlib.suppress(PermissionError), file.open("rb") as opened:
         return _KIND_PLAN.search(opened.read(PLAN_HEAD_BYTES)) is not None
     return False
-
-
-@contextlib.contextmanager
-def _ended_by_signals() -> Iterator[None]:
-    """Treat SIGTERM and a closed terminal (SIGHUP) like Ctrl-C. Under `nohup`, SIGHUP stays ignored."""
-    numbers = [signal.SIGINT, signal.SIGTERM]
-    numbers += [signal.SIGHUP] if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN else []
-    before = {number: signal.signal(number, signal.default_int_handler) for number in numbers}
-    try:
-        yield
-    finally:
-        for number, handler in before.items():
-            signal.signal(number, handler)
 
 
 class _OwnPlatform:

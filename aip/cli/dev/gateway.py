@@ -9,10 +9,10 @@ from contextlib import contextmanager
 
 import msgspec
 
-from ...errors import PlatformUnavailable, UsageError
+from ...errors import PlatformUnavailable
 from ...storage.settings.dev_records import offer
 from ..console import PORT, SHUTDOWN_S, gateway_url
-from ..framework.server import LOOPBACK, http_server, listen, url_of
+from ..framework.server import http_server, listen_locally, url_of
 from ..framework.session import Session, person
 
 KEY_LIFE_S = 7 * 86_400.0  # The access key's lifetime, in case `aip dev` is killed before it revokes the key.
@@ -26,13 +26,7 @@ def gateway(session: Session, port: int | None) -> Iterator[str]:
     if port is None and (url := gateway_url(session)):
         yield url
         return
-    try:
-        socket = listen(LOOPBACK, PORT if port is None else port)
-    except UsageError:
-        if port is not None:
-            raise
-        socket = listen(LOOPBACK, 0)
-    with socket:
+    with listen_locally(port, PORT) as socket:
         from ...gateway.app import application
 
         server = http_server(application(session.home), SHUTDOWN_S, lifespan="on")

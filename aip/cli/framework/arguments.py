@@ -153,6 +153,17 @@ class KeyValueType(click.ParamType):  # type: ignore[type-arg]  # Generic in new
 KEY_VALUE = KeyValueType()
 
 
+def option_set(*options: Callable[[Any], Any]) -> Callable[[F], F]:
+    """Return one decorator that adds these options to a command. `--help` lists them in this order."""
+
+    def add(command: F) -> F:
+        for option in reversed(options):
+            command = option(command)
+        return command
+
+    return add
+
+
 def input_option(
     help: str = "An input of the plan; @FILE for a file's content; repeatable.",
 ) -> Callable[[F], F]:
@@ -184,33 +195,41 @@ def work_options(limit: int, *, is_list: bool = True) -> Callable[[F], F]:
             "--before", metavar="CURSOR", default="", help="Continue a list that ended at its limit."
         ),
     ]
-
-    def add(command: F) -> F:
-        for option in reversed(options if is_list else options[1:-1]):
-            command = option(command)
-        return command
-
-    return add
+    return option_set(*(options if is_list else options[1:-1]))
 
 
-def side_effects_option(command: F) -> F:
-    help = "Use no sandbox: all that your code does outside of recorded tools and effects really happens, payments too."
-    return click.option("--allow-side-effects", is_flag=True, help=help)(command)
+side_effects_option = click.option(
+    "--allow-side-effects",
+    is_flag=True,
+    help="Use no sandbox: all that your code does outside of recorded tools and effects really happens, payments too.",
+)
 
 
-def threshold_options(command: F) -> F:
-    """Add the options `--scorer`, `--min` and `--max`, which decide whether a rehearsal of new code passes."""
-    maximum = (
-        "The most turns of a rehearsal beyond the noise, as 3 or 5%: blocked, actions, approvals, refusals, failures, "
-        "unrecorded, skipped (each 0 by default), wording, answers. The most growth: cost=20%, tokens=20%."
-    )
-    for flag, name, kind, help in (
-        ("--scorer", "scorers", str, "FILE.py:NAME of a function, or of an evaluator of pydantic-evals."),
-        ("--min", "at_least", KEY_VALUE, "The lowest mean of a scorer, such as polite=0.9."),
-        ("--max", "at_most", KEY_VALUE, maximum),
-    ):
-        command = click.option(flag, name, type=kind, multiple=True, help=f"{help} Repeatable.")(command)
-    return command
+# These options decide whether a rehearsal of new code passes.
+threshold_options = option_set(
+    click.option(
+        "--max",
+        "at_most",
+        type=KEY_VALUE,
+        multiple=True,
+        help="The most turns of a rehearsal beyond the noise, as 3 or 5%: blocked, actions, approvals, refusals, "
+        "failures, unrecorded, skipped (each 0 by default), wording, answers. "
+        "The most growth: cost=20%, tokens=20%. Repeatable.",
+    ),
+    click.option(
+        "--min",
+        "at_least",
+        type=KEY_VALUE,
+        multiple=True,
+        help="The lowest mean of a scorer, such as polite=0.9. Repeatable.",
+    ),
+    click.option(
+        "--scorer",
+        "scorers",
+        multiple=True,
+        help="FILE.py:NAME of a function, or of an evaluator of pydantic-evals. Repeatable.",
+    ),
+)
 
 
 def collect_inputs(pairs: Iterable[tuple[str, str]]) -> dict[str, Any]:

@@ -34,6 +34,16 @@ def listen(host: str, port: int) -> socket.socket:
     return server
 
 
+def listen_locally(port: int | None, usual: int) -> socket.socket:
+    """Listen on a port of the loopback address. Without a port, take the usual one, or any free one if that is taken."""
+    if port is not None:
+        return listen(LOOPBACK, port)
+    try:
+        return listen(LOOPBACK, usual)
+    except UsageError:
+        return listen(LOOPBACK, 0)
+
+
 def url_of(server: socket.socket) -> str:
     address, port = server.getsockname()[:2]
     return f"http://{f'[{address}]' if ':' in address else address}:{port}"

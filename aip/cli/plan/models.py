@@ -7,7 +7,7 @@ from typing import Any
 
 from ...base.formats.amounts import dollars
 from ...errors import AIPError, NotFound
-from ...models.profiles.catalogue import version
+from ...models.profiles.catalogue import Json, version
 from ...models.profiles.names import how_to_get_a_model
 from ...orchestration.parse import Problem
 from ...orchestration.parse.agents import models_of
@@ -16,8 +16,6 @@ from ...orchestration.parse.vocabulary import CLOUD_KEYS
 from ...orchestration.plan import Plan
 from ...storage.settings import Home
 from ..framework import text
-
-Json = dict[str, Any]
 
 _NO_MONEY = ("above", "since", "daily")
 _LABELS = {

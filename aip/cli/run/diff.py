@@ -306,7 +306,9 @@ def show(session: Session, found: Json) -> None:
     for side in "ab":
         run = found[side]
         took = text.duration(run["took_s"])
-        session.write(text.line(f"{side}  {run['run']}  {run['state']}  {took}  {_spent(run['spent'])}"))
+        session.write(
+            text.line(f"{side}  {run['run']}  {run['state']}  {took}  {amounts_line(run['spent'])}")
+        )
     session.write(f"plan     {'same' if found['same_plan'] else 'DIFFERS'}")
     for name in ("inputs", "outputs"):
         session.write(f"{name:<8} {'same' if found[name]['same'] else 'DIFFER'}")
@@ -333,7 +335,7 @@ def difference_lines(found: Iterable[Json]) -> Iterator[str]:
         yield text.line(f"{item['path']}  {left} | {right}")
 
 
-def _spent(spent: Mapping[str, int]) -> str:
+def amounts_line(spent: Mapping[str, int]) -> str:
     return ", ".join(f"{text.unit_name(unit)} {text.amount(unit, amount)}" for unit, amount in spent.items())
 
 
@@ -356,6 +358,6 @@ TASK_COLUMNS = (
     Column("ATTEMPTS B", _side_cell("b", "attempts"), right=True),
     Column("TOOK A", _side_cell("a", "took_s", text.duration), right=True),
     Column("TOOK B", _side_cell("b", "took_s", text.duration), right=True),
-    Column("SPENT A", _side_cell("a", "spent", _spent)),
-    Column("SPENT B", _side_cell("b", "spent", _spent)),
+    Column("SPENT A", _side_cell("a", "spent", amounts_line)),
+    Column("SPENT B", _side_cell("b", "spent", amounts_line)),
 )

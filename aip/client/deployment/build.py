@@ -80,7 +80,6 @@ Rule = Callable[[Plan], Iterable[Problem]]
 Inspect = Callable[[str, list[str], dict[str, Any]], dict[str, Any]]
 """Takes a bundle's digest, a list of classes and a runtime environment, and returns the manifests of the classes."""
 
-_encode = msgspec.msgpack.Encoder().encode
 _passed: SizedCache[bytes, bool] = SizedCache(PASSED_BYTES_MAX)
 
 
@@ -175,7 +174,7 @@ def prepare(
             name = f"{project}.{plan.name}.{declared.name}".lstrip(".")
             named = msgspec.structs.replace(declared, name=name, created_at=now, project=project)
             template, named = prepare_schedule(home, folder / declared.plan, values, named, by, **common)
-            templates.append((_encode(named), template))
+            templates.append((msgspec.msgpack.encode(named), template))
         scheduled = [template for _, template in templates if template]
         spec = _spec(
             home, run, plan, source, file, folder, bundle, outer, owner, earlier, is_local, scheduled
@@ -185,7 +184,10 @@ def prepare(
         if plan.triggers:
             from .schedule import of_triggers
 
-            templates += [(_encode(schedule), None) for schedule in of_triggers(plan, spec, project, by, now)]
+            templates += [
+                (msgspec.msgpack.encode(schedule), None)
+                for schedule in of_triggers(plan, spec, project, by, now)
+            ]
         if home.has_database:
             from .unreplicated_data import refuse_data
 
@@ -197,7 +199,7 @@ def prepare(
         spec,
         triggers=plan.triggers,
         schedules=templates,
-        inputs=_encode(resolved),
+        inputs=msgspec.msgpack.encode(resolved),
         submitted_by=by,
         submitted_at=now,
         idempotency_key=idempotency_key,

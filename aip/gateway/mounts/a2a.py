@@ -47,7 +47,7 @@ from aip.actors.records.name_resolution import unknown
 from ...base.ids import base_type
 from ...errors import NotFound
 from ...governance.projects import Role
-from ...protocols.a2a.card import LEGACY, PATH, SCOPE, VERSION, WELL_KNOWN, agent_card, sign_card
+from ...protocols.a2a.card import LEGACY, PATH, SCOPE, VERSION, WELL_KNOWN, Json, agent_card, sign_card
 from ...protocols.a2a.integers import protected_body, restored_body
 from ...protocols.message_bodies import Draft
 from ...results.messages import MessagePage, MessageView, WebhookView
@@ -72,7 +72,6 @@ ERRORS_MODULE = "aip.protocols.a2a.errors"
 # The SDK writes the JSON of an event on one line.
 EVENT_DATA = re.compile(rb"^(data: ?)([^\r\n]+)", re.MULTILINE)
 
-Json = dict[str, Any]
 Endpoint = Callable[[Request], Awaitable[Response]]
 
 

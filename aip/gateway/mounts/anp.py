@@ -38,6 +38,7 @@ from ...protocols.anp.description import (
     DESCRIPTION,
     PATH,
     WELL_KNOWN,
+    Json,
     agent_description,
     card_of,
     collection_page,
@@ -61,7 +62,6 @@ DOCUMENTS_PER_S = 5.0
 DOCUMENT_S = 60  # How long a client may cache the list of agents or an agent's description.
 REGISTRY_NAME = "registry"
 
-Json = dict[str, Any]
 _encode = msgspec.json.Encoder(enc_hook=plain).encode
 
 

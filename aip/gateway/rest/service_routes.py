@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Iterator
-from typing import Any
 
 from starlette.requests import Request
 from starlette.responses import Response
@@ -16,13 +15,11 @@ from ...client.monitoring import Monitor
 from ...errors import NotFound
 from ...governance.projects import Role
 from ...orchestration.machine.run_lifecycle import ENDED
-from ...orchestration.stored_runs.service_activity import PERIOD, PERIODS, activity, health
+from ...orchestration.stored_runs.service_activity import PERIOD, PERIODS, Json, activity, health
 from ...results.runs import RunRow
 from ...storage.settings import Home
 from ..requests import bool_parameter, caller_of, json_response, service_of
 from ..transport.openapi import Operation, Parameter
-
-Json = dict[str, Any]
 
 # The maximum number of services in a listing that get a health report, since one report reads up to 200 files.
 HEALTHS_MAX = 50

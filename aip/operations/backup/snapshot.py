@@ -35,7 +35,7 @@ from typing import TYPE_CHECKING, BinaryIO, Protocol
 
 from ...base.system import inotify_watches_max, is_linux, open_files_max, raise_open_files
 from ...errors import Unavailable
-from .own_files import HELD_S_MAX, OwnFiles
+from .own_files import CHUNK_BYTES, HELD_S_MAX, OwnFiles
 
 if TYPE_CHECKING:
     from inotify_simple import INotify
@@ -46,7 +46,6 @@ SMALL_BYTES_MAX = 16 * 2**10
 # The maximum number of files that are kept open or in memory to be copied later. Above this limit, the oldest file is copied
 # early.
 PINS_MAX = 4_000
-CHUNK_BYTES = 2**20
 LOOK_EVERY_S = 0.05  # Events are read often, since the kernel queues only 16,384.
 SETTLE_WITHIN_S = 300.0
 # The most files to keep open for later copying if the open-file limit is unknown. That limit is 256 on macOS.

@@ -11,8 +11,9 @@ from aip.actors.ipc.paths import NODE_NUMBER, node_name
 from aip.actors.launch import local_nodes
 from aip.actors.launch.ray_head import LaunchOptions, temp_root
 from aip.actors.records import processes
-from aip.actors.records.platform import PlatformRecord, nodes_of, write_private
+from aip.actors.records.platform import PlatformRecord, nodes_of
 
+from ...base.system.private_file import write_private
 from ...storage.settings import Home
 from ..cluster.node import PORT, SILENCE
 
@@ -30,7 +31,7 @@ class Node:
             uuid.uuid4().hex, f"{head_ip}:{PORT}", token_path, 0, time.time(), folder, ip
         )
         self._scratch = Home.find(folder)
-        write_private(self._scratch.root / "token", token.encode())
+        write_private(self._scratch.root / "token", token, replace=True, sync=False)
         options = LaunchOptions(slots_per_node=slots, ray_environment=SILENCE)
         # A pod has node number 0 both as head and as node, because its replica's folder is named after that number.
         environment = {NODE_NUMBER: "0", "RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S": str(DRAIN_S)}

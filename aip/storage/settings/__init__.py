@@ -14,7 +14,6 @@ GROUP_RECORD = stores.GROUP.path  # This file exists if the data directory is re
 # This file exists if the data directory is the cache of a database.
 DATABASE_RECORD = f"{stores.PLATFORM.path}/database.json"
 DATABASE_URL, DATABASE_KEY, DATABASE_SCHEMA = "AIP_DATABASE_URL", "AIP_DATABASE_KEY", "AIP_DATABASE_SCHEMA"
-GATEWAY_RECORD = stores.GATEWAY.path  # This file exists if the gateway restarts with the platform.
 # The record file of each key that is split into shares among the nodes, by key name.
 SHARED_KEYS = {"issuing": "keys/issuer.json", "home": "keys/home.json"}
 RECOVERY_RECORD = "keys/recovery.json"

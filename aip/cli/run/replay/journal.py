@@ -42,7 +42,7 @@ from ....storage import stores
 from ....storage.at_rest import read_file
 from ....storage.settings import DEFAULT_LIMITS, Home
 from ...framework import text
-from ..diff import DIFFERENCES_MAX, difference_lines, differences
+from ..diff import DIFFERENCES_MAX, amounts_line, difference_lines, differences
 
 # Keys of the view that describe the run's process, and are not in the journal.
 NOT_IN_JOURNAL = frozenset({"version", "fsyncs", "plan_file", "stale_reports"})
@@ -174,13 +174,6 @@ def _asked(run: Run, event: Any, task: TaskRun) -> str:
     return f"calls {task.spec.capability} of {agent}"
 
 
-def _amounts(amounts: Mapping[str, int]) -> str:
-    return (
-        ", ".join(f"{text.unit_name(unit)} {text.amount(unit, n)}" for unit, n in amounts.items())
-        or "nothing"
-    )
-
-
 def _reported(run: Run, event: Any, task: TaskRun) -> str:
     units = task.units
     parts = [f"{units.done} of {units.count} done"] if units is not None and units.count > 1 else []
@@ -211,8 +204,10 @@ _CONSEQUENCES: dict[str, Callable[[Run, Any, Any], str]] = {
     "budget_raised": lambda run, event, task: (
         f"{event.by} raises {', '.join(map(text.unit_name, event.amounts))}"
     ),
-    "budget_reserved": lambda run, event, task: f"a call begins that can cost {_amounts(event.amounts)}",
-    "calls_charged": lambda run, event, task: f"calls have spent {_amounts(event.spent)}",
+    "budget_reserved": lambda run, event, task: (
+        f"a call begins that can cost {amounts_line(event.amounts) or 'nothing'}"
+    ),
+    "calls_charged": lambda run, event, task: f"calls have spent {amounts_line(event.spent) or 'nothing'}",
     "map_expanded": lambda run, event, task: f"{text.count(event.count, 'item')}",
     "task_ended": _released,
     "task_skipped": _released,
