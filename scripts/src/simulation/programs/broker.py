@@ -234,7 +234,9 @@ class Broker:
         if how == "update":
             older, table = self._type, self.checkpoints.table
             self._version += 1
-            if record := table.upgrades.decide_succeed(self._type, [older]):
+            # These programs also run on earlier releases, whose table decides upgrades itself.
+            upgrades: Any = table if hasattr(table, "decide_succeed") else table.upgrades
+            if record := upgrades.decide_succeed(self._type, [older]):
                 table.apply(record)
         await self._start()
 
