@@ -51,7 +51,7 @@ from aip.compute.sandbox import (
 )
 from aip.compute.working_copy import working_copy
 from aip.errors import DeadlineExceeded, Unavailable, UnknownCapability
-from aip.runtime.terms import PLAIN, STATED_VERSION, Approval, Terms
+from aip.runtime.terms import PLAIN, STATED_VERSION, TOOLS_ONCE_PER, Approval, Terms
 
 from .records.pool import SANDBOXED, SANDBOXED_REENTRANT
 
@@ -80,6 +80,8 @@ class KnownCapability(BaseModel):
     approval: dict[str, Any] | None = None
     input: Any = None
     doc: str = ""
+    once_per: tuple[str, ...] = ()
+    once_as: str = ""
 
 
 class KnownManifest(BaseModel):
@@ -166,6 +168,7 @@ class Sandboxed(Agent):
         vars(self)["keeps_conversation"] = self.config.manifest.get("keeps_conversation") is True
         if (stated := self.config.manifest.get("api_version")) in VERSIONS:
             vars(self)[STATED_VERSION], turn_of(ctx).keys.behaviours = stated, VERSIONS[stated]
+        vars(self)[TOOLS_ONCE_PER] = self.config.config.get(TOOLS_ONCE_PER, {})
         self._losses = LossCounter()
         self._is_loss_counted = False  # Whether the sandbox's latest death was already added to `_losses`.
         self._starting = asyncio.Lock()
@@ -192,7 +195,15 @@ class Sandboxed(Agent):
         if spec is None:
             return PLAIN
         approval = None if spec.approval is None else Approval.from_json(spec.approval)
-        return Terms(spec.durable, spec.effect, approval, spec.input, spec.doc)
+        return Terms(
+            spec.durable,
+            spec.effect,
+            approval,
+            spec.input,
+            spec.doc,
+            once_per=spec.once_per,
+            once_as=spec.once_as,
+        )
 
     async def handle(self, capability: str, arguments: dict[str, Any], ctx: Context) -> Any:
         known = await self._admit(capability, ctx)

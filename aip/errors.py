@@ -8,7 +8,7 @@ same details: no program has to parse their texts.
     ├─ UserError            the caller's input is wrong; the same input fails again
     │  ├─ UsageError · PlanInvalid · NotFound · InvalidPayload · UnknownCapability · Unavailable (or: ExtraMissing)
     ├─ Refused              the guard refused; nothing was dispatched
-    │  ├─ Killed · Denied · ApprovalNeeded · CircuitOpen · BulkheadFull · BudgetExceeded · BudgetNotDrawn
+    │  ├─ Killed · Denied · ApprovalNeeded · AlreadyDone · CircuitOpen · BulkheadFull · BudgetExceeded · BudgetNotDrawn
     ├─ Undelivered          the platform could not finish the exchange
     │  ├─ MailboxFull · AgentLost · DeadlineExceeded · Cancelled · Fenced · Deadlock · PlatformUnavailable
     ├─ AgentFailed          the agent's own code raised; carries the type, the arguments and the user's own file:line
@@ -193,6 +193,15 @@ class ApprovalDenied(Denied):
     """A person denied this call, or its approval expired. Details: `by`, `comment`."""
 
     code = "refused.denied.approval"
+
+
+class AlreadyDone(Refused):
+    """Other work holds the request's business key (`once_per`, `ctx.once`), and its result cannot answer this request.
+
+    `details["why"]` is `other_arguments`, `half_done` or `result_gone`. `details["holder"]` is the id of that work.
+    """
+
+    code = "refused.already_done"
 
 
 class CircuitOpen(Refused):

@@ -100,6 +100,10 @@ class BrokerRequests:
     async def _show(self, id: str, tenant: str | None = None, sender: str = "") -> MessageView:
         return views.shown(self._store.find(id, tenant, sender).messages, id)
 
+    @handles(BrokerClient.is_open)
+    async def _is_open(self, tenant: str, root: str) -> bool | None:
+        return self._store.project(tenant).messages.is_open(root)
+
     @handles(BrokerClient.settled)
     async def _settled(
         self, id: str, tenant: str | None = None, sender: str = "", wait_s: float = WAIT_S

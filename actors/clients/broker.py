@@ -337,6 +337,10 @@ class BrokerClient(OnDemandClient):
         """
 
     @idempotent
+    async def is_open(self, tenant: str, root: str) -> bool | None:
+        """Return whether a message goes on with the work of the message or client's call `root`; None if none has had it."""
+
+    @idempotent
     async def has_work_of(self, run: str) -> bool:
         """Return whether the service `run` has an unfinished clean-up, or an unfinished message that would need a clean-up.
 

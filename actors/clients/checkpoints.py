@@ -10,13 +10,24 @@ import msgspec
 from aip.errors import AIPError, from_record
 from aip.runtime.batcher import MESSAGE_BYTES_MAX, Batcher
 from aip.runtime.journal.disk_space import with_room
-from aip.runtime.ports import ANY_REQUEST, Act, Activated, Attempted, EffectGrant, EffectRequest, Logged
+from aip.runtime.ports import (
+    ANY_REQUEST,
+    Act,
+    Activated,
+    Attempted,
+    Claim,
+    ClaimChange,
+    EffectGrant,
+    EffectRequest,
+    Logged,
+)
 from aip.runtime.state.doubt import Doubt
 
 from ..ipc.peers import Peers
 from .shard import (
     AddActs,
     AnyHolderRequest,
+    ChangeClaim,
     CountTries,
     FindEffect,
     HolderAnswer,
@@ -103,6 +114,9 @@ class ShardCheckpoints:
 
     async def count_tries(self, agent: str, incarnation: int, key: str, at_least: int) -> int:
         return (await self._submit(CountTries(agent, incarnation, key, at_least))).count
+
+    async def claim(self, agent: str, incarnation: int, change: ClaimChange) -> Claim:
+        return (await self._submit(ChangeClaim(agent, incarnation, change))).claim
 
     async def read_acts(self, agent: str, incarnation: int, key: str, attempt: str = "") -> list[Act]:
         return (await self._submit(ReadActs(agent, incarnation, key, attempt))).acts

@@ -119,6 +119,15 @@ class RegistryResolver:
     async def api_version(self, run: str) -> str:
         return await RunClient(self._peers, run, brings_back=True).api_version()
 
+    async def is_open(self, tenant: str, root: str) -> bool | None:
+        if "/" not in root:
+            return await self._broker.is_open(tenant, root)
+        run, task, unit, _ = root.split("/")
+        try:
+            return await RunClient(self._peers, run, brings_back=True).is_open(task, int(unit))
+        except AIPError as error:  # A run that cannot answer may go on later.
+            return not isinstance(error, NotFound)
+
     async def _ask(self, run: str) -> Names | AIPError:
         """Fetch a run's agent addresses. An error is returned instead of raised, since all callers may have been cancelled."""
         try:

@@ -103,6 +103,10 @@ class RunClient(Client):
     async def api_version(self) -> str: ...
 
     @idempotent
+    async def is_open(self, task: str, unit: int) -> bool:
+        """Return whether an item of a task may get a further attempt without a person's retry."""
+
+    @idempotent
     async def models(self) -> list[Any]:
         """Return the plan's models, as `aip.models.profiles.serving.Served`."""
 

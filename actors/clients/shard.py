@@ -8,11 +8,21 @@ from typing import TYPE_CHECKING, Any, TypedDict
 import msgspec
 
 from aip.errors import ErrorRecord
-from aip.runtime.ports import Act, Activated, Attempted, EffectGrant, EffectRequest, Logged
+from aip.runtime.ports import (
+    Act,
+    Activated,
+    Attempted,
+    Claim,
+    ClaimChange,
+    EffectGrant,
+    EffectRequest,
+    Logged,
+)
 
 from ..ipc.request import Client, at_most_once, idempotent
 
 if TYPE_CHECKING:
+    from aip.results.approvals import BusinessKeyView
     from aip.results.registry import TrialView
     from aip.runtime.state.canary import Tally
     from aip.runtime.state.doubt import Doubt
@@ -73,7 +83,11 @@ class StandForTwin(HolderRequest, frozen=True):
     heir: str
 
 
-AnyHolderRequest = Save | Release | CountTries | FindEffect | ReadActs | AddActs | StandForTwin
+class ChangeClaim(HolderRequest, frozen=True):
+    change: ClaimChange
+
+
+AnyHolderRequest = Save | Release | CountTries | FindEffect | ReadActs | AddActs | StandForTwin | ChangeClaim
 
 
 class HolderAnswer(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
@@ -81,6 +95,7 @@ class HolderAnswer(msgspec.Struct, frozen=True, array_like=True, omit_defaults=T
     acts: list[Act] = []
     error: ErrorRecord | None = None
     grant: EffectGrant = EffectGrant("go")
+    claim: Claim = Claim()
 
 
 class Forgotten(TypedDict):
@@ -96,6 +111,7 @@ class Forgotten(TypedDict):
 class ShardClient(Client):
     process = "checkpoint-0"
     late_types = {
+        "BusinessKeyView": "aip.results.approvals",
         "ClientCall": "aip.runtime.transcripts.client_calls",
         "Stranded": "aip.runtime.stranded",
         "Doubt": "aip.runtime.state.doubt",
@@ -167,6 +183,12 @@ class ShardClient(Client):
     @at_most_once
     async def resolve(self, id: str, happened: bool, result: Any, by: str, comment: str) -> None:
         """Durably record a person's decision on whether an in-doubt effect happened. Raises `NotFound`."""
+
+    @at_most_once
+    async def business_key(
+        self, project: str, name: str, value: str, by: str, release: bool, comment: str
+    ) -> BusinessKeyView:
+        """Return who holds a business key, and durably free it if `release` is set. Raises `NotFound` and `UsageError`."""
 
     @idempotent
     async def enter_logged(self, effects: list[tuple[str, str, bool]]) -> None:

@@ -36,6 +36,7 @@ from aip.orchestration.machine import run_messages as msg
 from aip.orchestration.machine.decision import approval_record, awaited, check_decision
 from aip.orchestration.machine.run_driver import RunDriver
 from aip.orchestration.machine.run_lifecycle import BY_KILL_ORDER, RunState
+from aip.orchestration.machine.run_tasks import DONE, FAILED
 from aip.orchestration.plan import Plan
 from aip.orchestration.stored_runs import VIEW_FILE, stored_run
 from aip.orchestration.views.run_view import short_view
@@ -760,6 +761,12 @@ class ActiveRun:
     @handles(RunClient.short)
     async def _short_view(self) -> RunView:
         return self._journaled_view() if self.driver.is_ahead else short_view(self.machine.run)
+
+    @handles(RunClient.is_open)
+    async def _is_open(self, task: str, unit: int) -> bool:
+        found = self.machine.run.tasks.get(task)
+        phases = found.units.phases[unit : unit + 1] if found and found.units else b""
+        return found is not None and not found.state.terminal and DONE not in phases and FAILED not in phases
 
     @handles(RunClient.act)
     async def _act(

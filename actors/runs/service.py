@@ -273,7 +273,7 @@ class NoCheckpoints:
     async def _stateless(self, agent: str, *_: Any, **__: Any) -> Any:
         raise UsageError(f"{agent} passes calls on, and has neither a state nor effects")
 
-    save = begin_effect = find_effect = end_effect = count_tries = read_acts = add_acts = _stateless
+    save = begin_effect = find_effect = end_effect = count_tries = read_acts = add_acts = claim = _stateless
 
 
 def service_types(spec: RunSpec, run: ServedRun) -> dict[str, AgentType]:

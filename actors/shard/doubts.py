@@ -24,21 +24,23 @@ from typing import Any
 
 import msgspec
 
-from aip.base.ids import name_in_plan, plain_type
-from aip.errors import AIPError
+from aip.base.ids import name_in_plan, plain_type, well_known
+from aip.errors import AIPError, NotFound, UsageError
 from aip.governance.audit.entry_fields import unended_effects
 from aip.governance.audit.lookup import about_effects
 from aip.governance.audit.segments import log_path
+from aip.results.approvals import BusinessKeyView
 from aip.runtime import codec
 from aip.runtime.delivery.frame_auth import SenderNotAllowed
 from aip.runtime.delivery.peer_identity import PEER
 from aip.runtime.delivery.placement import Membership
 from aip.runtime.guard.approval import COMMENT_CHARS_MAX
 from aip.runtime.ports import CellLost, EffectGrant, NotSent
-from aip.runtime.state import effect_table
+from aip.runtime.state import business_keys, effect_table
 from aip.runtime.state.checkpoint import MADE, CheckpointTable
-from aip.runtime.state.checkpoint_records import DoubtRecord
+from aip.runtime.state.checkpoint_records import ClaimRecord, DoubtRecord
 from aip.runtime.state.doubt import Doubt
+from aip.runtime.state.shared_keys import business_key
 from aip.runtime.waits import how_to_resolve
 
 from ..base.process import Process, only_clients
@@ -195,6 +197,40 @@ class ShardDoubts:
             self.recorded(doubt.key)
             await self._durable()
             await feed.record("effect.done" if happened else "effect.failed", doubt.agent, detail)
+
+    @handles(ShardClient.business_key)
+    async def _business_key(
+        self, project: str, name: str, value: str, by: str, release: bool, comment: str
+    ) -> BusinessKeyView:
+        only_clients("look a business key up")
+        keys, cells = self._table.business, (await self._members()).cells()
+        claim = keys.get(project, id := keys.id_of(project, name, value))
+        if not (claim.work or claim.status):
+            raise NotFound(
+                f"nobody holds {name} for {value}",
+                hint="a key's name is CLASS.CAPABILITY, as in account.collect, unless the code gives it another",
+            )
+        is_running = claim.cell in {f"{cell.cell_id}#{cell.generation}" for cell in cells}
+        doubt = self._table.doubt_of(well_known("keys", project), business_key("", id))
+        view = business_keys.view(
+            name, claim, keys.details(project, id, claim), is_running, doubt.id if doubt else ""
+        )
+        if release and (doubt or view["state"] == "at work"):
+            raise UsageError(
+                f"{name} for {value} cannot be released while it is {view['state']}",
+                hint=f"first: {how_to_resolve(doubt.id)}"
+                if doubt
+                else "wait for its end, or cancel its work",
+            )
+        detail = {"key": f"once:{name}/{value}", "state": view["state"], "work": view["work"], "by": by}
+        detail |= {"comment": comment[:COMMENT_CHARS_MAX]} | ({"tenant": project} if project else {})
+        await self._process.feed.record("once.released" if release else "once.shown", name, detail)
+        if release and keys.get(project, id) != claim:
+            self._process.feed.note("once.release_void", name, detail)
+            raise UsageError(f"{name} for {value} has changed meanwhile", hint="look at it again")
+        self._keep(ClaimRecord(project, business_keys.released(claim)) if release else None)
+        await self._durable()
+        return view
 
     @handles(ShardClient.enter_logged)
     async def _enter_logged(self, effects: list[tuple[str, str, bool]]) -> None:

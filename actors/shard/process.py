@@ -32,7 +32,7 @@ from aip.runtime.guard.conversations import is_of, owner_name
 from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.disk_space import typed, with_room
 from aip.runtime.journal.state_journal import StateJournal
-from aip.runtime.ports import Activated, CellLost, NotSent
+from aip.runtime.ports import Activated, CellLost, LeaveClaim, NoteAct, NotSent
 from aip.runtime.state.checkpoint import ShardState
 from aip.runtime.state.checkpoint_records import FORM, Record, encode_record
 from aip.runtime.state.twins import decide_heir, decide_respelling, may_have_twins
@@ -50,6 +50,7 @@ from ..clients.shard import (
     Activation,
     AddActs,
     AnyHolderRequest,
+    ChangeClaim,
     CountTries,
     FindEffect,
     Forgotten,
@@ -169,9 +170,8 @@ class CheckpointShard(Process):
             except (AIPError, OSError) as error:
                 answer, must_sync = HolderAnswer(error=to_record(typed(error))), False
             answers.append(answer)
-            answer_bytes += (
-                len(msgspec.msgpack.encode(answer.acts)) if answer.acts else len(answer.grant.result or b"")
-            )
+            stored = answer.grant.result or answer.claim.record or b""
+            answer_bytes += len(msgspec.msgpack.encode(answer.acts) if answer.acts else stored)
             syncs |= must_sync
         if syncs:
             await self._journal.durable()
@@ -201,6 +201,13 @@ class CheckpointShard(Process):
                 _only(agent, table.holder(agent), EffectsClient.process)
                 self._keep(found)
                 return HolderAnswer(grant=grant), request.syncs and grant.status == "done"
+            case ChangeClaim(change=change):
+                claim, changed = table.decide_claim(agent, incarnation, change)
+                records, answer = [changed], HolderAnswer(claim=claim)
+                syncs = claim.status == "done" or (isinstance(change, NoteAct) and change.syncs)
+                if isinstance(change, LeaveClaim):
+                    self._keep(changed)
+                    return answer, syncs
             case Release():
                 records = [table.decide_release(agent, incarnation)]
                 if records[0] is None:
@@ -298,6 +305,7 @@ class CheckpointShard(Process):
             # dot, because the addresses of a service's agents escape dots.
             mark or owner_name(person).partition(".")[0],
         )
+        self._table.business.erase(person, tenant, mark)
         self._outdated.set()
         await self._journal.compact()
         self.feed.note("conversations.erased", tenant or "default", {"agents": len(erased), "by": by})

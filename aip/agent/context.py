@@ -25,7 +25,7 @@ from ..base import ids
 from ..errors import AIPError, EventTimeout, InvalidPayload, UsageError
 from ..runtime.codec import has_objects
 from ..runtime.new_message import SCHEDULED_AT
-from ..runtime.terms import seconds_of, timer_of
+from ..runtime.terms import check_once_name, seconds_of, timer_of
 from .effects import EffectOptions, bound_function, check_name, performer
 from .references import AgentRef as AgentRef
 from .references import CapabilityRef as CapabilityRef
@@ -100,6 +100,25 @@ class Context:
         from ..runtime.durable.keyless import key_text
 
         return (ids.ACROSS_RUNS if across_runs else f"{self._turn.idempotency_key}:key:") + key_text(parts)
+
+    def once(self, *parts: str | int | UUID | date | Enum, name: str = "") -> str:
+        """Build a business key, under which an effect happens once in the project, whoever asks (docs/guides/effects.md).
+
+            await ctx.effect("pay", pay, order, key=ctx.once(order.id))
+
+        An equal request gets the first one's result, and one with other arguments raises `AlreadyDone`. To have the updates
+        after the effect happen once too, give the capability `durable=True` and `once_per` instead.
+
+        Args:
+            parts: The values that identify the business.
+            name: The key's name. By default it is `CLASS.EFFECT`, as in `account.pay`.
+
+        Raises:
+            UsageError: No part is given, or a part is empty or has another type.
+        """
+        from ..runtime.durable.keyless import business_text
+
+        return f"{ids.ONCE}{name and check_once_name(name)}/{business_text(parts)}"
 
     @property
     def labels(self) -> Mapping[str, str]:
@@ -691,7 +710,8 @@ class Context:
             name: For a request, the connector's name. For a function, any name; it identifies the effect to people.
             action: The request for the connector, or the function that performs the effect.
             args: The function's positional arguments. All arguments are recorded, and a retry stops if they differ.
-            key: The idempotency key, as from `ctx.key`. This agent does not repeat an effect with the same key for 90 days.
+            key: The idempotency key, as from `ctx.key`. This agent does not repeat an effect with the same key for 90 days,
+                and no agent of its class ever repeats one whose key comes from `ctx.once`.
                 Without a key, repeating the same name and arguments stops the message or task (docs/concepts.md).
             idempotent: Whether the function may run again when its outcome is unknown.
             timeout_s: Seconds. By default the rest of this turn for a function, or `limits.call_timeout_s` (60) for a request.

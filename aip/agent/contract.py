@@ -10,16 +10,17 @@ from collections.abc import (
     Callable,
     Hashable,
     Mapping,
+    Sequence,
 )
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any, TypeVar, overload
+from typing import TYPE_CHECKING, Any, TypeVar, cast, overload
 
 from ..base.ids import check_capability
 from ..errors import AgentFailed, InvalidPayload, UsageError
 from ..runtime.agent_error import sendable
 from ..runtime.codec import as_json, validated
-from ..runtime.terms import PLAIN, Approval, Terms
+from ..runtime.terms import OF_FUNCTIONS, PLAIN, Approval, Terms, check_once_name
 from .context import Context, sent
 from .method_calls import guarded
 from .reservation import with_micro_dollars
@@ -42,6 +43,8 @@ class Mark:
     durable: bool | None = None
     effect: bool = False
     approval: Approval | None = None
+    once_per: tuple[str, ...] = ()
+    once_as: str = ""
 
 
 @overload
@@ -58,6 +61,8 @@ def capability(
     durable: bool | None = None,
     effect: bool = False,
     approval: Approval | None = None,
+    once_per: str | Sequence[str] | None = None,
+    once_as: str = "",
 ) -> Callable[[F], F]: ...
 def capability(
     function: Any = None,
@@ -70,6 +75,8 @@ def capability(
     durable: bool | None = None,
     effect: bool = False,
     approval: Approval | None = None,
+    once_per: str | Sequence[str] | None = None,
+    once_as: str = "",
 ) -> Any:
     """Mark a method as a capability: `@capability`, or `@capability("domain.name", cost={"tool_calls": 1}, timeout_s=30)`.
 
@@ -86,6 +93,9 @@ def capability(
             (docs/guides/durable.md). The default is false, but an override inherits the base class's setting.
         effect: Make the whole method one effect, which runs once for an idempotency key.
         approval: Make each call wait until a person has approved it.
+        once_per: The arguments that identify the business, such as `"order_id"`, `"order.id"` or `("agent_key", "month")`. An
+            effect or durable work then happens once for their values, whoever asks (docs/guides/effects.md).
+        once_as: The name of that key. By default it is `CLASS.CAPABILITY`, as in `account.collect`.
 
     Raises:
         UsageError: The name is taken, or the method is unsupported. A method must not have `*args`, `**kwargs` or positional-only
@@ -99,14 +109,29 @@ def capability(
             f"approval={approval!r} is not an aip.Approval", hint='write approval=aip.Approval("role:editor")'
         )
 
+    fields = (
+        tuple(once_per) if isinstance(once_per, list | tuple) else () if once_per is None else (once_per,)
+    )
+    if (once_per is not None or once_as) and not (fields and all(isinstance(field, str) for field in fields)):
+        raise UsageError(f"once_per={once_per!r} names no arguments", hint='write once_per="order_id"')
+    once = cast(tuple[str, ...], fields), once_as and check_once_name(once_as)
+
     def mark(method: Any) -> Any:
         # Bound methods and builtins accept no attributes.
         if inspect.ismethod(method) or inspect.isbuiltin(method):
             method = functools.partial(method)
         method.__aip_capability__ = Mark(
-            name, with_micro_dollars(cost or {}), timeout_s, resource, prompt, durable, effect, approval
+            name,
+            with_micro_dollars(cost or {}),
+            timeout_s,
+            resource,
+            prompt,
+            durable,
+            effect,
+            approval,
+            *once,
         )
-        return guarded(method) if effect or approval else method
+        return guarded(method) if effect or approval or fields else method
 
     return mark(function) if callable(function) else mark
 
@@ -164,7 +189,12 @@ class Capability:
         offered_as = _offered_as(f"{owner.__name__}.{method}", function, kind, mark, context_parameter)
         if mark.effect and kind == "stream":
             raise cannot_stream(f"{owner.__name__}.{method}: an effect cannot stream its result")
-        terms = Terms(bool(mark.durable), mark.effect, mark.approval)
+        if mark.once_per:
+            _check_once_per(f"{owner.__name__}.{method}", function, kind, mark, context_parameter)
+        once_as = mark.once_as or (
+            OF_FUNCTIONS + name if mark.once_per and method.startswith(FUNCTIONS) else ""
+        )
+        terms = Terms(bool(mark.durable), mark.effect, mark.approval, once_per=mark.once_per, once_as=once_as)
         return cls(
             name, method, kind, doc, mark.cost, mark.timeout_s, context_parameter, owner, offered_as, terms
         )
@@ -312,6 +342,25 @@ def _has_files(adapter: Any) -> bool:
 
 def cannot_stream(message: str) -> UsageError:
     return UsageError(message, hint="return it whole instead of yielding parts")
+
+
+def _check_once_per(
+    where: str, function: Callable[..., Any], kind: str, mark: Mark, context_parameter: str | None
+) -> None:
+    if kind == "stream":
+        raise cannot_stream(f"{where}: work that happens once cannot stream its result")
+    if not (mark.effect or mark.durable):
+        raise UsageError(
+            f"{where}: `once_per` needs a record of what the capability has done",
+            hint="add effect=True for one outside act, or durable=True for work with steps and updates",
+        )
+    names = [name for name in [*inspect.signature(function).parameters][1:] if name != context_parameter]
+    for field_name in mark.once_per:
+        if field_name != "agent_key" and field_name.partition(".")[0] not in names:
+            raise UsageError(
+                f"{where}: `once_per` names {field_name!r}, which is not an argument of the method",
+                hint=f"choose from: {', '.join([*names, 'agent_key'])}",
+            )
 
 
 def _offered_as(

@@ -1,7 +1,7 @@
 """Enforces a capability's effect and approval when code calls it as a method, as in `await self.refund(900)` (semantics G6).
 
-A capability is *guarded* if it has `effect` or `approval`. The table shows what happens when code calls such a capability as a
-method. Under `aip/v2` only the first two rows apply, and all other calls raise `UsageError`.
+A capability is *guarded* if it has `effect`, `approval` or `once_per`. The table shows what happens when code calls such a
+capability as a method. Under `aip/v2` only the first two rows apply, and all other calls raise `UsageError`.
 
     kind of call                                       what happens
     A call outside a turn                              The function runs directly.
@@ -169,7 +169,10 @@ class _GuardedCall:
         if spec is not None:
             name, terms = spec.name, spec.terms
         elif (mark := getattr(function, "__aip_capability__", None)) is not None:
-            name, terms = mark.name or function.__name__, Terms(effect=mark.effect, approval=mark.approval)
+            name, terms = (
+                mark.name or function.__name__,
+                Terms(effect=mark.effect, approval=mark.approval, once_per=mark.once_per),
+            )
         else:
             return None
         if not terms.is_guarded:  # A subclass has redeclared the capability without effect or approval.

@@ -65,6 +65,8 @@ CALLER = "aip:caller"
 # The name of a label on a message that was sent to a twin, and on the calls that it causes. Its value is the service's run id.
 FOR_TWIN = "aip:twin"
 ACROSS_RUNS = "across-runs:"  # An idempotency key that begins with this text holds in all runs of a plan.
+ONCE = "aip.once:"  # A key from `ctx.once` begins with this text.
+CALL_ROOT = "call-"  # The beginning of the id by which a business key names a client's call as its holder.
 _OF_RUN = re.compile(r"[^/]*/r-[0-9a-hjkmnp-tv-z]{18}\.")
 _IN_PLAN = re.compile(r"[^/]*/r-[0-9a-hjkmnp-tv-z]{18}\.([a-z][a-z0-9_.-]*)(?:\.[0-9]+|:([^.]+))\Z")
 _CHILD = re.compile(r":child-([0-9])-[0-9a-f]{16}\Z")
@@ -255,6 +257,13 @@ def event_queue(name: str) -> str:
 
         key = f"{key[:69]}-{hashlib.sha256(plain.encode()).hexdigest()[:32]}"
     return EVENTS + key
+
+
+def call_root(idempotency_key: str) -> str:
+    """Return the id of a client's call that outlasts it. It hides the key, which may hold personal data."""
+    import hashlib
+
+    return CALL_ROOT + hashlib.sha256(idempotency_key.encode(errors="surrogatepass")).hexdigest()[:24]
 
 
 def is_channel(address: str) -> bool:

@@ -1,4 +1,4 @@
-"""`aip effects`: inspects the connectors through which agents act on outside systems, and resolves effects in doubt.
+"""`aip effects`: inspects the connectors through which agents act on outside systems, resolves doubts, and frees business keys.
 
 Connectors are read from the effect gateway, which starts with the first effect. Until then they are read from effects.yaml, and
 the output mentions this.
@@ -48,6 +48,16 @@ IN_DOUBT_COLUMNS = (
     Column("KEY", lambda row: row["key"]),
     Column("RUN", lambda row: row["run"]),
 )
+HOLDER_COLUMNS = (
+    Column("STATE", lambda row: " ".join(filter(None, (row["state"], row["doubt"])))),
+    Column("SINCE", lambda row: text.moment(row["since_s"]) if row["since_s"] else ""),
+    Column("WORK", lambda row: row["work"]),
+    Column("PERSON", lambda row: row["person"]),
+    Column("AGENT", lambda row: row["agent"]),
+)
+PROJECT = click.option(
+    "--project", default="", metavar="NAME", help="The project; by default the default project."
+)
 
 
 @click.group(
@@ -62,7 +72,7 @@ IN_DOUBT_COLUMNS = (
     """,
 )
 def effects() -> None:
-    """Inspect what agents can do outside the platform: list, describe, check, reload, in-doubt, resolve."""
+    """Inspect what agents can do outside the platform: list, describe, check, reload, in-doubt, resolve, holder, release."""
 
 
 @effects.command(
@@ -224,6 +234,42 @@ def resolve(
     )
     line = f"{id} {'happened' if happened else 'did not happen'}; {follows}"
     show_value(session, resolution, lambda: session.say(text.line(line)))
+
+
+@effects.command(
+    "holder",
+    examples="""
+    aip effects holder shop.refund A17
+    aip effects holder account.collect t1 2027-01 -o json
+    """,
+)
+@click.argument("name")
+@click.argument("values", nargs=-1, required=True)
+@PROJECT
+def holder(session: Session, name: str, values: tuple[str, ...], project: str) -> None:
+    """Show who holds the business key NAME for VALUES, and how far that work has come. Fails if the key is free.
+
+    NAME is CLASS.CAPABILITY for `once_per`, CLASS.EFFECT for `ctx.once`, SERVER.TOOL for an MCP tool, and functions.TOOL for a
+    function or a framework's tool, unless the code gives the key a name.
+    """
+    with session.local_platform() as platform:
+        view = platform.business_key(name, *values, project=project)
+    show_value(session, view, lambda: show_rows(session, [view], HOLDER_COLUMNS, nothing=""))
+
+
+@effects.command(
+    "release", examples='aip effects release shop.refund A17 --comment "the bank has returned it"'
+)
+@click.argument("name")
+@click.argument("values", nargs=-1, required=True)
+@PROJECT
+@click.option("--comment", default="", metavar="TEXT", help="The reason, for the audit log.")
+def release(session: Session, name: str, values: tuple[str, ...], project: str, comment: str) -> None:
+    """Free the business key NAME for VALUES, so that the next request acts AGAIN. This cannot be undone."""
+    with session.local_platform() as platform:
+        view = platform.release_business_key(name, *values, project=project, comment=comment)
+    line = f"{name} for {' '.join(values)} was {view['state']}, and is free; the next request acts"
+    show_value(session, view, lambda: session.say(text.line(line)))
 
 
 # Connectors -----------------------------------------------------------------------------------------------------------

@@ -59,6 +59,7 @@ if TYPE_CHECKING:
     from ..results.approvals import (
         ApprovalRow,
         BudgetStatus,
+        BusinessKeyView,
         Decided,
         HoldsEnded,
         Resolved,
@@ -562,6 +563,40 @@ class Platform(LocalConnection, PlatformAPI):
         from . import approvals
 
         return approvals.resolve(self, id, happened, result, comment=comment, by=whoami())
+
+    def business_key(self, name: str, *values: Any, project: str = "") -> BusinessKeyView:
+        """Return who holds a business key (`once_per`, `ctx.once`). The audit log records the question.
+
+        Args:
+            name: The key's name, which is by default `CLASS.CAPABILITY`, as in `account.collect`.
+            values: Its values, in the order in which the code names them.
+
+        Raises:
+            NotFound: The key is free.
+        """
+        return self._business_key(name, values, project, False, "")
+
+    def release_business_key(
+        self, name: str, *values: Any, project: str = "", comment: str = ""
+    ) -> BusinessKeyView:
+        """Free a business key, so that the next request acts again, and return who has held it. This is audited.
+
+        Raises:
+            NotFound: The key is free.
+            UsageError: Its holder is at work, or its effect is listed as in doubt.
+        """
+        return self._business_key(name, values, project, True, comment)
+
+    def _business_key(
+        self, name: str, values: Sequence[Any], project: str, release: bool, comment: str
+    ) -> BusinessKeyView:
+        from ..runtime.durable.keyless import business_text
+
+        self._await_takeover(of_draining=True)  # A release cannot be sent again.
+        tenant = "" if project == "default" else project
+        return self.get(
+            self.shard.business_key(tenant, name, business_text(values), whoami(), release, comment)
+        )
 
     def _decide(self, id: str, decision: Decision) -> Decided:
         from . import approvals

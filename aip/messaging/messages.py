@@ -33,7 +33,7 @@ from typing import Any
 
 import msgspec
 
-from ..base.ids import ACROSS_RUNS, EVENTS, new_id
+from ..base.ids import ACROSS_RUNS, EVENTS, call_root, new_id
 from ..errors import AIPError, ApprovalNeeded, InputNeeded, Refused, UsageError, to_record
 from ..runtime.addresses import AddressBook
 from ..runtime.guard.question import decode_answers
@@ -132,6 +132,12 @@ def folder(home: Home, tenant: str, partition: int = 0) -> Path:
     )
 
 
+def _unindex(index: dict[str, dict[str, None]], key: str, id: str) -> None:
+    del index[key][id]
+    if not index[key]:
+        del index[key]
+
+
 class Messages:
     def __init__(self) -> None:
         self._messages: dict[str, Message] = {}  # By id, in the order in which they were accepted.
@@ -148,6 +154,8 @@ class Messages:
         self._by_key: dict[str, str] = {}
         self.webhooks = Webhooks(lambda id: without_answer(self._progress[id]))
         self._by_sender: dict[str, dict[str, None]] = {}
+        # The messages that continue a call, or retry or clean up after a message, by the `call_root` of their work.
+        self._by_work: dict[str, dict[str, None]] = {}
         self.topics = Topics()
         self.chats = Chats()
         # The message sizes of finished chat turns, by id.
@@ -211,6 +219,13 @@ class Messages:
 
     def of_sender(self, sender: str) -> Iterator[tuple[Message, MessageProgress]]:
         return (self.get(id) for id in self._by_sender.get(sender, ()))
+
+    def is_open(self, root: str) -> bool | None:
+        """Return whether a message goes on with the work of the message or call `root`, or None if none has had it."""
+        ids = (root, *self._by_work.get(root, ()), *self._by_work.get(call_root(root), ()))
+        return max(
+            (self._progress[id].state not in ENDED for id in ids if id in self._progress), default=None
+        )
 
     def get(self, id: str) -> tuple[Message, MessageProgress]:
         return self._messages[id], self._progress[id]
@@ -729,6 +744,8 @@ class Messages:
                 self._by_key[message.key] = id
             if message.event:
                 self._by_key[message.event] = id
+            if message.work:
+                self._by_work.setdefault(call_root(message.work), {})[id] = None
             if self.dead_letters and (retried := message.retry_of) in self.dead_letters:
                 self._place_ended(*self.get(retried))
             if message.timer is not None and message.timer.key:
@@ -916,10 +933,9 @@ class Messages:
             self.claims.pop((message.recipient, progress.lease), None)
         self.chats.forget(id)
         self.webhooks.forget(id)
-        sent = self._by_sender[message.sender]
-        del sent[id]
-        if not sent:
-            del self._by_sender[message.sender]
+        _unindex(self._by_sender, message.sender, id)
+        if message.work:
+            _unindex(self._by_work, call_root(message.work), id)
         if self._by_key.get(message.key) == id:
             del self._by_key[message.key]
         if message.timer is not None and self._timers.get(_timer_key(message)) == id:

@@ -203,3 +203,18 @@ class Decided(TypedDict):
 
     id: str
     decision: str
+
+
+class BusinessKeyView(TypedDict):
+    """The holder of a business key. `person` and `agent` are "" once they have expired or were erased, as is the result."""
+
+    name: str
+    # `claimed` (nothing has happened yet), `at work`, `acted` (durable work without its result), `in doubt` or `done`.
+    state: str
+    work: str
+    since_s: float | None
+    person: str
+    agent: str
+    has_result: bool
+    doubt: str  # The id under which its effect is listed as in doubt, if it is.
+    releases: int

@@ -137,6 +137,69 @@ class Logged(msgspec.Struct, frozen=True, array_like=True):
     )
 
 
+class Claim(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
+    """Says which work holds a business key, and how far it has come (`state/business_keys.py`)."""
+
+    id: str = ""
+    work: str = ""  # The holder, or "" if the key is free.
+    arguments: tuple[str, ...] = ()  # Their digests. A request is equal if it shares one.
+    root: str = ""  # The message, the task's item or the client's call that has led to the holder.
+    since_s: float = 0.0
+    is_effect: bool = False
+    status: str = ""  # As that of an effect: "", `begun`, `made` or `done`.
+    month: int = 0  # The month, by the archive's count, under which the `Details` are stored.
+    releases: int = 0
+    record: bytes | None = None  # The stored record of the effect, or of the result of durable work.
+    attempt: str = ""  # The holder's latest attempt.
+    cell: str = ""  # The cell in which that attempt runs, as `NAME#GENERATION`; "" after its end.
+    until_s: float = (
+        0.0  # The attempt's deadline. After its end, the time by which its work should be known to go on.
+    )
+    acts: tuple[str, ...] = ()  # The tokens of the acts of durable work.
+
+
+class Details(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
+    """The part of a claim that may hold personal data."""
+
+    person: str = ""
+    agent: str = ""
+    record: bytes | None = None
+
+
+class TakeClaim(msgspec.Struct, frozen=True, array_like=True, tag=True):
+    """Asks for a business key. `follows` is an attempt of its holder that has ended, together with its work."""
+
+    name: str
+    value: str
+    claim: Claim
+    works: tuple[str, ...]
+    person: str
+    follows: str = ""
+
+
+class NoteAct(msgspec.Struct, frozen=True, array_like=True, tag=True):
+    """Counts an act under the marked `key` before it begins, or takes it back if it `has_failed`."""
+
+    key: str
+    token: str
+    syncs: bool
+    has_failed: bool = False
+
+
+class LeaveClaim(msgspec.Struct, frozen=True, array_like=True, tag=True):
+    """Ends the holder's `attempt` with a `result`, with a wait, or else with an error."""
+
+    name: str
+    value: str
+    attempt: str
+    result: bytes | None = None
+    waits: bool = False
+    until_s: float = 0.0
+
+
+ClaimChange = TakeClaim | NoteAct | LeaveClaim
+
+
 class Checkpoints(Protocol):
     """Stores agents' checkpoints, incarnations and effect records, in one or more shards (semantics A2, A3, A5, E1-E3)."""
 
@@ -173,6 +236,9 @@ class Checkpoints(Protocol):
 
         If the stored count is below `at_least`, first increase it durably to `at_least`.
         """
+
+    async def claim(self, agent: str, incarnation: int, change: ClaimChange) -> Claim:
+        """Change a business key's claim if that is allowed, and return it. Raises `Superseded` for an act of no holder."""
 
     async def read_acts(self, agent: str, incarnation: int, key: str, attempt: str = "") -> list[Act]:
         """Return the entries of one of the agent's logs of acts. With an `attempt`, the log takes no new act of any other."""
@@ -259,6 +325,9 @@ class Resolver(Protocol):
 
     async def plan_name(self, run: str) -> str: ...
     async def api_version(self, run: str) -> str: ...
+
+    async def is_open(self, tenant: str, root: str) -> bool | None:
+        """Return whether a message, a task's item or a client's call goes on, or None if nothing is known of it."""
 
     async def models(self, run: str) -> list[Any]:
         """Return the models of the run's plan as `aip.models.profiles.serving.Served`, or [] if the run has ended."""

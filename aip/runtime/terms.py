@@ -19,6 +19,12 @@ UNSTATED_VERSION = (
     "no plan or api_version is given for %s, so the older rules of aip/v1 apply: an effect that raises may run again, "
     "and a replay guesses which step is which (docs/reference/aip-v1.md)"
 )
+ONCE_NAME = re.compile(r"[A-Za-z0-9_.:-]{1,200}\Z")
+# The key in an agent's configuration, and the attribute of its instance, with the plan's `once_per` for the tools of frameworks.
+TOOLS_ONCE_PER = "aip:once_per"
+OF_FUNCTIONS = (
+    "functions."  # The business keys of plain functions and of frameworks' tools belong to no class.
+)
 METHOD_CALL = "aip.method."  # Marks the idempotency key of a capability call that was made as a method call.
 APPROVERS_MAX = 64  # The same limit as for an approval that a policy requires.
 # The longest sleep or approval wait. Records of waiting work are kept longer than this.
@@ -186,18 +192,37 @@ class Terms:
     # The name and the key of the effect as which such code performs the whole call, if it uses the effect ledger.
     recorded_as: tuple[str, str] | None = field(default=None, compare=False, repr=False)
 
+    # The arguments that make the call's business key, and that key's name if it is not `CLASS.CAPABILITY` (`turns/once.py`).
+    once_per: tuple[str, ...] = ()
+    once_as: str = ""
+
     @property
     def is_guarded(self) -> bool:
         """Whether these options are also enforced when the capability is called as a method (`aip/agent/method_calls.py`)."""
-        return self.effect or self.approval is not None
+        return self.effect or self.approval is not None or bool(self.once_per)
 
     def as_json(self) -> dict[str, Any]:
         """Return the options that are set, in the form used in a manifest."""
-        flags = {name: True for name in ("durable", "effect") if getattr(self, name)}
+        options = {
+            "durable": self.durable,
+            "effect": self.effect,
+            "once_per": [*self.once_per],
+            "once_as": self.once_as,
+        }
+        flags = {name: value for name, value in options.items() if value}
         return flags if self.approval is None else {**flags, "approval": self.approval.as_json()}
 
 
 PLAIN = Terms()
+
+
+def check_once_name(name: str) -> str:
+    if not isinstance(name, str) or not ONCE_NAME.match(name):
+        raise UsageError(
+            f"not the name of a business key: {name!r:.80}",
+            hint="use 1 to 200 letters, digits and `_.:-`, such as shop.refund",
+        )
+    return name
 
 
 class Function(NamedTuple):

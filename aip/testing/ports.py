@@ -208,6 +208,9 @@ class LocalResolver:
     async def api_version(self, run: str) -> str:
         return newest(*(kind.behaviours for kind in self._kinds)).version
 
+    async def is_open(self, tenant: str, root: str) -> bool | None:
+        """Return None, since only the test knows whether it will repeat a call."""
+
     async def models(self, run: str) -> list[Served]:
         return served((kind.name, kind.config) for kind in self._kinds)
 

@@ -66,6 +66,7 @@ from ...runtime.durable.turn_keys import Scope
 from ...runtime.durable.unrecorded_calls import handed_name
 from ...runtime.guard.correction import Correction, in_force, note_for_model
 from ...runtime.terms import Approval, Function
+from ...runtime.turns.repeated_tools import check_offered
 from ..errors import cannot_wait, no_workspace
 from .configurable import ConfigurableChanges, objects_of
 from .declared_context import DeclaredContexts
@@ -408,6 +409,7 @@ class TurnLimits:
         self, arguments: Mapping[str, Any], model: str, run: Run | None, *, streamed: bool
     ) -> AsyncGenerator[dict[str, Any], None]:
         self.check(run)
+        check_offered(turn_of(self.ctx).instance, arguments.get("tools") or (), self.tools)
         await self._note_by_hand(arguments["messages"])
         address, scope = self._address(model or self.model), self._scope(arguments, run)
         views = self.views

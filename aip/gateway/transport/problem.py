@@ -44,6 +44,7 @@ STATUS = {
     "payload.payment": 400,
     "capability.unknown": 404,
     "refused": 403,
+    "refused.already_done": 409,
     "refused.key": 401,
     "refused.proof": 401,
     "refused.payment": 402,

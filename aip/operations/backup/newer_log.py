@@ -41,6 +41,7 @@ from ...governance.audit.signed_note import verify as verify_note
 from ...governance.audit_export.export import proof_path
 from ...governance.audit_export.verify_export import verify_export
 from ...runtime.guard.restore_record import Action, Restore
+from ...runtime.state.shared_keys import BUSINESS
 from ...storage.settings import Home
 
 # The final states of a message. In any other state it is unfinished, or needs a person's decision.
@@ -105,7 +106,7 @@ class NewerLog:
         for entry in entries:
             self.entries, self.ends_at_s = self.entries + 1, max(self.ends_at_s, entry["at"])
             self.people.add(text_of(entry, "person"))
-            if entry["kind"].startswith("effect."):
+            if entry["kind"].startswith("effect.") or entry["kind"] in ("once.acted", "once.unacted"):
                 self._add_effect(entry, disclosed(dict(entry)))
             else:
                 self._add(entry["kind"], entry["subject"], entry)
@@ -117,16 +118,16 @@ class NewerLog:
     def _add_effect(self, entry: Entry, opened: Entry) -> None:
         kind, detail, key = entry["kind"], detail_of(opened), (entry["subject"], text_of(opened, "key"))
         earlier = self.effects.get(key)
-        if kind in ("effect.begun", "effect.done", "effect.kept"):
+        if kind in ("effect.begun", "effect.done", "effect.kept", "once.acted"):
             # A person's resolution of an effect lists no work ids, so keep those from the effect's earlier entries.
             work = tuple(dict.fromkeys((*detail.get("work", ()), *(earlier.work if earlier else ()))))
-            has_key = "content" not in detail or "~" not in key[1]
+            has_key = "content" not in detail or "~" not in key[1] or BUSINESS in key[1]
             is_done = kind == "effect.done"
             self.effects[key] = LoggedEffect(
                 detail.get("effect", ""), detail.get("run", ""), work, is_done, has_key
             )
         elif (
-            kind in ("effect.failed", "effect.refused")
+            kind in ("effect.failed", "effect.refused", "once.unacted")
             and earlier
             and not (earlier.is_done or detail.get(MAY_HAVE_ACTED))
         ):

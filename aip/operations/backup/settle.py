@@ -37,6 +37,7 @@ from ...governance.projects import ProjectStore
 from ...orchestration.machine.run_lifecycle import ENDED
 from ...orchestration.platform_ledger import pseudonym
 from ...runtime.guard.restore_record import ACTIONS, last_restore
+from ...runtime.state.shared_keys import BUSINESS
 from ...runtime.waits import RESTORED
 from ...storage.settings import Home
 from .newer_log import NewerLog, Verdict, verified_entries
@@ -195,7 +196,9 @@ class Settler:
         """
         effects = []
         for (agent, key), effect in self._log.effects.items():
-            if effect.has_key and (not effect.run or (self._home.runs / effect.run).is_dir()):
+            if effect.has_key and (
+                not effect.run or BUSINESS in key or (self._home.runs / effect.run).is_dir()
+            ):
                 effects.append((agent, key, effect.is_done))
         for start in range(0, len(effects), ROWS_AT_ONCE):
             platform.get(platform.shard.enter_logged(effects[start : start + ROWS_AT_ONCE]))

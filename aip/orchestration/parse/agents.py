@@ -38,6 +38,7 @@ from ...base.formats.amounts import unit_of
 from ...base.formats.spelling import identity, normal_name
 from ...base.formats.text_file import nearest
 from ...base.ids import OWN_CODE
+from ...runtime.terms import TOOLS_ONCE_PER
 from ..expressions.cel import ExpressionInvalid
 from ..expressions.expression import Expression
 from ..plan import AgentSpec, Isolation, Plan, Restart
@@ -78,6 +79,7 @@ REMOTE_AGENT = "aip.protocols.a2a.remote_agent:RemoteAgent"
 AT_CONTROL_KEYS = (
     "command",
     "effects",
+    "once_per",
     "login",
     "sampling",
 )  # A tool server whose settings have any of these keys can be called only from the control node.
@@ -87,6 +89,17 @@ ANY_TOOL = "*"
 
 _ALLOW_HINT = "name the tools that may be called, or write ['*'] for all"
 _APPROVERS_HINT = "such as approvers: [role:editor, user:ada]"
+_FIELD_HINT = "name the arguments that identify the business, such as order_id"
+_FIELD_FORM = r"^[A-Za-z_][\w-]{0,127}(\.[A-Za-z_][\w-]{0,127}){0,7}$"
+_ONCE_PER = named(
+    v.TOOL_FORM,
+    "write the tool's name",
+    either(
+        text(_FIELD_FORM, _FIELD_HINT),
+        texts(_FIELD_FORM, _FIELD_HINT),
+        lambda value: not isinstance(value, str),
+    ),
+)
 _STDIO = f"{v.MCP}stdio/"
 _THIS_MACHINE = re.compile(r"(localhost|127\.[0-9.]+)(:[0-9]+)?/", re.IGNORECASE)
 _SECRET_BY_NAME = re.compile(r"(^|[-_])(authorization|cookie|token|secret|password|api[-_]?key)\Z", re.I)
@@ -215,11 +228,20 @@ def models_of(agents: Iterable[AgentSpec]) -> list[AgentSpec]:
 def _agent_config(found: Section) -> Mapping[str, Any]:
     config: Mapping[str, Any] = found.read("config") or {}
     if "use" not in found or str(found["use"].value) not in MODEL_AGENTS:
-        return config
+        return {**config, TOOLS_ONCE_PER: once_per} if (once_per := _once_per(found)) else config
     from ...models.profiles.names import with_defaults
 
     # Fill in defaults now, not in the agent's process: rules and policies must see the model's URL and which API key it uses.
     return with_defaults(config)
+
+
+def _once_per(found: Section) -> dict[str, list[str]]:
+    by_tool = found.values("once_per", found.read("once_per"))
+    for name in (name for name, fields in by_tool.items() if not fields):
+        found.problem(
+            "once_per", "plan.value", f"{found.path('once_per')}.{name} names no argument", _FIELD_HINT
+        )
+    return {name: [fields] if isinstance(fields, str) else fields for name, fields in by_tool.items()}
 
 
 def refuse_unpriced(
@@ -372,12 +394,12 @@ def _server_config(found: Section) -> dict[str, Any]:
         if key in ("client_id", "client_secret") and not (is_personal and "client_id" in found):
             message = f"{found.path(key)} is for personal logins with a registered client"
             found.problem(key, "plan.value", message, "write `login: personal` and `client_id`")
-        elif key != "approval":
+        elif key not in ("approval", "once_per"):
             config[key + found.keys[key].type.suffix] = found.written(key)
         if key == "session" and config[key] == "shared" and is_personal:
             message = f"{found.what} has personal logins, so its session cannot be shared"
             found.problem(key, "plan.value", message, "write person or conversation")
-        if key == "repeat_after_errors" and "effects" not in found:
+        if key == "repeat_after_errors" and "effects" not in found and "once_per" not in found:
             message = f"{found.path(key)} is for tools under `effects`"
             found.problem(key, "plan.value", message, "list the tools that change something under `effects`")
         if key == "sessions_max" and ("session" not in found or found["session"].value == "shared"):
@@ -391,6 +413,12 @@ def _server_config(found: Section) -> dict[str, Any]:
             message = f"{found.what} has `{bound[0]}`, so only the control node can call it"
             found.reader.problem("plan.value", found[key], message, "leave calls_from out")
     _refuse_effects_not_allowed(found, config.get("allow") or [ANY_TOOL])
+    if once_per := _once_per(found):
+        effects = config.get("effects") or []
+        config |= {
+            "once_per": once_per,
+            "effects": effects if ANY_TOOL in effects else [*dict.fromkeys([*effects, *once_per])],
+        }
     if "approval" in found:
         config["approval"] = _approvals(found, config.get("allow") or [ANY_TOOL])
     return {key: value for key, value in config.items() if value is not None}
@@ -671,6 +699,11 @@ AGENT = map_of(
             "The agent may use these connectors of the platform's effects.yaml. Without this key, it may "
             "use none.",
         ),
+        "once_per": Key(
+            _ONCE_PER,
+            "Each of these tools of an agent framework happens once for the values of the arguments that are named, "
+            "whoever asks, as with `{refund: order_id}`.",
+        ),
     },
     v.NOT_YET["agent"],
 )
@@ -733,6 +766,11 @@ TOOL_CONFIG = map_of(  # `use: mcp://…` implies the two further keys of an ent
         "effects": Key(
             _TOOLS,
             'These tools change the outside world, so a retry does not repeat a call of them; `["*"]` stands for all tools.',
+        ),
+        "once_per": Key(
+            _ONCE_PER,
+            "Each of these tools is an effect, and happens once for the values of the arguments that are named, whoever "
+            "asks, as with `{refund: order_id}`.",
         ),
         "repeat_after_errors": Key(
             BOOLEAN,

@@ -57,6 +57,11 @@ class ServerConfig(BaseModel):
         None,
         description="Whether a retry repeats an effect whose tool has reported an error; by default with a warning",
     )
+    once_per: dict[ToolName, list[str]] = Field(
+        default_factory=dict,
+        max_length=TOOLS_MAX,
+        description="By tool: the arguments for whose values it happens once, whoever asks",
+    )
     approval: dict[ToolName, dict[str, Any]] = Field(
         default_factory=dict,
         max_length=TOOLS_MAX,
@@ -162,7 +167,7 @@ class ServerConfig(BaseModel):
 
     def has_effects(self, tool: str, own_name: Callable[[str], str] = str) -> bool:
         """Return whether the `effects` setting lists the tool. `own_name` converts a listed name to the server's spelling."""
-        return ALL in self.effects or tool in map(own_name, self.effects)
+        return ALL in self.effects or tool in map(own_name, (*self.effects, *self.once_per))
 
     def approval_of(self, tool: str) -> Approval | None:
         """Return the approval that a call of the tool needs, however the caller spelled the tool's name."""

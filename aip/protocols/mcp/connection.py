@@ -198,6 +198,7 @@ class Connection:
                 if config.login != PERSONAL or ALL in config.allow:
                     self.catalogue.require("allow", config.allow)
                     self.catalogue.require("effects", config.effects)
+                    self.catalogue.require("once_per", list(config.once_per))
                     self.catalogue.require("approval", list(config.approval))
                 for tool, why in self.catalogue.unusable.items():
                     _log.warning("%s: tool %s is left out: %s", config.name, tool, why)

@@ -47,6 +47,7 @@ from mcp.shared.dispatcher import ProgressFnT
 from mcp_types import CallToolResult, Result, TextContent
 
 from ...agent import Agent, Context
+from ...base.formats.spelling import identity
 from ...base.ids import type_of
 from ...errors import AIPError, Denied, Fenced, InputDeclined, InputNeeded, InvalidPayload, UsageError
 from ...governance.projects import DEFAULT
@@ -59,6 +60,7 @@ from ...runtime.guard.sessions import sessions_of
 from ...runtime.terms import Terms
 from ...runtime.transcripts.typed_values import unpack
 from ...runtime.turns.actions import cell_turn
+from ...runtime.turns.claimed_acts import note_act
 from ...runtime.turns.effect_keys import keyed_effect
 from ...runtime.turns.handling import context_of
 from ...runtime.turns.own_effect import IS_FINAL, of_call
@@ -159,12 +161,12 @@ class ToolServer(Agent):
 
         The rules need the tool's schema, which may differ from session to session.
         """
-        if not self.config.is_shared:
+        if not self.config.is_shared or self.config.once_per:
             await self._linked(ctx, Link.connected)
 
     def terms_of(self, capability: str) -> Terms:
         link = self._sessions.link_of(NOBODY if self.config.is_shared else self._owner(_current()))
-        tool, recorded_as = None, None
+        tool, recorded_as, once_per = None, None, self._once_per(capability)
         if link and (connection := link.connection):
             tool = connection.catalogue.tools.get(connection.catalogue.own_name(capability))
             recorded_as = self._recorded_as(tool) if tool and self._is_effect(connection, tool) else None
@@ -174,7 +176,13 @@ class ToolServer(Agent):
             doc=tool.doc if tool else "",
             acts_once=recorded_as is not None,
             recorded_as=recorded_as,
+            once_per=once_per,
+            once_as=f"{self.config.name}.{tool.name if tool else capability}" if once_per else "",
         )
+
+    def _once_per(self, tool: str) -> tuple[str, ...]:
+        declared = self.config.once_per.items()
+        return next((tuple(fields) for name, fields in declared if identity(name) == identity(tool)), ())
 
     def _is_effect(self, connection: Connection, tool: Tool) -> bool:
         return self.config.has_effects(tool.name, connection.catalogue.own_name) and not isinstance(
@@ -246,6 +254,7 @@ class ToolServer(Agent):
         if tool.annotations.get("readOnlyHint") is not True:
             turn = cell_turn(ctx)
             await turn.cell.services.note_outside_call(turn.envelope)
+            await note_act(turn)
         return await self._call_tool(link, connection, tool, arguments, ctx)
 
     def _check(self, tool: Tool, arguments: dict[str, Any]) -> None:
@@ -327,9 +336,10 @@ class ToolServer(Agent):
                 unasked.details[UNKNOWN] = False
                 raise
             except ToolFailed as failed:
-                if self.config.repeat_after_errors is False:
+                repeats = self.config.repeat_after_errors
+                if repeats is False or (repeats is None and turn.business_key):
                     failed.details[IS_FINAL] = True
-                elif self.config.repeat_after_errors is None and UNKNOWN not in failed.details:
+                elif repeats is None and UNKNOWN not in failed.details:
                     _log.warning(REPEAT_WARNING, self.config.name, tool.name)
                 raise
 

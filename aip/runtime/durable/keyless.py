@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import hashlib
 import re
+import unicodedata
 from collections import Counter
 from collections.abc import Sequence
 from datetime import date
@@ -86,6 +87,21 @@ def at_line(stop: StepsDiverged, key: str, place: str) -> StepsDiverged:
     The idempotency `key` of such a call contains `AGAIN`.
     """
     return StepsDiverged(f"{place}: {stop.message}", hint=stop.hint) if place and AGAIN in key else stop
+
+
+def business_text(parts: Sequence[object]) -> str:
+    """Return the text of a business key. A value has one text, whether it comes from Python, from JSON or from a command."""
+    texts = []
+    for given in parts or [None]:
+        part = given.value if isinstance(given, Enum) else given
+        part = int(part) if isinstance(part, float) and part.is_integer() else part
+        if isinstance(part, bool) or part == "" or not isinstance(part, str | int | UUID | date):
+            raise UsageError(
+                f"a business key takes texts, whole numbers, UUIDs, dates and enums, but got {given!r:.80}",
+                hint="name the business by an id, as in ctx.once(order.id)",
+            )
+        texts.append(unicodedata.normalize("NFC", part.isoformat() if isinstance(part, date) else str(part)))
+    return key_text(texts)
 
 
 def key_text(parts: Sequence[object]) -> str:

@@ -15,15 +15,21 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, nullcontext
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from ...errors import AIPError, Cancelled, DeadlineExceeded
+from ...errors import AIPError, Cancelled, DeadlineExceeded, UsageError
+from .. import codec
 from ..agent_error import log_exception
 from ..envelope import Envelope
-from ..terms import Approval, Function, Terms
+from ..terms import OF_FUNCTIONS, Approval, Function, Terms, result_in
+from ..transcripts import typed_values
 from ..transcripts.transcript import AGAIN
+from ..turns.effect_keys import keyed_effect
 from ..turns.handling import perform
-from ..turns.repeated_tools import audited, check_first_attempt, unlisted
+from ..turns.once_per import once_per
+from ..turns.own_effect import of_call
+from ..turns.repeated_tools import as_text, audited, check_first_attempt, once_per_of, unlisted
 from ..turns.review import Review
 from ..turns.turn import CURRENT, CellTurn
 from .host import Host
@@ -133,7 +139,36 @@ class OwnTurn(CellTurn):
 
     async def _answer(self) -> bytes:
         terms = Terms(approval=self._needs, schema=self._function.schema, doc=self._function.doc)
-        return await Review(self, None, terms, self._function).run(self._act)
+        name, function = self.envelope.capability, self._function
+        if not (fields := once_per_of(self, name)):
+            return await Review(self, None, terms, function).run(self._act)
+        if function.only_admits or function.only_delegates or self._caller.recording is None:
+            raise UsageError(
+                f"the plan's `once_per` cannot hold for {name}: it needs durable work in which a framework runs the tool",
+                hint="give the capability durable=True; code that carries a call out itself uses `ctx.effect` with `ctx.once`",
+            )
+        terms = replace(terms, acts_once=True, once_per=fields, once_as=OF_FUNCTIONS + name)
+        if self.cell.player_of is not None:
+            return await Review(self, None, terms, function).run(self._act)
+        return await once_per(self, None, terms, self._act_once, function, lambda result: [as_text(result)])
+
+    async def _act_once(self) -> bytes:
+        """Run a framework's tool as an effect. Other work gets its result as a text, without its changes to the context."""
+        name, answers = self.envelope.capability, list[bytes]()
+
+        async def action() -> object:
+            answers.append(await self._act())
+            match record := codec.decode(answers[0]):
+                case [_, {"raised": packed}]:
+                    raise typed_values.unpack_error(packed)
+            return next(iter(result_in(record)), None)
+
+        self.keys.functions.append(name)  # The rules have judged the call.
+        async with keyed_effect(self, name, ""):
+            result = await of_call(self, name).run(
+                action, None, self.review.note_raised if self.review else None
+            )
+        return answers[0] if answers else self.reply([as_text(result)])
 
     async def _act(self) -> bytes:
         assert self._action is not None

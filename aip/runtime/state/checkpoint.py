@@ -44,12 +44,25 @@ import msgspec
 from ...base.ids import is_standing, lineage, plain_type
 from ...errors import Corrupt, Fenced
 from ..journal.records import Record as JournalRecord
-from ..ports import ANY_REQUEST, Act, Activated, Attempted, EffectGrant, EffectRequest, Logged
+from ..ports import (
+    ANY_REQUEST,
+    Act,
+    Activated,
+    Attempted,
+    Claim,
+    ClaimChange,
+    EffectGrant,
+    EffectRequest,
+    LeaveClaim,
+    Logged,
+)
 from ..transcripts.transcript import StepsDiverged, Superseded
 from . import act_log, effect_table
 from .agent_store import AgentStore, StoredAgent
+from .business_keys import BusinessKeys
 from .checkpoint_records import (
     ActivationRecord,
+    ClaimRecord,
     DayRecord,
     DoubtRecord,
     EditRecord,
@@ -59,6 +72,7 @@ from .checkpoint_records import (
     Record,
     ReleaseRecord,
     StateRecord,
+    SuccessionRecord,
     UpdateRecord,
     _encoder,
     decode_record,
@@ -66,7 +80,7 @@ from .checkpoint_records import (
 from .doubt import CLOSED_MAX, DOUBTS_MAX, Doubt, not_in_doubt
 from .effect_archive import Contents, EffectArchive
 from .passivated_agents import HELD, Directory
-from .shared_keys import SHARED, shared_address, unmarked
+from .shared_keys import BUSINESS, SHARED, own_key, shared_address
 from .upgrades import Upgrades
 from .version_routing import Succession, Upgrade
 
@@ -124,6 +138,7 @@ class _Snapshot(msgspec.Struct, array_like=True):
     doubts: list[Doubt] = []
     archive: Contents | None = None
     closed_doubts: list[Doubt] = []
+    namesakes: dict[str, list[str]] = {}
 
 
 class CheckpointTable:
@@ -133,6 +148,7 @@ class CheckpointTable:
         snapshot = snapshot or _Snapshot({}, {})
         self.store = AgentStore(pages, snapshot.agents, snapshot.sleepers)
         self.archive = EffectArchive(pages, snapshot.archive)
+        self.business = BusinessKeys(self.archive, snapshot.namesakes)
         self.succession = Succession(snapshot.successors, snapshot.upgrades)
         self.upgrades = Upgrades(self.succession, self.store, self.archive)
         self._forgotten = snapshot.forgotten
@@ -224,10 +240,11 @@ class CheckpointTable:
     ) -> tuple[EffectGrant, EffectRecord | None]:
         """Decide whether an effect may begin. If `cell` is given, it must hold the agent."""
         grant, _ = self.decide_find(agent, incarnation, key, cell=cell)
-        keeper, key = self.place(agent, key)
-        begun_by = agent
         if grant.status == "done":
             return grant, None
+        if BUSINESS in key:
+            self.business.held(agent, key)
+        (keeper, key), begun_by = self.place(agent, key), agent
         if grant.status == "doubt":
             record = effect_table.opened(grant.result)
             if effect_table.decide(record, request, idempotent).step is not effect_table.Step.ACT:
@@ -252,7 +269,8 @@ class CheckpointTable:
         status, result = self._entry(keeper, key) or ("", None)
         if status in _OPEN:
             begun_by = effect_table.opened(result).begun_by or keeper
-            is_elsewhere = begun_by.partition("/")[2] != agent.partition("/")[2]
+            # The holder of a business key has waited for other attempts already.
+            is_elsewhere = begun_by.partition("/")[2] != agent.partition("/")[2] and BUSINESS not in key
             return EffectGrant(
                 "doubt", result, is_elsewhere and status != MADE and not self.doubt_of(keeper, key)
             ), None
@@ -262,17 +280,29 @@ class CheckpointTable:
 
     def place(self, agent: str, key: str) -> tuple[str, str]:
         """Return the address and the key under which an effect of `agent` is recorded (`shared_keys.py`)."""
-        keeper, own_key = self._keeper(agent), unmarked(key)
+        if BUSINESS in key:
+            return shared_address(agent, key), own_key(key)
+        keeper, own = self._keeper(agent), own_key(key)
         # An earlier release has recorded the effects of each replica at that replica.
-        if SHARED not in key or self._entry(keeper, own_key):
-            return keeper, own_key
+        if SHARED not in key or self._entry(keeper, own):
+            return keeper, own
         first = self.succession.successor(shared := shared_address(agent, key)) or shared
         versions = (first, *self.succession.predecessors(first))
-        return next((version for version in versions if self._entry(version, own_key)), first), own_key
+        return next((version for version in versions if self._entry(version, own)), first), own
 
     def _entry(self, agent: str, key: str) -> tuple[str, bytes | None] | None:
+        if key.startswith(BUSINESS):
+            return self.business.entry(agent, key)
         stored = self.store.get(agent)
         return None if stored is None else stored.effects.get(key) or self.archive.find(agent, key)
+
+    def decide_claim(
+        self, agent: str, incarnation: int, change: ClaimChange
+    ) -> tuple[Claim, ClaimRecord | None]:
+        """Implement `Checkpoints.claim`. A fenced incarnation may leave a claim too, since its attempt has ended."""
+        if not isinstance(change, LeaveClaim):
+            self.check(agent, incarnation)
+        return self.business.decide(agent, change)
 
     def acts(self, agent: str, incarnation: int, key: str, attempt: str = "") -> list[Act]:
         self.check(agent, incarnation)
@@ -304,8 +334,7 @@ class CheckpointTable:
     def decide_end(self, agent: str, key: str, result: bytes | None) -> EffectRecord | None:
         """Return the record of an effect's outcome. A fenced incarnation may report it too, since its effect did happen."""
         agent, key = self.place(agent, key)
-        stored = self.store.get(agent)
-        if stored is None or stored.effects.get(key, ("", None))[0] not in _OPEN:
+        if (self._entry(agent, key) or ("", None))[0] not in _OPEN:
             return None
         return EffectRecord(agent, key, "failed" if result is None else "done", result)
 
@@ -383,6 +412,8 @@ class CheckpointTable:
         The status is "" if its record may have been dropped.
         """
         agent, key = self.place(agent, key)
+        if BUSINESS in key:
+            return self._entry(agent, key) or ("failed", None)
         if (stored := self.store.get(agent)) is None:
             return "", None
         return self._entry(agent, key) or (
@@ -399,7 +430,7 @@ class CheckpointTable:
         return self._keeper(stored.heir) if stored.heir else agent
 
     def doubt_of(self, agent: str, key: str) -> Doubt | None:
-        doubts = (self.doubts[id] for id in self._doubted.get(unmarked(key), ()))
+        doubts = (self.doubts[id] for id in self._doubted.get(own_key(key), ()))
         return next(
             (doubt for doubt in doubts if self.place(doubt.agent, doubt.key) == self.place(agent, key)), None
         )
@@ -432,11 +463,11 @@ class CheckpointTable:
 
     def _list(self, doubt: Doubt) -> None:
         self.doubts[doubt.id] = doubt
-        self._doubted.setdefault(unmarked(doubt.key), set()).add(doubt.id)
+        self._doubted.setdefault(own_key(doubt.key), set()).add(doubt.id)
 
     def _unlist(self, doubt: Doubt) -> None:
         del self.doubts[doubt.id]
-        self._doubted[key := unmarked(doubt.key)].remove(doubt.id)
+        self._doubted[key := own_key(doubt.key)].remove(doubt.id)
         if not self._doubted[key]:
             del self._doubted[key]
         if len(closed := self.closed_doubts) >= CLOSED_MAX:
@@ -465,6 +496,9 @@ class CheckpointTable:
                 self.store[record.twin] = StoredAgent(incarnation, effects={}, heir=record.heir)
             case DayRecord():
                 self.archive.begin_day(record.at_s)
+                self.business.expire()
+            case ClaimRecord():
+                self.business.apply(record)
             case DoubtRecord():
                 (self._list if record.is_open else self._unlist)(record.doubt)
             case ForgetRecord():
@@ -476,10 +510,15 @@ class CheckpointTable:
                 self.succession.forget(set(record.runs))
             case _:
                 self.upgrades.apply(record)
+                if isinstance(record, SuccessionRecord):
+                    self.business.rename(record.successor, record.older)
 
     def _apply_effect(self, record: EffectRecord) -> None:
         if self.doubts and (doubt := self.doubt_of(record.agent, record.key)):
             self._unlist(doubt)
+        if record.key.startswith(BUSINESS):
+            self.business.apply_effect(record)
+            return
         stored = self.store.get(record.agent) or self._added(record.agent)
         if record.status == "failed":
             stored.effects.pop(record.key, None)
@@ -568,6 +607,7 @@ class CheckpointTable:
                 list(self.doubts.values()),
                 self.archive.contents(),
                 list(self.closed_doubts.values()),
+                self.business.namesakes,
             )
         )
 

@@ -7,6 +7,7 @@ from collections.abc import Callable
 import msgspec
 
 from ..journal.records import Form, Lift
+from ..ports import Claim, Details
 from .doubt import Doubt
 from .version_routing import ALL, Watch
 
@@ -128,6 +129,14 @@ class HeirRecord(msgspec.Struct, frozen=True, array_like=True, tag="heir"):
     heir: str
 
 
+class ClaimRecord(msgspec.Struct, frozen=True, array_like=True, tag="claim"):
+    """Records the claim of a business key (`business_keys.py`). Without `details`, the earlier ones stay."""
+
+    project: str
+    claim: Claim
+    details: Details | None = None
+
+
 Record = (
     ActivationRecord
     | StateRecord
@@ -144,6 +153,7 @@ Record = (
     | DayRecord
     | TakeOverRecord
     | HeirRecord
+    | ClaimRecord
 )
 
 _encoder = msgspec.msgpack.Encoder()
@@ -162,5 +172,5 @@ def _with_successors(state: bytes) -> bytes:
 # directory of paged-out agents. Version 7 adds the archive of effects, and stores with each state which changes of durable work
 # it includes (`durable/state_marks.py`). Version 8 adds the effect status `made`. Version 9 adds logs of acts, effects that
 # replicas and runs share, and twins that were taken over. Version 10 adds the exact values of a `State`, and version 11
-# the `UpdateRecord`. Version 12 stores each effect with its request (`effect_record.py`).
-FORM = Form((Lift(state=_with_successors), *(Lift(),) * 10))
+# the `UpdateRecord`. Version 12 stores each effect with its request (`effect_record.py`), and version 13 adds business keys.
+FORM = Form((Lift(state=_with_successors), *(Lift(),) * 11))

@@ -52,6 +52,7 @@ class Contents(msgspec.Struct, array_like=True):
     count: int = 0  # The number of effects archived so far.
     day: int = 0
     day_began_s: float = 0.0
+    has_claims: bool = False  # Whether the map has had a business key, whose details expire by the same days.
 
 
 class EffectArchive:
@@ -104,8 +105,18 @@ class EffectArchive:
             self.map.clear(generation + _RESULTS)
         self.map.check_cleared()
 
+    @property
+    def day(self) -> int:
+        return self._contents.day
+
+    def keep_counting(self) -> None:
+        self._contents.has_claims = True
+
     def is_new_day(self, now: float) -> bool:
-        return bool(self._generations) and abs(now - self._contents.day_began_s) >= DAY_S
+        return (
+            bool(self._generations or self._contents.has_claims)
+            and abs(now - self._contents.day_began_s) >= DAY_S
+        )
 
     def begin_day(self, now: float) -> None:
         """Advance the archive's day counter, and remove each group of effects whose newest effect is older than `KEPT_DAYS`."""

@@ -30,6 +30,8 @@ the effect gateway (`governance/effects/gateway.py`) drive these tables in the s
 
     kill orders → look-up → rules and approvals → intent → audit → kill orders and policy again → action → record
 
+A business key (`business_keys.py`) is claimed before the look-up, and keeps the record for good.
+
 Each has its own driver, since the gateway's last check and its action must be one step. tests/acts tries each road against
 each check. This module does no I/O.
 
@@ -176,6 +178,15 @@ def read(grant: EffectGrant, *, is_of_connector: bool = False) -> Record:
     if grant.status == "doubt":
         return opened(grant.result)
     return effect_record.of_ended(grant.result, is_of_connector)
+
+
+def is_suspect(stored: bytes | None) -> bool:
+    return effect_record.of_ended(stored, False).state is State.SUSPECT
+
+
+def is_empty(stored: bytes | None) -> bool:
+    """Return whether an ended record has no result, and so nothing that could expire or be erased."""
+    return effect_record.of_ended(stored, False).result == codec.NIL
 
 
 def suspected(why: str) -> Record:

@@ -2,7 +2,17 @@
 
 from __future__ import annotations
 
-from ..ports import ANY_REQUEST, Act, Activated, Attempted, EffectGrant, EffectRequest, Logged
+from ..ports import (
+    ANY_REQUEST,
+    Act,
+    Activated,
+    Attempted,
+    Claim,
+    ClaimChange,
+    EffectGrant,
+    EffectRequest,
+    Logged,
+)
 from .checkpoint import CheckpointTable
 from .checkpoint_records import Record
 from .doubt import Doubt
@@ -56,6 +66,11 @@ class MemoryCheckpoints:
         count, record = self.table.decide_count(agent, incarnation, key, at_least)
         self._apply(record)
         return count
+
+    async def claim(self, agent: str, incarnation: int, change: ClaimChange) -> Claim:
+        claim, record = self.table.decide_claim(agent, incarnation, change)
+        self._apply(record)
+        return claim
 
     async def read_acts(self, agent: str, incarnation: int, key: str, attempt: str = "") -> list[Act]:
         return self.table.acts(agent, incarnation, key, attempt)

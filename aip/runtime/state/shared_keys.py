@@ -6,6 +6,7 @@ recorded elsewhere:
     the key ends in    the effect is recorded at
     SHARED             the first replica of the same agent in the same run
     SHARED and PLAN    an address of the project, the plan and the agent's name, at which no agent runs, and which outlasts runs
+    BUSINESS and ID    the claim of that business key (`business_keys.py`); the id of the key's holder follows
 
 The mark stays part of the key in the audit log and in the list of effects in doubt, so each finds the same record.
 """
@@ -17,6 +18,7 @@ import re
 from ...base.ids import is_standing, name_of, project_of, well_known
 
 SHARED = " aip.shared:"
+BUSINESS = SHARED + "once="
 KEYS_OF_PLANS = "aip-keys."  # The beginning of the types in the addresses that outlast runs.
 _REPLICA = re.compile(r"([^/]*/r-[0-9a-z]{18}\.[a-z][a-z0-9_-]*)\.([0-9]+)\Z")
 
@@ -30,8 +32,25 @@ def unmarked(key: str) -> str:
     return key.partition(SHARED)[0]
 
 
+def business_key(key: str, id: str, work: str = "") -> str:
+    return f"{key}{BUSINESS}{id}={work}"
+
+
+def business_parts(key: str) -> tuple[str, str]:
+    """Return the id of the claim, and that of the holder's work, from a `business_key`."""
+    id, _, work = key.rpartition(BUSINESS)[2].partition("=")
+    return id, work
+
+
+def own_key(key: str) -> str:
+    """Return the key under which an effect is recorded, which is the same whoever asks for it."""
+    return business_key("", business_parts(key)[0]) if BUSINESS in key else unmarked(key)
+
+
 def shared_address(agent: str, key: str) -> str:
     """Return the address at which the marked `key` of `agent` is recorded."""
+    if BUSINESS in key:
+        return f"{well_known(KEYS_OF_PLANS + 'once', project_of(agent))}/="
     plan, own = key.rpartition(SHARED)[2], agent.partition("/")[2]
     if not plan or is_standing(agent):
         return f"{match[1]}.0" if (match := _REPLICA.match(agent)) else agent

@@ -39,6 +39,7 @@ from ...errors import (
 )
 from .. import codec
 from ..agent_error import sendable
+from ..durable.arguments import digest_of
 from ..durable.open_calls import OpenCall
 from ..durable.step_request import kind_of
 from ..envelope import WAITED_S_MAX, Envelope, Kind, ProgressUpdate, redirected, work_ids
@@ -55,6 +56,7 @@ from .acts import acting, acts_of, id_of, plain_acts_of
 from .audit_note import PREFIX, audit_note
 from .call_order import in_order
 from .chat_charges import note_charge
+from .claimed_acts import note_act
 from .client_call import before_call
 from .declared_kind import has_clients_key, note_kind
 from .effect_doubts import describe_doubt
@@ -540,6 +542,8 @@ class Actions:
             turn.cell.services.keep_labels(turn.as_call(turn.agent, ""))
         if activation.labels is not None:
             activation.labels.exchange(turn, saves=True)
+        if turn.whole.business_key and turn.running is not None and logged is None:
+            await note_act(turn, syncs=False)
         activation.saving = activation.saving or asyncio.Lock()
         # Serialise concurrent saves, so that an earlier one cannot overwrite a later one (A5).
         async with activation.saving:
@@ -552,7 +556,7 @@ class Actions:
         """Perform an effect through the effect gateway, which handles kill orders, policy, the effect record and auditing."""
         turn = self.turn
         turn.check_running()
-        async with keyed_effect(turn, connector, key) as own_key:
+        async with keyed_effect(turn, connector, key, lambda: digest_of(request)) as own_key:
             return await self._ask_effect(connector, request, own_key or turn.idempotency_key, timeout_s)
 
     async def _ask_effect(self, connector: str, request: Any, key: str, timeout_s: float | None) -> Any:
@@ -607,7 +611,7 @@ class Actions:
         arguments: bytes = b"",
         bound: Callable[[], Any] | None = None,
     ) -> Any:
-        async with keyed_effect(self.turn, name, key) as own_key:
+        async with keyed_effect(self.turn, name, key, lambda: arguments) as own_key:
             effect = own_effect.of_function(self.turn, name, own_key, arguments, idempotent)
             return await effect.perform(action, timeout_s, bound)
 
@@ -687,6 +691,7 @@ class Actions:
     async def add_tasks(self, tasks: Mapping[str, Any]) -> None:
         turn = self.turn
         turn.check_running()
+        await note_act(turn)
         await turn.cell.services.add_tasks(turn.envelope, turn.run, turn.labels.get("attempt", ""), tasks)
 
     async def note(

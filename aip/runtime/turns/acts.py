@@ -50,6 +50,7 @@ from ..state.act_log import log_key
 from ..transcripts import typed_values
 from ..transcripts.transcript import ENDS_THE_ATTEMPT, StepsDiverged, id_of_work, party
 from ..waits import OF_DURABLE_WORK, WAITS, each
+from .claimed_acts import counted
 from .client_call import before_act
 from .turn import DIVERGED, CellTurn
 
@@ -420,7 +421,8 @@ async def acting(
         await acts.write(*(made := acts.new_entries(asked, token)), syncs=syncs)
     try:
         with acts.waiting(asked) if acts else nullcontext():
-            yield None
+            async with counted(turn, has_failed, syncs=not what.startswith(("effect ", "update "))):
+                yield None
     except Exception as error:
         if has_failed(error):
             with suppress(AIPError):  # The act then stays logged, which at worst stops a further attempt.

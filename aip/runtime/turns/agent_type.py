@@ -12,9 +12,11 @@ from types import ModuleType
 from typing import Any
 
 from ...agent import Agent, agent_of, configuration
+from ...base.ids import capability_name
 from ...base.versions import UNSTATED, Behaviours, flagged
 from ...errors import UserError
 from ..agent_error import copy_hint, own_line
+from ..terms import TOOLS_ONCE_PER
 from ..thread_hooks import hook_pools
 from .frameworks import watch_imports
 
@@ -60,6 +62,13 @@ class AgentType:
             "step_results" in vars(cls) for cls in kind.__mro__ if cls is not Agent
         ):
             vars(instance).setdefault("step_results", "plain")
+        if once_per := config.pop(TOOLS_ONCE_PER, None):
+            if own := next((name for name in once_per if capability_name(name) in kind.capabilities), None):
+                raise UserError(
+                    f"the plan's `once_per` is for the tools of frameworks, and {own} is a capability of {kind.__name__}",
+                    hint="write it there: @aip.capability(effect=True, once_per=…)",
+                )
+            vars(instance)[TOOLS_ONCE_PER] = once_per
         instance.config = configuration(kind, config)
         return instance
 

@@ -11,7 +11,7 @@ from typing import Any, cast
 
 import msgspec
 
-from ...base.ids import CALLER, pool_of, sender_of
+from ...base.ids import CALLER, call_root, pool_of, sender_of
 from ...errors import AIPError, InputNeeded
 from ..durable.attempt_bounds import state_after
 from ..envelope import WAITED_S_MAX, Kind
@@ -31,7 +31,7 @@ from ..transcripts.client_calls import (
 from ..waits import DIVERGED
 from .turn import CellTurn
 
-LABEL = "aip:call"  # Names the attempt at a client's call, in the calls that it makes.
+LABEL = "aip:call"  # Names the attempt at a client's call and its `call_root`, in the calls that it makes.
 # Work with one of these labels has a message, a task, another agent or a purchase behind it.
 _OF_OTHERS = frozenset(("message", "attempt", "offer", RELAYED, CALLER, LABEL))
 
@@ -41,7 +41,10 @@ async def before_call(turn: CellTurn) -> None:
     if turn.may_record_call and (recorded := _recorded(turn, has_acted=False)) is not None:
         if LABEL not in turn.labels:
             # The label of approvals must stay last.
-            labels, label = turn.envelope.labels, (LABEL, turn.whole.envelope.id)
+            labels, label = (
+                turn.envelope.labels,
+                (LABEL, f"{turn.whole.envelope.id} {call_root(turn.idempotency_key)}"),
+            )
             turn.envelope = msgspec.structs.replace(turn.envelope, labels=(*labels[:-1], label, *labels[-1:]))
         await asyncio.shield(recorded)
     turn.may_record_call = False
@@ -53,7 +56,7 @@ async def before_act(turn: CellTurn) -> None:
         await asyncio.shield(recorded)
         attempt = turn.whole.envelope.id
     else:
-        attempt = turn.labels.get(LABEL, "")
+        attempt = turn.labels.get(LABEL, "").partition(" ")[0]
     if attempt and turn.cell.steps is not None:
         await asyncio.shield(cast(CallRecorder, turn.cell.steps).record_call(CallActed(attempt)))
 

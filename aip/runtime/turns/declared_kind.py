@@ -45,8 +45,21 @@ EFFECT, DURABLE, PLAIN = "with effect=True", "with durable=True", "without durab
 FOREIGN = {EFFECT: (DURABLE, PLAIN), DURABLE: (EFFECT,), PLAIN: (EFFECT, DURABLE)}
 
 
+ONCE_PER = "with effect=True and once_per="  # Such an effect is recorded under its business key, and not under its call's.
+
+
 def _kind(terms: Terms) -> str:
+    if terms.once_per and (terms.effect or not terms.durable):
+        return ONCE_PER + "+".join(terms.once_per) + (terms.once_as and f" as {terms.once_as}")
     return EFFECT if terms.effect else DURABLE if terms.durable else PLAIN
+
+
+def _foreign(turn: CellTurn, own: str) -> list[str]:
+    prefix = f"{turn.envelope.capability} "
+    kinds = [
+        name.removeprefix(prefix) for name in turn.activation.logging if name.startswith(prefix + ONCE_PER)
+    ]
+    return [*FOREIGN.get(own, FOREIGN[EFFECT]), *(kind for kind in kinds if kind != own)]
 
 
 def has_clients_key(turn: CellTurn) -> bool:
@@ -66,7 +79,9 @@ async def note_kind(turn: CellTurn) -> None:
     if turn.has_noted_kind or (terms := turn.running) is None or not turn.envelope.idempotency_key:
         return
     name, activation = f"{turn.envelope.capability} {_kind(terms)}", turn.activation
-    if terms.effect and name not in activation.logging:
+    if ONCE_PER in name:
+        await _claim_key(turn, name)
+    elif terms.effect and name not in activation.logging:
         await find(turn, log_key(name, BEGUN), effect_table.claim(ANY_REQUEST))
         activation.logging = (*activation.logging, name)
     elif not (terms.effect or terms.acts_once):
@@ -78,7 +93,7 @@ async def _claim_key(turn: CellTurn, name: str) -> None:
     request = ANY_REQUEST
     if has_clients_key(turn):
         request = msgspec.structs.replace(request_of_call(turn), is_exact=turn.behaviours.keys_bind_arguments)
-    elif not turn.is_authors:
+    elif not (turn.is_authors or ONCE_PER in name):
         return
     first = effect_table.read(await find(turn, log_key(name, _begun(turn)), effect_table.claim(request)))
     if (decision := await decide(turn, first, request)).step is Step.REFUSE:
@@ -105,7 +120,7 @@ async def check_kind(turn: CellTurn, terms: Terms) -> Record | None:
     Return the record of the whole work if it is known to have happened.
     """
     capability = turn.envelope.capability
-    for kind in FOREIGN[_kind(terms)]:
+    for kind in _foreign(turn, _kind(terms)):
         if (name := f"{capability} {kind}") not in turn.activation.logging:
             continue
         change = (
@@ -148,7 +163,7 @@ async def _consult(turn: CellTurn, key: str, why: str) -> Record | None:
 def key_of_kind(turn: CellTurn, terms: Terms) -> str:
     """Return the key of the counter that this attempt may have to leave, or "" if it has not acted."""
     kind = _kind(terms)
-    if kind == EFFECT:
+    if kind == EFFECT or ONCE_PER in kind:
         has_acted = turn.keys.effects_begun > 0
     elif kind == DURABLE:
         has_acted = getattr(turn.recorder, "has_acted", False)

@@ -44,7 +44,7 @@ from .clean_up import cancel_recorded_calls
 from .client_call import before_act, before_call
 from .declared_kind import key_for_caller, leave_kind, note_kind
 from .recorded_costs import RecordedHold, durable_acts_of
-from .repeated_tools import audited, hold, result_on_record, unlisted
+from .repeated_tools import audited, hold, once_per_of, result_on_record, unlisted
 from .turn import DIVERGED, CellTurn, PartTurn
 
 if TYPE_CHECKING:
@@ -295,7 +295,9 @@ class DurableTurn:
         asked = await self._message(turn.keys.scope(), turn.agent, capability, arguments, key, "call")
         asked.is_exact = action is None
         asked.terms = action and Terms(approval=needs, schema=function and function.schema)
-        acts = function is not None and not (function.only_delegates or function.only_admits)
+        # Such a tool makes guarded calls, or has a business key, and so has no act of its own to record here.
+        is_covered = function is not None and (function.only_delegates or bool(once_per_of(turn, capability)))
+        acts = function is not None and not (is_covered or function.only_admits)
         is_effect = (
             acts
             and turn.behaviours.framework_tools_are_effects
@@ -314,7 +316,7 @@ class DurableTurn:
                 await before_act(turn)
 
             async def run() -> Any:
-                repeat = None if function and function.only_delegates else asked.repeat
+                repeat = None if is_covered else asked.repeat
                 if repeat and (result := await result_on_record(turn, asked, repeat)) is not None:
                     return [result]  # The result format of `adapters/calls/recorded_call.py`.
                 asked.is_acting = acts

@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import hashlib
 import logging
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING
 
 import msgspec
 
+from ...base.ids import ONCE
 from ..durable.keyless import KEYLESS, PLACED, is_derived
 from ..envelope import Envelope
 from ..new_message import GIVEN_KEY
 from ..ports import EffectRequest
 from ..state import effect_table
 from ..transcripts.transcript import party
+from . import once
 from .acts import acting, id_of
 from .declared_kind import note_kind
 from .effect_ledger import count, find
@@ -59,8 +61,34 @@ async def _is_first_sender(turn: CellTurn, key: str, sender: str) -> bool:
 
 
 @asynccontextmanager
-async def keyed_effect(turn: CellTurn, name: str, key: str | None) -> AsyncIterator[str | None]:
-    """Enclose an effect, and yield its key in the ledger. Raises `StepsDiverged` if the turn may not perform it."""
+async def keyed_effect(
+    turn: CellTurn, name: str, key: str | None, arguments: Callable[[], bytes] = bytes
+) -> AsyncIterator[str | None]:
+    """Enclose an effect, and yield its key in the ledger. Raises `StepsDiverged` if the turn may not perform it.
+
+    A key from `ctx.once` is claimed first. `arguments` then gives the digest of the effect's arguments.
+    """
+    if not (key and key.startswith(ONCE)):
+        once.check_key(key or "")
+        async with _keyed_effect(turn, name, key) as own_key:
+            yield own_key
+        return
+    request = once.of_effect(turn, name, key, arguments())
+    if turn.whole.business_key.startswith((f"{request.key} ", f"{request.key}#")):
+        # The capability's own `once_per` covers the effect.
+        async with _keyed_effect(turn, name, f"{turn.idempotency_key}:{request.key}") as own_key:
+            yield own_key
+        return
+    turn.check_in_order()
+    async with once.claimed(turn, request) as taken:
+        if taken.refusal is not None:
+            raise taken.refusal
+        async with _keyed_effect(turn, name, taken.key) as own_key:
+            yield own_key
+
+
+@asynccontextmanager
+async def _keyed_effect(turn: CellTurn, name: str, key: str | None) -> AsyncIterator[str | None]:
     is_keyless = bool(key) and is_derived(turn.idempotency_key, (key or "").rpartition("#")[0] or key or "")
     await turn.stand_for_twin(turn.agent)
     key = await _ledger_key(turn, name, key)

@@ -15,7 +15,7 @@ from ..guard.credential import person_of
 from ..ports import EffectGrant, EffectRequest
 from ..state import effect_table
 from ..state.effect_table import Asks, Decision, Record
-from ..state.shared_keys import SHARED, is_further_replica
+from ..state.shared_keys import BUSINESS, SHARED, is_further_replica
 from ..transcripts.transcript import party
 from .acts import id_of
 from .turn import CellTurn
@@ -47,6 +47,8 @@ async def decide(
 
 async def sharing(turn: CellTurn, key: str) -> str:
     """Return the mark that ends the ledger's key of an effect which other instances share (`state/shared_keys.py`), or ""."""
+    if BUSINESS in key:  # Such a key has its mark.
+        return ""
     if key.startswith(ACROSS_RUNS) and not is_standing(turn.agent):
         return SHARED + await turn.cell.services.plan_name(turn.agent.partition("/")[2].partition(".")[0])
     # Each replica starts and stops by itself, so the effects of `on_start` and `on_stop` are its own.

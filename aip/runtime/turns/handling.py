@@ -27,21 +27,23 @@ from ..envelope import Kind, Part, Taken
 from ..guard import approval
 from ..new_message import GIVEN_KEY
 from ..outages import PROBE
-from ..service_limits import NOT_STARTED
 from ..state.effect_table import Record, State
 from ..terms import Terms
 from ..transcripts.lifetime import ONLY_CONTINUE, ServiceEnded
 from ..transcripts.transcript import AGAIN, PlatformSteps
 from ..waits import CANCEL, cancelled
+from . import once
 from .actions import Actions
 from .acts import acts_of, ids_as_twin
+from .claimed_acts import note_act
 from .declared_kind import check_kind, has_clients_key, key_for_caller, key_of_kind, leave_kind, note_kind
 from .effect_keys import under_given_key
+from .once_per import once_per
 from .own_effect import of_call, of_capability
 from .recorded_costs import durable_acts_of, has_paid_cost
 from .review import Review
 from .rules import under_own_rules
-from .start_report import owes_report, reporting
+from .start_report import before_start, owes_report, reporting
 from .state_labels import StateLabels
 from .turn import DIVERGED, CellTurn, note_refusal
 
@@ -93,17 +95,23 @@ async def _answer(turn: CellTurn) -> bytes:
         described = instance.describe()
         return turn.reply(await described if inspect.isawaitable(described) else described)
     spec, terms = await _declaration(turn, instance)
+    once.check_key(envelope.idempotency_key)
     if turn.envelope.labels and not hasattr(type(instance), "_passes_on"):
         if GIVEN_KEY in turn.labels:
+            once.check_key(turn.labels[GIVEN_KEY])
             turn.envelope = await under_given_key(turn, spec)
         if _cancels(turn):
             return await _cancel(turn, instance, spec, terms)
     envelope = turn.envelope
+    if instance.keeps_conversation:
+        turn.restore_labels()
+    if terms.once_per and turn.cell.player_of is None:
+        return await once_per(
+            turn, spec, terms, lambda: _begin(turn, instance, spec, terms, envelope.payload)
+        )
     # Refuse a duplicate of an earlier effect here, before a person is asked to approve it.
     if terms.effect and (AGAIN in envelope.idempotency_key or (envelope.chain and DIVERGED in turn.labels)):
         turn.check_may_act(envelope.capability, envelope.idempotency_key)
-    if instance.keeps_conversation:
-        turn.restore_labels()
     return await (_reviewed if _needs_review(turn, terms) else _begin)(
         turn, instance, spec, terms, envelope.payload
     )
@@ -148,12 +156,8 @@ async def _reviewed(
         and (has_acted := getattr(instance, "_has_acted", None))
     ):
         review.answer = Record(State.DONE) if await has_acted(context_of(turn)) else None
-    try:
+    with before_start(turn):
         return await review.run(lambda: _begin(turn, instance, spec, terms, sent))
-    except ApprovalNeeded as needed:
-        if owes_report(turn):
-            needed.details[NOT_STARTED] = True
-        raise
 
 
 def _cancels(turn: CellTurn) -> bool:
@@ -173,8 +177,11 @@ async def _cancel(turn: CellTurn, instance: Agent, spec: Capability | None, term
     if instance.keeps_conversation:
         turn.restore_labels()
     sent = turn.envelope.payload
+    begin = functools.partial(_begin, turn, instance, spec, terms, sent)
     try:
-        return await Review(turn, spec, terms).run(lambda: _begin(turn, instance, spec, terms, sent))
+        if terms.once_per:
+            return await once_per(turn, spec, terms, begin, cancels=True)
+        return await Review(turn, spec, terms).run(begin)
     except ApprovalNeeded:
         if turn.recorder is None:  # The work still awaits its first approval, so it has nothing to clean up.
             raise cancelled(turn.agent) from None
@@ -196,10 +203,13 @@ async def _begin(
 ) -> bytes:
     """Make one attempt at the capability, within the log of what earlier attempts have done (`acts.py`)."""
     turn.running = terms
+    if terms.acts_once and not terms.recorded_as:  # A purchase has no effect by which a claim could count it.
+        await note_act(turn)
     if turn.activation.logging:
         await _load_acts(turn)
     try:
         if turn.activation.logging and (happened := await check_kind(turn, terms)):
+            await note_act(turn)
             return turn.reply(codec.decode(happened.result))
         await _check_twin_has_begun(turn, sent)
         await _bind_clients_key(turn, spec)

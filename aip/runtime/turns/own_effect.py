@@ -49,6 +49,7 @@ from ..ports import EffectRequest
 from ..state import effect_table
 from ..state.doubt import Doubt, report
 from ..state.effect_table import ENDINGS, Asks, Decision, Outcome, Record, State, Step
+from ..state.shared_keys import BUSINESS
 from ..transcripts import typed_values
 from ..unknown_outcome import UNKNOWN, leaves_unknown, was_never_sent
 from ..waits import WAITS
@@ -56,7 +57,7 @@ from .acts import id_of
 from .effect_doubts import approvers_of, doubt_of, other_arguments
 from .effect_keys import keyed_effect
 from .effect_ledger import count, decide, request_of_call, sharing
-from .rules import judge_effect
+from .rules import capability_of, judge_effect
 from .turn import CURRENT, CellTurn, NoteRaised, person_detail
 
 if TYPE_CHECKING:
@@ -84,10 +85,16 @@ class OwnEffect:
     """One request for an effect. `key` is "" if the effect has the idempotency key of its turn."""
 
     def __init__(
-        self, turn: CellTurn, name: str, key: str | None, request: EffectRequest, idempotent: bool = False
+        self,
+        turn: CellTurn,
+        name: str,
+        key: str | None,
+        request: EffectRequest,
+        idempotent: bool = False,
+        business_key: str = "",
     ) -> None:
         self._turn, self._name, self._request, self._idempotent = turn, name, request, idempotent
-        self._own_key = key or turn.idempotency_key
+        self._own_key = business_key or key or turn.idempotency_key
         self._key = (
             f"{name}:{self._own_key}"  # The key in the ledger. `_find` makes it that of the latest try.
         )
@@ -153,6 +160,13 @@ class OwnEffect:
                 self._answer = record
         return self._answer
 
+    async def step_now(self) -> Step:
+        """Return the step that the ledger's record gives this request at present. This begins nothing."""
+        record, raised = await self._find(begins=False)
+        return effect_table.decide(
+            raised if raised and record.state is State.NEW else record, self._request
+        ).step
+
     async def _admit(self) -> None:
         """Raise the refusal of a kill order, the policy or a rule."""
         if self._review is not None:
@@ -202,7 +216,9 @@ class OwnEffect:
         self._key, raised = first + mark, None
         for number in itertools.count(2):
             record = await self._ask_ledger(begins)
-            if record.state is not State.SUSPECT:
+            if (
+                record.state is not State.SUSPECT or BUSINESS in first
+            ):  # All tries share a business key's record.
                 break
             self._key, raised = f"{first}~try{number}{mark}", record
         return record, raised
@@ -334,7 +350,9 @@ class OwnEffect:
     async def _fail(self, error: BaseException, handled: BaseException | None) -> NoReturn:
         """Classify the action's exception, record that outcome, and raise the error for the agent's code."""
         is_final = isinstance(error, AIPError) and error.details.pop(IS_FINAL, False)
-        is_final |= self._turn.behaviours.errors_are_final and not self._idempotent
+        # A tool server decides this itself. Business keys are newer than the versions whose errors are not final.
+        is_once = BUSINESS in self._key and capability_of(self._turn)[1].recorded_as is None
+        is_final |= (self._turn.behaviours.errors_are_final or is_once) and not self._idempotent
         outcome = Outcome.RAISED if is_final else Outcome.REPEATABLE
         if has_failed(error) or (not is_final and _is_taken_for_failed(error, handled)):
             outcome = Outcome.FAILED
@@ -430,6 +448,8 @@ def of_function(turn: CellTurn, name: str, key: str | None, arguments: bytes, id
 
 def of_call(turn: CellTurn, name: str, key: str = "") -> OwnEffect:
     """Return the request of an effect that is the whole call of `turn`."""
+    if turn.business_key:  # The claim has compared the arguments.
+        return OwnEffect(turn, name, key, EffectRequest(is_call=True), business_key=turn.business_key)
     return OwnEffect(turn, name, key, request_of_call(turn, key))
 
 

@@ -20,15 +20,17 @@ unlisted tool.
 from __future__ import annotations
 
 import asyncio
+import functools
 import json
+import logging
 import re
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from fnmatch import fnmatchcase
 from typing import Any
 
 from ...base.ids import capability_name
-from ...errors import MAY_HAVE_ACTED, AIPError, EffectInDoubt
+from ...errors import MAY_HAVE_ACTED, AIPError, EffectInDoubt, Killed, UsageError
 from .. import codec
 from ..agent_error import agent_error
 from ..durable.step_request import Repeat, StepRequest
@@ -36,7 +38,9 @@ from ..envelope import OWN
 from ..ports import EffectRequest
 from ..state import effect_table
 from ..state.effect_table import ENDINGS, Outcome
+from ..terms import TOOLS_ONCE_PER
 from ..transcripts.transcript import StepsDiverged
+from .claimed_acts import counted as in_claims
 from .declared_kind import note_kind
 from .effect_doubts import consult, new_doubt
 from .effect_ledger import find
@@ -50,6 +54,7 @@ HELD_TOOLS = "tools"
 BEGUN = "aip.tools"  # The beginning of the key that is claimed when non-durable work starts running tools.
 # The tool result for the model if a person confirms that a call happened, but supplies no result.
 HAPPENED = "done"
+_log = logging.getLogger("aip.agent")  # This is the logger of `ctx.log`.
 
 
 async def result_on_record(turn: CellTurn, asked: StepRequest, repeat: Repeat) -> str | None:
@@ -71,7 +76,7 @@ async def result_on_record(turn: CellTurn, asked: StepRequest, repeat: Repeat) -
         name,
         repeat.key,
         f"this tool has begun without giving its result, and {why}",
-        says=_as_text(codec.decode(asked.payload)) if asked.kind == "call" else "",
+        says=as_text(codec.decode(asked.payload)) if asked.kind == "call" else "",
         approvers=approval.approvers if approval else (),
         capability=capability_name(name),
     )
@@ -82,7 +87,7 @@ async def result_on_record(turn: CellTurn, asked: StepRequest, repeat: Repeat) -
         raise
     if record is not None and asked.kind != "call":
         raise _would_repeat(held, counted)
-    return None if record is None else _as_text(codec.decode(record.result))
+    return None if record is None else as_text(codec.decode(record.result))
 
 
 async def audited(turn: CellTurn, tool: str, key: str, run: Callable[[], Awaitable[Any]]) -> Any:
@@ -92,6 +97,11 @@ async def audited(turn: CellTurn, tool: str, key: str, run: Callable[[], Awaitab
     """
     if not unlisted([tool], turn.repeated_tools):
         return await run()
+    async with in_claims(turn, lambda error: has_failed(error) or isinstance(error, Killed), syncs=True):
+        return await _audited(turn, tool, key, run)
+
+
+async def _audited(turn: CellTurn, tool: str, key: str, run: Callable[[], Awaitable[Any]]) -> Any:
     audit, detail = turn.cell.audit, about(turn, tool, f"{tool}:{key}") | {"is_tool": True}
 
     async def end(outcome: Outcome, **more: str) -> None:
@@ -163,6 +173,37 @@ async def _note_tools(turn: CellTurn) -> bool | AIPError:
         return error
 
 
+def once_per_of(turn: CellTurn, tool: str) -> tuple[str, ...]:
+    """Return the arguments for which the plan lets a tool happen once. Its record then lies under that business key."""
+    declared: Mapping[str, list[str]] = getattr(turn.instance, TOOLS_ONCE_PER, {})
+    return next((tuple(fields) for name, fields in declared.items() if capability_name(name) == tool), ())
+
+
+def check_offered(agent: object, offered: Sequence[Mapping[str, Any]], of_others: Iterable[str]) -> None:
+    """Raise `UsageError` if the plan's `once_per` would miss one of the tools that are `offered` to a model.
+
+    It misses the tools of other agents. A name that is not offered only warns, since a later request may offer it.
+    """
+    names = [capability_name(str(tool.get("function", tool).get("name"))) for tool in offered]
+    for name in map(capability_name, getattr(agent, TOOLS_ONCE_PER, ())):
+        if name in map(capability_name, of_others):
+            raise UsageError(
+                f"the plan's `once_per` names {name}, which is the tool of another agent or of a tool server",
+                hint="write `once_per` in that server's entry, or on that capability",
+            )
+        if names and name not in names:
+            _warn_of_missing_tool(name, ", ".join(names))
+
+
+@functools.lru_cache(256)
+def _warn_of_missing_tool(name: str, names: str) -> None:
+    _log.warning(
+        "the plan's `once_per` names the tool %s, but the model's tools are %s; check its spelling",
+        name,
+        names,
+    )
+
+
 def unlisted(tools: Sequence[str], patterns: Sequence[str] | None) -> list[str]:
     """Return the `tools` that match none of the `patterns` of repeatable tools. If `patterns` is None, all are repeatable."""
     return [] if patterns is None else [tool for tool in tools if not _matches(tool, patterns)]
@@ -184,7 +225,7 @@ def _plain(name: str) -> str:
     return re.sub(r"[^\w*]|_", "", name).lower()
 
 
-def _as_text(result: Any) -> str:
+def as_text(result: Any) -> str:
     if result is None:
         return HAPPENED
     return result if isinstance(result, str) else json.dumps(codec.as_json(result), ensure_ascii=False)

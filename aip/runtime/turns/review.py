@@ -33,6 +33,7 @@ from ..guard.totals import covers_totals
 from ..terms import Approval, Function, Terms
 from ..unknown_outcome import was_never_sent
 from ..waits import WAITS, ApprovalWait, RuleTotal, approval_needed
+from . import once
 from .effect_attempts import Tries
 from .rules import acts_once, callee_of, judge_call, recall_call
 from .turn import CellTurn, NoteRaised, PartTurn
@@ -295,6 +296,13 @@ class Review:
                     f"an argument that has the file {file.name} cannot be changed by an approver"
                 )
         after = correction.applied(given)
+        if (
+            self._terms.once_per
+            and len({once.value_in(self._turn, self._spec, self._terms, a) for a in (given, after)}) > 1
+        ):
+            raise InvalidPayload(
+                f"{', '.join(self._terms.once_per)} cannot be corrected: the call happens once for that value"
+            )
         self._validated(after)
         check_schema(self._terms.schema, shown, codec.as_json(after))
         payload = codec.encode(after, self._turn.cell.limits)

@@ -148,6 +148,9 @@ class TurnServices:
         """Ask for the behaviours of a run's plan, which a built-in agent such as a tool server does not have itself."""
         return VERSIONS[await self._resolver.api_version(run)] if run and self._resolver else UNSTATED
 
+    async def is_open(self, tenant: str, root: str) -> bool | None:
+        return await self._resolver.is_open(tenant, root) if self._resolver is not None else None
+
     async def plan_models(self, run: str) -> list[Any]:
         return await self._resolver.models(run) if run and self._resolver is not None else []
 

@@ -3,18 +3,31 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
 
 import msgspec
 
+from ...errors import ApprovalNeeded
 from ..envelope import ProgressUpdate
-from ..service_limits import REPORT_AFTER_S, REPORT_START, STARTED
+from ..service_limits import NOT_STARTED, REPORT_AFTER_S, REPORT_START, STARTED
 from .turn import CellTurn
 
 
 def owes_report(turn: CellTurn) -> bool:
     """Return whether the broker has asked for a report, and the turn's code has not yet started."""
     return REPORT_START in turn.envelope.labels and not hasattr(type(turn.instance), "_passes_on")
+
+
+@contextmanager
+def before_start(turn: CellTurn) -> Iterator[None]:
+    """Mark a request for approval that has come before the turn's code started."""
+    try:
+        yield
+    except ApprovalNeeded as needed:
+        if owes_report(turn):
+            needed.details[NOT_STARTED] = True
+        raise
 
 
 async def reporting(turn: CellTurn, work: Callable[[], Awaitable[bytes]], *, needs_thread: bool) -> bytes:

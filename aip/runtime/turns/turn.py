@@ -169,6 +169,7 @@ class CellTurn:
         "agent",
         "begun",
         "behind",
+        "business_key",
         "cell",
         "client_call",
         "credited",
@@ -188,6 +189,7 @@ class CellTurn:
         "sent",
         "started",
         "stopped",
+        "streamed",
         "task",
         "time_limits",
         "waited_until",
@@ -210,6 +212,10 @@ class CellTurn:
             False  # True once the ledger knows how this work is declared (`declared_kind.py`).
         )
         self.has_failed = False  # True once a capability that is not durable has ended in an error or a wait.
+        self.business_key = (
+            ""  # The marked key whose claim this call holds, if it has `once_per` (`once.py`).
+        )
+        self.streamed = b""  # The answer that `reply` has sent as a stream's only part.
         self.restored: Any = None
         self.started = self.waited_until = cell.clock()
         self.behind: tuple[str, ...] = ()
@@ -485,6 +491,8 @@ class CellTurn:
 
     def objection_to(self, capability: str, terms: Terms, arguments: Mapping[str, Any]) -> str:
         """Return why a guarded capability must not run as a plain method call, or "" if it may. Safe from any thread."""
+        if terms.once_per:
+            return "it happens once per " + ", ".join(terms.once_per)
         if terms.approval is None and not self.has_rules():
             return ""
         ask = functools.partial(self._objection_to, capability, terms, arguments)
@@ -539,6 +547,7 @@ class CellTurn:
         data = codec.encode(answer, self.cell.limits)
         if self.envelope.kind != Kind.STREAM:
             return data
+        self.streamed = data
         self.cell.router.send(self.envelope.origin, Part(self.envelope.id, 0, data))
         return codec.encode(1)
 

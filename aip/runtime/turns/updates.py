@@ -15,12 +15,13 @@ from typing import Any
 
 import msgspec
 
-from ...errors import PlatformUnavailable
+from ...errors import PlatformUnavailable, Undelivered
 from .. import codec
 from ..journal.log import JournalFailed
 from ..ports import Act, Logged
 from .activation import State
 from .acts import Acts, logs_of_callers, plain_acts_of
+from .claimed_acts import counted
 from .client_call import before_act
 from .declared_kind import key_for_caller
 from .turn import CellTurn
@@ -75,7 +76,8 @@ async def update(
         return _start(turn, acts, commit(state, Logged(entries, counter), result, is_logged))
 
     try:
-        result = await change(begin)
+        async with counted(turn, lambda error: not isinstance(error, Undelivered)):
+            result = await change(begin)
     except Exception as error:
         if acts and made:
             acts.ended(id, error)

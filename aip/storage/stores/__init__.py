@@ -191,15 +191,17 @@ PARTITIONS = MESSAGES._replace(
 CHECKPOINTS = Store(
     name="checkpoints",
     path="state/checkpoint-0",
-    holds="agents' states and records of effects",
-    version=12,
+    holds="agents' states, records of effects, and business keys",
+    version=13,
     files=journal(),
     readable="",
     erasure=Erasure(
         "conversations",
         "what shared agents and those of events keep in states and results of effects, and effects that are still due",
     ),
-    retention=Retention((), "with their run, service or chat", by_age=False),
+    retention=Retention(
+        (), "with their run, service or chat; business keys until they are released", by_age=False
+    ),
     quota=Quota.NONE,
     if_lost="agents start empty, and effects have no records",
 )

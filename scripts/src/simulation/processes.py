@@ -41,10 +41,13 @@ from aip.runtime.ports import (
     Activated,
     Attempted,
     CellLost,
+    Claim,
+    ClaimChange,
     Clock,
     EffectGrant,
     EffectRequest,
     Logged,
+    NoteAct,
     NotSent,
 )
 from aip.runtime.state.checkpoint import CheckpointTable
@@ -392,6 +395,13 @@ class CheckpointShard(Process):
         await self._commit.durable()
         return count
 
+    async def claim(self, agent: str, incarnation: int, change: ClaimChange) -> Claim:
+        claim, record = self.table.decide_claim(agent, incarnation, change)
+        self.keep(record)
+        if claim.status == "done" or (isinstance(change, NoteAct) and change.syncs):
+            await self._commit.durable()
+        return claim
+
     async def read_acts(self, agent: str, incarnation: int, key: str, attempt: str = "") -> list[Act]:
         return self.table.acts(agent, incarnation, key, attempt)
 
@@ -507,6 +517,10 @@ class ShardCheckpoints:
         return int(
             await self._requests.submit(lambda shard: shard.count_tries(agent, incarnation, key, at_least))
         )
+
+    async def claim(self, agent: str, incarnation: int, change: ClaimChange) -> Claim:
+        claim: Claim = await self._requests.submit(lambda shard: shard.claim(agent, incarnation, change))
+        return claim
 
     async def read_acts(self, agent: str, incarnation: int, key: str, attempt: str = "") -> list[Act]:
         return list(

@@ -226,6 +226,11 @@ def test_stored_checkpoints_are_read(folder: Path) -> None:
     found = [table.decide_begin(ada, 2, key, False)[0].status for key in ("paid", "open", "new")]
     assert found == ["done", "doubt", "go"]
     version = int(folder.name.split("-")[1])
+    if version >= 13:
+        claim = table.business.get("", id := table.business.id_of("", "truck.deliver", "A17"))
+        assert (claim.status, claim.arguments) == ("done", ("a",))
+        assert table.business.details("", id, claim).person == "user:ada"
+        assert effect_table.opened(claim.record).result == b"\x09"
     if version >= 12:
         toll, fuel = (
             effect_table.read(table.decide_find("truck@000000000000/one", 1, key)[0])

@@ -56,6 +56,7 @@ from aip.orchestration.parse import parse
 from aip.orchestration.parse.plan_file import added_source
 from aip.orchestration.platform_ledger import Account, Change, Forget, Hold, Refused, Settle, Terms, Used
 from aip.orchestration.schedules import Schedule, ScheduleState
+from aip.runtime import ports
 from aip.runtime.guard.approval import DIGEST_CHARS
 from aip.runtime.guard.restore_record import Restore
 from aip.runtime.guard.transitions import Decider, Decision
@@ -65,10 +66,11 @@ from aip.runtime.journal.records import Form, Record
 from aip.runtime.journal.state_journal import JournaledState, replay
 from aip.runtime.new_message import NewMessage, Timer
 from aip.runtime.planned_times import Dropped
-from aip.runtime.ports import Act, Attempted, EffectRequest, Logged
+from aip.runtime.ports import Act, Attempted, EffectRequest, LeaveClaim, Logged, NoteAct, TakeClaim
 from aip.runtime.spending import Charge
 from aip.runtime.state import checkpoint, checkpoint_records, effect_table, passivated_agents
 from aip.runtime.state.checkpoint import CheckpointTable
+from aip.runtime.state.shared_keys import business_key
 from aip.runtime.stranded import Stranded
 from aip.runtime.transcripts import client_calls, step_log
 from aip.runtime.waits import WaitRequest
@@ -314,6 +316,13 @@ def archived(journal: Journal) -> None:
     keep(table.decide_begin(truck, 1, "toll", False, "", request)[1])
     keep(table.decide_begin(truck, 1, "fuel", False, "", request)[1])
     keep(table.decide_end(truck, "fuel", effect_table.ended(request, effect_table.Outcome.RETURNED, b"\x07")))
+    take = TakeClaim(
+        "truck.deliver", "A17", ports.Claim(work="w-1", arguments=("a",), attempt="1"), ("w-1",), "user:ada"
+    )
+    claim, record = table.decide_claim(truck, 1, take)
+    keep(record)
+    keep(table.decide_claim(truck, 1, NoteAct(business_key("", claim.id, "w-1"), "act", False))[1])
+    keep(table.decide_claim(truck, 1, LeaveClaim("truck.deliver", "A17", "1", b"\x09"))[1])
 
 
 def steps(journal: Journal) -> None:

@@ -57,6 +57,8 @@ from ....runtime.ports import (
     Activated,
     Attempted,
     Checkpoints,
+    Claim,
+    ClaimChange,
     EffectGrant,
     EffectRequest,
     Logged,
@@ -306,6 +308,9 @@ class RecordedEffects:
 
     async def count_tries(self, agent: str, incarnation: int, key: str, at_least: int) -> int:
         return await self._inner.count_tries(agent, incarnation, key, at_least)
+
+    async def claim(self, agent: str, incarnation: int, change: ClaimChange) -> Claim:
+        return await self._inner.claim(agent, incarnation, change)
 
     async def read_acts(self, agent: str, incarnation: int, key: str, attempt: str = "") -> list[Act]:
         return await self._inner.read_acts(agent, incarnation, key, attempt)

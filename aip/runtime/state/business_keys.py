@@ -1,0 +1,310 @@
+"""Lets work happen once for a value of the business, such as an order's id, whoever asks for it (semantics E14).
+
+    @aip.capability(effect=True, once_per="order_id")
+    await ctx.effect("pay", pay, order, key=ctx.once(order.id))
+
+An idempotency key belongs to one piece of work. A *business key* belongs to a project, and lasts until a person releases it.
+A request takes the key's `Claim` before its rules and approvals, and is then the key's *holder*. `STEPS` says what every other
+request does meanwhile and afterwards.
+
+                 take                 the first act              its result
+        FREE ───────────► claimed ───────────────────► acted ───────────────► DONE
+         ▲                  │                            │
+         └──────────────────┘                            └──► HALF_DONE, or IN_DOUBT for an effect
+          the holder ends without acting                      the holder ends without a result
+
+An effect's record lies in the claim, and so `effect_table.py` decides about it as about any other. Durable work has the claim
+count its acts, and those of the agents that it calls.
+
+A holder whose approval is denied never runs again, so a waiting request has to guess whether the holder's work has ended. No
+payment depends on that guess: a claim passes on only while nothing has happened under it, and each act first checks its holder.
+
+Claims lie in the archive's map (`effect_archive.py`), so a look-up reads one page. A claim holds no personal data. The holder's
+person, its agent and the result are its *details*, which expire and are erased as other results are:
+
+    CLAIMS key                                        the claim
+    DETAILS month key                                 its details
+    OWNERS month person project conversation key      nothing; an erasure finds the details by it
+
+This module does no I/O.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from enum import Enum
+from typing import TYPE_CHECKING
+
+import msgspec
+from msgspec.structs import replace
+
+from ...base.ids import CALL_ROOT, plain_type, project_of
+from ...base.principals import folded
+from ..guard.conversations import HASH_CHARS, conversation_of
+from ..ports import ANY_REQUEST, Claim, ClaimChange, Details, LeaveClaim, NoteAct, TakeClaim
+from ..transcripts.transcript import Superseded
+from . import effect_table
+from .checkpoint_records import ClaimRecord, EffectRecord
+from .effect_archive import GENERATION_DAYS, KEPT_DAYS, EffectArchive
+from .effect_table import Asks, Outcome, Step
+from .shared_keys import business_parts
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from ...results.approvals import BusinessKeyView
+
+ACTS_MAX = 16  # With so many acts, a claim stops counting, and counts as having acted for good.
+# No generation of the archive has a name that begins with such a byte.
+_CLAIMS, _DETAILS, _OWNERS = b"\xf0", b"\xf1", b"\xf2"
+_ID_BYTES = 16
+_encode = msgspec.msgpack.Encoder().encode
+
+
+class State(Enum):
+    """How a request finds a claim."""
+
+    FREE = "free"  # It has no holder, or its holder has ended without acting.
+    OWN = "own"  # An earlier attempt at the same work has taken it.
+    AT_WORK = "at work"  # An attempt of the holder is running.
+    WAITING = "waiting"  # The holder's work waits for a person, a time or a retry.
+    IN_DOUBT = "in doubt"  # The holder has ended, and its effect has no outcome.
+    HALF_DONE = "half done"  # The holder's durable work has acted, and has ended without a result.
+    DONE = "done"
+    GONE = "gone"  # It is done, and its result has expired or was erased.
+
+
+# As in the table of effects, the first entry that fits the request gives its step. None means that the request waits.
+STEPS: dict[State, dict[Asks, Step | None]] = {
+    State.FREE: {Asks.ANYTHING: Step.ACT},
+    State.OWN: {Asks.ANYTHING: Step.ACT},
+    State.AT_WORK: {Asks.ANYTHING: None},
+    State.WAITING: {Asks.ANYTHING: None},
+    State.IN_DOUBT: {
+        Asks.EQUAL: Step.ACT,
+        Asks.ANYTHING: Step.REFUSE,
+    },  # The effect's record then holds the request.
+    State.HALF_DONE: {Asks.ANYTHING: Step.REFUSE},
+    State.DONE: {Asks.EQUAL: Step.REPLAY, Asks.ANYTHING: Step.REFUSE},
+    State.GONE: {Asks.ANYTHING: Step.REFUSE},
+}
+
+
+def state_of(
+    claim: Claim, works: Sequence[str] = (), *, is_running: bool = False, is_open: bool = False
+) -> State:
+    """`works` are the ids of the work that asks. The flags say whether the holder's attempt runs, and its work goes on."""
+    if claim.status == "done":
+        return State.DONE if claim.record else State.GONE
+    if claim.cell and is_running:
+        return State.AT_WORK
+    if claim.work in works:
+        return State.OWN
+    if claim.work and is_open:
+        return State.WAITING
+    return State.HALF_DONE if claim.acts else State.IN_DOUBT if claim.status else State.FREE
+
+
+def is_equal(claim: Claim, asked: Claim) -> bool:
+    """A claim that a restore has made from the audit log has no arguments, and belongs to the first effect that asks."""
+    has_arguments = not claim.arguments or not set(claim.arguments).isdisjoint(asked.arguments)
+    return has_arguments and (asked.is_effect or claim.status == "done")
+
+
+def decide(state: State, claim: Claim, asked: Claim) -> Step | None:
+    steps = STEPS[state]
+    return steps[Asks.EQUAL if Asks.EQUAL in steps and is_equal(claim, asked) else Asks.ANYTHING]
+
+
+def named(claim: Claim) -> str:
+    """Return the holder's work as a person can look it up."""
+    if claim.root.startswith(CALL_ROOT):
+        return "a client's call"
+    return f"the task {claim.root.rpartition('/')[0]}" if "/" in claim.root else f"the message {claim.root}"
+
+
+def view(name: str, claim: Claim, details: Details, is_running: bool, doubt: str) -> BusinessKeyView:
+    """Describe a claim for a person, without its result."""
+    state = state_of(claim, is_running=is_running and not doubt)
+    words = {State.FREE: "claimed", State.HALF_DONE: "acted", State.GONE: "done"}
+    return {
+        "name": name,
+        "state": words.get(state, state.value),
+        "work": named(claim) if claim.work else "",
+        "since_s": claim.since_s or None,
+        "person": details.person,
+        "agent": details.agent,
+        "has_result": state is State.DONE,
+        "doubt": doubt,
+        "releases": claim.releases,
+    }
+
+
+def digest(*parts: str, size: int = _ID_BYTES) -> bytes:
+    return hashlib.sha256("\0".join(parts).encode(errors="surrogatepass")).digest()[:size]
+
+
+class BusinessKeys:
+    """The claims of one shard. `namesakes` maps `PROJECT/TYPE` to all names that a renamed class has had, oldest first."""
+
+    def __init__(self, archive: EffectArchive, namesakes: dict[str, list[str]]) -> None:
+        self._archive, self._map, self.namesakes = archive, archive.map, namesakes
+
+    def id_of(self, project: str, name: str, value: str) -> str:
+        """Return the id of a key, which is that under an earlier name of its class if it has been claimed there."""
+        kind, dot, rest = name.partition(".")
+        kinds = self.namesakes.get(f"{project}/{kind}", [kind])
+        ids = [digest(project, other + dot + rest, value).hex() for other in kinds]
+        return next((id for id in ids if len(ids) > 1 and self._map.get(_CLAIMS + _key(project, id))), ids[0])
+
+    def get(self, project: str, id: str) -> Claim:
+        """Return a claim with the record of its effect, unless that has expired."""
+        stored = self._map.get(_CLAIMS + _key(project, id))
+        claim = msgspec.msgpack.decode(stored, type=Claim) if stored else Claim()
+        if claim.status == "done" and not claim.record:
+            claim = replace(claim, record=self.details(project, id, claim).record)
+        return replace(claim, id=id)
+
+    def details(self, project: str, id: str, claim: Claim) -> Details:
+        stored = self._map.get(_DETAILS + _month(claim.month) + _key(project, id))
+        return msgspec.msgpack.decode(stored, type=Details) if stored else Details()
+
+    def entry(self, agent: str, key: str) -> tuple[str, bytes | None] | None:
+        """Return the status and the record of the effect under a business key, as an agent's ledger has them."""
+        claim = self.get(project_of(agent), business_parts(key)[0])
+        return (claim.status, claim.record) if claim.status else None
+
+    def held(self, agent: str, key: str) -> Claim:
+        """Return the claim for an act under `key`. Raises `Superseded` if it has passed on to other work."""
+        id, work = business_parts(key)
+        if (claim := self.get(project_of(agent), id)).work != work:
+            raise Superseded(
+                "this work has not acted, since it no longer holds its business key", hint="try it again"
+            )
+        return claim
+
+    # Decide ---------------------------------------------------------------------------------------------------------
+
+    def decide(self, agent: str, change: ClaimChange) -> tuple[Claim, ClaimRecord | None]:
+        """Return the claim after a change that `agent` asks for, and the record to journal. Each may arrive twice."""
+        project, details = project_of(agent), None
+        if isinstance(change, NoteAct):
+            claim = _noted(before := self.held(agent, change.key), change)
+        else:
+            before = self.get(project, self.id_of(project, change.name, change.value))
+            details = Details(change.person, agent) if isinstance(change, TakeClaim) else None
+            claim = _taken(before, change) if isinstance(change, TakeClaim) else _left(before, change)
+        return claim, None if claim == before else ClaimRecord(project, claim, details)
+
+    # Apply ----------------------------------------------------------------------------------------------------------
+
+    def apply(self, record: ClaimRecord) -> None:
+        project, claim, month = record.project, record.claim, self._archive.day // GENERATION_DAYS
+        key, before = _key(project, claim.id), self.get(project, claim.id)
+        earlier = self.details(project, claim.id, before)
+        details = record.details or earlier
+        if claim.status == "done" and not effect_table.is_empty(claim.record):
+            details, claim = replace(details, record=claim.record), replace(claim, record=None)
+        if not (claim.work or claim.status):
+            details = Details()
+        if (details, month) != (earlier, before.month):
+            self._keep_details(project, key, before.month, earlier, is_removed=True)
+            self._keep_details(project, key, month, details)
+        stored = replace(claim, id="", month=month if claim.work or claim.status else 0)
+        self._map.put(_CLAIMS + key, None if stored == Claim() else _encode(stored))
+        self._archive.keep_counting()
+
+    def _keep_details(
+        self, project: str, key: bytes, month: int, details: Details, *, is_removed: bool = False
+    ) -> None:
+        if details != Details():
+            owner = _owner(details.person, project, conversation_of(details.agent)[-HASH_CHARS:])
+            self._map.put(_DETAILS + _month(month) + key, None if is_removed else _encode(details))
+            self._map.put(_OWNERS + _month(month) + owner + key, None if is_removed else b"")
+
+    def apply_effect(self, record: EffectRecord) -> None:
+        """Store a new status of the effect under a business key."""
+        project, status, stored = project_of(record.agent), record.status, record.result
+        claim = self.get(project, business_parts(record.key)[0])
+        if status == "failed":  # The holder keeps the key until it leaves it, or is found to have ended.
+            claim = replace(claim, status="", record=None)
+        elif status == "done" and not effect_table.is_suspect(stored):
+            claim = _done(claim, stored)
+        else:  # A try that has raised stays open under the one key, and the next request lists it as in doubt.
+            claim = replace(claim, status="begun" if status == "done" else status, record=stored)
+        self.apply(ClaimRecord(project, claim))
+
+    def rename(self, successor: str, older: Sequence[str]) -> None:
+        """Let the classes of an upgrade share their keys from now on."""
+        project = project_of(successor)
+        kinds = map(plain_type, (*reversed(older), successor))
+        names = [
+            *dict.fromkeys(name for kind in kinds for name in self.namesakes.get(f"{project}/{kind}", [kind]))
+        ]
+        if len(names) > 1:
+            self.namesakes.update((f"{project}/{name}", names) for name in names)
+
+    def expire(self) -> None:
+        """Remove the details of the month that has just become older than `KEPT_DAYS`."""
+        month, days = divmod(self._archive.day - KEPT_DAYS - 1, GENERATION_DAYS)
+        if month > 0 and not days:
+            self._map.clear(_DETAILS + _month(month - 1))
+            self._map.clear(_OWNERS + _month(month - 1))
+
+    def erase(self, person: str, project: str, conversation: str = "") -> None:
+        """Remove the details of the keys that a person's work has claimed, in one conversation if its hash is given."""
+        owner = _owner(person, project, conversation)[: None if conversation else -8]
+        for month in range(self._archive.day // GENERATION_DAYS + 1):
+            for found, _ in list(self._map.scan(_OWNERS + _month(month) + owner)):
+                self._map.put(_DETAILS + _month(month) + found[-_ID_BYTES:], None)
+                self._map.put(found, None)
+
+
+def _taken(claim: Claim, take: TakeClaim) -> Claim:
+    """The requester has found out whether the attempt `take.follows` and its work have ended."""
+    asked, has_ended = take.claim, claim.attempt == take.follows
+    state = state_of(claim, take.works, is_running=not has_ended, is_open=not has_ended)
+    if decide(state, claim, asked) is not Step.ACT:
+        return claim
+    kept = {name: getattr(claim, name) for name in ("id", "month", "releases", "status", "record", "acts")}
+    if state is State.OWN:  # The arguments are those of the act that has begun.
+        kept |= {"work": claim.work, "since_s": claim.since_s, "arguments": claim.arguments}
+    return replace(asked, **kept)
+
+
+def _noted(claim: Claim, act: NoteAct) -> Claim:
+    if claim.status == "done" or len(claim.acts) >= ACTS_MAX:
+        return claim
+    others = tuple(token for token in claim.acts if token != act.token)
+    return replace(claim, acts=others if act.has_failed else (*others, act.token))
+
+
+def _left(claim: Claim, leave: LeaveClaim) -> Claim:
+    has_acted = bool(claim.acts or claim.status)
+    if claim.attempt != leave.attempt:
+        return claim
+    if leave.result is not None and has_acted:
+        return _done(claim, effect_table.ended(ANY_REQUEST, Outcome.RETURNED, leave.result))
+    if leave.waits or has_acted:
+        return replace(claim, cell="", until_s=leave.until_s)
+    return released(claim, 0)
+
+
+def _done(claim: Claim, record: bytes | None) -> Claim:
+    return replace(claim, status="done", record=record, attempt="", cell="", until_s=0.0, acts=())
+
+
+def released(claim: Claim, count: int = 1) -> Claim:
+    return Claim(id=claim.id, releases=claim.releases + count)
+
+
+def _key(project: str, id: str) -> bytes:
+    return digest(project, id)
+
+
+def _month(number: int) -> bytes:
+    return number.to_bytes(4)
+
+
+def _owner(person: str, project: str, conversation: str) -> bytes:
+    return digest(folded(person), project) + digest(conversation, size=8)

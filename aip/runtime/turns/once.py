@@ -1,0 +1,304 @@
+"""Takes a business key for a turn, or waits for its holder. `state/business_keys.py` explains such keys, and decides."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import itertools
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any
+from uuid import UUID
+
+import msgspec
+
+from ...base.ids import ANY, CALLER, ONCE, call_root, key_as_written, plain_type
+from ...errors import (
+    AIPError,
+    AlreadyDone,
+    ApprovalDenied,
+    ApprovalNeeded,
+    InvalidPayload,
+    Sleeping,
+    UsageError,
+)
+from .. import codec
+from ..backoff import Backoff
+from ..durable.arguments import digest_of
+from ..durable.keyless import business_text
+from ..guard.approval import in_durable_work
+from ..guard.conversations import conversation_owner
+from ..guard.question import decode_answers
+from ..ports import Claim, EffectGrant, LeaveClaim, TakeClaim
+from ..state import business_keys, effect_table
+from ..state.business_keys import State
+from ..state.doubt import arguments_digest
+from ..state.effect_table import Record, Step
+from ..state.shared_keys import BUSINESS, business_key
+from ..terms import METHOD_CALL, Terms
+from ..transcripts.transcript import id_of_work
+from ..waits import WAITS, cancelled
+from .acts import id_of, ids_as_twin, work_of
+from .claimed_acts import change, is_within
+from .client_call import LABEL
+from .turn import CellTurn
+
+if TYPE_CHECKING:
+    from ...agent import Capability
+
+AT_WORK_S_MAX = (
+    30.0  # How long a request waits within its turn for an attempt that is running. It then sleeps.
+)
+# How long a holder that has to wait counts as waiting, although no message or task is known to go on with its work.
+GRACE_S = 10.0
+SAME_WORK_S = 2.0  # How long a request waits within its turn for its own work to come back to the holder.
+SLEEP_S_MAX = 300.0  # A request sleeps for a tenth of the claim's age, and at most so long.
+_PAUSES = Backoff(initial_s=0.01, max_s=0.5)
+
+
+@dataclass(frozen=True, slots=True)
+class Request:
+    """A request under the business key `value` of `name`. `works` are the ids under which its work may hold that key."""
+
+    name: str
+    value: str
+    arguments: tuple[str, ...]
+    works: tuple[str, ...]
+    is_effect: bool
+
+    @property
+    def key(self) -> str:
+        """The key as the audit log and the list of doubts show it."""
+        return f"once:{self.name}/{self.value}"
+
+
+@dataclass(slots=True)
+class Taken:
+    """The answer to a request: the marked key under which it may act, or else a recorded result or a refusal."""
+
+    key: str
+    record: Record | None = None
+    refusal: AIPError | None = None
+    result: bytes | None = None  # The holder sets this, unless its effect's record ends the claim.
+
+
+def of_call(turn: CellTurn, spec: Capability | None, terms: Terms) -> Request:
+    """Describe the turn's whole call. Raises `InvalidPayload` if its arguments lack the key."""
+    envelope, sent = turn.envelope, codec.decode(turn.envelope.payload)
+    arguments = spec.with_defaults(sent) if spec else _with_defaults(sent, terms.schema)
+    name = terms.once_as or f"{plain_type(turn.agent)}.{envelope.capability}"
+    # A method call has a result of another form, and a personal login has results for one person.
+    form = f"{METHOD_CALL in turn.idempotency_key} {terms.recorded_as[1].rpartition('/')[2] if terms.recorded_as else ''}"
+    # A request is equal if it is sent alike, or if it means the same. A new default argument changes only the second.
+    digests = arguments_digest(codec.as_json(sent)), digest_of(sorted(arguments.items())).hex()
+    is_effect = terms.effect or not terms.durable
+    person = turn.cell.services.acting_for(envelope)
+    work = work_of(turn) if is_effect else id_of_work(envelope, person, turn.run, turn.agent, turn.sent)
+    return Request(
+        name,
+        value_in(turn, spec, terms, sent),
+        tuple(id_of(_compared_key(turn), form, digest)[:16] for digest in digests if digest),
+        (work, *ids_as_twin(turn, turn.sent)),
+        is_effect,
+    )
+
+
+def of_effect(turn: CellTurn, effect: str, key: str, arguments: bytes) -> Request:
+    """Describe a `ctx.effect` whose `key` comes from `ctx.once`."""
+    name, _, value = key.removeprefix(ONCE).partition("/")
+    digest = id_of(_compared_key(turn), arguments)[:16]
+    works = tuple(id_of(work, digest) for work in (work_of(turn.whole), *ids_as_twin(turn.whole, turn.sent)))
+    return Request(name or f"{plain_type(turn.agent)}.{effect}", value, (digest,), works, True)
+
+
+def _compared_key(turn: CellTurn) -> str:
+    """Return the agent's key, which is compared like an argument. All conversations of one person count as one agent."""
+    return conversation_owner(turn.agent) or _agent_key(turn)
+
+
+def _agent_key(turn: CellTurn) -> str:
+    return "" if (key := key_as_written(turn.agent)) == ANY else key
+
+
+def _with_defaults(sent: Any, schema: Any) -> dict[str, Any]:
+    """Complete the arguments that another process validates. That may take other spellings for one number or UUID."""
+    arguments = dict(sent) if isinstance(sent, dict) else {}
+    for name, about in (schema or {}).get("properties", {}).items():
+        if not isinstance(about, dict):
+            continue
+        if "default" in about:
+            arguments.setdefault(name, about["default"])
+        kind = int if about.get("type") == "integer" else UUID if about.get("format") == "uuid" else None
+        if kind is not None and isinstance(arguments.get(name), str):
+            with suppress(ValueError):
+                arguments[name] = kind(arguments[name])
+    return arguments
+
+
+def value_in(turn: CellTurn, spec: Capability | None, terms: Terms, sent: Any) -> str:
+    """Return the text of the business key in a call's arguments."""
+    arguments, parts = spec.with_defaults(sent) if spec else _with_defaults(sent, terms.schema), []
+    for field in terms.once_per:
+        part: Any = {"agent_key": _agent_key(turn), **arguments}
+        for name in field.split("."):
+            part = part.get(name) if isinstance(part, Mapping) else getattr(part, name, None)
+        parts.append(part)
+    try:
+        return business_text(parts)
+    except UsageError as error:
+        raise InvalidPayload(
+            f"{turn.envelope.capability} happens once per {', '.join(terms.once_per)}, and this call cannot: {error.message}",
+            hint="give each of these a value; `agent_key` needs an address with a key, as in account/A17",
+        ) from None
+
+
+def check_key(key: str) -> None:
+    """Raise `UsageError` if an idempotency key is, or imitates, a business key."""
+    if ONCE in key or BUSINESS in key:
+        raise UsageError(
+            f"a key from `ctx.once` is only for `ctx.effect`, and no other key may contain {ONCE!r}",
+            hint="to have a call or a message happen once, give its capability `once_per`",
+        )
+
+
+@asynccontextmanager
+async def claimed(turn: CellTurn, request: Request, *, cancels: bool = False) -> AsyncIterator[Taken]:
+    """Enclose a request. Raises `Sleeping` while other work holds its key, or `Cancelled` if the attempt `cancels`."""
+    cell, now = turn.cell, turn.cell.clock()
+    asked = Claim(
+        work=request.works[0],
+        arguments=request.arguments,
+        is_effect=request.is_effect,
+        root=_root_of(turn),
+        since_s=now,
+        attempt=cell.new_id(),
+        cell=f"{cell.name}#{cell.locator.generation(cell.name)}",
+        until_s=max(turn.envelope.deadline, turn.envelope.deadline_max) or now + SLEEP_S_MAX,
+    )
+    leave, taken = functools.partial(LeaveClaim, request.name, request.value, asked.attempt), Taken("")
+    try:
+        taken = await _take(turn, request, asked, cancels)
+        yield taken
+    except BaseException as raised:
+        if taken.record is None and not cell.tasks.ends(raised, turn.task):
+            waits = _goes_on(turn, turn.stopped or raised)
+            await asyncio.shield(
+                cell.tasks.start(_leave(turn, leave(None, waits, cell.clock() + GRACE_S * waits)))
+            )
+        raise
+    if taken.result is not None:
+        await change(turn, leave(taken.result))
+
+
+async def _leave(turn: CellTurn, leave: LeaveClaim) -> None:
+    with suppress(AIPError):  # Other requests then wait until the attempt's deadline.
+        await change(turn, leave)
+
+
+def _goes_on(turn: CellTurn, error: BaseException) -> bool:
+    """Return whether an attempt ends in a wait. A durable caller repeats a denied call, and only then learns of the denial."""
+    if isinstance(error, ApprovalNeeded):
+        asked = ApprovalNeeded(error.message, **error.details)
+        return not isinstance(in_durable_work(asked, decode_answers(turn.envelope.answers)), ApprovalDenied)
+    return isinstance(error, WAITS)
+
+
+def _root_of(turn: CellTurn) -> str:
+    """Return the id of the message, the task's item or the client's call that has led to the turn."""
+    labels = turn.labels
+    attempt = labels.get("attempt") or labels.get(CALLER, "").partition(" ")[2]
+    of_call = labels.get(LABEL, "").partition(" ")[2] or call_root(turn.idempotency_key)
+    return attempt.rpartition(".")[0] or labels.get("message") or of_call
+
+
+async def _take(turn: CellTurn, request: Request, asked: Claim, cancels: bool) -> Taken:
+    take = TakeClaim(
+        request.name, request.value, asked, request.works, turn.cell.services.acting_for(turn.envelope)
+    )
+    patience_s = turn.remaining_s() / 2
+    for tries in itertools.count(1):
+        claim = await change(turn, take)
+        # After a release, an outside system must not take the next act for a repeat of the last.
+        key = business_key(
+            request.key + f"#{claim.releases + 1}" * bool(claim.releases), claim.id, claim.work
+        )
+        if claim.attempt == asked.attempt:
+            is_lost = claim.acts and not request.is_effect and not await _has_steps(turn, request.works)
+            return Taken(key, refusal=_refusal(request, claim, asked, State.HALF_DONE) if is_lost else None)
+        if cancels and (claim.work not in request.works or claim.status == "done"):
+            raise cancelled(turn.agent)
+        state, wait_s = await _state(turn, request, claim, asked)
+        match business_keys.decide(state, claim, asked):
+            case Step.ACT:
+                take = msgspec.structs.replace(take, follows=claim.attempt)
+            case Step.REPLAY:
+                return Taken(key, effect_table.read(EffectGrant("done", claim.record)))
+            case Step.REFUSE:
+                return Taken(key, refusal=_refusal(request, claim, asked, state))
+            case None if turn.cell.clock() < asked.since_s + min(wait_s, patience_s):
+                await asyncio.sleep(_PAUSES.plain_s(tries))
+            case None:
+                break
+    now = turn.cell.clock()
+    raise Sleeping(
+        f"{request.name} waits for {_holder(claim)}, which has asked first and is {state.value}",
+        until_s=now + min(max(1.0, (now - claim.since_s) / 10), SLEEP_S_MAX),
+        holder=claim.root,
+    )
+
+
+async def _has_steps(turn: CellTurn, works: Sequence[str]) -> bool:
+    """Return whether durable work can be continued. Without its steps, it would repeat its acts."""
+    first_begun = getattr(turn.cell.steps, "first_begun", None)
+    return first_begun is None or bool(await first_begun(list(works)))
+
+
+async def _state(turn: CellTurn, request: Request, claim: Claim, asked: Claim) -> tuple[State, float]:
+    """Return the state of another attempt's claim, and how long the request may wait for it within its turn."""
+    cell, now = turn.cell, turn.cell.clock()
+    if claim.status != "done" and is_within(turn, claim):
+        raise UsageError(
+            f"{request.name} is asked for again within its own work, and would wait for itself",
+            hint="use `once_per` on the capability or `ctx.once` inside it, or give them two names",
+        )
+    name = claim.cell.rpartition("#")[0]
+    is_running = claim.cell == f"{name}#{cell.locator.generation(name)}" and now < claim.until_s
+    state = business_keys.state_of(claim, request.works, is_running=is_running, is_open=True)
+    if state is not State.WAITING:
+        return state, AT_WORK_S_MAX
+    is_open, wait_s = not claim.cell and now < claim.until_s, 0.0
+    if claim.root != asked.root:
+        known = await cell.services.is_open(turn.envelope.tenant, claim.root)
+        is_open = is_open if known is None else known
+    elif (
+        not is_open and now < asked.since_s + SAME_WORK_S
+    ):  # Work that still wants the first call makes it again now.
+        is_open, wait_s = True, 2 * SAME_WORK_S
+    return business_keys.state_of(claim, is_open=is_open), wait_s
+
+
+def _holder(claim: Claim) -> str:
+    if not claim.work:
+        return "work that a restore has lost"
+    when = datetime.fromtimestamp(claim.since_s, UTC).isoformat(timespec="seconds")
+    return f"{business_keys.named(claim)} of {when}"
+
+
+def _refusal(request: Request, claim: Claim, asked: Claim, state: State) -> AlreadyDone:
+    release = f"to have it happen again, release the key: aip effects release {request.name} VALUE"
+    if state is State.HALF_DONE or (state is State.IN_DOUBT and not request.is_effect):
+        why, what = "half_done", "has acted, and has ended without a result"
+        hint = f"retry or continue that work; {release}"
+    elif state is State.GONE and business_keys.is_equal(claim, asked):
+        why, what, hint = "result_gone", "has done it, and its result is no longer kept", release
+    else:
+        why, what = "other_arguments", "has asked first, with other arguments or at another agent's key"
+        hint = f"if these are two acts, add what tells them apart to the key; {release}"
+    return AlreadyDone(
+        f"{request.name} happens once for {request.value}: {_holder(claim)} {what}",
+        hint=hint,
+        why=why,
+        holder=claim.root,
+    )
