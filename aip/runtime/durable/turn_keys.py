@@ -195,6 +195,7 @@ class TurnKeys:
         "misuse",
         "model_calls",
         "refusal",
+        "shared_acts",
         "steps_run",
         "task",
         "twin",
@@ -231,6 +232,9 @@ class TurnKeys:
         self.undecided: dict[int, asyncio.Future[Any]] = {}
         # The task that asks the effect ledger whether an earlier attempt ran tools. Concurrent tool calls await this one task.
         self.has_begun_tools: asyncio.Task[bool | AIPError] | None = None
+        # The name, key and callee of the effects and calls since the last update whose keys other work can have too
+        # (`turns/second_update.py`).
+        self.shared_acts: tuple[tuple[str, str, str], ...] = ()
         self.steps_run = 0  # How many steps this attempt has performed rather than replayed.
         # The calls of a framework's tools that the code has cancelled in this attempt, by name and arguments.
         self.cancelled_tools: dict[tuple[str, bytes], bool] = {}

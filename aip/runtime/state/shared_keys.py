@@ -6,6 +6,7 @@ recorded elsewhere:
     the key ends in    the effect is recorded at
     SHARED             the first replica of the same agent in the same run
     SHARED and PLAN    an address of the project, the plan and the agent's name, at which no agent runs, and which outlasts runs
+    SHARED and `*`     one such address for the whole project
 
 The mark stays part of the key in the audit log and in the list of effects in doubt, so each finds the same record.
 """
@@ -18,6 +19,7 @@ from ...base.ids import is_standing, name_of, project_of, well_known
 
 SHARED = " aip.shared:"
 KEYS_OF_PLANS = "aip-keys."  # The beginning of the types in the addresses that outlast runs.
+OF_PROJECT = "*"
 _REPLICA = re.compile(r"([^/]*/r-[0-9a-z]{18}\.[a-z][a-z0-9_-]*)\.([0-9]+)\Z")
 
 
@@ -33,6 +35,8 @@ def unmarked(key: str) -> str:
 def shared_address(agent: str, key: str) -> str:
     """Return the address at which the marked `key` of `agent` is recorded."""
     plan, own = key.rpartition(SHARED)[2], agent.partition("/")[2]
+    if plan == OF_PROJECT:
+        return f"{well_known(f'{KEYS_OF_PLANS}project', project_of(agent))}/="
     if not plan or is_standing(agent):
         return f"{match[1]}.0" if (match := _REPLICA.match(agent)) else agent
     name = name_of(own, own.partition(".")[0])

@@ -62,6 +62,7 @@ from .effect_keys import keyed_effect
 from .effect_ledger import sharing
 from .recorded_costs import durable_acts_of, refused_as_before
 from .rules import judge_tell, label_untrusted
+from .second_update import after_update, noted, only_reads
 from .turn import CURRENT, CellTurn, PartTurn, is_placed
 
 PART = re.compile(r"[a-z][a-z0-9_-]{0,31}\Z")
@@ -152,9 +153,10 @@ class Actions:
         envelope = turn.new_envelope(Kind.CALL, target, capability, arguments, timeout_s, key)
         try:
             if key and (acts := plain_acts_of(turn)):
-                answer = await acts.call(envelope, False, turn.cell.follow)
-                return codec.decode(answer or b"\xc0")
-            return codec.decode(await turn.cell.follow(envelope) or b"\xc0")
+                answer: Awaitable[bytes | None] = acts.call(envelope, False, turn.cell.follow)
+            else:
+                answer = turn.cell.follow(envelope)
+            return codec.decode(await noted(turn, answer, capability, key, target) or b"\xc0")
         except AIPError as error:
             note_callee(error, target, capability)
             wakes_at_s = error.details.get("until_s") if isinstance(error, Sleeping) else None
@@ -178,15 +180,12 @@ class Actions:
         await before_call(turn)
         envelope = turn.new_envelope(Kind.CALL, turn.agent, capability, arguments, timeout_s, key)
 
-        def call(act: Callable[[], Awaitable[Any]] | None) -> Awaitable[bytes]:
-            return turn.cell.dispatch_own(turn, envelope, act, needs, function)
+        def call(act: Callable[[], Awaitable[Any]] | None, sent: Envelope = envelope) -> Awaitable[bytes]:
+            answer = turn.cell.dispatch_own(turn, sent, act, needs, function)
+            return noted(turn, answer, capability, key, turn.agent)
 
         if action is None and (acts := plain_acts_of(turn)):
-            return codec.decode(
-                await acts.call(
-                    envelope, True, lambda sent: turn.cell.dispatch_own(turn, sent, None, needs, function)
-                )
-            )
+            return codec.decode(await acts.call(envelope, True, lambda sent: call(None, sent)))
         if action and function and function.group:
             return codec.decode(
                 await in_order(turn, function.group, action, call, holds_others=needs is None)
@@ -384,10 +383,12 @@ class Actions:
         turn.check_in_order()
         async with acting(turn, key, f"update {name}", has_failed=_is_final) as logged:
             if logged is not None:
+                turn.keys.shared_acts = ()
                 return codec.decode(logged)
             result = await action()
         if acts := plain_acts_of(turn):
             await acts.keep(key, codec.encode(result))
+        await after_update(turn, name)
         return result
 
     def update_in_one_commit(
@@ -395,7 +396,7 @@ class Actions:
     ) -> Awaitable[Any]:
         """Apply a `ctx.update` like `update`. Only code in the cell's own process can store it in one commit."""
         self.turn.check_in_order()
-        return updates.update(self.turn, key, f"update {name}", change, self.checkpoint)
+        return updates.update(self.turn, key, name, change, self.checkpoint)
 
     async def ask_caller(self, asked: question.Question) -> Any:
         turn = self.turn
@@ -553,7 +554,8 @@ class Actions:
         turn = self.turn
         turn.check_running()
         async with keyed_effect(turn, connector, key) as own_key:
-            return await self._ask_effect(connector, request, own_key or turn.idempotency_key, timeout_s)
+            answer = self._ask_effect(connector, request, own_key or turn.idempotency_key, timeout_s)
+            return await noted(turn, answer, connector, None if only_reads(request) else key)
 
     async def _ask_effect(self, connector: str, request: Any, key: str, timeout_s: float | None) -> Any:
         turn = self.turn
@@ -565,9 +567,7 @@ class Actions:
         note = functools.partial(
             turn.cell.services.note_effect, turn.envelope, turn.agent, f"{connector}:{key}"
         )
-        is_read = (
-            isinstance(request, dict) and "url" in request and request.get("method", "GET") in ("GET", "HEAD")
-        )
+        is_read = only_reads(request)
         if not is_read:
             await note(connector)
         try:
@@ -609,7 +609,7 @@ class Actions:
     ) -> Any:
         async with keyed_effect(self.turn, name, key) as own_key:
             effect = own_effect.of_function(self.turn, name, own_key, arguments, idempotent)
-            return await effect.perform(action, timeout_s, bound)
+            return await noted(self.turn, effect.perform(action, timeout_s, bound), name, key)
 
     async def spend(self, amounts: Mapping[str, int], kind: str = "spend") -> None:
         turn, acts = self.turn, acts_of(self.turn)

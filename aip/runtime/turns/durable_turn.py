@@ -45,6 +45,7 @@ from .client_call import before_act, before_call
 from .declared_kind import key_for_caller, leave_kind, note_kind
 from .recorded_costs import RecordedHold, durable_acts_of
 from .repeated_tools import audited, hold, result_on_record, unlisted
+from .second_update import noted, only_reads
 from .turn import DIVERGED, CellTurn, PartTurn
 
 if TYPE_CHECKING:
@@ -280,7 +281,7 @@ class DurableTurn:
                 await note_kind(turn)
             return await self._caller(asked).call(to, capability, _raw(asked), timeout_s, key)
 
-        return await self._step(asked, make)
+        return await noted(turn, self._step(asked, make), capability, key, asked.target)
 
     async def call_own(
         self,
@@ -332,7 +333,7 @@ class DurableTurn:
             )
 
         try:
-            return await self._step(asked, make, action)
+            return await noted(turn, self._step(asked, make, action), capability, key, turn.agent)
         except asyncio.CancelledError:
             if is_effect:
                 cancelled[call] = True
@@ -434,7 +435,7 @@ class DurableTurn:
                 await asked.unsettled.check(perform)
             return await perform(given, function, arguments)
 
-        return await self._step(asked, make, action)
+        return await noted(self.turn, self._step(asked, make, action), name, key)
 
     async def ask_effect(self, connector: str, request: Any, key: str | None, timeout_s: float | None) -> Any:
         asked = self._effect(connector, request, key, {"": request})
@@ -444,7 +445,7 @@ class DurableTurn:
             # Use the encoded request, since the agent may mutate the original while the step waits.
             return self._actions.ask_effect(connector, codec.decode(asked.payload), given, timeout_s)
 
-        return await self._step(asked, make)
+        return await noted(self.turn, self._step(asked, make), connector, None if only_reads(request) else key)
 
     def _effect_key(self, given: str, key: str | None) -> str:
         """Return the idempotency key to record for an effect.
@@ -486,9 +487,11 @@ class DurableTurn:
         asked = StepRequest(
             "update", self.keys.scope(), f"update {name}", origin.arguments, "", name, key, False, origin
         )
-        return await self._step(
+        result = await self._step(
             asked, lambda _, __, function: self._actions.update(name, key, function), action
         )
+        self.keys.shared_acts = ()  # A replayed update has had its check in an earlier attempt.
+        return result
 
     async def sleep(self, name: str, duration_s: float) -> None:
         turn, clock = self.turn, self.turn.cell.clock

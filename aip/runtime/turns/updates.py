@@ -23,6 +23,7 @@ from .activation import State
 from .acts import Acts, logs_of_callers, plain_acts_of
 from .client_call import before_act
 from .declared_kind import key_for_caller
+from .second_update import after_update
 from .turn import CellTurn
 
 AGAIN_S = 1.0  # The pause before a commit with an unknown outcome is repeated.
@@ -34,18 +35,19 @@ Commit = Callable[[Any, Any], asyncio.Task[None]]
 async def update(
     turn: CellTurn,
     id: str,
-    what: str,
+    name: str,
     change: Callable[[Commit], Awaitable[Any]],
     save: Callable[[Any, Logged | None], Awaitable[None]],
 ) -> Any:
     """Await `change` and return its result, or return the result that an earlier attempt has logged for the update `id`."""
     acts = plain_acts_of(turn)
-    asked = acts.ask(id, what) if acts else None
+    asked = acts.ask(id, f"update {name}") if acts else None
     await before_act(turn)
     token, made = turn.cell.new_id(), list[Act]()
     if acts and asked:
         await acts.admit(asked)
         if id in acts.earlier.results:
+            turn.keys.shared_acts = ()
             await acts.write()
             return codec.decode(acts.earlier.results[id])
         if id not in acts.earlier.made:
@@ -82,6 +84,7 @@ async def update(
         raise
     if acts:
         acts.ended(id, None)
+    await after_update(turn, name)
     return result
 
 
