@@ -101,6 +101,16 @@ class BrokerApprovals:
         indexes = [project.waits for project in self._store.projects_of(None)]
         return [(key, *index.sums[key]) for index in indexes for key in keys if key in index.sums]
 
+    @handles(BrokerClient.equal_requests)
+    async def _equal_requests(self, groups: list[str]) -> list[tuple[str, str, str, float | None]]:
+        only_clients("list equal requests", besides="kill")  # The kill switch's process notifies approvers.
+        return [
+            (project.tenant, group, *request)
+            for project in self._store.projects_of(None)
+            for group in groups
+            for request in project.waits.requests_in(group)
+        ]
+
     def _page_of(self, project: ProjectMessages, reader: Reader, query: WaitQuery) -> WaitPage:
         by, sender, rows = reader.person, sender_of(reader.person), list[ApprovalRow]()
 

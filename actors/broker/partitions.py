@@ -97,6 +97,7 @@ MERGED: Mapping[Request[..., Any], Merge] = {
     B.waiting: lambda parts, _: sorted(chain(*parts), key=lambda row: row["asked_at"]),
     B.waits: lambda parts, arguments: page(msgspec.convert(arguments["query"], WaitQuery), (), *parts),
     B.waiting_sums: lambda parts, _: list(chain(*parts)),
+    B.equal_requests: _joined,
     B.end_hold: _joined,
     B.take_resolved: lambda *_: None,
     B.has_work_of: lambda parts, _: any(parts),

@@ -472,6 +472,10 @@ class BrokerClient(OnDemandClient):
         """
 
     @idempotent
+    async def equal_requests(self, groups: list[str]) -> list[tuple[str, str, str, float | None]]:
+        """Return some waiting and approved requests of each of these groups, in the form of `open_doubts.Request`."""
+
+    @idempotent
     async def decide(
         self,
         id: str,

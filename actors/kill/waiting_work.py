@@ -9,16 +9,25 @@ from __future__ import annotations
 
 import time
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
 from aip.base.ids import name_of_key, plain_type
+from aip.errors import AIPError
 from aip.governance.notify.waiting import Waiting
 from aip.governance.projects import DEFAULT
 from aip.runtime.failure_selection import Selection
 from aip.runtime.guard import waiting
 from aip.runtime.guard.waiting import Reader, WaitQuery
+from aip.runtime.ports import CellLost, NotSent
 from aip.runtime.state.doubt import Doubt
-from aip.runtime.state.open_doubts import MENTIONED_MAX, doubts_about, warning
+from aip.runtime.state.open_doubts import (
+    MENTIONED_MAX,
+    doubts_about,
+    equal_groups,
+    warning,
+    with_equal_requests,
+)
 from aip.storage import stores
 
 from ..base.open_runs import ASK_S, OpenRuns
@@ -47,6 +56,7 @@ class WaitingWork:
         self._held: list[Waiting] = []
         self._after, self._whole_at = "", 0.0
         self._in_doubt: list[Doubt] = []
+        self._open_runs: Sequence[Mapping[str, Any]] = ()
 
     async def read(self, is_due: Callable[[Waiting], bool]) -> tuple[list[Waiting], bool, str]:
         """Return (the items that wait for a person, whether that list is complete, an error text).
@@ -70,10 +80,11 @@ class WaitingWork:
 
     async def _of_runs(self) -> AsyncIterator[Waiting]:
         spent = [budget for budget in await self._orchestrator.budgets() if budget["state"] == "spent"]
-        for run in await self._runs.read():
-            for row in waiting.of_run(run, "", lambda *_: False, ()):
-                if row["kind"] in KINDS:
-                    yield _of_row(row, self._in_doubt)
+        runs = self._open_runs = await self._runs.read()
+        rows = (row for run in runs for row in waiting.of_run(run, "", lambda *_: False, ()))
+        for wait in await self._warned([row for row in rows if row["kind"] in KINDS]):
+            yield wait
+        for run in runs:
             for budget in () if run["tasks"] else spent:
                 if budget["run"] == run["run"]:
                     facts = {name: budget.get(name) for name in ("budget", "limit", "renews_at_s")}
@@ -91,7 +102,7 @@ class WaitingWork:
             return
         while True:
             page = await self._broker.waits(NOBODY, WaitQuery(True, KINDS, after=self._after, limit=PAGE))
-            self._held += (_of_row(row, self._in_doubt) for row in page["rows"])
+            self._held += await self._warned(page["rows"])
             self._after = waiting.cursor(page["rows"][-1]) if page["rows"] else self._after
             if not page["next"]:
                 break
@@ -110,6 +121,15 @@ class WaitingWork:
             period = failure["last_at"] // FAILED_AGAIN_S if failure["kind"] == "failed" else None
             id, project = waiting.of_failure(failure)["id"], failure["project"] or DEFAULT
             yield Waiting(failure["kind"], id, project, failure["agent"], facts, None, (project, period))
+
+    async def _warned(self, rows: Sequence[Mapping[str, Any]]) -> list[Waiting]:
+        """Convert rows to items that mention the effects in doubt and the equal requests."""
+        of_broker = []
+        if (groups := equal_groups(*rows)) and stores.has_messages(self._home):
+            # An outage of the broker must not hold back the approvals of runs. `_of_messages` reports it.
+            with suppress(AIPError, NotSent, CellLost):
+                of_broker = await self._broker.equal_requests(groups)
+        return [_of_row(row, self._in_doubt) for row in with_equal_requests(rows, of_broker, self._open_runs)]
 
     async def _rollbacks(self) -> AsyncIterator[Waiting]:
         for rollback in await self._orchestrator.rollbacks():
@@ -143,6 +163,8 @@ def _of_row(row: Mapping[str, Any], doubts: Sequence[Doubt] = ()) -> Waiting:
     work = f"{row['task']} of {row['plan']}" if row["task"] else "a message" if kind == "approval" else agent
     facts = {"requested_by": row["requested_by"] or row["sender"], "approvers": row["approvers"]}
     about = f"{agent}.{row['capability']}" if row["agent"] else work
+    if equal := row["equal_requests"]:
+        about, facts = f"{about}, which equals the request {equal[0]}", facts | {"equal_requests": equal}
     same = doubts_about(row, doubts)
     if ids := [doubt.id for doubt in same[:MENTIONED_MAX]]:
         about = f"{about}, which may repeat an effect that is or was in doubt"

@@ -35,7 +35,7 @@ from ..runtime.guard.waiting import (
     of_run,
     page,
 )
-from ..runtime.state.open_doubts import with_doubts
+from ..runtime.state.open_doubts import equal_groups, with_doubts, with_equal_requests
 from ..runtime.waits import DOUBT, RESTORED
 from ..storage import stores
 from ..storage.settings import Home
@@ -101,6 +101,11 @@ def waiting(platform: Connection, reader: Reader, query: WaitQuery) -> WaitPage:
         pages.append(page(msgspec.structs.replace(query, agent=""), stranded))
     result = page(query, rows if reader.may_decide else ({**row, "mine": False} for row in rows), *pages)
     rows = _with_current_totals(platform, reader.project, result["rows"])
+    if reader.role != "user" and (groups := equal_groups(*rows)):
+        of_broker = (
+            platform.get(platform.broker.equal_requests(groups)) if stores.has_messages(platform.home) else []
+        )
+        rows = with_equal_requests(rows, of_broker, platform._run_list.unfinished(reader.project))
     if any(row["kind"] == "approval" for row in rows):
         doubts = platform._doubts(reader.project, with_closed=True)
         rows = [with_doubts(row, doubts, reader.person, reader.role) for row in rows]

@@ -10,6 +10,7 @@ into sorted sublists, called *lanes*. A lane holds the rows with the same kind o
     ("of", PERSON)     those from the conversations of PERSON
     ("not", PERSON)    those that PERSON requested, and so may not approve
     ("event", QUEUE)   those that wait for an event from QUEUE
+    ("equal", GROUP)   those approvals that may be equal requests (`open_doubts.py`)
 
 To build a page, the index merges the lanes that the requesting person may see. Only the "of" and "not" lists are ever read
 completely, in order to count the total number of rows.
@@ -26,7 +27,9 @@ from typing import NamedTuple
 from ..base.ids import event_queue, plain_type
 from ..base.principals import folded
 from ..runtime.guard.conversations import conversation_owner, owner_name
-from ..runtime.guard.waiting import Reader, WaitQuery, waits_in
+from ..runtime.guard.waiting import Reader, WaitQuery, shown, waits_in
+from ..runtime.state.doubt import CLOSED_MAX
+from ..runtime.state.open_doubts import MENTIONED_MAX, groups_of
 from ..runtime.waits import (
     OPERATORS,
     AnyWait,
@@ -60,6 +63,7 @@ class _Listed(NamedTuple):
     owners: frozenset[str]
     event: str
     amounts: dict[str, int]  # The amount that the call would add to each running total, by the total's key.
+    groups: tuple[str, ...]
 
     @property
     def lists(self) -> list[Hashable]:
@@ -68,6 +72,7 @@ class _Listed(NamedTuple):
             "shared" if self.audience.is_shared else "private",
             self.audience,
             *(name for name in named if name[1]),
+            *(("equal", group) for group in self.groups),
         ]
 
 
@@ -106,6 +111,8 @@ class WaitIndex:
         self._audiences: dict[str, set[Audience]] = {}
         # Policies can limit totals across calls. Maps each total's key to (number of waiting calls, their combined amount).
         self.sums: dict[str, tuple[int, int]] = {}
+        # The latest approvals in each group of equal requests, with their times. A restart keeps those that it replays.
+        self._approved: dict[str, list[Entry]] = {}
         self.on_event_wait: Callable[[str], None] = lambda queue: None
         messages.on_wait = self._changed
 
@@ -115,6 +122,8 @@ class WaitIndex:
         if waits == before:
             return
         for entry in entries:
+            if any(entry[1] == f"{id}/{grant.digest}" for grant in progress.approved):
+                self._note_approved((progress.at, entry[1]))
             self._remove(entry)
         self._of_message.pop(id, None)
         if waits:
@@ -141,7 +150,10 @@ class WaitIndex:
         queue = event_queue(asked.event) if isinstance(asked, ExternalEventWait) else ""
         lane = asked.kind, agent.partition("/")[0] or plain_type(message.recipient)
         amounts = {total.key: total.amount for total in totals}
-        listed = self._rows[entry[1]] = _Listed(audience, lane, folded(excluded), owners, queue, amounts)
+        groups = groups_of(shown(asked).get("request_digest", ""))
+        listed = self._rows[entry[1]] = _Listed(
+            audience, lane, folded(excluded), owners, queue, amounts, groups
+        )
         self._count(listed, 1)
         for name in listed.lists:
             insort(self._lists.setdefault(name, {}).setdefault(lane, []), entry)
@@ -156,6 +168,17 @@ class WaitIndex:
             calls, amounts = self.sums.pop(key, (0, 0))
             if calls + sign:
                 self.sums[key] = calls + sign, amounts + sign * amount
+
+    def _note_approved(self, entry: Entry) -> None:
+        for group in self._rows[entry[1]].groups:
+            self._approved[group] = [*self._approved.pop(group, ()), entry][-MENTIONED_MAX:]
+            if len(self._approved) > 2 * CLOSED_MAX:  # Each request is in two groups.
+                del self._approved[next(iter(self._approved))]
+
+    def requests_in(self, group: str) -> list[tuple[str, float | None]]:
+        """Return the ids of a group's latest approved requests with their times, and of its oldest waiting ones with None."""
+        waiting = islice(_merged(self._lists.get(("equal", group), {}).values(), ()), MENTIONED_MAX + 1)
+        return [*((id, at) for at, id in self._approved.get(group, ())), *((id, None) for _, id in waiting)]
 
     def waiting_for(self, queue: str) -> Iterator[str]:
         """Yield the ids of the messages that wait for an event from this queue, oldest first."""

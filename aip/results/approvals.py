@@ -64,6 +64,7 @@ class ApprovalDetails(TypedDict, total=False):
     is_unlabelled: bool
     totals: list[TotalRow]
     effect_key: str
+    request_digest: str
 
 
 class ApprovalRow(Asked):
@@ -84,6 +85,9 @@ class ApprovalRow(Asked):
 
     `doubts` has the ids of the effects, in doubt now or earlier, that may be the same act. `question` then begins with a
     warning. `effect_key` is the act's name and idempotency key, as `NAME:KEY`, if they are known.
+
+    `equal_requests` has the ids of up to five other requests for the same agent, capability and arguments, which wait too or
+    were approved while this one waited. `question` then says so. AIP finds them by `request_digest`, whose form may change.
     """
 
     project: str
@@ -105,6 +109,8 @@ class ApprovalRow(Asked):
     totals: list[TotalRow]
     effect_key: str
     doubts: list[str]
+    request_digest: str
+    equal_requests: list[str]
 
 
 class WaitPage(TypedDict):

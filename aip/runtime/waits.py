@@ -15,6 +15,7 @@ of the top-ranked wait. Its `details["waits"]` lists all the waits.
 
 from __future__ import annotations
 
+import hashlib
 import json
 import math
 from collections.abc import Sequence
@@ -90,7 +91,7 @@ class WaitRequest(_Wait, frozen=True, kw_only=True):
     rule: str = ""  # The rule that requires the approval.
     is_unlabelled: bool = False  # Whether the work is known to have seen no labelled data.
     excluded: str = ""  # The requester, if they may not decide.
-    # Four fields that are set only if an approver may edit the call: its digest, idempotency key, recipient and JSON Schema.
+    # The call's digest, idempotency key, recipient and JSON Schema. Only the recipient is set if no approver may edit the call.
     # The approval of an effect has a `key` too. Without a `capability`, that has the form `NAME:KEY`.
     call: str = ""
     key: str = ""
@@ -247,6 +248,19 @@ def each(error: AIPError) -> list[AIPError]:
 def records(error: ErrorRecord) -> list[ErrorRecord]:
     """Like `each`, but for an `ErrorRecord`."""
     return [to_record(wait) for wait in each(from_record(error))] if "waits" in error.details else [error]
+
+
+def arguments_digest(arguments: Any) -> str:
+    """Return a digest that ignores the order of keys, and takes 5 for 5.0. Return "" for None and for what is not JSON."""
+    try:
+        text = json.dumps(json.loads(json.dumps(arguments), parse_float=_number), sort_keys=True)
+    except (TypeError, ValueError, RecursionError):
+        return ""
+    return "" if arguments is None else hashlib.sha256(text.encode()).hexdigest()[:32]
+
+
+def _number(text: str) -> float:
+    return int(number) if (number := float(text)).is_integer() else number
 
 
 def how_to_resolve(doubt: str) -> str:

@@ -189,12 +189,12 @@ def _decide(
     if typed is not None and not takes_answer:
         raise UsageError(f"{name} asks for a decision, not for an answer", hint="leave out --answer")
     more: dict[str, Any] = {"arguments": corrected(row["arguments"], changes)} if changes else {}
-    # A row from a run lacks the effects in doubt, and has the running totals of rules as of its request, so refresh it.
+    # A row from a run lacks the warnings, and has the running totals of rules as of its request, so refresh it.
     if row["kind"] == "approval" and not row["message"]:
         row = next(iter(platform.approvals(all=True, id=row["id"])), row)
     is_news = _has_grown(session, row, totals, deny)
     is_unnamed = address.task is None and row["kind"] == "approval" and (row["agent"] or row["message"])
-    if is_news or is_unnamed or (row.get("doubts") and not deny):
+    if is_news or is_unnamed or ((row.get("doubts") or row.get("equal_requests")) and not deny):
         _confirm(session, {**row, **more}, deny)
     answer = _answer(session, name, row, typed) if takes_answer else None
     done = f"{name} {'denied' if deny else 'answered' if takes_answer else 'approved'}"

@@ -44,11 +44,21 @@ from urllib.parse import quote, unquote
 
 import msgspec
 
-from ...base.ids import name_in_plan, plain_type
+from ...base.ids import levels_below, name_in_plan, plain_type, served_parts
 from ...base.principals import is_same
 from ...errors import ErrorRecord, InputNeeded, UsageError, from_record
 from ..failure_selection import failure_id
-from ..waits import AnyWait, ExternalEventWait, LoginWait, QuestionWait, WaitRequest, records, wait_in
+from ..waits import (
+    AnyWait,
+    ExternalEventWait,
+    LoginWait,
+    QuestionWait,
+    WaitRequest,
+    arguments_digest,
+    records,
+    wait_in,
+)
+from .conversations import conversation_owner
 from .question import LOGIN_FIELD, questions_in
 from .totals import total_rows
 from .transitions import TRANSITIONS
@@ -198,7 +208,18 @@ def shown(wait: AnyWait | WaitRequest) -> dict[str, Any]:
     call = {"agent": wait.agent, "capability": wait.capability, "arguments": arguments} if wait.agent else {}
     values = msgspec.structs.asdict(wait) | {"correctable": bool(wait.call), "totals": total_rows(wait)}
     values["effect_key"] = f"{wait.capability}:{wait.key}" if wait.capability and wait.key else wait.key
+    values["request_digest"] = request_digest(wait, arguments)
     return call | {name: values[name] for name in ApprovalDetails.__annotations__ if values[name]}
+
+
+def request_digest(wait: WaitRequest, arguments: Any) -> str:
+    """Return the digest of a request's call, a slash, and the digest of its agent's key if it has one. A gate has no digest."""
+    if not wait.agent:  # The policy's own request has its agent, call and arguments only in its question.
+        return f"{arguments_digest(wait.question)}/" if wait.key else ""
+    name, _, key = wait.agent.partition("/")
+    key = next(iter(served_parts(wait.address)[2]), key)
+    is_keyless = not key or conversation_owner(f"/{key}") or levels_below(wait.address) is not None
+    return f"{arguments_digest([name, wait.capability, arguments])}/{'' if is_keyless else arguments_digest(key)}"
 
 
 # Rows -------------------------------------------------------------------------------------------------------------------

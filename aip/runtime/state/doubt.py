@@ -20,7 +20,7 @@ import msgspec
 from ...base.principals import folded
 from ...errors import AIPError, EffectInDoubt, NotFound
 from ..ports import EffectRequest
-from ..waits import DOUBT, how_to_resolve
+from ..waits import DOUBT, arguments_digest, how_to_resolve
 
 # The maximum number of effects in doubt, which the shard keeps in memory. Beyond it, work fails instead of waiting.
 DOUBTS_MAX = 10_000
@@ -92,19 +92,6 @@ class Doubt(msgspec.Struct, frozen=True, omit_defaults=True):
 class Doubts(Protocol):
     async def doubt_effect(self, doubt: Doubt, is_audited: bool) -> str:
         """List an effect as in doubt, unless its outcome is recorded. Return its existing or new id; "" if the list is full."""
-
-
-def arguments_digest(arguments: Any) -> str:
-    """Return a digest that ignores the order of keys, and takes 5 for 5.0. Return "" for None and for what is not JSON."""
-    try:
-        text = json.dumps(json.loads(json.dumps(arguments), parse_float=_number), sort_keys=True)
-    except (TypeError, ValueError, RecursionError):
-        return ""
-    return "" if arguments is None else hashlib.sha256(text.encode()).hexdigest()[:32]
-
-
-def _number(text: str) -> float:
-    return int(number) if (number := float(text)).is_integer() else number
 
 
 def person_digest(person: str) -> str:

@@ -1,4 +1,4 @@
-"""Warns an approver of the effects, in doubt now or earlier, that may be the same act as the call that awaits approval.
+"""Warns an approver of what may be the same act as the call that awaits approval: effects in doubt, and equal requests.
 
 Each conversation and agent has its own record of effects, so a second request for one payment is a new effect. Only the
 approver can keep it from being paid twice.
@@ -11,20 +11,30 @@ An approval and an effect of one project may be the same act if they have the sa
 
 They are compared when an approval is shown, so the effect may have come into doubt after the approval was requested. A closed
 doubt still warns, whatever its outcome: an effect that did not happen is then performed by the work that has waited for it.
+
+Two requests for approval in one project are *equal* if they have the same agent's name, tool or effect, and arguments. If both
+agents have a key, that counts as an argument: `account/ada` and `account/bob` each return a deposit of their own. Replicas,
+conversations and sub-agents have no such key, and so match any. The broker indexes its requests by their `request_digest`
+(`guard/waiting.py`), so a row costs the same however many wait. It also remembers which of them were approved, and those warn
+the requests that waited with them.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Mapping
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, TypeVar, cast
 
-from .doubt import Doubt, arguments_digest, person_digest
+from ..waits import arguments_digest
+from .doubt import Doubt, person_digest
 from .shared_keys import unmarked
 
 Row = TypeVar("Row", bound=Mapping[str, Any])
+# A request's project, one of its groups, its id, and the time of its approval, which is None while it waits.
+Request = tuple[str, str, str, float | None]
 
-MENTIONED_MAX = 5  # An approval names at most this many effects, and counts the others.
+MENTIONED_MAX = 5  # An approval names at most this many effects or equal requests.
 # A closed doubt warns the approvals that are requested at most this long after its resolution, for as long as they wait.
 SAME_LATER_S_MAX = 30 * 86_400.0
 # The limit is shorter if the arguments cannot be compared, since every approval of the tool is then warned.
@@ -89,3 +99,58 @@ def doubts_about(row: Mapping[str, Any], doubts: Iterable[Doubt]) -> list[Doubt]
         elif not theirs and later_s <= UNCOMPARED_LATER_S_MAX:
             uncompared.append(doubt)
     return same + uncompared
+
+
+# Equal requests ---------------------------------------------------------------------------------------------------------
+
+
+def groups_of(digest: str) -> tuple[str, ...]:
+    """Return the groups that list a request: that of its call with any key, and that of its call with its own key or none."""
+    return (digest.partition("/")[0], digest) if digest else ()
+
+
+def equal_groups(*rows: Mapping[str, Any]) -> list[str]:
+    """Return the groups that list the requests which equal these rows."""
+    digests = (row["request_digest"].partition("/") for row in rows if row["request_digest"])
+    return [
+        *{group for call, _, key in digests for group in ((f"{call}/", f"{call}/{key}") if key else (call,))}
+    ]
+
+
+def with_equal_requests(
+    rows: Iterable[Row], of_broker: Iterable[Request], runs: Sequence[Mapping[str, Any]]
+) -> list[Row]:
+    """Return the rows, each with a warning if an equal request waits in the broker or in one of `runs`, or has waited with it.
+
+    The warning names other people's requests, so it is not for end users.
+    """
+    of_runs = (
+        (run["project"] or "", group, f"{run['run']}/{gate['task']}", None)
+        for run in runs
+        for gate in run["gates"]
+        for group in groups_of(gate.get("request_digest", ""))
+    )
+    groups = defaultdict[tuple[str, str], dict[str, float | None]](dict)
+    for project, group, id, approved_at_s in (*of_broker, *of_runs):
+        # The limit keeps a list of equal requests linear. One of those in a group may be the row itself.
+        if approved_at_s or len(groups[project, group]) <= 2 * MENTIONED_MAX:
+            groups[project, group][id] = approved_at_s
+
+    def warned(row: Row) -> Row:
+        others = [
+            (id, at_s)
+            for group in equal_groups(row)
+            for id, at_s in groups[row["project"], group].items()
+            if id != row["id"] and (at_s is None or at_s > row["since_s"])
+        ]
+        named = sorted(others, key=lambda other: (other[1] is None, other[0]))[:MENTIONED_MAX]
+        facts = "; ".join(
+            f"{id} {'HAS BEEN APPROVED meanwhile' if at_s else 'is waiting too'}" for id, at_s in named
+        )
+        more = {
+            "equal_requests": [id for id, _ in named],
+            "question": f"An equal request exists: {facts}. {row['question']}",
+        }
+        return cast(Row, {**row, **more}) if named else row
+
+    return list(map(warned, rows))

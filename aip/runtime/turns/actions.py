@@ -156,7 +156,8 @@ class Actions:
                 answer: Awaitable[bytes | None] = acts.call(envelope, False, turn.cell.follow)
             else:
                 answer = turn.cell.follow(envelope)
-            return codec.decode(await noted(turn, answer, capability, key, target) or b"\xc0")
+            payload = await noted(turn, answer, capability, key, target)
+            return codec.decode(payload or b"\xc0")
         except AIPError as error:
             note_callee(error, target, capability)
             wakes_at_s = error.details.get("until_s") if isinstance(error, Sleeping) else None

@@ -445,7 +445,9 @@ class DurableTurn:
             # Use the encoded request, since the agent may mutate the original while the step waits.
             return self._actions.ask_effect(connector, codec.decode(asked.payload), given, timeout_s)
 
-        return await noted(self.turn, self._step(asked, make), connector, None if only_reads(request) else key)
+        return await noted(
+            self.turn, self._step(asked, make), connector, None if only_reads(request) else key
+        )
 
     def _effect_key(self, given: str, key: str | None) -> str:
         """Return the idempotency key to record for an effect.

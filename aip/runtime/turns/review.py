@@ -348,6 +348,7 @@ class Review:
                 asked,
                 rule=rule,
                 key=self._effect_key,
+                address=self._sent.recipient,
                 totals=self._totals(),
                 ruled_call=self._call if rule else "",
                 is_unlabelled=not labels,
@@ -424,7 +425,6 @@ class Review:
             asked,
             call=self._call,
             key=self._sent.idempotency_key,
-            address=self._sent.recipient,
             takes=schema if len(json.dumps(schema, default=repr)) <= SCHEMA_BYTES_MAX else None,
             corrected=self._correction.names if self._correction and not self._refusal else (),
         )

@@ -62,8 +62,9 @@ async def after_update(turn: CellTurn, update: str) -> None:
         try:
             if await _is_followed(turn, name, key, callee) and await _is_effect(turn, name, callee):
                 _log.warning(WARNING, update, name, turn.envelope.capability)
-        except AIPError as error:  # The update has been made, so it must not fail for the sake of a warning.
-            _log.info("cannot tell whether other work has made %r: %s", name, error.code)
+        except (AIPError, AttributeError) as error:
+            # The update has been made, so neither an outage nor a callee's malformed description may fail it.
+            _log.info("cannot tell whether other work has made %r: %s", name, type(error).__name__)
 
 
 async def _is_followed(turn: CellTurn, name: str, key: str, callee: str) -> bool:
@@ -72,7 +73,9 @@ async def _is_followed(turn: CellTurn, name: str, key: str, callee: str) -> bool
     if callee:
         callee, shared = unversioned(shared_address(callee, shared or SHARED)), SHARED + OF_PROJECT
     claim = effect_table.claim(EffectRequest(person=work))
-    holder = effect_table.claimant(await find(turn, f"aip.followed:{id_of(name, key, callee)}{shared}", claim))
+    holder = effect_table.claimant(
+        await find(turn, f"aip.followed:{id_of(name, key, callee)}{shared}", claim)
+    )
     return holder not in (None, work, *ids_as_twin(turn, turn.sent))  # An erasure leaves no claimant.
 
 
@@ -82,5 +85,6 @@ async def _is_effect(turn: CellTurn, name: str, callee: str) -> bool:
     if not callee:
         return True
     asking = turn.new_envelope(Kind.CALL, callee, "aip.describe", {}, DESCRIBE_S_MAX, "")
-    described = codec.decode(await turn.cell.follow(asking) or codec.NIL)["capabilities"].get(name, {})
-    return bool(described.get("effect") or described.get("writes"))
+    described = codec.decode(await turn.cell.follow(asking) or codec.NIL)
+    spec = described.get("capabilities", {}).get(name, {})
+    return bool(spec.get("effect") or spec.get("writes"))

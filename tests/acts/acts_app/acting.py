@@ -7,12 +7,20 @@ from contextvars import ContextVar
 
 from edition import IS_REDECLARED
 from outside_client import CELLS, URL, post
+from pydantic import BaseModel
 
 import aip
 from aip.runtime.turns.acts import Acts
 
 CALL_S = 600
 _spending: ContextVar[str] = ContextVar("spending", default="")
+
+
+class Books(BaseModel):
+    entries: int = 0
+
+    def book(self) -> None:
+        self.entries += 1
 
 
 def receipt_of(status: int, text: str) -> str:
@@ -55,6 +63,7 @@ Acts.keep = _keep
 
 async def perform(ctx: aip.Context, step: dict) -> str:
     name, usd, key = step["name"], step["usd"], step["key"]
+    key = ctx.key(key) if step.get("is_plain") else key
     arguments = {"name": name, "usd": usd}
     match step["road"]:
         case "function" if step.get("is_stamped"):
@@ -75,11 +84,13 @@ async def perform(ctx: aip.Context, step: dict) -> str:
 
 
 async def work(self, ctx: aip.Context, steps: list[dict]) -> str:
-    """Take the steps, each an act or a pause, and return the result of the last act."""
+    """Take the steps, each an act, an update or a pause, and return the result of the last act."""
     result = ""
     for step in steps:
         if "point" in step:
             await post("pause", **step)
+        elif "update" in step:
+            await ctx.update(Books.book)
         else:
             with suppress(RuntimeError if step.get("may_fail") else ()):
                 result = await perform(ctx, step)
@@ -130,6 +141,7 @@ def agent_class(title: str, **capabilities) -> type[aip.Agent]:
 _redeclared = [name for names in CELLS.values() for name in names if "_changed_" in name]
 Clerk = agent_class(
     "Clerk",
+    State=Books,
     work=declared(work, "work", durable=True),
     work_without_steps=declared(work, "work_without_steps"),
     start_tools=declared(start_tools, "start_tools"),

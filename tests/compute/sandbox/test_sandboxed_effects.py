@@ -15,7 +15,21 @@ ENTRY = "tills:Till"
 AGENTS = """
 from dataclasses import dataclass
 
+from pydantic import BaseModel
+
 import aip
+
+
+class Books(BaseModel):
+    usd: int = 0
+
+    def add(self, usd: int) -> None:
+        self.usd += usd
+
+
+async def collect(ctx: aip.Context, key: str) -> None:
+    await ctx.effect("charge", str, key=key)
+    await ctx.update(Books.add, 900)
 
 
 @dataclass
@@ -24,6 +38,16 @@ class Receipt:
 
 
 class Till(aip.Agent):
+    State = Books
+
+    @aip.capability(durable=True)
+    async def collect(self, key: str, ctx: aip.Context) -> None:
+        await collect(ctx, key)
+
+    @aip.capability
+    async def collect_plainly(self, key: str, ctx: aip.Context) -> None:
+        await collect(ctx, key)
+
     @aip.capability(effect=True, approval=aip.Approval("role:operator"))
     async def refund(self, usd: int, ctx: aip.Context, ending: str = "fine") -> Receipt:
         if ending == "declined":
@@ -83,3 +107,10 @@ async def test_only_a_try_that_may_have_acted_uses_its_approval(p, arguments, co
             await p.call("till/a", "refund", fields={"idempotency_key": code}, **arguments)
         assert raised.value.code == code
     assert len({asked.digest for asked in p.approvals}) == approvals
+
+
+@pytest.mark.parametrize("capability", ["collect", "collect_plainly"])
+async def test_the_second_work_that_books_one_effect_is_warned(p, capability, caplog):
+    for warnings in range(2):
+        await p.call("till/books", capability, key=capability)
+        assert caplog.text.count("once_per") == warnings

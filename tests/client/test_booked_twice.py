@@ -1,0 +1,186 @@
+"""Rent that is charged once and booked twice gets a warning, and right books get none. tests/acts tries each road."""
+
+import json
+
+import pytest
+from pydantic import BaseModel
+from test_equal_requests import until
+
+import aip
+from aip.runtime.turns import second_update
+from aip.testing import application
+
+charged: list[str] = []
+failing: set[str] = set()
+
+
+def charge(month: str) -> str:
+    if month in failing:
+        failing.remove(month)
+        raise aip.EffectFailed("the card is declined")
+    charged.append(month)
+    return "receipt"
+
+
+class Books(BaseModel):
+    usd: int = 0
+
+    def add(self, usd: int) -> None:
+        self.usd += usd
+
+
+class Bank(aip.Agent):
+    @aip.capability(effect=True)
+    def debit(self, month: str) -> str:
+        return charge(month)
+
+    @aip.capability
+    def read(self, month: str) -> str:
+        return month
+
+    @aip.capability(effect=True, approval=aip.Approval("role:operator"))
+    def confirm(self) -> None:
+        pass
+
+
+async def take(ctx: aip.Context, month: str, steps: list[str]) -> None:
+    key = f"rent-{month}"
+    for step in steps:
+        if step == "book":
+            await ctx.update(Books.add, 900)
+        elif step == "confirm":
+            await ctx.call("bank/main", "confirm")
+        elif step == "own":
+            await ctx.call_own("debit", {"month": month}, idempotency_key=key)
+        elif "." in step:
+            await ctx.call(*step.split("."), {"month": month}, idempotency_key=key)
+        else:
+            try:
+                await ctx.effect("charge", charge, month, key=key if step == "charge" else ctx.key(month))
+            except aip.EffectFailed:
+                continue
+
+
+class Account(Bank):
+    State = Books
+
+    @aip.capability(durable=True)
+    async def collect(self, month: str, steps: list[str], ctx: aip.Context) -> None:
+        await take(ctx, month, steps)
+
+    @aip.capability
+    async def collect_plainly(self, month: str, steps: list[str], ctx: aip.Context) -> None:
+        await take(ctx, month, steps)
+
+
+PLAN = {"apiVersion": "aip/v2", "metadata": {"name": "pm"}, "agents": {"account": Account, "bank": Bank}}
+
+
+@pytest.fixture
+def app():
+    with application(plan=PLAN) as running:
+        yield running
+
+
+@pytest.fixture(params=["collect", "collect_plainly"])
+def collect(request, app, caplog):
+    """A function that lets new work take steps for this test's month, and returns the number of warnings so far."""
+
+    def run(*steps: str, account: str = "t1", month: str = request.node.name) -> int:
+        message = app.platform.send(f"pm.account/{account}", {"month": month, "steps": steps}, request.param)
+        if "confirm" in steps:
+            app.wait_for(message, "held")
+            app.platform.decide_approval(app.platform.approvals(id=message)[0]["id"])
+        app.wait_for(message)
+        return len(warnings_in(caplog))
+
+    return run
+
+
+def warnings_in(caplog) -> list[str]:
+    messages = [record.getMessage() for record in caplog.records if record.name == "aip.agent"]
+    return [message for message in messages if "once_per" in message]
+
+
+def test_rent_that_is_charged_once_and_booked_twice_gets_a_warning(collect, caplog, request):
+    months = [f"{request.node.name}-{number}" for number in (1, 2, 2)]
+    assert [collect("charge", "book", month=month) for month in months] == [0, 0, 1]
+    assert charged.count(months[1]) == 1
+    (warning,) = warnings_in(caplog)
+    assert warning.startswith("the update 'add' follows the effect 'charge'")
+    assert ("rent" in warning, "t1" in warning) == (False, False)
+
+
+@pytest.mark.parametrize("act", ["charge", "own", "bank/main.debit"])
+@pytest.mark.parametrize("rest", [("confirm", "book"), ("book", "confirm", "book")], ids="-".join)
+def test_an_approval_neither_causes_a_warning_nor_hides_or_repeats_one(collect, act, rest):
+    assert [collect(act, *rest) for _ in range(2)] == [0, 1]
+
+
+def test_two_agents_share_a_called_effect_but_not_their_own(collect):
+    assert [collect("charge", "book", account=account) for account in "ab"] == [0, 0]
+    assert [collect(f"bank/{bank}.debit", "book") for bank in "ab"] == [0, 0]
+    assert collect("bank/a.debit", "book", account="b") == 1
+
+
+def test_a_call_that_only_reads_gets_no_warning(collect):
+    assert [collect("bank/main.read", "book") for _ in range(2)] == [0, 0]
+
+
+def test_work_whose_effect_has_failed_does_not_count(collect, request):
+    failing.add(request.node.name)
+    assert [collect("charge", "book") for _ in range(3)] == [0, 0, 1]
+
+
+@pytest.mark.parametrize("steps", [("plain", "book"), ("charge",), ("book", "charge")], ids="-".join)
+def test_work_without_an_update_after_a_shared_key_makes_no_further_request(collect, steps, monkeypatch):
+    monkeypatch.delattr(second_update, "find")
+    assert [collect(*steps) for _ in range(2)] == [0, 0]
+
+
+REPLICATED = """
+from pydantic import BaseModel
+
+import aip
+
+
+class Books(BaseModel):
+    usd: int = 0
+
+    def add(self) -> None:
+        self.usd += 900
+
+
+class Account(aip.Agent):
+    State = Books
+
+    @aip.capability(durable=True)
+    async def collect(self, number: int, ctx: aip.Context) -> str:
+        await ctx.effect("charge", str, key="rent")
+        await ctx.update(Books.add)
+        return ctx.agent
+"""
+
+
+def test_replicas_are_warned_of_each_other(tmp_path, caplog):
+    (tmp_path / "replicated_account.py").write_text(REPLICATED)
+    plan = {"apiVersion": "aip/v2", "kind": "Plan", "metadata": {"name": "pm"}}
+    plan["agents"] = {"account": {"use": "replicated_account:Account", "replicas": 3}}
+    (tmp_path / "service.yaml").write_text(json.dumps(plan))
+    task = {
+        "agent": "account",
+        "capability": "collect",
+        "for_each": [1, 2, 3],
+        "with": {"number": "${{ item }}"},
+    }
+    plan |= {
+        "metadata": {"name": "batch"},
+        "tasks": {"all": task},
+        "outputs": {"by": "${{ tasks.all.output }}"},
+    }
+    (tmp_path / "batch.yaml").write_text(json.dumps(plan))
+    with application(plan=tmp_path / "service.yaml") as app:
+        run = app.platform.submit(tmp_path / "batch.yaml", {})
+        until(lambda: app.platform.run(run)["finished_at_s"])
+        assert len(set(app.platform.result(run)["by"])) > 1
+    assert len(warnings_in(caplog)) == 2
