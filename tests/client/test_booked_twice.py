@@ -50,6 +50,10 @@ async def take(ctx: aip.Context, month: str, steps: list[str]) -> None:
             await ctx.update(Books.add, 900)
         elif step == "confirm":
             await ctx.call("bank/main", "confirm")
+        elif step == "fail":
+            if step in failing:
+                failing.remove(step)
+                raise RuntimeError("the mail has failed")
         elif step == "own":
             await ctx.call_own("debit", {"month": month}, idempotency_key=key)
         elif "." in step:
@@ -125,6 +129,11 @@ def test_two_agents_share_a_called_effect_but_not_their_own(collect):
 
 def test_a_call_that_only_reads_gets_no_warning(collect):
     assert [collect("bank/main.read", "book") for _ in range(2)] == [0, 0]
+
+
+def test_a_retry_gets_no_warning(collect):
+    failing.add("fail")
+    assert (collect("charge", "book", "fail", "book"), failing) == (0, set())
 
 
 def test_work_whose_effect_has_failed_does_not_count(collect, request):

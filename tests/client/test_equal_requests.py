@@ -1,19 +1,24 @@
 """An approver sees that an equal request is waiting, or was approved meanwhile."""
 
 import json
+import threading
 import time
+from http.server import HTTPServer
 from itertools import combinations_with_replacement
 
 import pytest
 from click.testing import CliRunner
+from test_stranded_work import Receiver
 
 import aip
+from aip import secret
 from aip.actors.kill.waiting_work import _of_row
 from aip.cli.framework.session import Session
 from aip.cli.main import aip as command_line
 from aip.client import approvals
 from aip.runtime.guard.waiting import Reader, WaitQuery, row_of
 from aip.runtime.state.open_doubts import MENTIONED_MAX, groups_of, with_equal_requests
+from aip.storage.settings import Home
 from aip.testing import ScriptedModel, application, tool_call
 
 STAFF = aip.Approval("role:approver")
@@ -189,6 +194,24 @@ def test_only_staff_learn_of_an_equal_request_in_another_conversation(tool):
             ]
         seen = json.dumps(bob.approvals(all=True))
         assert (second in seen, first in seen, "An equal request" in seen) == (True, False, False)
+
+
+def test_a_notification_names_the_equal_request(tmp_path):
+    (home := Home(tmp_path)).make()
+    secret.keep_in_file("HOOK", "a shared secret of twenty-four bytes", home)
+    with HTTPServer(("127.0.0.1", 0), Receiver) as server:
+        server.heard = []
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        hook = {"url": f"http://127.0.0.1:{server.server_port}/", "secret": "secret:HOOK"}
+        receivers = {"staff": {"webhook": hook, "events": ["approval"]}}
+        (tmp_path / "aip.yaml").write_text(json.dumps({"notify": {"receivers": receivers}}))
+        with aip.embed(PLAN, home=tmp_path) as platform:
+            first, second = sent(platform), sent(platform)
+            (told,) = until(
+                lambda: [event["data"] for event in server.heard if event["data"]["id"] == second]
+            )
+        server.shutdown()
+    assert told["equal_requests"] == [first]
 
 
 def test_a_row_names_a_few_of_many_equal_requests_and_none_of_another_project():
