@@ -167,14 +167,14 @@ class Details(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
 
 
 class TakeClaim(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Asks for a business key. `follows` is an attempt of its holder that has ended, together with its work."""
+    """Asks for a business key. `follows` is the `attempt` and `cell` of a claim whose holder was found to have ended."""
 
     name: str
     value: str
     claim: Claim
     works: tuple[str, ...]
     person: str
-    follows: str = ""
+    follows: tuple[str, str] = ("", "")
 
 
 class NoteAct(msgspec.Struct, frozen=True, array_like=True, tag=True):

@@ -42,7 +42,7 @@ def take(
     shard: Shard, value: str, work: str, person: str = "user:ada", follows: str = "", agent: str = OFFICE
 ) -> Claim:
     asked = Claim(work=work, arguments=("10",), is_effect=True, attempt=work, cell="cell#1")
-    return change(shard, TakeClaim(NAME, value, asked, (work,), person, follows), agent)
+    return change(shard, TakeClaim(NAME, value, asked, (work,), person, (follows, "cell#1")), agent)
 
 
 def pay(shard: Shard, value: str, result: object, person: str = "user:ada", agent: str = OFFICE) -> None:

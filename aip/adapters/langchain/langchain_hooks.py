@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from types import ModuleType
 from typing import Any
 
-from ...errors import ApprovalDenied, Denied
+from ...errors import AlreadyDone, Denied
 from ...runtime.durable.api_versions import CodeOf
 from ...runtime.durable.playback import NotReplayed
 from ...runtime.terms import Function
@@ -297,7 +297,7 @@ class ToolCall:
                 is_of_model=self._id is not None,
             )
         except NotRun as refused:
-            if self._id is None or not isinstance(refused.error, Denied | ApprovalDenied | NotReplayed):
+            if self._id is None or not isinstance(refused.error, Denied | AlreadyDone | NotReplayed):
                 raise refused.error from None
             return ToolMessage(str(refused), name=tool.name, tool_call_id=self._id, status="error")
         if isinstance(result, _Bubbling):

@@ -143,10 +143,12 @@ class OwnTurn(CellTurn):
         if not (fields := once_per_of(self, name)):
             return await Review(self, None, terms, function).run(self._act)
         if function.only_admits or function.only_delegates or self._caller.recording is None:
-            raise UsageError(
+            keys = self._caller.keys
+            keys.refusal = UsageError(  # The author must see this, and not only the model.
                 f"the plan's `once_per` cannot hold for {name}: it needs durable work in which a framework runs the tool",
                 hint="give the capability durable=True; code that carries a call out itself uses `ctx.effect` with `ctx.once`",
             )
+            raise keys.refusal
         terms = replace(terms, acts_once=True, once_per=fields, once_as=OF_FUNCTIONS + name)
         if self.cell.player_of is not None:
             return await Review(self, None, terms, function).run(self._act)

@@ -261,8 +261,7 @@ class BusinessKeys:
 
 
 def _taken(claim: Claim, take: TakeClaim) -> Claim:
-    """The requester has found out whether the attempt `take.follows` and its work have ended."""
-    asked, has_ended = take.claim, claim.attempt == take.follows
+    asked, has_ended = take.claim, (claim.attempt, claim.cell) == take.follows
     state = state_of(claim, take.works, is_running=not has_ended, is_open=not has_ended)
     if decide(state, claim, asked) is not Step.ACT:
         return claim

@@ -34,12 +34,11 @@ from ..guard.question import decode_answers
 from ..ports import Claim, EffectGrant, LeaveClaim, TakeClaim
 from ..state import business_keys, effect_table
 from ..state.business_keys import State
-from ..state.doubt import arguments_digest
 from ..state.effect_table import Record, Step
 from ..state.shared_keys import BUSINESS, business_key
 from ..terms import METHOD_CALL, Terms
 from ..transcripts.transcript import id_of_work
-from ..waits import WAITS, cancelled
+from ..waits import WAITS, arguments_digest, cancelled
 from .acts import id_of, ids_as_twin, work_of
 from .claimed_acts import change, is_within
 from .client_call import LABEL
@@ -178,6 +177,7 @@ async def claimed(turn: CellTurn, request: Request, *, cancels: bool = False) ->
         until_s=max(turn.envelope.deadline, turn.envelope.deadline_max) or now + SLEEP_S_MAX,
     )
     leave, taken = functools.partial(LeaveClaim, request.name, request.value, asked.attempt), Taken("")
+    cell.services.claiming.add(asked.attempt)
     try:
         taken = await _take(turn, request, asked, cancels)
         yield taken
@@ -188,8 +188,11 @@ async def claimed(turn: CellTurn, request: Request, *, cancels: bool = False) ->
                 cell.tasks.start(_leave(turn, leave(None, waits, cell.clock() + GRACE_S * waits)))
             )
         raise
-    if taken.result is not None:
-        await change(turn, leave(taken.result))
+    else:
+        if taken.result is not None:
+            await change(turn, leave(taken.result))
+    finally:
+        cell.services.claiming.discard(asked.attempt)
 
 
 async def _leave(turn: CellTurn, leave: LeaveClaim) -> None:
@@ -232,7 +235,7 @@ async def _take(turn: CellTurn, request: Request, asked: Claim, cancels: bool) -
         state, wait_s = await _state(turn, request, claim, asked)
         match business_keys.decide(state, claim, asked):
             case Step.ACT:
-                take = msgspec.structs.replace(take, follows=claim.attempt)
+                take = msgspec.structs.replace(take, follows=(claim.attempt, claim.cell))
             case Step.REPLAY:
                 return Taken(key, effect_table.read(EffectGrant("done", claim.record)))
             case Step.REFUSE:
@@ -265,6 +268,7 @@ async def _state(turn: CellTurn, request: Request, claim: Claim, asked: Claim) -
         )
     name = claim.cell.rpartition("#")[0]
     is_running = claim.cell == f"{name}#{cell.locator.generation(name)}" and now < claim.until_s
+    is_running = is_running and (name != cell.name or claim.attempt in cell.services.claiming)
     state = business_keys.state_of(claim, request.works, is_running=is_running, is_open=True)
     if state is not State.WAITING:
         return state, AT_WORK_S_MAX

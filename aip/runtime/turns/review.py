@@ -356,6 +356,7 @@ class Review:
                 asked,
                 rule=rule,
                 key=self._effect_key,
+                address=self._sent.recipient,
                 totals=self._totals(),
                 ruled_call=self._call if rule else "",
                 is_unlabelled=not labels,
@@ -432,7 +433,6 @@ class Review:
             asked,
             call=self._call,
             key=self._sent.idempotency_key,
-            address=self._sent.recipient,
             takes=schema if len(json.dumps(schema, default=repr)) <= SCHEMA_BYTES_MAX else None,
             corrected=self._correction.names if self._correction and not self._refusal else (),
         )

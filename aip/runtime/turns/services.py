@@ -56,6 +56,9 @@ class TurnServices:
         self.spent_budgets = SpentBudgets(self)
         self._effects = effects
         self._labels = labels
+        self.claiming: set[str] = (
+            set()
+        )  # This cell's attempts that hold a business key, or ask for one (`once.py`).
         self._noted: dict[tuple[str, str], None] = {}
         # Moves an agent type to the control node. Only cells on the other nodes have this callback.
         self.keep_at_control: Callable[[str], Awaitable[None]] | None = None
