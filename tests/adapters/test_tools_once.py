@@ -1,4 +1,4 @@
-"""E14: a tool with `once_per` happens once for its value, however often and in whichever work a model asks."""
+"""E15: a tool with `once_per` happens once for its value, however often and in whichever work a model asks."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ async def test_a_model_that_asks_again_gets_the_first_result(kind: str) -> None:
 async def test_a_crash_before_any_write_pays_once(kind: str) -> None:
     for writes in range(1_000):
         ledger.clear()
-        async with shop(kind, [["late"]]) as running:
+        async with shop(kind, [["late"]], approver=lambda _: True) as running:
             crash, fields = Crash(running.cells[CELL], writes), {"idempotency_key": "work"}
             try:
                 await across(

@@ -1,4 +1,4 @@
-"""Work with `once_per` or `ctx.once` happens once on an embedded platform, whoever asks (semantics E14)."""
+"""Work with `once_per` or `ctx.once` happens once on an embedded platform, whoever asks (semantics E15)."""
 
 import json
 import os
@@ -28,7 +28,7 @@ ENDED = ("done", "failed", "refused", "cancelled", "expired")
 
 
 def until(condition):
-    deadline = time.monotonic() + 90
+    deadline = time.monotonic() + 60
     while not (value := condition()):
         assert time.monotonic() < deadline, "the condition has not come true"
         time.sleep(0.05)
@@ -38,6 +38,7 @@ def until(condition):
 class Office:
     def __init__(self, root: Path) -> None:
         self.root, self.app = root, shutil.copytree(APP, root / "app")
+        self.command_line = [sys.executable, "-m", "aip", "--home", str(root / "home")]
         (root / "ledger").touch()
 
     def paid(self, order: str) -> list[int]:
@@ -64,8 +65,7 @@ class Office:
         return turn["turn"]
 
     def command(self, *words: str) -> str:
-        command = [sys.executable, "-m", "aip", "--home", str(self.root / "home"), *words]
-        done = subprocess.run(command, capture_output=True, text=True, check=False)
+        done = subprocess.run([*self.command_line, *words], capture_output=True, text=True, check=False)
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout
 
@@ -155,6 +155,12 @@ def test_rent_is_charged_once_and_booked_once(office):
     office.platform.call("pm.account/t2", "collect", {"month": "02"})
     assert office.platform.call("pm.account/t1", "show") == 1800
     assert office.paid("t1-02") == office.paid("t2-02") == [900]
+
+
+def test_an_update_after_the_result_of_other_work_is_warned_of(office, caplog):
+    for is_repeat in (False, True):
+        office.platform.call("pm.account/books", "book_refund", {"order": "booked"})
+        assert ("may be counted twice" in caplog.text) == is_repeat
 
 
 def test_another_agents_key_does_not_get_the_first_ones_receipt(office):
@@ -342,3 +348,56 @@ def test_work_that_a_crash_has_cut_off_is_held_if_once_per_is_then_removed(tmp_p
     (office.app / "landlord.py").write_text(source.replace('effect=True, once_per="order")', "effect=True)"))
     assert office.life(call) == "effect.in_doubt"
     assert office.paid("x") == [10]
+
+
+WIRES = """
+apiVersion: aip/v2
+kind: Plan
+metadata: {{name: wires}}
+untrusted: allow
+inputs:
+  wires: {{type: array}}
+tools:
+  bank: {{command: [python, bank_server.py, {ledger}], allow: ["*"], once_per: {{{once_per}}}}}
+tasks:
+  wire:
+    agent: tools.bank
+    capability: wire_money
+    for_each: "${{{{ inputs.wires }}}}"
+    with: {{order: "${{{{ item[0] }}}}", usd: "${{{{ item[1] }}}}"}}
+    retry: {{attempts: 1}}
+"""
+
+
+def test_the_tool_of_an_mcp_server_happens_once_in_all_runs(office):
+    def error_of(wires: list, once_per: str = "wireMoney: order") -> str:
+        (plan := office.app / "wires.yaml").write_text(
+            WIRES.format(ledger=office.root / "ledger", once_per=once_per)
+        )
+        run = office.platform.submit(plan, {"wires": wires})
+        view = until(lambda: (view := office.platform.run(run))["finished_at_s"] and view)
+        return json.dumps(view["tasks"]["wire"]["error"] or view["error"] or "").strip('"')
+
+    assert error_of([[1, 10], [1, 10], [2, 10]]) == error_of([[2, 10]]) == ""
+    assert "bank.wire_money happens once for 2" in error_of([[2, 11]])
+    assert "once per order_id" in error_of([[3, 10]], "wire_money: order_id")
+    assert [office.paid(f"wire-{order}") for order in (1, 2, 3)] == [[10], [10], []]
+
+
+@pytest.mark.parametrize(
+    "call", ["'pm.till/any', 'refund', {'order': 't1-05'}", "'pm.account/t1', 'collect', {'month': '05'}"]
+)
+def test_a_restore_keeps_the_keys_of_its_backup_and_of_the_newer_audit_log(tmp_path, call):
+    office, backup = Office(tmp_path), str(tmp_path / "backup.tar.gz")
+    office.life(before := ASK.format(call="'pm.till/any', 'refund', {'order': 'early'}"))
+    office.command("backup", backup)
+    office.life(after := ASK.format(call=call))
+    (tmp_path / "home").rename(tmp_path / "lost")
+    office.command("restore", backup)
+    settle = f"import subprocess; subprocess.run({[*office.command_line, 'restored', 'settle', str(tmp_path / 'lost')]}, stdout=2)"
+    first, second = office.life(settle + before + after).splitlines()
+    assert (first, second) == (
+        "receipt for early",
+        "effect.in_doubt" if "refund" in call else "refused.already_done",
+    )
+    assert len(office.paid("early") + office.paid("t1-05")) == 2

@@ -1,4 +1,4 @@
-"""E14: a business key lasts on disk, while its result expires and is erased."""
+"""E15: a business key lasts on disk, while its result expires and is erased."""
 
 from __future__ import annotations
 

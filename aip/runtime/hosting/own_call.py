@@ -72,6 +72,9 @@ class OwnTurn(CellTurn):
     def recording(self) -> Recorder | Player | None:
         return self.recorder or self._caller.recording
 
+    def tell_caller(self, text: str) -> None:
+        self._caller.hear(None, text)
+
     def alone(self) -> AbstractAsyncContextManager[object]:
         """Return a lock, so that a non-reentrant agent runs only one capability with side effects at a time (O2).
 

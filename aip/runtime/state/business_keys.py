@@ -1,4 +1,4 @@
-"""Lets work happen once for a value of the business, such as an order's id, whoever asks for it (semantics E14).
+"""Lets work happen once for a value of the business, such as an order's id, whoever asks for it (semantics E15).
 
     @aip.capability(effect=True, once_per="order_id")
     await ctx.effect("pay", pay, order, key=ctx.once(order.id))

@@ -153,11 +153,13 @@ class Actions:
         if turn.may_record_call and kind_of(target, capability) == "call":
             await before_call(turn)
         envelope = turn.new_envelope(Kind.CALL, target, capability, arguments, timeout_s, key)
+        follow = functools.partial(turn.cell.follow, listener=turn.hear)
         try:
-            if key and (acts := plain_acts_of(turn)):
-                answer: Awaitable[bytes | None] = acts.call(envelope, False, turn.cell.follow)
-            else:
-                answer = turn.cell.follow(envelope)
+            answer = (
+                acts.call(envelope, False, follow)
+                if key and (acts := plain_acts_of(turn))
+                else follow(envelope)
+            )
             payload = await noted(turn, answer, capability, key, target)
             return codec.decode(payload or b"\xc0")
         except AIPError as error:

@@ -17,7 +17,7 @@ from .claimed_acts import LABEL, note_act
 from .own_effect import of_call
 from .review import Review
 from .start_report import before_start
-from .turn import CellTurn
+from .turn import REPLAYED, CellTurn
 
 if TYPE_CHECKING:
     from ...agent import Capability
@@ -46,6 +46,8 @@ async def once_per(
             async def recorded() -> bytes:
                 if taken.refusal is not None:
                     raise taken.refusal
+                if turn.envelope.chain and business_parts(taken.key)[1] not in request.works:
+                    turn.tell_caller(REPLAYED + turn.envelope.capability)
                 return turn.reply(as_reply(codec.decode(record.result)))
 
             # A rule that denies the call still does, and then tells nothing of the key. No approval or sum is used.

@@ -5,7 +5,8 @@ own. A turn remembers such effects and calls. Its next update leaves a mark for 
 do so keeps the mark. Any other work is warned.
 
 The mark of an effect is shared like that effect. The mark of a call belongs to the project, since any agent may make the call.
-Only a callee knows whether its capability is an effect, so it is asked before a warning.
+Only a callee knows whether its capability is an effect, so it is asked before a warning. A callee with `once_per` needs no
+mark, since it reports that other work has made its result.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ import logging
 from collections.abc import Awaitable
 from typing import Any, TypeVar
 
-from ...base.ids import unversioned
+from ...base.ids import ONCE, plain_type, unversioned
 from ...errors import AIPError
 from .. import codec
 from ..envelope import Kind
@@ -31,7 +32,7 @@ REMEMBERED_MAX = 16  # An update checks this many of the latest effects and call
 DESCRIBE_S_MAX = 2.0  # The longest time for which a busy callee may delay the code after an update.
 # The warning omits the keys of the effect and of the agent, since each may hold personal data.
 WARNING = (
-    "the update %r follows the effect %r, whose key other work has used before an update too, so the effect has happened once "
+    "the update %r follows the effect %r, which other work has made under the same key, so the effect has happened once "
     "and may be counted twice; declare the whole capability %r with durable=True and once_per="
 )
 _log = logging.getLogger("aip.agent")  # This is the logger of `ctx.log`.
@@ -60,7 +61,9 @@ async def after_update(turn: CellTurn, update: str) -> None:
     acts, turn.keys.shared_acts, turn = turn.keys.shared_acts, (), turn.whole
     for name, key, callee in dict.fromkeys(acts):
         try:
-            if await _is_followed(turn, name, key, callee) and await _is_effect(turn, name, callee):
+            if not key or (
+                await _is_followed(turn, name, key, callee) and await _is_effect(turn, name, callee)
+            ):
                 _log.warning(WARNING, update, name, turn.envelope.capability)
         except (AIPError, AttributeError) as error:
             # The update has been made, so neither an outage nor a callee's malformed description may fail it.
@@ -70,7 +73,9 @@ async def after_update(turn: CellTurn, update: str) -> None:
 async def _is_followed(turn: CellTurn, name: str, key: str, callee: str) -> bool:
     """Claim the mark of an effect or call for the turn's work, and return whether other work holds it."""
     shared, work = await sharing(turn, key), work_of(turn)
-    if callee:
+    if key.startswith(ONCE):
+        callee, shared = plain_type(turn.agent), SHARED + OF_PROJECT
+    elif callee:
         callee, shared = unversioned(shared_address(callee, shared or SHARED)), SHARED + OF_PROJECT
     claim = effect_table.claim(EffectRequest(person=work))
     holder = effect_table.claimant(

@@ -39,7 +39,7 @@ from ..addresses import of_same_code
 from ..agent_error import agent_error, note_cure, sendable
 from ..current_turn import TURNS
 from ..durable.turn_keys import TurnKeys
-from ..envelope import WAITED_S_MAX, Envelope, Kind, Part
+from ..envelope import WAITED_S_MAX, Envelope, Kind, Part, ProgressUpdate
 from ..guard import question
 from ..guard.authority import Authority
 from ..guard.checks import Callee
@@ -78,6 +78,9 @@ TURNS.append(CURRENT)
 # A call with this message label must have no effects (W2). A replay adds the label to a new, unrecorded call while some
 # recorded side effects have not been replayed yet.
 DIVERGED = "aip.diverged"
+REPLAYED = (
+    "aip.replayed "  # A callee's report begins so if the record of a business key has answered the call.
+)
 _NONE: frozenset[str] = frozenset()
 _log = logging.getLogger("aip.agent")  # This is the logger of `ctx.log`.
 
@@ -141,7 +144,9 @@ class CellPort(Protocol):
     @property
     def context_of(self) -> Callable[[CellTurn], Context]: ...
     async def successor(self, address: str) -> str: ...
-    async def follow(self, envelope: Envelope) -> bytes | None: ...
+    async def follow(
+        self, envelope: Envelope, listener: Callable[[float | None, str], None] | None = None
+    ) -> bytes | None: ...
     async def dispatch_own(
         self,
         caller: CellTurn,
@@ -550,6 +555,14 @@ class CellTurn:
         self.streamed = data
         self.cell.router.send(self.envelope.origin, Part(self.envelope.id, 0, data))
         return codec.encode(1)
+
+    def hear(self, fraction: float | None, text: str) -> None:
+        """Take a callee's progress report, which may say that other work has made its result (`second_update.py`)."""
+        if text.startswith(REPLAYED):
+            self.keys.shared_acts = (*{*self.keys.shared_acts, (text.removeprefix(REPLAYED), "", "")},)
+
+    def tell_caller(self, text: str) -> None:
+        self.cell.router.send(self.envelope.origin, ProgressUpdate(self.envelope.id, None, text))
 
     def credit(self, number: int) -> None:
         """Let the stream continue, since its reader has consumed the parts up to `number`."""

@@ -108,6 +108,11 @@ class Account(aip.Agent):
         await ctx.update(Books.add, -500)
         return receipt
 
+    @aip.capability
+    async def book_refund(self, order: str, ctx: aip.Context) -> None:
+        await ctx.call("till", "refund", {"order": order})
+        await ctx.update(Books.add, -10)
+
     @aip.capability(durable=True)
     async def ask_twice(self, order: str, ctx: aip.Context) -> list[str]:
         arguments = {"order": order, "usd": 5}
