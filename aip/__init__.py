@@ -27,6 +27,7 @@ from .storage.settings import VERSION
 
 if TYPE_CHECKING:
     from .agent import Agent, AgentRef, Context, Principal, Reservation, agent_of, capability
+    from .agent.transactions import transaction
     from .client import AsyncPlatform, Platform, connect
     from .client.embedded import embed
     from .errors import AgentFailed, AIPError, EffectFailed, EffectInDoubt
@@ -66,6 +67,7 @@ __all__ = [
     "connect",
     "embed",
     "routes",
+    "transaction",
 ]
 
 _MODULES = {
@@ -86,6 +88,7 @@ _MODULES = {
     "connect": "client",
     "routes": "gateway.application_routes",
     "embed": "client.embedded",
+    "transaction": "agent.transactions",
 }
 
 

@@ -18,6 +18,7 @@ MODULES: dict[str, list[str] | None] = {
     "aip.adapters.langgraph": ["agent_of", "plan_model"],
     "aip.adapters.openai_agents": ["agent_of"],
     "aip.adapters.pydantic_ai": ["agent_of"],
+    "aip.agent.transactions": ["receipts_sql", "remove_receipts"],
     "aip.client": None,
     "aip.client.chat": ["ChatAPI", "error_of"],
     "aip.client.embedded": ["Embedded"],

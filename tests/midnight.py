@@ -18,6 +18,7 @@ ON_RAY_S, IN_PROCESS_S = 600, 60
 # Files, or tests with all their parameters, below `tests`.
 LISTED = (
     "adapters/test_readme.py",
+    "database/test_database_receipts_crashes.py",
     "policies/test_rules_that_remember.py",
     "ray/test_guard.py::test_each_key_of_the_gateway_has_its_budget_and_its_kill_order",
     "ray/test_ray_budgets.py",

@@ -2,7 +2,8 @@
 
 A process that dies cannot report its effects, and its last audit entries are lost. So the checkpoint shard runs a *review*. It
 finds the effects that the audit log shows as begun, and looks them up in its own records. If the shard has an effect's outcome,
-it writes the missing audit entry (E5). Otherwise the effect is in doubt. Reviews add no cost to the effects of live processes.
+it writes the missing audit entry (E5). Otherwise the effect is in doubt, unless it is a transaction (E14). Reviews add no cost
+to the effects of live processes.
 
 A person resolves a doubt by stating the effect's outcome. The shard then takes these steps in order:
 
@@ -87,6 +88,9 @@ class ShardDoubts:
             # The log may not show those changes yet.
             None
         )
+        # The keys of the transactions that dead processes have left open. Their next record sets off a review, since a newer
+        # version of the agent logs the outcome under another address.
+        self._transactions: set[str] = set()
         self._wanted = asyncio.Event()
         if len(table):
             self._wanted.set()
@@ -100,6 +104,9 @@ class ShardDoubts:
             self._acting.add(peer.name)
         if self._touched is not None:
             self._touched.add(key)
+        if key in self._transactions:
+            self._transactions.remove(key)
+            self._wanted.set()
 
     @handles(ShardClient.doubt)
     async def _doubt(self, doubt: Doubt, is_audited: bool) -> str:
@@ -265,6 +272,9 @@ class ShardDoubts:
             return
         if status in ("done", "failed"):
             self._process.feed.note(f"effect.{status}", agent, about | {"recovered": True})
+            return
+        if detail.get("is_transaction"):  # The next attempt reads its receipt.
+            self._transactions.add(about["key"])
             return
         doubt = effect_table.new_doubt(
             entry["hash"],

@@ -26,7 +26,7 @@ from ..errors import AIPError, EventTimeout, InvalidPayload, UsageError
 from ..runtime.codec import has_objects
 from ..runtime.new_message import SCHEDULED_AT
 from ..runtime.terms import seconds_of, timer_of
-from .effects import EffectOptions, bound_function, check_name, performer
+from .effects import EffectOptions, bound_function, check_name, is_transaction, performer
 from .references import AgentRef as AgentRef
 from .references import CapabilityRef as CapabilityRef
 from .references import ModelRef as ModelRef
@@ -685,7 +685,8 @@ class Context:
         switch, and then performs the request (docs/guides/effects.md). Only that gateway has the connector's secrets. The
         connector decides whether an effect with an unknown outcome may be repeated.
 
-        If `action` is a function, the agent performs the effect itself. A synchronous function runs in a thread.
+        If `action` is a function, the agent performs the effect itself. A synchronous function runs in a thread. One
+        that `aip.transaction` has made is never in doubt.
 
         Args:
             name: For a request, the connector's name. For a function, any name; it identifies the effect to people.
@@ -717,6 +718,7 @@ class Context:
             if keys.behaviours.effects_compare_arguments and callable(action)
             else given
         )
+        idempotent = idempotent or is_transaction(action)
         perform = performer(self._turn, name, action, idempotent, timeout_s, given)
         with keys.counting():
             return await (perform(key) if key else keys.rules.effect(name, action, perform, idempotent))

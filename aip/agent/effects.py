@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import functools
 import re
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextvars import ContextVar
+from types import FunctionType, MethodType
 from typing import TYPE_CHECKING, Any, TypedDict
+from weakref import WeakSet
 
 from ..errors import UsageError
 from .turn import Turn
@@ -18,6 +21,8 @@ if TYPE_CHECKING:
 
 # `NAME:IDEMPOTENCY_KEY` of the innermost `ctx.effect` call whose function is running, or "" outside of effects.
 ENCLOSING_EFFECT: ContextVar[str] = ContextVar("aip_enclosing_effect", default="")
+# The functions that `aip.transaction` has made. An attribute would not do, since a further decorator would copy it.
+TRANSACTIONS: WeakSet[Callable[..., Any]] = WeakSet()
 
 
 class EffectOptions(TypedDict, total=False):
@@ -26,6 +31,13 @@ class EffectOptions(TypedDict, total=False):
     key: str | None
     idempotent: bool
     timeout_s: float | None
+
+
+def is_transaction(action: Any) -> bool:
+    """Return whether an effect's function, with or without bound arguments, was made by `aip.transaction`."""
+    while isinstance(action, functools.partial | MethodType):
+        action = action.__func__ if isinstance(action, MethodType) else action.func
+    return isinstance(action, FunctionType) and action in TRANSACTIONS
 
 
 def performer(

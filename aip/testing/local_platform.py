@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import random
+import uuid
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
@@ -118,7 +119,7 @@ class LocalPlatform:
         self.approvals: list[ApprovalWait] = []  # The requests that the approver received.
         self.answers = dict(answers or {})
         self.audit = MemoryAudit()
-        self.checkpoints = MemoryCheckpoints()
+        self.checkpoints = MemoryCheckpoints(uuid.uuid4().hex)
         self.steps = MemorySteps()
         self.limits = limits
         self._kinds = kinds

@@ -29,6 +29,7 @@ from pathlib import Path
 from typing import Any, Literal, TextIO
 
 from ...agent import Agent, Capability, Context, Principal, manifest, unknown_capability
+from ...agent.effects import is_transaction
 from ...agent.files import answer_with_files, load_files
 from ...agent.method_calls import admitted
 from ...base.system.log_taps import keep_enabled, printed_record, tap, without_log_files
@@ -706,6 +707,11 @@ class GuestTurn:
         arguments: bytes = b"",
         bound: Callable[[], Any] | None = None,
     ) -> Any:
+        if is_transaction(bound):
+            raise UsageError(
+                f"effect({name!r}): aip.transaction does not work in a sandbox",
+                hint="let an agent outside the sandbox write to the database, and call that agent",
+            )
         return await self._guest.host_call(
             self, "effect", (name, key, idempotent, timeout_s, arguments), action, key
         )

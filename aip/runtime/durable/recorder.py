@@ -848,7 +848,12 @@ class Recorder:
     ) -> asyncio.Future[None]:
         assert slot.begun is not None
         raised, replays = asked.raised or error, self._replays(slot, asked, result, error)
-        is_foreign = replays and (asked.raised is not None or not isinstance(raised, AIPError))
+        # The code may ask why a transaction has failed, so its replay needs that error's cause too.
+        is_foreign = replays and (
+            asked.raised is not None
+            or not isinstance(raised, AIPError)
+            or (asked.kind == "effect" and "rolled_back_by" in raised.details)
+        )
         packed = typed_values.pack_error(raised) if raised and is_foreign and not self._is_remote else None
         record, labels = None if error is None else to_record(error), tuple(self._turn.seen_labels(()))
         if record is not None and asked.is_acting:

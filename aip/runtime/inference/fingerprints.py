@@ -21,7 +21,7 @@ VALUES_MAX = 200  # The maximum number of values of one variable that a fingerpr
 TEXT_CHARS_MAX = 4_096  # A fingerprint covers only this many characters at each end of a text.
 DEPTH_MAX = 6
 
-_WRAPPERS = "aip.agent.method_calls"
+_WRAPPERS = ("aip.agent.method_calls", "aip.agent.transactions")
 _CONTAINERS = (list, dict, set, deque)
 
 
@@ -63,8 +63,8 @@ def parts_of(action: Any) -> tuple[Any, list[Any]]:
         return code, [*values, *action.args, action.keywords]
     if not isinstance(getattr(action, "__code__", None), CodeType):
         return action, []
-    # Skip AIP's wrapper around a guarded capability.
-    if hasattr(action, "__wrapped__") and getattr(action, "__globals__", {}).get("__name__") == _WRAPPERS:
+    # Skip AIP's wrapper around a guarded capability or a transaction.
+    if hasattr(action, "__wrapped__") and getattr(action, "__globals__", {}).get("__name__") in _WRAPPERS:
         inner, owner = action.__wrapped__, getattr(action, "__self__", None)
         return parts_of(inner if owner is None else MethodType(inner, owner))
     values = [getattr(action, "__self__", None), *(action.__defaults__ or ()), action.__kwdefaults__]

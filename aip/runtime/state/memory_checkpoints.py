@@ -11,8 +11,10 @@ from .doubt import Doubt
 class MemoryCheckpoints:
     """An in-memory checkpoint shard without a journal, for tests and the simulator."""
 
-    def __init__(self) -> None:
+    def __init__(self, test_id: str = "") -> None:
         self.table = CheckpointTable()
+        # The application's database outlasts this ledger, so each test needs receipts of its own (`agent/transactions.py`).
+        self.test_id = test_id
 
     def _apply(self, record: Record | None) -> None:
         if record is not None:

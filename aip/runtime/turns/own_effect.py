@@ -22,11 +22,12 @@ import logging
 import os
 import sys
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from typing import TYPE_CHECKING, Any, NoReturn
 
 import msgspec
 
+from ...agent.effects import is_transaction
 from ...errors import (
     AIPError,
     ApprovalNeeded,
@@ -134,6 +135,8 @@ class OwnEffect:
         await turn.cell.services.know_budget(turn.envelope.budget)
         await self._admit()
         turn.keys.effects_begun += 1
+        is_of_database = is_transaction(self._function) and not self._answer
+        was_open = is_of_database and (await self._find(begins=False))[0].state is State.OPEN
         record = self._answer or await self._begin()
         decision = await decide(turn, record, self._request, self._idempotent)
         if decision.step is Step.DOUBT:
@@ -141,7 +144,8 @@ class OwnEffect:
         if decision.step is not Step.ACT:
             return await self._recorded(record, decision)
         await self._announce()
-        return await self._act(action, timeout_s)
+        with _receipt(turn, self._name, self._key, record, was_open) if is_of_database else nullcontext():
+            return await self._act(action, timeout_s)
 
     # Before the action ----------------------------------------------------------------------------------------------
 
@@ -247,6 +251,8 @@ class OwnEffect:
             decided |= used(message.labels, digest_of(message))
         if approvers := approvers_of(turn):
             decided["approvers"] = list(approvers)
+        if is_transaction(self._function):
+            decided["is_transaction"] = True
         try:
             await turn.cell.services.note_effect(turn.envelope, turn.agent, self._key, self._name)
             await turn.cell.audit.record(
@@ -354,7 +360,12 @@ class OwnEffect:
         """Record an outcome in the ledger and in the audit log. Return the error for the work if the effect stays open."""
         turn, ending, why = self._turn, ENDINGS[outcome], detail.get("error", "")
         if ending.state is State.OPEN:
-            return await report(turn.cell.checkpoints, self._doubt(why))
+            # The next try of a transaction reads its receipt, so no person is asked.
+            return (
+                None
+                if is_transaction(self._function)
+                else await report(turn.cell.checkpoints, self._doubt(why))
+            )
         try:
             if ending.may_have_acted and self._note_raised is not None:
                 await self._note_raised()
@@ -411,6 +422,16 @@ def fenced(turn: CellTurn, effect: Envelope) -> AIPError | None:
     """Return the refusal of a kill order on the turn's message, or on the name of its effect."""
     fence, now = turn.cell.guard.fence, turn.cell.clock()
     return fence.effect(turn.envelope, now) or fence.effect(effect, now)
+
+
+def _receipt(
+    turn: CellTurn, name: str, key: str, begun: Record, was_open: bool
+) -> AbstractContextManager[None]:
+    """Return the block in which an `aip.transaction` has its receipt. Its module is imported only by those who use it."""
+    from ...agent.transactions import Receipt, receipt_id
+
+    id = receipt_id(begun.begun_by or turn.agent, key, getattr(turn.cell.checkpoints, "test_id", ""))
+    return Receipt(id, name, turn.cell.limits, turn.recorder is not None, was_open).issued()
 
 
 def _raise(refusal: AIPError | None) -> None:

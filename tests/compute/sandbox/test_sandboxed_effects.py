@@ -10,6 +10,7 @@ from sandbox_kit import here, needs_container
 import aip.testing
 from aip.actors.sandboxed import Sandboxed
 from aip.compute.sandbox import Demand, inspect_sandboxed
+from aip.errors import UsageError
 
 ENTRY = "tills:Till"
 AGENTS = """
@@ -23,7 +24,15 @@ class Receipt:
     usd: int
 
 
+@aip.transaction("dbname=shop")
+def book(db) -> None: ...
+
+
 class Till(aip.Agent):
+    @aip.capability
+    async def enter(self, ctx: aip.Context) -> None:
+        await ctx.effect("book", book)
+
     @aip.capability(effect=True, approval=aip.Approval("role:operator"))
     async def refund(self, usd: int, ctx: aip.Context, ending: str = "fine") -> Receipt:
         if ending == "declined":
@@ -83,3 +92,8 @@ async def test_only_a_try_that_may_have_acted_uses_its_approval(p, arguments, co
             await p.call("till/a", "refund", fields={"idempotency_key": code}, **arguments)
         assert raised.value.code == code
     assert len({asked.digest for asked in p.approvals}) == approvals
+
+
+async def test_a_transaction_is_refused(p):
+    with pytest.raises(UsageError, match="does not work in a sandbox"):
+        await p.call("till/a", "enter")
