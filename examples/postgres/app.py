@@ -7,15 +7,20 @@ import psycopg
 from fastapi import FastAPI, HTTPException
 
 import aip
+from aip.agent.transactions import receipts_sql
 
 URL = os.environ["AIP_DATABASE_URL"]
 
 
+@aip.transaction(URL)
+def add_charge(db: psycopg.Connection, order: int) -> None:
+    db.execute("UPDATE orders SET charges = charges + 1 WHERE id = %s", [order])
+
+
 class Billing(aip.Agent):
-    @aip.capability(effect=True)
-    def charge(self, order: int) -> str:
-        with psycopg.connect(URL) as connection:
-            connection.execute("UPDATE orders SET charges = charges + 1 WHERE id = %s", [order])
+    @aip.capability(durable=True)
+    async def charge(self, order: int, ctx: aip.Context) -> str:
+        await ctx.effect("charge", add_charge, order)
         return "charged"
 
 
@@ -28,6 +33,7 @@ async def lifespan(app: FastAPI):
     with psycopg.connect(URL) as connection:
         connection.execute("SELECT pg_advisory_xact_lock(1)")  # Several workers start at once.
         connection.execute("CREATE TABLE IF NOT EXISTS orders (id serial PRIMARY KEY, charges int DEFAULT 0)")
+        connection.execute(receipts_sql())
     async with embedded:
         yield
 

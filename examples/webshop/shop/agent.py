@@ -1,6 +1,6 @@
 """The support agent. Its tools use the shop's own tables, and reach only the orders of the signed-in user."""
 
-from sqlalchemy import select, update
+from sqlalchemy import orm, select, update
 
 import aip
 
@@ -18,13 +18,15 @@ class Support(aip.LLMAgent):
             orders = session.scalars(select(Order).filter_by(user_id=int(ctx.principal.id_in("shop"))))
             return [f"{order.id}: a {order.item} for {order.price_usd} USD" for order in orders]
 
-    @aip.capability(effect=True, approval=aip.Approval("role:approver", exclude_requester=True))
-    def refund(self, order_id: str, ctx: aip.Context) -> str:
+    @aip.capability(durable=True, approval=aip.Approval("role:approver", exclude_requester=True))
+    async def refund(self, order_id: str, ctx: aip.Context) -> str:
         """Pay an order back."""
-        user_id = int(ctx.principal.id_in("shop"))
+        return await ctx.effect("book-refund", self.book_refund, order_id, int(ctx.principal.id_in("shop")))
+
+    @aip.transaction(Session)
+    def book_refund(self, session: orm.Session, order_id: str, user_id: int) -> str:
         unrefunded = update(Order).filter_by(id=order_id, user_id=user_id, refunded_usd=0)
-        with Session.begin() as session:
-            usd = session.scalar(unrefunded.values(refunded_usd=Order.price_usd).returning(Order.price_usd))
+        usd = session.scalar(unrefunded.values(refunded_usd=Order.price_usd).returning(Order.price_usd))
         if usd is None:
             raise aip.EffectFailed(f"the customer has no order {order_id} that could be refunded")
         return f"refunded {usd} USD for {order_id}"

@@ -3,9 +3,10 @@
 import hashlib
 import os
 import secrets
+from datetime import datetime
 
 from dotenv import load_dotenv
-from sqlalchemy import ForeignKey, create_engine
+from sqlalchemy import DateTime, ForeignKey, create_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, sessionmaker
 
 load_dotenv()
@@ -38,6 +39,17 @@ class Order(Base):
     item: Mapped[str]
     price_usd: Mapped[int]
     refunded_usd: Mapped[int] = mapped_column(default=0)
+
+
+class Receipt(Base):
+    """`aip.transaction` commits one of these rows with each write."""
+
+    __tablename__ = "aip_receipts"
+
+    id: Mapped[str] = mapped_column(primary_key=True)
+    arguments: Mapped[str]
+    result: Mapped[bytes | None]
+    created_at: Mapped[datetime] = mapped_column(DateTime(timezone=True))
 
 
 def create_samples() -> None:
