@@ -14,11 +14,11 @@ AIP's ledger is a journal, and cannot join the application's transaction. A *rec
 
 So a try may always be repeated, and the ledger treats the effect as idempotent (`turns/own_effect.py`).
 
-    if an error comes                                      then
-    before step 1 has ended, and no try may have committed  nothing has changed: `EffectFailed`
-    before step 1 has ended, and a try may have committed   another try follows; in the end, another attempt at the work
-    from the function                                      nothing has changed: `EffectFailed`
-    from the commit                                        another try reads the receipt, and repeats a commit that was lost
+    if an error comes                              then
+    in step 1, and no try may have committed       nothing has changed: `EffectFailed`
+    in step 1, and a try may have committed        another try follows, and after `TRIES_MAX` another attempt at the work
+    from the function                              nothing has changed: `EffectFailed`
+    from the commit                                another try reads the receipt, and repeats a commit that was lost
 
 The steps are written once, as coroutines. With a synchronous driver they never suspend, and need no event loop.
 
@@ -324,9 +324,8 @@ async def _transact(source: Any, is_async: bool, work: _Work) -> Any:
                     f"aip.transaction works with PostgreSQL and SQLite, not with {database.vendor}"
                 )
             return await work(database)
-        raise UsageError(
-            _INNER_END
-        )  # The library has swallowed an exception, as psycopg does with `Rollback`.
+        # The library has swallowed an exception, as psycopg does with `Rollback`.
+        raise UsageError(_INNER_END)
     finally:
         _IS_OPEN.set(False)
 

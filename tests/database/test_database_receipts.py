@@ -7,7 +7,7 @@ import subprocess
 import sys
 import threading
 import uuid
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass
 from decimal import Decimal
 from pathlib import Path
@@ -154,6 +154,25 @@ async def test_each_platform_of_a_test_has_receipts_of_its_own(books, api_versio
     assert books.rows == (2, 2)
     plain = await enter(lambda usd: Booking(Decimal(usd)), api_version=api_version, is_durable=is_durable)
     assert results == [plain, plain]
+
+
+@using("pool", "session", "sqlite", "async-pool", "asyncpg")
+async def test_a_connection_is_used_again_after_its_driver_has_prepared_the_statements(books):
+    async with clerk(books.writing()) as p:
+        for _ in range(14):
+            await p.call("clerk/a", "enter")
+    assert books.rows == (14, 14)
+
+
+@using("url", "session", "sqlite")
+async def test_a_savepoint_may_be_rolled_back(books):
+    def try_another(db):
+        with suppress(OutOfStock), db.transaction() if books.kind == "url" else db.begin_nested():
+            execute(db, INSERT)
+            sell_out(db)
+
+    await enter(books.writing(try_another))
+    assert books.rows == (1, 1)
 
 
 def sell_out(db):

@@ -122,6 +122,8 @@ def test_each_import_is_required_or_in_an_extra_of_its_file() -> None:
     allowed["pillow-heif"] = ("aip/documents/formats/picture.py",)  # Only if the user has installed it.
     allowed["deepagents"] = ("aip/adapters/deepagents.py",)  # Only the author of a deep agent imports it.
     allowed["sqlalchemy"] = ("aip/client/transactions.py",)  # Only for the user's own session or connection.
+    for library in ("django", "psycopg", "sqlalchemy"):  # Only for the source that the user has named.
+        allowed[library] = (*allowed.get(library, ()), "aip/agent/transactions.py")
     allowed["langchain-core"] += allowed["deepagents"]
     # Only for a request of that SDK, and for one that has lists of tokens.
     allowed["google-genai"] = allowed["tiktoken"] = ("aip/adapters/vendors/vendor_embeddings.py",)
