@@ -10,6 +10,7 @@ from sandbox_kit import here, needs_container
 import aip.testing
 from aip.actors.sandboxed import Sandboxed
 from aip.compute.sandbox import Demand, inspect_sandboxed
+from aip.errors import UsageError
 
 ENTRY = "tills:Till"
 AGENTS = """
@@ -37,6 +38,10 @@ class Receipt:
     usd: int
 
 
+@aip.transaction("dbname=shop")
+def book(db) -> None: ...
+
+
 class Till(aip.Agent):
     State = Books
 
@@ -47,6 +52,10 @@ class Till(aip.Agent):
     @aip.capability
     async def collect_plainly(self, key: str, ctx: aip.Context) -> None:
         await collect(ctx, key)
+
+    @aip.capability
+    async def enter(self, ctx: aip.Context) -> None:
+        await ctx.effect("book", book)
 
     @aip.capability(effect=True, approval=aip.Approval("role:operator"))
     async def refund(self, usd: int, ctx: aip.Context, ending: str = "fine") -> Receipt:
@@ -114,3 +123,8 @@ async def test_the_second_work_that_books_one_effect_is_warned(p, capability, ca
     for warnings in range(2):
         await p.call("till/books", capability, key=capability)
         assert caplog.text.count("once_per") == warnings
+
+
+async def test_a_transaction_is_refused(p):
+    with pytest.raises(UsageError, match="does not work in a sandbox"):
+        await p.call("till/a", "enter")
