@@ -51,7 +51,7 @@ from ..runtime.backoff import Backoff
 from ..runtime.current_turn import current_turn
 from ..runtime.durable.arguments import digest_of
 from ..runtime.state.effect_archive import KEPT_DAYS
-from ..runtime.state.shared_keys import SHARED, shared_address, unmarked
+from ..runtime.state.shared_keys import BUSINESS, SHARED, own_key, shared_address, unmarked
 from ..runtime.transcripts import typed_values
 from ..runtime.transcripts.transcript import StepsDiverged
 from ..runtime.unknown_outcome import leaves_unknown
@@ -97,7 +97,9 @@ def receipt_id(agent: str, key: str, ledger: str = "") -> str:
     which all use the same addresses and keys. Applications store these ids, so the algorithm must not change.
     """
     keeper = shared_address(agent, key) if SHARED in key else agent
-    return hashlib.sha256(f"{ledger}\0{unversioned(keeper)}\0{unmarked(key)}".encode()).hexdigest()
+    # A business key keeps its id when its class is renamed. After a release, it ends in the number of its use.
+    name = own_key(key) + "".join(re.findall(r"#[0-9]+\Z", unmarked(key)) if BUSINESS in key else ())
+    return hashlib.sha256(f"{ledger}\0{unversioned(keeper)}\0{name}".encode()).hexdigest()
 
 
 @dataclass(slots=True)

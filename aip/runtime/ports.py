@@ -73,6 +73,9 @@ class EffectRequest(msgspec.Struct, frozen=True, array_like=True, omit_defaults=
     person: str | None = None
     agent: str | None = None
     work: str = ""  # The digest of the work that asks, if a restart of that work may bring other arguments.
+    has_receipt: bool = (
+        False  # Whether the act is an `aip.transaction`, which only its receipt makes safe to repeat.
+    )
 
 
 ANY_REQUEST = EffectRequest()

@@ -147,7 +147,9 @@ def decide(record: Record, request: EffectRequest, idempotent: bool = False) -> 
     first = record.request
     is_call = first.is_call and request.is_call
     holds = {
-        Asks.IDEMPOTENT: idempotent,
+        # A try from before its function became a transaction has left no receipt.
+        Asks.IDEMPOTENT: idempotent
+        and not (request.has_receipt and first.arguments and not first.has_receipt),
         Asks.EQUAL: first.is_call != request.is_call
         or not (first.arguments and request.arguments)
         or first.arguments == request.arguments,

@@ -615,7 +615,7 @@ class Actions:
         bound: Callable[[], Any] | None = None,
     ) -> Any:
         async with keyed_effect(self.turn, name, key, lambda: arguments) as own_key:
-            effect = own_effect.of_function(self.turn, name, own_key, arguments, idempotent)
+            effect = own_effect.of_function(self.turn, name, own_key, arguments, idempotent, bound)
             return await noted(self.turn, effect.perform(action, timeout_s, bound), name, key)
 
     async def spend(self, amounts: Mapping[str, int], kind: str = "spend") -> None:

@@ -142,7 +142,7 @@ class OwnEffect:
         await turn.cell.services.know_budget(turn.envelope.budget)
         await self._admit()
         turn.keys.effects_begun += 1
-        is_of_database = is_transaction(self._function) and not self._answer
+        is_of_database = self._request.has_receipt and not self._answer
         was_open = is_of_database and (await self._find(begins=False))[0].state is State.OPEN
         record = self._answer or await self._begin()
         decision = await decide(turn, record, self._request, self._idempotent)
@@ -267,7 +267,7 @@ class OwnEffect:
             decided |= used(message.labels, digest_of(message))
         if approvers := approvers_of(turn):
             decided["approvers"] = list(approvers)
-        if is_transaction(self._function):
+        if self._request.has_receipt:
             decided["is_transaction"] = True
         try:
             await turn.cell.services.note_effect(turn.envelope, turn.agent, self._key, self._name)
@@ -380,9 +380,7 @@ class OwnEffect:
         if ending.state is State.OPEN:
             # The next try of a transaction reads its receipt, so no person is asked.
             return (
-                None
-                if is_transaction(self._function)
-                else await report(turn.cell.checkpoints, self._doubt(why))
+                None if self._request.has_receipt else await report(turn.cell.checkpoints, self._doubt(why))
             )
         try:
             if ending.may_have_acted and self._note_raised is not None:
@@ -460,10 +458,16 @@ def _raise(refusal: AIPError | None) -> None:
 # Requests ---------------------------------------------------------------------------------------------------------------
 
 
-def of_function(turn: CellTurn, name: str, key: str | None, arguments: bytes, idempotent: bool) -> OwnEffect:
+def of_function(
+    turn: CellTurn, name: str, key: str | None, arguments: bytes, idempotent: bool, function: Any
+) -> OwnEffect:
     """Return the request of a `ctx.effect`. `arguments` is the digest of its function's arguments."""
     may_restart = turn.recorder is None or not turn.behaviours.effects_compare_arguments
-    request = EffectRequest(arguments, work=id_of(turn.idempotency_key) if may_restart else "")
+    request = EffectRequest(
+        arguments,
+        work=id_of(turn.idempotency_key) if may_restart else "",
+        has_receipt=is_transaction(function),
+    )
     return OwnEffect(turn, name, key, request, idempotent)
 
 
