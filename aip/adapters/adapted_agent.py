@@ -403,7 +403,7 @@ def adapted_class(base: type[Kind], framework_agent: Any, name: str, doc: str, *
     # request other tool calls than the recorded ones.
     if options["model"] is None:
         kind.capabilities = {
-            name: replace(spec, terms=replace(spec.terms, durable=False))
+            name: spec if spec.terms.once_per else replace(spec, terms=replace(spec.terms, durable=False))
             for name, spec in kind.capabilities.items()
         }
     return kind

@@ -24,7 +24,9 @@ from sqlalchemy.orm import scoped_session, sessionmaker
 import aip
 from aip.agent.transactions import receipt_id, receipts_sql, remove_receipts
 from aip.errors import PlatformUnavailable, UsageError
+from aip.runtime.state.business_keys import released
 from aip.runtime.state.checkpoint import CheckpointTable
+from aip.runtime.state.checkpoint_records import ClaimRecord
 from aip.runtime.state.shared_keys import SHARED
 from aip.runtime.transcripts.transcript import StepsDiverged
 from aip.testing import platform
@@ -454,3 +456,40 @@ async def test_django_commits_with_a_receipt_or_changes_nothing(books):
         "A durable atomic block cannot be nested within another atomic block.",
         "0 2",
     ], done.stderr
+
+
+@using("sqlite")
+async def test_a_transaction_under_a_business_key_writes_once_for_each_release(books):
+    book = books.writing()
+
+    class Clerk(aip.Agent):
+        @aip.capability
+        async def enter(self, ctx: aip.Context) -> None:
+            await ctx.effect("book", book, key=ctx.once("A17"))
+
+    async with platform(Clerk, api_version="aip/v2") as p:
+        keys = p.checkpoints.table.business
+        for writes in (1, 2):
+            for _ in range(2):
+                await p.call("clerk/any", "enter")
+            assert books.rows == (writes, writes)
+            keys.apply(ClaimRecord("", released(keys.get("", keys.id_of("", "clerk.book", "A17")))))
+
+
+@using("sqlite")
+async def test_a_try_from_before_the_function_was_a_transaction_stays_in_doubt(books):
+    def cut_off(usd):
+        raise aip.EffectInDoubt("the connection was lost")
+
+    functions = [cut_off, books.writing()]
+
+    class Clerk(aip.Agent):
+        @aip.capability
+        async def enter(self, ctx: aip.Context) -> None:
+            await ctx.effect("book", functions.pop(0), 5, key="A17")
+
+    async with platform(Clerk, api_version="aip/v2") as p:
+        while functions:
+            with pytest.raises(aip.EffectInDoubt):
+                await p.call("clerk/any", "enter")
+    assert books.rows == (0, 0)
