@@ -344,6 +344,7 @@ class Check:
     policy: tuple[dict, ...] = ()  # Those in the platform's policy, whose sums span all runs.
     shares: str = ""  # The shared event: a new `policy`, a crash and a `restart`, or a crash and a `release`.
     later: tuple[dict, ...] = ()  # The rules of that new policy.
+    rounds_after: int = 0  # How often the check yields after a crash, so that the waits of all cells overlap.
 
 
 CHECKS = {

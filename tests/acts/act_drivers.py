@@ -61,8 +61,8 @@ class Driver:
             self.outside.faults[self.name] = DECLINED
             return lambda: None
         # An HTTP status is a connector's result. Its certain failure is a refused connection.
-        self._url = f"{self.outside.branch_url}/pay"
-        return self.outside.open_branch
+        self._url = f"{self.outside.branch_url(self.name)}/pay"
+        return partial(self.outside.open_branch, self.name)
 
     def _request(self, usd: object, key: str) -> tuple[str, str, dict]:
         """Return the agent, capability and arguments of the shortest call that acts."""
@@ -145,6 +145,35 @@ class Driver:
         """Act in new work, under a key that outlasts it."""
         return self.start(self.act(key=f"across-runs:{key}"))
 
+    # Business keys
+
+    @property
+    def is_whole(self) -> bool:
+        """Whether the business key is on the durable capability around the act, and not on the act."""
+        return "_whole_" in self.name
+
+    @property
+    def keyed(self) -> str:
+        """The name of the act or capability that has the business key."""
+        return f"do_{self.name}" if self.is_whole else self.name
+
+    def order(self, usd: int = 10, suffix: str = "", pauses: bool = False) -> "Run":
+        """Start new work that pays the cell's order, or with a `suffix` another one."""
+        order = self.name + suffix
+        steps = [self.act(usd) if self.is_whole else self.act(usd) | {"order": order}]
+        if pauses:
+            steps = [self.pause("restart"), self.pause("before"), *steps, self.pause("after")]
+        if not self.is_whole:
+            return self.start(*steps)
+        return self._submit(
+            {"agent": "clerk", "capability": self.keyed, "with": {"steps": steps, "order": order}}
+        )
+
+    def release(self) -> None:
+        owners = {"capability": "till", "listed_mcp": "bank", "framework": "functions"}
+        owner = "clerk" if self.is_whole else owners.get(self.road.name, "clerk")
+        self.office.platform.release_business_key(f"{owner}.{self.keyed}", self.name)
+
     # Witnesses and decisions
 
     def paid(self) -> int:
@@ -169,13 +198,17 @@ class Driver:
         return sum(line["count"] for line in lines if line["purpose"] == offer)
 
     def waiting(self) -> End | None:
-        for row in self.office.platform.approvals(all=True, kinds=("approval", "doubt")):
-            if (row["run"] in self.runs or mentions(row, self.name)) and row["id"] not in self._decided:
-                return End(row["kind"], row["id"])
-        return None
+        return next(iter(self.all_waiting()), None)
 
-    def approve(self, approval: End) -> None:
-        self.office.platform.decide_approval(approval.text)
+    def all_waiting(self) -> list[End]:
+        return [
+            End(row["kind"], row["id"])
+            for row in self.office.platform.approvals(all=True, kinds=("approval", "doubt"))
+            if (row["run"] in self.runs or mentions(row, self.name)) and row["id"] not in self._decided
+        ]
+
+    def approve(self, approval: End, is_approved: bool = True) -> None:
+        self.office.platform.decide_approval(approval.text, is_approved)
         self._decided.add(approval.text)
 
     def resolve(self, doubt: End, has_happened: bool) -> None:

@@ -119,6 +119,8 @@ class Office:
             "untrusted": "allow",
             "agents": {"clerk": {"use": "acting:Clerk", "effects": connectors}},
         }
+        if len(names) == 1 and (once_per := self._once_per("framework", names)):
+            plan["agents"]["clerk"]["once_per"] = once_per
         if "capability" in roads:
             plan["agents"]["till"] = {"use": "acting:Till"}
         for name in sorted(names.intersection(self.names("purchase"))):
@@ -139,7 +141,18 @@ class Office:
 
     def tool_server(self) -> dict:
         tools = {"allow": ["*"], "effects": self.names("listed_mcp")}
+        if once_per := self._once_per("listed_mcp", self._cells):
+            tools["once_per"] = once_per
         return {"url": self._tools_url, "concurrency": 64, "timeout": "10m", "start_timeout": "55s", **tools}
+
+    def _once_per(self, road: str, names) -> dict[str, str]:
+        return {name: "order" for name in self.names(road) if name in names and "_once_" in name}
+
+    def rules_file(self, title: str, rule: dict) -> str:
+        """Write one rule, and return the file's name for a plan's `rules`."""
+        return self._write(
+            f"{title}.rules.yaml", {"runtime_tools": [rule["capability"]], "rules": [rule]}
+        ).name
 
     @cached_property
     def _tools_url(self) -> str:
@@ -163,9 +176,10 @@ class Office:
         return path
 
     def _write_settings(self) -> None:
-        allow = [
-            {"url": f"{url}/pay", "methods": ["POST"]} for url in (self.outside.url, self.outside.branch_url)
+        branches = [
+            self.outside.branch_url(name) for name in self.names("connector") if "certainly_fails" in name
         ]
+        allow = [{"url": f"{url}/pay", "methods": ["POST"]} for url in (self.outside.url, *branches)]
         connector = {"connector": "http", "allow": allow, "private": ["127.0.0.1/32"], "timeout_s": 600}
         connectors = dict.fromkeys(self.names("connector"), connector)
         (self.home / "effects.yaml").write_text(json.dumps({"connectors": connectors}))

@@ -1,13 +1,15 @@
 """The outside world of the matrix: a bank that books every request in a file, a model, and a facilitator of x402.
 
 The bank does not deduplicate, so its file shows each act that has happened. A test can make a payment fail, and can hold the
-work of a cell at one of five points:
+work of a cell at one of these points:
 
     before    the work has not asked for the act
     intended  the act's intent and audit entry are on disk
     begun     the request has arrived, and is not booked
     acted     the request is booked, and is not answered
     after     the work has the result, and has not ended
+    restart   the work begins again after a crash
+    waiting   a request waits for the holder of its business key
 """
 
 import json
@@ -65,13 +67,18 @@ class Outside:
         self.invoices: dict[str, tuple[str, int]] = {}  # The cell and amount of each x402 payment, by nonce.
         ledger.touch()
         facilitator.instead = {"verify": self._verify, "settle": self._settle}
-        # The second server is a branch of the bank that is closed until `open_branch`.
-        self._main, self._branch = self._server(), self._server()
-        self.url, self.branch_url = self._main.url, self._branch.url
+        self._main, self._branches = self._server(), {}
+        self.url = self._main.url
         self._main.start(stack)
 
-    def open_branch(self) -> None:
-        self._branch.start(self._stack)
+    def branch_url(self, name: str) -> str:
+        """Return the address of a cell's own branch of the bank, which is closed until `open_branch`."""
+        if name not in self._branches:
+            self._branches[name] = self._server()
+        return self._branches[name].url
+
+    def open_branch(self, name: str) -> None:
+        self._branches[name].start(self._stack)
 
     def paid(self, name: str) -> list[int]:
         with self._lock:
@@ -156,12 +163,12 @@ class Outside:
 
 
 def _completion(request: dict) -> dict:
-    """Answer as OpenAI's chat completions do: call the tool for each amount in the prompt, and then repeat its last result."""
+    """Answer as OpenAI's chat completions do: make each call that the prompt lists, and then repeat the last result."""
     messages, tool = request["messages"], request["tools"][0]["function"]["name"]
-    amounts = json.loads(next(message["content"] for message in messages if message["role"] == "user"))
+    calls = json.loads(next(message["content"] for message in messages if message["role"] == "user"))
     results = [message["content"] for message in messages if message["role"] == "tool"]
-    if len(results) < len(amounts):
-        function = {"name": tool, "arguments": json.dumps({"name": tool, "usd": amounts[len(results)]})}
+    if len(results) < len(calls):
+        function = {"name": tool, "arguments": json.dumps(calls[len(results)])}
         said = {
             "content": None,
             "tool_calls": [{"id": uuid.uuid4().hex, "type": "function", "function": function}],

@@ -36,6 +36,8 @@ BANK = DoesNotApply("The bank records a sale under its key, whatever a capabilit
 NO_INTENT = DoesNotApply("The act has no intent in the audit log. Kill orders stop the call that makes it.")
 NO_RESULT = DoesNotApply("No person enters a result for the act.")
 NOT_DECLARED = DoesNotApply("The act may be repeated after a crash under every declaration.")
+NO_ONCE = DoesNotApply("The act takes no business key. The durable capability around it can have one.")
+LISTS = DoesNotApply("A tool that the plan names under `once_per` is thereby listed as an effect.")
 
 OUTCOMES = {
     "acts once": "The work ends, and the ledger has one act.",
@@ -47,6 +49,9 @@ OUTCOMES = {
     "refused": "The request ends in an error that names the cause, and does not act.",
     "doubt": "The work waits for a person, and does not act meanwhile.",
     "held": "The act waits for its approval, and then happens once.",
+    "waits": "The second request waits, asks for no approval, and gets the result of the first act.",
+    "passes on": "The first request ends without acting, and the second then acts once.",
+    "acts again": "The next request acts, and a repeat of it gets its result.",
     "uses none": "The repeat leaves the sum as it is.",
     "uses neither": "Each act is counted once and approved once.",
     "begun, done": "The audit log has `effect.begun` before the act, and `effect.done` after it.",
@@ -62,7 +67,9 @@ NO_REPEAT = {NO_RECORD: "unlisted_mcp", OWN_WORK: "framework spend", NO_WORK: "x
 NOT_ENTERED = {NO_RESULT: "unlisted_mcp purchase x402 spend", OWN_WORK: "framework"}
 REDECLARED = {"doubt": f"{EFFECTS} framework", NOT_DECLARED: "unlisted_mcp spend", BANK: "purchase x402"}
 
-TABLE: dict[str, tuple[str, dict[str | DoesNotApply, str]]] = {
+Row = tuple[str, dict[str | DoesNotApply, str]]
+
+ACTS: dict[str, Row] = {
     "equal_in_work": (
         "one key, equal arguments, in one piece of work",
         {
@@ -205,6 +212,55 @@ TABLE: dict[str, tuple[str, dict[str | DoesNotApply, str]]] = {
     "changed_effect": ("a crash after the act, and then another `effect=`", REDECLARED),
     "changed_durable": ("a crash after the act, and then another `durable=`", REDECLARED),
 }
+
+KEYED = f"{EFFECTS} framework"  # The roads whose acts take a business key.
+# What other work meets under a business key. One outcome holds on all roads, and for both places of the key.
+SECOND_REQUESTS = {
+    "equal": ("an equal request", "first result"),
+    "other": ("other arguments", "refused"),
+    "sum": ("an equal request under a sum, also when that is full", "uses none"),
+    "at_work": ("a request while the first is at work", "waits"),
+    "approved": ("a request while the first awaits an approval, which is given", "waits"),
+    "unapproved": ("a request while the first awaits an approval, which is denied", "passes on"),
+    "certainly_fails": ("a request after a certain failure", "passes on"),
+    "acts_then_fails": ("a request after the first has acted and then failed", "doubt"),
+    "denied": ("an equal request that a rule denies", "refused"),
+    "killed": ("an equal request under a kill order", "refused"),
+    "released": ("a request after a release", "acts again"),
+    "crash_before_intent": ("a request after a crash before the intent", "acts once"),
+    "crash_after_intent": ("a request after a crash between the intent and the act", "doubt"),
+    "crash_after_act": ("a request after a crash between the act and its record", "doubt"),
+    "crash_after_record": ("a request after a crash after the record", "acts once"),
+}
+# The outcomes that differ from those above, by check and road.
+EXCEPTIONS: dict[str, dict[str, str]] = {
+    "once_acts_then_fails": {"connector": "first result"},
+    # An MCP server's error does not say whether the tool has acted, and neither does a seller's.
+    "once_certainly_fails": {"listed_mcp": "doubt"},
+    "whole_certainly_fails": dict.fromkeys(["listed_mcp", "unlisted_mcp", "purchase"], "refused"),
+    "whole_acts_then_fails": dict.fromkeys(GUARDED.split(), "refused"),
+    "whole_crash_after_intent": {"purchase": "acts once", "unlisted_mcp": "acts once"},
+    "whole_crash_after_act": {"purchase": "charged once", "unlisted_mcp": "acts twice"},
+}
+
+
+def rows_of(form: str, roads: str, others: dict[str, DoesNotApply]) -> dict[str, Row]:
+    """Return the rows of one place of the business key. It applies on `roads`, and `others` has a reason for each other road."""
+    rows = {}
+    for check, (title, usual) in SECOND_REQUESTS.items():
+        cells = dict.fromkeys(roads.split(), usual) | others | EXCEPTIONS.get(f"{form}_{check}", {})
+        row = {
+            outcome: " ".join(road for road in cells if cells[road] == outcome) for outcome in cells.values()
+        }
+        rows[f"{form}_{check}"] = title, row
+    return rows
+
+
+ON_ACT = rows_of(
+    "once", KEYED, {"unlisted_mcp": LISTS, "purchase": NO_ONCE, "x402": NO_WORK, "spend": INSIDE}
+)
+ON_WHOLE = rows_of("whole", GUARDED, {"x402": NO_WORK, "spend": INSIDE})
+TABLE = ACTS | ON_ACT | ON_WHOLE
 CELLS = {
     (road, check): outcome
     for check, (_, row) in TABLE.items()
@@ -225,18 +281,32 @@ def block() -> str:
             [f"| {' | '.join(head)} |", "|---" * len(head) + "|", *(f"| {' | '.join(row)} |" for row in rows)]
         )
 
+    def checks(rows: dict[str, Row]) -> str:
+        cells = [
+            [title, *(shown(CELLS[road, check]) for road in ROADS)] for check, (title, _) in rows.items()
+        ]
+        return table(["check", *ROADS], cells)
+
     introduction = (
         "A *road* is a way to change the outside world. The tests try each road against each check, with a ledger that does not "
         "deduplicate as their witness, and with `kill -9` for each crash. The plans are under `aip/v2` with its defaults, "
         "unless a check names another version."
     )
-    rows = [[title, *(shown(CELLS[road, check]) for road in ROADS)] for check, (title, _) in TABLE.items()]
+    on_act = (
+        "In the next table the act has a business key: `ctx.once` for a function or a connector, and `once_per` on the "
+        "capability, on the tool server or on the entry of the framework's agent. Each request comes from another run."
+    )
+    on_whole = "In this one the act has no key, and the durable capability around it has `once_per`."
     parts = [
         BEGIN,
         "### Roads and checks",
         textwrap.fill(introduction, 150),
         table(["road", "how it acts"], [[road.name, road.summary] for road in ROADS.values()]),
-        table(["check", *ROADS], rows),
+        checks(ACTS),
+        textwrap.fill(on_act, 150),
+        checks(ON_ACT),
+        on_whole,
+        checks(ON_WHOLE),
         table(["outcome", "meaning"], [list(item) for item in OUTCOMES.items()]),
         "A check does not apply (`n/a`) for one of these reasons:",
         "\n".join(f"{number}. {cell.reason}" for number, cell in enumerate(reasons, 1)),

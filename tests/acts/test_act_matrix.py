@@ -1,13 +1,16 @@
-"""Each road of an outside act against each check (E2, E3, E5, E11, E12, E13, K1, P2, P5, W24).
+"""Each road of an outside act against each check (E2, E3, E5, E11, E12, E13, E15, K1, P2, P5, W24).
 
     act_table.py      the right outcome of each cell
     act_checks.py     what each check does, on any road
+    once_checks.py    the same for business keys
     act_drivers.py    how each road is used
     act_office.py     the application, in a process that the tests kill
     act_outside.py    the ledger, which is the witness
 
 The id of a cell is ROAD-CHECK, so `-k connector-killed` tries one cell, and `-k connector-` one road. The application is built
 for the selected cells only. Cells that wait for the same crash or policy share it.
+
+The roads share the code of business keys. So CI tries each of those checks on one or two roads in turn, and the night on all.
 """
 
 from collections.abc import Iterator
@@ -17,6 +20,8 @@ from act_checks import CHECKS, VARIANTS, Check, Unexpected, rule_for
 from act_drivers import Driver, driver_of
 from act_office import Office, opened
 from act_table import CELLS
+from once_checks import ONCE_CHECKS
+from simulation.roads import ROADS
 
 from aip.errors import PlanInvalid
 
@@ -32,13 +37,22 @@ Cell = tuple[str, str]
 
 
 def check_of(cell: Cell) -> Check:
-    return (CHECKS | VARIANTS)[cell[1]]
+    return (CHECKS | ONCE_CHECKS | VARIANTS)[cell[1]]
 
 
 def in_order() -> list[Cell]:
     """Return the cells with those last that change the application for all others."""
     events = "", "policy", "restart", "release"
     return sorted(EXPECTED, key=lambda cell: events.index(check_of(cell).shares))
+
+
+def is_nightly(cell: Cell) -> bool:
+    road, check = cell
+    if check not in ONCE_CHECKS:
+        return False
+    roads = [other for other in ROADS if (other, check) in EXPECTED]
+    turn = (roads.index(road) + list(ONCE_CHECKS).index(check)) % len(roads)
+    return turn not in ((0, 2) if check.startswith("once_") else (0,))
 
 
 class Matrix:
@@ -75,16 +89,11 @@ class Matrix:
 
     def _share(self, event: str) -> None:
         """Start the work of all cells that wait for the event, hold each at its point, and let the event happen."""
-        office, holds = self._office, {}
+        office = self._office
         cells = [cell for cell in self._cells if check_of(cell).shares == event]
         for cell in cells:
             self._begun[cell] = (driver := self._driver(cell)), check_of(cell).run(driver)
-        for cell in cells * 2:  # All work starts before the first wait for any.
-            if not isinstance(begun := self._begun[cell], Exception):
-                try:
-                    holds[cell] = next(begun[1])
-                except Exception as error:
-                    self._begun[cell] = error
+        holds = self._advance(cells * 2)  # All work starts before the first wait for any.
         if event == "policy":
             office.add_to_policy({"_".join(cell): rules_of(cell, check_of(cell).later) for cell in cells})
             for hold in holds.values():
@@ -96,6 +105,19 @@ class Matrix:
         if event == "release":
             office.redeclare()
         office.start()
+        for number in range(max(check_of(cell).rounds_after for cell in cells)):
+            self._advance([cell for cell in cells if check_of(cell).rounds_after > number])
+
+    def _advance(self, cells: list[Cell]) -> dict:
+        """Let the check of each cell go on to its next `yield`, and return what they have yielded."""
+        yielded = {}
+        for cell in cells:
+            if not isinstance(begun := self._begun[cell], Exception):
+                try:
+                    yielded[cell] = next(begun[1])
+                except Exception as error:
+                    self._begun[cell] = error
+        return yielded
 
 
 def rules_of(cell: Cell, rules: tuple[dict, ...]) -> list[dict]:
@@ -107,7 +129,7 @@ def matrix(request, tmp_path_factory) -> Iterator[Matrix]:
     tests = [
         item for item in request.session.items if item.path == request.path and "matrix" in item.fixturenames
     ]
-    cells, rules = [item.callspec.params["cell"] for item in tests], {}
+    cells, rules = [item.callspec.params["cell"] for item in tests if not item.get_closest_marker("skip")], {}
     for cell in cells:
         plan, policy = check_of(cell).plan, check_of(cell).policy
         if cell[0] == "x402":  # A sold call belongs to no plan, so only the policy can have rules on it.
@@ -122,6 +144,10 @@ def matrix(request, tmp_path_factory) -> Iterator[Matrix]:
         yield Matrix(office, cells)
 
 
-@pytest.mark.parametrize("cell", in_order(), ids="-".join)
+@pytest.mark.parametrize(
+    "cell",
+    [pytest.param(cell, marks=[pytest.mark.nightly] * is_nightly(cell)) for cell in in_order()],
+    ids="-".join,
+)
 def test_an_act_has_the_outcome_that_the_table_says(matrix: Matrix, cell: Cell):
     assert matrix.outcome(cell) == EXPECTED[cell]

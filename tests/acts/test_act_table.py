@@ -4,12 +4,13 @@ from itertools import product
 
 from act_checks import CHECKS
 from act_table import CELLS, OUTCOMES, SEMANTICS, TABLE, DoesNotApply, with_block
+from once_checks import ONCE_CHECKS
 from simulation.roads import ROADS
 
 
 def test_each_road_has_exactly_one_cell_for_each_check():
     cells = [(road, check) for check, (_, row) in TABLE.items() for road in " ".join(row.values()).split()]
-    assert sorted(cells) == sorted(product(ROADS, CHECKS))
+    assert sorted(cells) == sorted(product(ROADS, CHECKS | ONCE_CHECKS))
 
 
 def test_each_outcome_is_explained_and_occurs():

@@ -38,11 +38,16 @@ async def pay_at(name: str, usd: int, at_s: float) -> str:
     return await pay(name, usd)
 
 
-async def by_framework(name: str, amounts: list[int]) -> str:
+async def pay_order(name: str, usd: int, order: str) -> str:
+    """Pay an order."""
+    return await pay(name, usd)
+
+
+async def by_framework(name: str, calls: list[dict]) -> str:
     from pydantic_ai import Agent, Tool
 
-    agent = Agent("openai-chat:gpt-4o", tools=[Tool(pay, name=name)])
-    return (await agent.run(json.dumps(amounts))).output
+    agent = Agent("openai-chat:gpt-4o", tools=[Tool(pay_order if "order" in calls[0] else pay, name=name)])
+    return (await agent.run(json.dumps(calls))).output
 
 
 async def by_spend(ctx: aip.Context, name: str, usd: int) -> str:
@@ -65,6 +70,11 @@ async def perform(ctx: aip.Context, step: dict) -> str:
     name, usd, key = step["name"], step["usd"], step["key"]
     key = ctx.key(key) if step.get("is_plain") else key
     arguments = {"name": name, "usd": usd}
+    if order := step.get("order"):
+        if step["road"] in ("function", "connector"):
+            key = ctx.once(order)
+        else:
+            arguments["order"] = order
     match step["road"]:
         case "function" if step.get("is_stamped"):
             return await ctx.effect(name, pay_at, name, usd, time.time(), key=key)
@@ -77,7 +87,7 @@ async def perform(ctx: aip.Context, step: dict) -> str:
             answer = await ctx.effect(name, request, key=key or None)
             return receipt_of(answer["status"], answer["body"])
         case "framework":
-            return await by_framework(name, [usd] * step["times"])
+            return await by_framework(name, [arguments] * step["times"])
         case "spend":
             return await by_spend(ctx, name, usd)
     return await ctx.call(step["agent"], name, arguments, idempotency_key=key, timeout_s=CALL_S)
@@ -97,11 +107,19 @@ async def work(self, ctx: aip.Context, steps: list[dict]) -> str:
     return result
 
 
+async def work_on_order(self, ctx: aip.Context, steps: list[dict], order: str) -> str:
+    return await work(self, ctx, steps)
+
+
 async def start_tools(self, ctx: aip.Context) -> None:
     await ctx.call("tools.bank", "aip.describe")
 
 
 async def pay_for(self, name: str, usd: int) -> str:
+    return await pay(name, usd)
+
+
+async def pay_for_order(self, name: str, usd: int, order: str) -> str:
     return await pay(name, usd)
 
 
@@ -113,7 +131,7 @@ async def answer(self, name: str, usd: int) -> str:
     return "answer"
 
 
-def declared(body, name: str, **terms: bool):
+def declared(body, name: str, **terms: object):
     """Return a capability of this name that has the code of `body`."""
     method = type(body)(body.__code__, body.__globals__, name)
     method.__annotations__ = body.__annotations__
@@ -129,6 +147,8 @@ def of_clerk(name: str):
 
 
 def of_till(name: str):
+    if "_once_" in name:
+        return declared(pay_for_order, name, effect=True, once_per="order")
     if IS_REDECLARED and name.endswith(("changed_effect", "changed_durable")):
         return declared(pay_for, name, durable=name.endswith("changed_durable"))
     return declared(pay_for, name, effect=True)
@@ -139,6 +159,7 @@ def agent_class(title: str, **capabilities) -> type[aip.Agent]:
 
 
 _redeclared = [name for names in CELLS.values() for name in names if "_changed_" in name]
+_whole = [f"do_{name}" for names in CELLS.values() for name in names if "_whole_" in name]
 Clerk = agent_class(
     "Clerk",
     State=Books,
@@ -146,6 +167,7 @@ Clerk = agent_class(
     work_without_steps=declared(work, "work_without_steps"),
     start_tools=declared(start_tools, "start_tools"),
     **{f"do_{name}": of_clerk(f"do_{name}") for name in _redeclared},
+    **{name: declared(work_on_order, name, durable=True, once_per="order") for name in _whole},
 )
 Till = agent_class(
     "Till", idle=declared(answer, "idle"), **{name: of_till(name) for name in CELLS["capability"]}

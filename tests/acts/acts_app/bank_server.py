@@ -25,8 +25,13 @@ async def pay(name: str, usd: int) -> str:
     return text
 
 
+async def pay_order(name: str, usd: int, order: str) -> str:
+    """Pay an order."""
+    return await pay(name, usd)
+
+
 for cell in (*CELLS["listed_mcp"], *CELLS["unlisted_mcp"]):
-    server.tool(cell, structured_output=False)(pay)
+    server.tool(cell, structured_output=False)(pay_order if "_once_" in cell else pay)
 app = server.streamable_http_app()
 
 

@@ -9,6 +9,7 @@ from outside_client import post
 import aip
 from aip.governance.audit.feed import AuditFeed
 from aip.runtime.state import effect_table
+from aip.runtime.turns import once
 
 
 async def _record(feed: AuditFeed, kind: str, subject: str, detail: dict, record=AuditFeed.record) -> None:
@@ -18,7 +19,15 @@ async def _record(feed: AuditFeed, kind: str, subject: str, detail: dict, record
         await post("pause", name=detail["effect"].rpartition(".")[2], point="intended")
 
 
-AuditFeed.record = _record
+async def _state(turn, request: once.Request, *claims, state=once._state) -> tuple:
+    """Report that a request waits for the holder of its business key. No outside party can see this either."""
+    found = await state(turn, request, *claims)
+    if found[0] in (once.State.AT_WORK, once.State.WAITING):
+        await post("pause", name=request.value, point="waiting")
+    return found
+
+
+AuditFeed.record, once._state = _record, _state
 # `test_act_mutants.py` takes one decision away, as in `DONE EQUAL` or `RAISED`.
 match os.environ.get("ACTS_WITHOUT", "").split():
     case [state, asks]:
