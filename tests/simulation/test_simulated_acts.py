@@ -1,4 +1,4 @@
-"""Work acts over every road while processes crash, and an outside ledger sees each act once (E2, E3, K1, P2, P5, W24, W30)."""
+"""Work acts over every road while processes crash, and an outside ledger sees each act once (E2, E3, E15, K1, P2, P5, W24, W30)."""
 
 from __future__ import annotations
 
@@ -37,6 +37,11 @@ def test_each_road_has_acted_and_answered_and_has_come_into_doubt_if_it_can(
     assert outcomes[f"act by {road}"] >= len(results) / 2
     assert outcomes[f"answer by {road}"] >= len(results) / 2
     assert outcomes[f"doubt of {road}"] or not ROADS[road].has_doubts
+
+
+@pytest.mark.parametrize("place", ["act", "whole"])
+def test_work_under_business_keys_has_answered(results: list[Result], place: str) -> None:
+    assert sum(each.outcomes[f"answer under a key on the {place}"] for each in results) >= len(results)
 
 
 def test_every_fault_happened_and_every_row_was_checked(results: list[Result]) -> None:

@@ -5,6 +5,9 @@ It also walks away from attempts, and sends two at once. Meanwhile the network l
 and go. The power fails, and cells, the shard, the effect gateway, the bank and the MCP server die, often in the middle of an act.
 When all is calm again, a person resolves each listed doubt by looking at the outside ledger, and each case is brought to its end.
 
+Two of five seeds also have cases with a business key (E15), on the act or on the whole durable capability. Several pieces of work
+ask for each of them.
+
     row      the outside ledger, which knows nothing of AIP's records, shows that
     E2       no case has acted twice on a road with a record, and each answer is the receipt of its own case
     E3       no act is lost: a case that has acted ends with its receipt, or in a doubt that is listed

@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import json
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, cast
 
 from aip.actors.clients.bank import BankClient, Order, PaidOrder
@@ -20,6 +20,7 @@ from ..agents import WORLD, place_of
 from ..network import Process
 
 if TYPE_CHECKING:
+    from .outside import Case
     from .world import ActsWorld
 
 BUYER, OFFER, PRICE = "beta", "default/pay", 7
@@ -43,6 +44,10 @@ async def pay(case: str, usd: int) -> str:
 class Till(Agent):
     @capability(effect=True)
     async def pay(self, case: str, usd: int, ctx: Context) -> str:
+        return await world().outside.pay(process_of(ctx), case)
+
+    @capability(effect=True, once_per="case")
+    async def pay_once(self, case: str, usd: int, ctx: Context) -> str:
         return await world().outside.pay(process_of(ctx), case)
 
 
@@ -88,12 +93,16 @@ def _desk() -> type[Agent]:
     return agent_of(pydantic_ai.Agent(name="desk", tools=[pay]), model=f"{MODEL}/any")
 
 
+def _key(ctx: Context, case: str) -> str:
+    return {"": case, "act": ctx.once(case), "whole": ctx.key(case)}[world().outside.cases[case].once]
+
+
 async def _by_function(ctx: Context, case: str) -> Any:
-    return await ctx.effect("pay", pay, case, 1, key=case)
+    return await ctx.effect("pay", pay, case, 1, key=_key(ctx, case))
 
 
 async def _by_connector(ctx: Context, case: str) -> Any:
-    return await ctx.effect("ledger", {"case": case}, key=case)
+    return await ctx.effect("ledger", {"case": case}, key=_key(ctx, case))
 
 
 async def _by_spend(ctx: Context, case: str) -> Any:
@@ -129,16 +138,37 @@ WAYS = {
     "spend": Way(_by_spend),
 }
 
+# The roads and places of the business keys that a seed tries.
+ONCE = [
+    (road, once)
+    for road in ("function", "capability", "listed_mcp", "connector")
+    for once in ("act", "whole")
+]
+
+
+def way_of(case: Case) -> Way:
+    way = WAYS[case.road.name]
+    return replace(way, capability="pay_once") if case.once == "act" else way
+
+
+async def _work(ctx: Context, name: str) -> Any:
+    case = world().outside.cases[name]
+    if (way := way_of(case)).act is not None:
+        return await way.act(ctx, name)
+    key = ctx.key(name) if case.once else name
+    return await ctx.call(
+        f"{way.callee}/0", way.capability, way.arguments(name), idempotency_key=key, timeout_s=CALL_S
+    )
+
 
 class Clerk(Agent):
     @capability(durable=True)
-    async def work(self, case: str, road: str, ctx: Context) -> Any:
-        way = WAYS[road]
-        if way.act is not None:
-            return await way.act(ctx, case)
-        return await ctx.call(
-            f"{way.callee}/0", way.capability, way.arguments(case), idempotency_key=case, timeout_s=CALL_S
-        )
+    async def work(self, case: str, ctx: Context) -> Any:
+        return await _work(ctx, case)
+
+    @capability(durable=True, once_per="case")
+    async def work_once(self, case: str, ctx: Context) -> Any:
+        return await _work(ctx, case)
 
 
 def types() -> dict[str, type[Agent]]:
@@ -157,6 +187,7 @@ CONFIGS: dict[str, dict[str, Any]] = {
         "name": "shop",
         "command": ["shop"],
         "effects": ["pay"],
+        "once_per": {"pay_once": ["case"]},
         "repeat_after_errors": True,  # Its only error says that nothing was done.
         "protocol": "2025-11-25",
         "timeout_s": 2.0,

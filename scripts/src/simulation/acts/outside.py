@@ -26,9 +26,9 @@ BREAKS = 0.12  # The share of requests over a connection whose answer is lost, w
 ANSWERS_S = (0.0, 0.005, 0.005, 0.005, 0.02, 0.02, 0.05, 0.05, 0.05, 0.3, 0.3, 5.0)
 NETWORK = "eip155:84532"
 PAYER = "0xada"
-# The tool `pay` is listed under `effects`, and `stamp` is not.
+# The tool `pay` is listed under `effects`, `pay_once` under `once_per`, and `stamp` under neither.
 _SCHEMA = {"type": "object", "properties": {"case": {"type": "string"}, "usd": {"type": "integer"}}}
-_TOOLS = [{"name": name, "inputSchema": _SCHEMA} for name in ("pay", "stamp")]
+_TOOLS = [{"name": name, "inputSchema": _SCHEMA} for name in ("pay", "pay_once", "stamp")]
 
 
 @dataclass(slots=True)
@@ -37,6 +37,9 @@ class Case:
     road: Road
     target: str  # The agent that the caller calls; "" for a client of the bank.
     covered_by: tuple[str, ...]  # The targets of kill orders that forbid its act.
+    once: str = (
+        ""  # The place of its business key, if it has one: `act`, or `whole` for the clerk's capability.
+    )
     first_sent_s: float = 0.0
     receipts: list[str] = field(default_factory=list)  # One for each act.
     is_declined: bool = False  # Whether some try was declined.

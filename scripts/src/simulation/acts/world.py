@@ -36,7 +36,7 @@ from ..processes import CellProcess
 from ..roads import ROADS
 from ..scenario import BUSY_S
 from ..world import CLIENTS, REVIVE_S, UP_S, World
-from .agents import BUYER, CONFIGS, OFFER, PRICE, WAYS, types
+from .agents import BUYER, CONFIGS, OFFER, ONCE, PRICE, WAYS, types, way_of
 from .outside import DECLINED, NETWORK, PAYER, Case, McpServer, Outside
 from .processes import (
     DEPOSIT,
@@ -50,6 +50,7 @@ from .processes import (
 )
 
 MORE_CASES = 5  # Each seed has one case for each road, and this many that are drawn.
+WORKS = 3  # So many pieces of work ask for such a case, each under its own idempotency key.
 ATTEMPT_S = 4.0
 LAST_ATTEMPTS = 6  # When all is calm: one meets a doubt, one a restarted process, one a settlement in doubt.
 # After this time no request of an earlier attempt is under way any more, so a person can trust the outside ledger.
@@ -100,19 +101,21 @@ class ActsWorld(World):
         self.outside = Outside(self.checker, self._stream("outside"), self._maybe_crash)
         self._disks |= {name: SimulatedDisk(self._stream(f"disk {name}")) for name in ("steps", "bank")}
         self.bank: BankProcess | None = None
-        for number, road in enumerate([*ROADS, *self.rng.choices([*ROADS], k=MORE_CASES)]):
-            case = self._case(f"{road}-{number}", road)
+        plain = [(road, "") for road in (*ROADS, *self.rng.choices([*ROADS], k=MORE_CASES))]
+        # The other seeds stay as they are, since tests name some that have found faults.
+        for number, (road, once) in enumerate(plain + ONCE * (seed % 5 in (1, 4))):
+            case = self._case(f"{road}-{number}", road, once)
             self.outside.cases[case.name] = case
         self.scripts.agents = sorted({case.target for case in self.outside.cases.values()} - {""})
 
-    def _case(self, name: str, road: str) -> Case:
+    def _case(self, name: str, road: str, once: str) -> Case:
         """Draw the caller of a case: a clerk's durable work, or, where the road allows that, a client."""
         way = WAYS[road]
         target = f"clerk/{self.rng.randrange(3)}" if way.act or way.callee else ""
-        if way.callee and self.rng.random() < 0.5:
+        if way.callee and once != "whole" and self.rng.random() < 0.5:
             target = f"{way.callee}/0"
         names = (way.actor,) if way.actor else (target, target.partition("/")[0], way.callee)
-        return Case(name, ROADS[road], target, (PLATFORM, *filter(None, names)))
+        return Case(name, ROADS[road], target, (PLATFORM, *filter(None, names)), once)
 
     # Processes --------------------------------------------------------------------------------------------------------
 
@@ -203,16 +206,20 @@ class ActsWorld(World):
                     self._broke(case.name, error)
             await asyncio.sleep(self.rng.random() * 2 * REVIVE_S)
 
-    async def _attempt(self, case: Case) -> AIPError | None:
+    async def _attempt(self, case: Case, work: int | None = None) -> AIPError | None:
         """Send a case once, and check its answer. Return its error."""
+        if case.once and work is None:
+            work = self.rng.randrange(WORKS)
         try:
-            answer = await self._send(case)
+            answer = await self._send(case, work=work or 0)
         except AIPError as error:
             self.checker.event("attempt", case.name, error.code)
             self.checker.outcomes[error.code] += 1
             return error
         self.checker.event("attempt", case.name, answer)
         self.checker.outcomes[f"answer by {case.road.name}"] += 1
+        if case.once:
+            self.checker.outcomes[f"answer under a key on the {case.once}"] += 1
         is_own = answer in case.receipts
         is_refusal = case.road.name == "framework" and case.is_declined and DECLINED in str(answer)
         self.checker.check(
@@ -221,13 +228,13 @@ class ActsWorld(World):
         case.is_answered = True
         return None
 
-    async def _send(self, case: Case, usd: int = 1) -> Any:
-        client, way = self._client_of(case), WAYS[case.road.name]
+    async def _send(self, case: Case, usd: int = 1, work: int = 0) -> Any:
+        client, way = self._client_of(case), way_of(case)
         if not case.target:
             return await self._pay_by_x402(client, case, way.arguments(case.name, usd))
         capability, arguments = way.capability, way.arguments(case.name, usd)
         if case.target.startswith("clerk/"):
-            capability, arguments = "work", {"case": case.name, "road": case.road.name}
+            capability, arguments = "work_once" if case.once == "whole" else "work", {"case": case.name}
         self._sequences[client.name] += 1
         envelope = client.cell.request(
             f"client/{client.name}",
@@ -236,7 +243,7 @@ class ActsWorld(World):
             capability,
             arguments,
             timeout_s=ATTEMPT_S,
-            idempotency_key=case.name,
+            idempotency_key=f"{case.name}.{work}" if case.once else case.name,
             budget=f"{project_account('')}/{case.name}" if case.road.name == "spend" else "",
         )
         return codec.decode(await client.cell.dispatch(envelope) or b"\xc0")
@@ -274,7 +281,7 @@ class ActsWorld(World):
     async def _epilogue(self) -> None:
         await asyncio.sleep(QUIET_S)
         for case in self.outside.cases.values():
-            await self._finish(case)
+            await (self._finish_all(case) if case.once else self._finish(case))
             if case.road.record == "bank" and case.is_answered and not case.target.startswith("clerk/"):
                 await self._try_other_arguments(case)
         await self._check_books()
@@ -296,6 +303,21 @@ class ActsWorld(World):
         self.checker.check(
             "E3", error is None or is_declined, f"{case.name} ends in {error!r} after {case.receipts}"
         )
+
+    async def _finish_all(self, case: Case) -> None:
+        """Repeat each piece of work that asks under a business key, until all have the answer."""
+        errors: dict[int, AIPError | None] = {}
+        for _ in range(LAST_ATTEMPTS):
+            for work in range(WORKS):
+                errors[work] = await self._attempt(case, work)
+                if isinstance(error := errors[work], EffectInDoubt):
+                    self._resolve(case, error)
+            if not any(errors.values()):
+                return
+            await asyncio.sleep(REVIVE_S)
+        # Durable work keeps a refusal that it has got, and so may fail for good.
+        left = [e for e in errors.values() if e and DECLINED not in e.message]
+        self.checker.check("E3", not left, f"{case.name} ends in {errors} after {case.receipts}")
 
     def _resolve(self, case: Case, error: EffectInDoubt) -> None:
         shard, id = self.last_shard, error.details.get("doubt", "")
