@@ -50,8 +50,8 @@ class Order:
 class Step:
     """One thing that the test does, after which it waits for `pause_s`.
 
-    `action` is a carrier, `fault`, `cancel`, `release`, `kill` or `new code`. A fault's `detail` is `declined`, or a point
-    of the work at which the test then kills the platform or cancels the order's requests.
+    `action` is a carrier, `fault`, `cancel`, `release`, `kill` or `new code`. A fault's `detail` is `declined`, `raises`
+    or a point of the work at which the test then kills the platform or cancels the order's requests.
     """
 
     action: str
@@ -70,7 +70,7 @@ def scenario(seed: int) -> tuple[list[Order], list[Step]]:
         for number in range(2)
     ]
     draw.shuffle(orders)
-    interrupted, steps = draw.sample(orders, 3), []
+    interrupted, steps = draw.sample(orders, 3) + [order for order in orders if order.account], []
 
     def requests(order: Order, count: int) -> list[Step]:
         amounts = draw.choices([order.usd, order.usd + 100], [12, 1], k=count)
@@ -83,8 +83,8 @@ def scenario(seed: int) -> tuple[list[Order], list[Step]]:
         if order in interrupted:
             points = ["begun", "acted", *["recorded", "booked"] * bool(order.account)]
             steps.append(Step("fault", order, detail=draw.choice(points)))
-        if draw.random() < 0.25:
-            steps.append(Step("fault", order, detail="declined"))
+        if draw.random() < 0.35:
+            steps.append(Step("fault", order, detail=draw.choice(["declined", "raises"])))
         steps += requests(order, draw.choice([2, 3, 4, len(CARRIERS)]))
         for _ in range(2):
             earlier, pause_s = draw.choice(orders[: number + 1]), draw.uniform(0, 0.3)

@@ -6,14 +6,16 @@ import re
 import shutil
 import subprocess
 import sys
+from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
+from act_office import mentions
 from order_scenarios import KINDS, Order
 
 import aip
-from aip.errors import AIPError
+from aip.errors import UsageError
 
 CALL_S = 120
 
@@ -148,12 +150,19 @@ class Shop:
         )
         self.runs.append((order, self.platform.submit(plan, {})))
 
-    def cancel(self, order: Order, choose) -> list[str]:
+    def open_messages(self) -> list[dict]:
+        """Return the messages that have not ended. Timers and waiting calls have become such messages too."""
+        return [
+            self.platform.message(row["message"]) for row in self.platform.messages() if not row["ended_at"]
+        ]
+
+    def cancel(self, order: Order, choose: Callable[[], bool]) -> list[str]:
         """Cancel those of the order's messages and runs that `choose` picks, and return their ids."""
-        cancelled = []
-        for cancel, work in (self.platform.cancel_message, self.messages), (self.platform.cancel, self.runs):
-            for id in (id for of, id in work if of == order and choose()):
-                with suppress(AIPError):  # The work has ended.
+        messages = [view["message"] for view in self.open_messages() if mentions(view["arguments"], order.id)]
+        runs, cancelled = [id for of, id in self.runs if of == order], []
+        for cancel, ids in (self.platform.cancel_message, messages), (self.platform.cancel, runs):
+            for id in (id for id in ids if choose()):
+                with suppress(UsageError):  # The work has ended.
                     cancel(id)
                     cancelled.append(id)
         return cancelled

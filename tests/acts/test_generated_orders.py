@@ -31,9 +31,8 @@ from order_shop import Shop
 
 from aip.errors import AIPError, ApprovalNeeded, NotFound, UsageError
 
-ENDED = ("done", "failed", "refused", "cancelled", "expired")
 # A request may fail only for a cause that the scenario has made.
-EXPLAINED = r"happens once for|denied|cancelled|declined"
+EXPLAINED = r"happens once for|denied|cancelled|declined|hung up"
 
 
 class Play:
@@ -43,7 +42,9 @@ class Play:
         self._releases: Counter[Order] = Counter()
         self._grants: Counter[Order] = Counter()
         self._cancelled: set[str] = set()
+        self._retried: set[str] = set()
         self._doubled: set[frozenset[str]] = set()
+        self._freed: set[Order] = set()  # The orders whose keys were released while an approval was open.
         self._is_calm = False
 
     def _note(self, event: str, *about: object) -> None:
@@ -71,7 +72,7 @@ class Play:
 
     def _interrupt(self) -> None:
         if id := self.shop.interrupted():
-            if self._draw.random() < 0.6:
+            if self._draw.random() < 0.35:
                 self._note("kill in an act", id)
                 self.shop.restart()
             else:
@@ -132,18 +133,28 @@ class Play:
             payment = self._payment(order := self._order_in(row))
             platform.resolve_effect(row["id"], bool(payment), payment and payment[2])
             self._note("resolved", order.id, row["id"], payment)
+        elif (order := self._order_in(row)) not in self._freed and self._may_free(order, row):
+            # This release allows no further payment. The next request takes the key, and asks for its own approval.
+            assert platform.release_business_key(*self._key(order))["state"] == "claimed"
+            self._freed.add(order)
+            self._note("released before its act", order.id)
         else:
-            order, is_approved = self._order_in(row), self._is_calm or self._draw.random() < 0.7
+            is_approved = self._is_calm or self._draw.random() < 0.7
             platform.decide_approval(row["id"], is_approved)
             self._grants[order] += is_approved
             self._note(
                 "approved" if is_approved else "denied", order.id, row["id"], row["message"] or row["run"]
             )
 
+    def _may_free(self, order: Order, row: dict) -> bool:
+        is_chosen = self._draw.random() < 0.15 and self._cancelled.isdisjoint((row["message"], row["run"]))
+        return is_chosen and self._holder(order)["state"] == "claimed"
+
     def _check_approvals(self, rows: list[dict]) -> None:
         """The list is not read at one instant, so two approvals count as open together only if two lists have them."""
         rows = [row for row in rows if self._cancelled.isdisjoint((row["message"], row["run"]))]
-        groups = {frozenset(row["id"] for row in rows if mentions(row, order.id)) for order in self.orders}
+        orders = set(self.orders) - self._freed
+        groups = {frozenset(row["id"] for row in rows if mentions(row, order.id)) for order in orders}
         doubled = {ids for ids in groups if len(ids) > 1}
         again = set().union(*doubled & self._doubled)
         assert not again, f"an order has two open approvals: {[row for row in rows if row['id'] in again]}"
@@ -160,16 +171,26 @@ class Play:
                     platform.retry_message(id)
                 elif kind == "task":
                     platform.retry(id.partition("/")[0], "pay")
+                else:
+                    self._retry_calls(holder)
                 self._note("half done", holder)
             except UsageError as error:
                 self._note("not retried", holder, error)
         return holders
 
+    def _retry_calls(self, holder: dict) -> None:
+        """A call that has gone on as a message is not listed as abandoned, and its key does not name that message."""
+        platform = self.shop.platform
+        for row in platform.messages("cancelled"):
+            if row["message"] not in self._retried and holder["name"].endswith(f".{row['capability']}"):
+                self._retried.add(row["message"])
+                platform.retry_message(row["message"])
+
     def _open_work(self) -> list:
         platform = self.shop.platform
         return [
             *(order for order, answer in self.shop.calls if not answer.done()),
-            *(platform.message(row["message"]) for row in platform.messages() if row["state"] not in ENDED),
+            *self.shop.open_messages(),
             *(view for _, id in self.shop.runs if not (view := platform.run(id))["finished_at_s"]),
         ]
 

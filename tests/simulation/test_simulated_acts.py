@@ -1,4 +1,4 @@
-"""Work acts over every road while processes crash, and an outside ledger sees each act once (E2, E3, E15, K1, P2, P5, W24, W30)."""
+"""Work acts over every road while processes crash, and a ledger sees each act once (E2, E3, E15, K1, P2, P5, W24, W30)."""
 
 from __future__ import annotations
 

@@ -41,6 +41,8 @@ async def pay(order: str, usd: int) -> str:
     with (OUTSIDE / "ledger").open("a") as ledger:
         print(json.dumps([order, usd, receipt]), file=ledger)
     await pass_point(order, "acted")
+    if has_fault(order, "raises"):
+        raise RuntimeError("the bank has hung up")
     return receipt
 
 
