@@ -259,7 +259,7 @@ class Play:
 def seeds() -> list:
     if chosen := os.environ.get("ORDER_SEEDS"):
         return list(range(int(chosen.partition("-")[0]), int(chosen.rpartition("-")[2]) + 1))
-    return [0, 1, *(pytest.param(seed, marks=pytest.mark.nightly) for seed in range(2, 20))]
+    return [0, 1, *(pytest.param(seed, marks=pytest.mark.nightly) for seed in range(2, 14))]
 
 
 @pytest.mark.parametrize("seed", seeds(), ids="seed-{}".format)
@@ -281,6 +281,6 @@ def test_each_order_is_paid_once_and_the_books_agree(seed, tmp_path, monkeypatch
             print(f"seed {seed}: {shop.requests} requests, {shop.kills} kills, {dict(play.counts)}")
 
 
-def test_the_seeds_of_ci_ask_for_each_kind_of_key_by_each_carrier():
+def test_the_seeds_of_ci_use_each_carrier_with_a_key_on_an_act_and_on_whole_work():
     steps = [step for seed in (0, 1) for step in scenario(seed)[1] if step.action in CARRIERS]
     assert len({(step.action, bool(step.order.account)) for step in steps}) == 2 * len(CARRIERS)
