@@ -30,6 +30,7 @@ from order_scenarios import ACCOUNTS, CARRIERS, KINDS, Order, Step, scenario
 from order_shop import Shop
 
 from aip.errors import AIPError, ApprovalNeeded, NotFound, UsageError
+from aip.runtime.state.shared_keys import SHARED
 
 # A request may fail only for a cause that the scenario has made.
 EXPLAINED = r"happens once for|denied|cancelled|declined|hung up"
@@ -152,6 +153,9 @@ class Play:
 
     def _check_approvals(self, rows: list[dict]) -> None:
         """The list is not read at one instant, so two approvals count as open together only if two lists have them."""
+        assert not [row["question"] for row in rows if SHARED in row["question"]], (
+            "an approver sees an internal mark"
+        )
         rows = [row for row in rows if self._cancelled.isdisjoint((row["message"], row["run"]))]
         orders = set(self.orders) - self._freed
         groups = {frozenset(row["id"] for row in rows if mentions(row, order.id)) for order in orders}

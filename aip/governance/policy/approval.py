@@ -22,6 +22,7 @@ from ...base.ids import base_type, name_of
 from ...errors import AIPError, ApprovalNeeded, plain, to_record
 from ...runtime import codec, waits
 from ...runtime.guard.approval import QUESTION_CHARS_MAX
+from ...runtime.state.shared_keys import unmarked
 from ...runtime.waits import ApprovalWait
 from .decision import PolicyError
 from .rules import WRITE_RULE
@@ -143,7 +144,7 @@ def describe_own_effect(run: str, agent: str, key: str, name: str, payload: byte
 
     The platform cannot see that code, so the description shows the message that the agent is handling.
     """
-    which = f" (key {key})" if key else ""
+    which = f" (key {unmarked(key)})" if key else ""
     return f"{_named(agent, run)} wants to do {name}{which} itself, asked with {_shown(codec.decode(payload or _NIL))}"
 
 
