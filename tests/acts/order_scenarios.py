@@ -45,6 +45,11 @@ class Order:
     usd: int
     account: str  # It is "" unless the order is booked.
 
+    @property
+    def amounts(self) -> tuple[int, int]:
+        """The order's amount, and the other one for which a few requests ask."""
+        return self.usd, self.usd + 100
+
 
 @dataclass(frozen=True)
 class Step:
@@ -73,7 +78,7 @@ def scenario(seed: int) -> tuple[list[Order], list[Step]]:
     interrupted, steps = draw.sample(orders, 3) + [order for order in orders if order.account], []
 
     def requests(order: Order, count: int) -> list[Step]:
-        amounts = draw.choices([order.usd, order.usd + 100], [12, 1], k=count)
+        amounts = draw.choices(order.amounts, [12, 1], k=count)
         return [
             Step(carrier, order, usd)
             for carrier, usd in zip(draw.sample(CARRIERS, count), amounts, strict=True)

@@ -242,6 +242,11 @@ class Play:
     def ask_once_more(self) -> None:
         self.shop.clear_faults()
         self._is_calm = True
+        # The doubt of a cancelled effect may stay unlisted until an equal request meets it.
+        for order in (order for order in self.orders if self._holder(order)["state"] == "in doubt"):
+            for usd in order.amounts:
+                self.shop.ask("message", order, usd)
+        self.come_to_rest()
         for order in self.orders:
             self.shop.ask("message", order, (self._payment(order) or [0, order.usd])[1])
         self.come_to_rest()
