@@ -10,6 +10,6 @@ tasks:
   refund:
     agent: support
     capability: ask
-    with: {prompt: "Refund Ada's order: a lamp for 300 USD and a chair for 400 USD."}
+    with: {prompt: "Refund Ada's order A17: a lamp for 300 USD and a chair for 400 USD."}
 outputs:
   answer: "${{ tasks.refund.output }}"

@@ -42,7 +42,7 @@ def model(request: dict[str, Any]) -> Any:
     if paid == len(ITEMS):
         return {"content": "Ada has her 700 USD back."}
     item, usd = ITEMS[paid]
-    return STAND_IN["call"]("refund", {"customer": "ada", "item": item, "usd": usd})
+    return STAND_IN["call"]("refund", {"customer": "ada", "order": "A17", "item": item, "usd": usd})
 
 
 @contextmanager
