@@ -88,11 +88,12 @@ class Context:
         """Build an idempotency key from `parts`, specific to the current message or task and equal in all its attempts.
 
             await ctx.effect("charge", pay, 10, key=ctx.key(month))
-            await ctx.effect("pay", pay, invoice, key=ctx.key(invoice.id, across_runs=True))
+
+        For an effect that must happen once whoever asks, use `once`.
 
         Args:
             parts: The values that tell this effect or call from others.
-            across_runs: Whether the key holds in all messages, tasks and runs of this plan instead (docs/concepts.md).
+            across_runs: Whether the key holds in all messages, tasks and runs of this plan instead (docs/reference/limits.md#older-keys).
 
         Raises:
             UsageError: No part is given, or a part has a type whose string form may differ in the next attempt.

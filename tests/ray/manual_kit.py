@@ -26,7 +26,8 @@ PROMPT = re.compile(r"^(.*(?:\[y/[nN]\]|reason, for the agent): )(.+)$", re.MULT
 VARYING = re.compile(
     r"""\b[rmc]-[0-9a-z]{18}(?:/[0-9a-f]+)?  # ids
       | \bw-[0-9a-f]{32} | \bsha256:[0-9a-f]{64} | \bguard\.\w+[/:][0-9a-f]+  # of work, policies and guarded programs
-      | (?:\d{4}-\d\d-\d\d\ )?\d+(?::\d\d)+  # times
+      | (?<=@)[0-9a-f]{12}(?=/)  # the code's digest in an address
+      | (?:\d{4}-\d\d-\d\d[\ T])?\d+(?::\d\d)+  # times
       | [\d.,]+\ (?:ms|s|tokens|entries)\b
       | \bin\ [\d.]+s\b(?:\ \([\d:]+\))?  # pytest's duration
       | \$?0\.\d{3,}  # costs

@@ -38,6 +38,7 @@ IN_CI = {
     "application-a-first-example",
     "chat-a-first-example",
     "durable-a-first-example",
+    "effects-charge-rent-and-book-it-once",
     "effects-write-to-your-own-database",
     "memory-a-first-example",
     "memory-a-tool-that-reads-a-file",
