@@ -16,10 +16,16 @@ def unpaid(ctx: aip.Context) -> list[Invoice]:
     return Books(ctx.data_dir).unpaid()
 
 
-@aip.capability(effect=True, approval=aip.Approval("role:approver", "role:admin", when="usd > 500"))
+@aip.capability(
+    effect=True, once_per="number", approval=aip.Approval("role:approver", "role:admin", when="usd > 500")
+)
 def pay(number: str, usd: Decimal, ctx: aip.Context, document: aip.File | None = None) -> str:
     """Pay an invoice in full."""
-    return "paid" if Books(ctx.data_dir).pay(number, usd) else "no unpaid invoice has this number and amount"
+    if not Books(ctx.data_dir).pay(number, usd):
+        raise aip.EffectFailed(
+            "no unpaid invoice has this number and amount"
+        )  # A result would use the key up.
+    return "paid"
 
 
 class Clerk(aip.LLMAgent):
