@@ -93,7 +93,8 @@ class Context:
 
         Args:
             parts: The values that tell this effect or call from others.
-            across_runs: Whether the key holds in all messages, tasks and runs of this plan instead (docs/reference/limits.md#older-keys).
+            across_runs: Whether the key holds in all messages, tasks and runs of this plan instead
+                ("Older keys" in docs/reference/limits.md).
 
         Raises:
             UsageError: No part is given, or a part has a type whose string form may differ in the next attempt.

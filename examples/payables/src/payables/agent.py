@@ -22,9 +22,8 @@ def unpaid(ctx: aip.Context) -> list[Invoice]:
 def pay(number: str, usd: Decimal, ctx: aip.Context, document: aip.File | None = None) -> str:
     """Pay an invoice in full."""
     if not Books(ctx.data_dir).pay(number, usd):
-        raise aip.EffectFailed(
-            "no unpaid invoice has this number and amount"
-        )  # A result would use the key up.
+        # A result would use up the invoice's business key.
+        raise aip.EffectFailed("no unpaid invoice has this number and amount")
     return "paid"
 
 
