@@ -19,6 +19,7 @@ import click
 
 from ..errors import AIPError, NotFound, PlatformUnavailable, UsageError
 from ..runtime.ports import CellLost, NotSent
+from ..runtime.state.shared_keys import unmarked
 from .framework import text
 from .framework.command import CommandGroup
 from .framework.output import Column, show_rows, show_value
@@ -45,7 +46,7 @@ IN_DOUBT_COLUMNS = (
     Column("SINCE", lambda row: text.moment(row["at"])),
     Column("AGENT", lambda row: row["agent"]),
     Column("EFFECT", lambda row: row["effect"]),
-    Column("KEY", lambda row: row["key"]),
+    Column("KEY", lambda row: unmarked(row["key"])),
     Column("RUN", lambda row: row["run"]),
 )
 HOLDER_COLUMNS = (

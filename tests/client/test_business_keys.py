@@ -340,6 +340,16 @@ def test_an_effect_under_an_older_key_is_found_after_its_capability_gets_once_pe
     assert office.paid("x") == [10]
 
 
+@pytest.mark.parametrize("older", ["order", "ctx.key(order, across_runs=True)"])
+def test_an_effect_under_an_older_key_of_the_same_value_is_found_by_ctx_once(tmp_path, older):
+    office, source = Office(tmp_path), (APP / "landlord.py").read_text()
+    (office.app / "landlord.py").write_text(source.replace("key=ctx.once(order)", f"key={older}"))
+    office.life(call := ASK.format(call="'pm.till/any', 'by_key', {'order': 'x 1', 'usd': 10}"))
+    (office.app / "landlord.py").write_text(source)
+    assert office.life(call) == "receipt for x 1"
+    assert office.paid("x 1") == [10]
+
+
 def test_work_that_a_crash_has_cut_off_is_held_if_once_per_is_then_removed(tmp_path):
     office, source = Office(tmp_path), (APP / "landlord.py").read_text()
     call = ASK.format(call="'pm.till/any', 'refund', {'order': 'x'}, idempotency_key='k'")

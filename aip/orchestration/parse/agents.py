@@ -236,7 +236,7 @@ def _agent_config(found: Section) -> Mapping[str, Any]:
 
 
 def _once_per(found: Section) -> dict[str, list[str]]:
-    by_tool = found.values("once_per", found.read("once_per"))
+    by_tool = found.values("once_per", found.read("once_per")) if "once_per" in found else {}
     for name in (name for name, fields in by_tool.items() if not fields):
         found.problem(
             "once_per", "plan.value", f"{found.path('once_per')}.{name} names no argument", _FIELD_HINT

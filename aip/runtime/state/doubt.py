@@ -21,6 +21,7 @@ from ...base.principals import folded
 from ...errors import AIPError, EffectInDoubt, NotFound
 from ..ports import EffectRequest
 from ..waits import DOUBT, arguments_digest, how_to_resolve
+from .shared_keys import unmarked
 
 # The maximum number of effects in doubt, which the shard keeps in memory. Beyond it, work fails instead of waiting.
 DOUBTS_MAX = 10_000
@@ -113,7 +114,7 @@ async def report(ledger: object, doubt: Doubt, *, is_audited: bool = False) -> E
             # run or broker finds the id missing and retries the work. That retry reports the effect again.
             id = doubt.id
     error = EffectInDoubt(
-        f"effect {doubt.key!r} was begun and its outcome is not known: {doubt.why}", key=doubt.key
+        f"effect {unmarked(doubt.key)!r} was begun and its outcome is not known: {doubt.why}", key=doubt.key
     )
     if id:
         error.hint, error.details["doubt"] = f"check the outside system, then: {how_to_resolve(id)}", id

@@ -7,20 +7,22 @@ import logging
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING
+from urllib.parse import unquote
 
 import msgspec
 
-from ...base.ids import ONCE
+from ...base.ids import ACROSS_RUNS, ONCE
 from ..durable.keyless import KEYLESS, PLACED, is_derived
 from ..envelope import Envelope
 from ..new_message import GIVEN_KEY
 from ..ports import EffectRequest
 from ..state import effect_table
+from ..state.shared_keys import SHARED
 from ..transcripts.transcript import party
 from . import once
 from .acts import acting, id_of
 from .declared_kind import note_kind
-from .effect_ledger import count, find
+from .effect_ledger import count, find, sharing
 from .rules import capability_of
 from .turn import CellTurn
 
@@ -68,15 +70,11 @@ async def keyed_effect(
 
     A key from `ctx.once` is claimed first. `arguments` then gives the digest of the effect's arguments.
     """
-    if not (key and key.startswith(ONCE)):
+    request = once.of_effect(turn, name, key, arguments()) if key and key.startswith(ONCE) else None
+    if request is None:
         once.check_key(key or "")
+    if request is None or (key := await _key_instead(turn, name, request)):
         async with _keyed_effect(turn, name, key) as own_key:
-            yield own_key
-        return
-    request = once.of_effect(turn, name, key, arguments())
-    if turn.whole.business_key.startswith((f"{request.key} ", f"{request.key}#")):
-        # The capability's own `once_per` covers the effect.
-        async with _keyed_effect(turn, name, f"{turn.idempotency_key}:{request.key}") as own_key:
             yield own_key
         return
     turn.check_in_order()
@@ -85,6 +83,23 @@ async def keyed_effect(
             raise taken.refusal
         async with _keyed_effect(turn, name, taken.key) as own_key:
             yield own_key
+
+
+async def _key_instead(turn: CellTurn, name: str, request: once.Request) -> str:
+    """Return the idempotency key under which an effect with `ctx.once` runs without a claim, or "" if it needs one.
+
+    The capability's own `once_per` may cover it. Or earlier code has begun it, under a key that was made of the same value.
+    """
+    if turn.whole.business_key.startswith((f"{request.key} ", f"{request.key}#")):
+        return f"{turn.idempotency_key}:{request.key}"
+    value = request.value
+    for older in (ACROSS_RUNS + value, unquote(value), f"{turn.idempotency_key}:key:{value}"):
+        if (
+            SHARED not in older
+            and (await find(turn, f"{name}:{older}{await sharing(turn, older)}")).status != "go"
+        ):
+            return older
+    return ""
 
 
 @asynccontextmanager

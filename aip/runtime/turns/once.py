@@ -244,10 +244,11 @@ async def _take(turn: CellTurn, request: Request, asked: Claim, cancels: bool) -
                 await asyncio.sleep(_PAUSES.plain_s(tries))
             case None:
                 break
-    now = turn.cell.clock()
+    until_s = (now := turn.cell.clock()) + min(max(1.0, (now - claim.since_s) / 10), SLEEP_S_MAX)
     raise Sleeping(
-        f"{request.name} waits for {_holder(claim)}, which has asked first and is {state.value}",
-        until_s=now + min(max(1.0, (now - claim.since_s) / 10), SLEEP_S_MAX),
+        f"{request.name} waits for {_holder(claim)}, which has asked first and is {state.value}; "
+        f"it looks again at {_moment(until_s)}",
+        until_s=until_s,
         holder=claim.root,
     )
 
@@ -286,8 +287,11 @@ async def _state(turn: CellTurn, request: Request, claim: Claim, asked: Claim) -
 def _holder(claim: Claim) -> str:
     if not claim.work:
         return "work that a restore has lost"
-    when = datetime.fromtimestamp(claim.since_s, UTC).isoformat(timespec="seconds")
-    return f"{business_keys.named(claim)} of {when}"
+    return f"{business_keys.named(claim)} of {_moment(claim.since_s)}"
+
+
+def _moment(at_s: float) -> str:
+    return datetime.fromtimestamp(at_s, UTC).isoformat(timespec="seconds")
 
 
 def _refusal(request: Request, claim: Claim, asked: Claim, state: State) -> AlreadyDone:
