@@ -340,6 +340,16 @@ def test_an_effect_under_an_older_key_is_found_after_its_capability_gets_once_pe
     assert office.paid("x") == [10]
 
 
+@pytest.mark.parametrize("older", ["order", "ctx.key(order, across_runs=True)"])
+def test_an_effect_under_an_older_key_of_the_same_value_is_found_by_ctx_once(tmp_path, older):
+    office, source = Office(tmp_path), (APP / "landlord.py").read_text()
+    (office.app / "landlord.py").write_text(source.replace("key=ctx.once(order)", f"key={older}"))
+    office.life(call := ASK.format(call="'pm.till/any', 'by_key', {'order': 'x 1', 'usd': 10}"))
+    (office.app / "landlord.py").write_text(source)
+    assert office.life(call) == "receipt for x 1"
+    assert office.paid("x 1") == [10]
+
+
 def test_work_that_a_crash_has_cut_off_is_held_if_once_per_is_then_removed(tmp_path):
     office, source = Office(tmp_path), (APP / "landlord.py").read_text()
     call = ASK.format(call="'pm.till/any', 'refund', {'order': 'x'}, idempotency_key='k'")
@@ -394,7 +404,8 @@ def test_a_restore_keeps_the_keys_of_its_backup_and_of_the_newer_audit_log(tmp_p
     office.life(after := ASK.format(call=call))
     (tmp_path / "home").rename(tmp_path / "lost")
     office.command("restore", backup)
-    settle = f"import subprocess; subprocess.run({[*office.command_line, 'restored', 'settle', str(tmp_path / 'lost')]}, stdout=2)"
+    words = [*office.command_line, "restored", "settle", str(tmp_path / "lost")]
+    settle = f"import subprocess; subprocess.run({words}, stdout=2)"
     first, second = office.life(settle + before + after).splitlines()
     assert (first, second) == (
         "receipt for early",
