@@ -394,7 +394,8 @@ def test_a_restore_keeps_the_keys_of_its_backup_and_of_the_newer_audit_log(tmp_p
     office.life(after := ASK.format(call=call))
     (tmp_path / "home").rename(tmp_path / "lost")
     office.command("restore", backup)
-    settle = f"import subprocess; subprocess.run({[*office.command_line, 'restored', 'settle', str(tmp_path / 'lost')]}, stdout=2)"
+    command = [*office.command_line, "restored", "settle", str(tmp_path / "lost")]
+    settle = f"import subprocess; subprocess.run({command}, stdout=2)"
     first, second = office.life(settle + before + after).splitlines()
     assert (first, second) == (
         "receipt for early",
