@@ -20,7 +20,7 @@ from ...storage.settings import DEFAULT_LIMITS
 from ..framework import text
 from ..framework.command import Command, chosen_output
 from ..framework.output import DrawnPlanInvalid, show_value
-from ..framework.session import current_session
+from ..framework.session import Client, Session, current_session
 
 if TYPE_CHECKING:
     from ...client.deployment.plan_rules import InnerPlans, Manifests
@@ -28,7 +28,6 @@ if TYPE_CHECKING:
     from ...governance.policy.rules import RuleBook
     from ...orchestration.parse import Problem
     from ...orchestration.plan import Plan
-    from ..framework.session import Client, Session
 
 PLAN = click.Path(path_type=Path)
 
@@ -196,10 +195,9 @@ def rule_warnings(session: Session, plan: Plan, path: Path) -> list[Problem]:
         KnownAgent((name, manifest["type"]), [*manifest["capabilities"], *_listed_tools(plan, name)])
         for name, manifest in manifests(plan, path, session.client).items()
     ]
-    located = [(plan.agents[typo.agent].position, typo) for typo in typos(book, agents)]
     return [
-        Problem("plan.rule", at.file, at.line, at.column, typo.message, typo.suggestion)
-        for at, typo in located
+        Problem.at("plan.rule", plan.agents[typo.agent].position, typo.message, typo.suggestion)
+        for typo in typos(book, agents)
     ]
 
 

@@ -113,4 +113,4 @@ def missing_keys(plan: Plan, home: Home) -> Iterator[Problem]:
                 hint = how_to_get_a_model(name)
         except AIPError as error:
             message, hint = f"{model.name}: {error.message}", error.hint
-        yield Problem("plan.secret", at.file, at.line, at.column, message, hint)
+        yield Problem.at("plan.secret", at, message, hint)

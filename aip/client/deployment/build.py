@@ -301,7 +301,7 @@ def _spec(
         path = (outer[-1].parent / task.plan).resolve()
         problem = _sub_plan_problem(plan, task, path, folder, outer)
         if problem:
-            problems.append(_problem("plan.subplan", task.position, *problem))
+            problems.append(Problem.at("plan.subplan", task.position, *problem))
         elif task.plan not in plans:
             text, name = read_plan(path), str(path.relative_to(folder.resolve()))
             inner = parse(text, name, DEFAULT_LIMITS)
@@ -312,7 +312,7 @@ def _spec(
             if inner.serves:
                 message = f"{task.plan} has no tasks: a run of it serves calls and does not end"
                 hint = "submit it by itself, and call its agents"
-                problems.append(_problem("plan.subplan", task.position, message, hint))
+                problems.append(Problem.at("plan.subplan", task.position, message, hint))
             before = earlier.plans.get(task.plan) if earlier else None
             code = _admitted(home, inner, name, path.parent, bundle, owner.rule, is_local)
             plans[task.plan] = _spec(
@@ -322,7 +322,7 @@ def _spec(
             # The task's budget limits the child run, which needs a share of it for each plan that it runs in turn.
             inner = parse(plans[task.plan].plan_source, plans[task.plan].plan_file, DEFAULT_LIMITS)
             problems += [
-                _problem("plan.subplan", nested.position, *short)
+                Problem.at("plan.subplan", nested.position, *short)
                 for nested in inner.tasks.values()
                 if nested.plan and (short := _missing_share(nested, task.budget))
             ]
@@ -451,7 +451,7 @@ def _unknown_councils(home: Home, plan: Plan, tenant: str) -> list[Problem]:
             try:
                 CouncilStore(home).council(name, tenant)
             except NotFound as error:
-                problems.append(_problem("plan.value", task.position, error.message, error.hint))
+                problems.append(Problem.at("plan.value", task.position, error.message, error.hint))
     return problems
 
 
@@ -469,7 +469,7 @@ def _misplaced(plan: Plan, code: Code) -> list[Problem]:
     """Return a problem for each agent that sets `node` although it must run on the cluster's control node."""
     has_workdir = bool(code.environment and code.environment.workdir)
     return [
-        _problem(
+        Problem.at(
             "plan.value",
             agent.position,
             f"agents.{agent.name}.node: {agent.use} runs on the control node only",
@@ -497,7 +497,7 @@ def _slots_over_budget(plan: Plan, demand: Demand) -> list[Problem]:
         f"and limits.budget has {dollars(budget)} for everything"
     )
     hint = "lower limits.slot_price, limits.deadline or the agents' `density`, or raise limits.budget.usd"
-    return [_problem("plan.value", at, message, hint)]
+    return [Problem.at("plan.value", at, message, hint)]
 
 
 def not_well_known(plan: Plan) -> list[Problem]:
@@ -512,10 +512,10 @@ def not_well_known(plan: Plan) -> list[Problem]:
         plain = replace(_plain(agent.name, agent.use), position=agent.position, key=agent.key)
         if agent.key is None:
             message, hint = f"agents.{agent.name} lacks its key", 'such as key: "${{ inputs.user }}"'
-            problems.append(_problem("plan.missing", agent.position, message, hint))
+            problems.append(Problem.at("plan.missing", agent.position, message, hint))
         elif agent != plain:
             message = f"agents.{agent.name}: all plans share {agent.use}, which takes nothing but use and key"
-            problems.append(_problem("plan.value", agent.position, message, "remove the rest"))
+            problems.append(Problem.at("plan.value", agent.position, message, "remove the rest"))
     return problems
 
 
@@ -593,10 +593,6 @@ def _task_environment(agent: AgentSpec, code: Code) -> dict[str, Any]:
 
 def is_contained(agent: AgentSpec) -> bool:
     return agent.isolation is Isolation.CONTAINER
-
-
-def _problem(code: str, at: Position, message: str, hint: str) -> Problem:
-    return Problem(code, at.file, at.line, at.column, message, hint)
 
 
 def _plain(name: str, use: str, isolation: Isolation = Isolation.CELL) -> AgentSpec:

@@ -55,7 +55,7 @@ def with_folder_agents(
         except UsageError as error:
             message = f"agents.{agent.name}: {setting}: {folder[:200]!r}: {error.message}"
             if is_of_plan or name in agents:
-                problems.append(Problem("plan.value", at.file, at.line, at.column, message, error.hint))
+                problems.append(Problem.at("plan.value", at, message, error.hint))
             else:  # The class attribute may not be meant as a folder at all, so only warn.
                 warn_once(f"warning: {message}; {error.hint}")
     return replace(plan, agents=agents), problems

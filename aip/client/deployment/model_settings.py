@@ -151,5 +151,4 @@ def _listed(config: Mapping[str, Any], now_s: float) -> Mapping[str, Any]:
 
 
 def _problem(model: AgentSpec, message: str, hint: str) -> Problem:
-    at = model.position
-    return Problem("plan.price", at.file, at.line, at.column, f"{model.name}: {message}", hint)
+    return Problem.at("plan.price", model.position, f"{model.name}: {message}", hint)

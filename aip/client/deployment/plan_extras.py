@@ -33,11 +33,11 @@ BY_CLASS = {
 def missing_extras(plan: Plan, manifests: Mapping[str, Mapping[str, Any]]) -> list[Problem]:
     """Return a problem for each missing extra. Call it first without `manifests`, since reading those imports the packages."""
     return [
-        Problem("plan.extra", at.file, at.line, at.column, error.message, error.hint)
+        Problem.at("plan.extra", agent.position, error.message, error.hint)
         for name, agent in plan.agents.items()
         for extra, key in _needs(agent, manifests.get(name))
         if lacks(extra)
-        for at, error in [(agent.position, missing(extra, f"{name}{key}"))]
+        for error in [missing(extra, f"{name}{key}")]
     ]
 
 

@@ -41,7 +41,8 @@ def unused_rules(plan: Plan, file: str, folder: Path) -> list[Problem]:
     named = os.path.normpath(plan.rules.file) if plan.rules else ""
     at = plan.rules.position if plan.rules else Position(file, 1, 1)
     return [
-        _problem(
+        Problem.at(
+            CODE,
             at,
             f"{name} lies beside the plan, and the plan does not bring it into force",
             f"merge {name} into the plan's rules, or rename it"
@@ -77,7 +78,7 @@ def uninherited_rules(plan: Plan) -> list[Problem]:
     ):
         return []
     message = f"under aip/v1, this plan's rules do not bind the runs of {', '.join(files)}"
-    return [_problem(plan.rules.position, message, "move the plan to aip/v2 with `aip plan upgrade`")]
+    return [Problem.at(CODE, plan.rules.position, message, "move the plan to aip/v2 with `aip plan upgrade`")]
 
 
 def unbound_schedules(plan: Plan, file: str, folder: Path) -> Iterator[Problem]:
@@ -92,16 +93,16 @@ def unbound_schedules(plan: Plan, file: str, folder: Path) -> Iterator[Problem]:
         at = Position(file, 1, 1)
         for unit in sorted(_limited_units(plan) - _limited_units(scheduled)):
             message = f"this service's budget does not bind the runs of {name}, which have no limit of {unit}"
-            yield _problem(at, message, f"add `limits: {{budget: {{{unit}: AMOUNT}}}}` to {name}")
+            yield Problem.at(CODE, at, message, f"add `limits: {{budget: {{{unit}: AMOUNT}}}}` to {name}")
         for label in sorted({*declared_data(plan.labels)} - {*declared_data(scheduled.labels)}):
             message = f"this service's data label `{label}` does not bind the runs of {name}"
-            yield _problem(at, message, f"add it to `metadata.labels.data` in {name}")
+            yield Problem.at(CODE, at, message, f"add it to `metadata.labels.data` in {name}")
         own, other = (each.labels.get(PLAN_SETTING, "").strip() for each in (plan, scheduled))
         if own and other not in (own, "deny") and not (own == "approval" and other):
             message = (
                 f"this service's `untrusted` setting does not bind the runs of {name}, whose own is laxer"
             )
-            yield _problem(at, message, f"write the same `untrusted` setting in {name}")
+            yield Problem.at(CODE, at, message, f"write the same `untrusted` setting in {name}")
 
 
 def _limited_units(plan: Plan) -> set[str]:
@@ -147,14 +148,14 @@ def checked_rules(
         )
         check_book(rules.book())
     except AIPError as error:
-        return b"", [*problems, _problem(plan.rules.position, error.message, error.hint)]
+        return b"", [*problems, Problem.at(CODE, plan.rules.position, error.message, error.hint)]
     plans = [] if manifests is None else [(plan, manifests)]
     unknown = list(_unknown(plans, rules, runtime_tools)) if plans else []
     if unknown and plan.behaviours.rules_bind_child_runs and inner_files(plan):
         unknown = list(_unknown([*plans, *inner()], rules, runtime_tools)) if inner else []
     for message in unknown:
         fault, _, cure = message.partition("; ")
-        problems.append(_problem(plan.rules.position, fault, cure or UNKNOWN_HINT))
+        problems.append(Problem.at(CODE, plan.rules.position, fault, cure or UNKNOWN_HINT))
     return rules.encode(), problems
 
 
@@ -198,7 +199,7 @@ def misread_effects(plan: Plan, folder: Path, plans: InnerPlans) -> list[Problem
                     f"`args.{argument}` belongs to the call that the agent is handling"
                 )
                 hint = f"write `effect.args.{argument}` for the effect's argument, or `call.args.{argument}` for the call's"
-                problems.append(_problem(plan.rules.position, message, hint))
+                problems.append(Problem.at(CODE, plan.rules.position, message, hint))
     return list(dict.fromkeys(problems))
 
 
@@ -310,7 +311,3 @@ def _tools_named(rules: PlanRules, agent: str) -> Iterator[str]:
             yield pattern.removeprefix(f"{agent}.").replace("*", "any")
         elif pattern in (agent, "tools.*", "*"):
             yield "any"
-
-
-def _problem(at: Position, message: str, hint: str) -> Problem:
-    return Problem(CODE, at.file, at.line, at.column, message, hint)

@@ -48,7 +48,7 @@ def with_workspace(
             agents[WORKSPACE].position,
             f"agents.{WORKSPACE}: this name is that of the plan's workspace",
         )
-        problems.append(Problem("plan.value", at.file, at.line, at.column, message, "rename the agent"))
+        problems.append(Problem.at("plan.value", at, message, "rename the agent"))
     spec = AgentSpec(WORKSPACE, WORKSPACE_CLASS, 1, 1, Isolation.CELL, None, None, None, {}, Restart(), at)
     agents[WORKSPACE] = replace(spec, config={"skills": skills} if skills else {})
     return replace(plan, agents=agents), problems

@@ -48,7 +48,7 @@ def violations(plan: Plan, project: Project, *, has_code: bool) -> list[Problem]
     for agent in plan.agents.values():
         place = agent.position
         for message, hint in _refused(agent, project, has_code):
-            problems.append(Problem("plan.guest", place.file, place.line, place.column, message, hint))
+            problems.append(Problem.at("plan.guest", place, message, hint))
     # The loop above has set `place` to an agent's position in the plan file. A plan with schedules or triggers always has an
     # agent.
     if feature := ("schedules" if plan.schedules else plan.triggers and "triggers"):
@@ -56,12 +56,9 @@ def violations(plan: Plan, project: Project, *, has_code: bool) -> list[Problem]
             Problem("plan.guest", place.file, 1, 1, f"{feature} need a deploy key", "leave them out")
         )
     if plan.environment is not None:
-        place, message = (
-            plan.environment.position,
-            "env, env_file, workdir and scratch_files are for trusted code",
-        )
+        message = "env, env_file, workdir and scratch_files are for trusted code"
         hint = "pass settings as `config`, or ask the platform's owner for a deploy key"
-        problems.append(Problem("plan.guest", place.file, place.line, place.column, message, hint))
+        problems.append(Problem.at("plan.guest", plan.environment.position, message, hint))
     return problems
 
 
@@ -77,7 +74,7 @@ def missing_secrets(plan: Plan, home: Home) -> Iterator[Problem]:
                 resolve(f"secret:{name}", home)
             except NotFound:
                 message = f"{agent.name} needs the secret {name}, which the platform lacks"
-                yield Problem("plan.missing", at.file, at.line, at.column, message, f"aip secret set {name}")
+                yield Problem.at("plan.missing", at, message, f"aip secret set {name}")
 
 
 def _refused(agent: AgentSpec, project: Project, has_code: bool) -> Iterator[tuple[str, str]]:

@@ -131,7 +131,7 @@ def unknown_connectors(plan: Plan, connectors: Collection[str]) -> Iterator[Prob
                     _listed(known) if known else "add it there, see docs/guides/effects.md"
                 )
                 message = f"agents.{agent.name}.effects: the platform's effects.yaml has no {quoted(name)}"
-                yield _problem("check.effects", agent.position, message, hint)
+                yield Problem.at("check.effects", agent.position, message, hint)
 
 
 @dataclass(frozen=True, slots=True)
@@ -161,7 +161,7 @@ class _Check:
             yield from self._serves(agent)
             yield from self._limit_key(agent)
             for message, hint in unclear_conditions(self._manifests.get(agent.name, {})):
-                yield _problem("check.approval", agent.position, f"agents.{agent.name}: {message}", hint)
+                yield Problem.at("check.approval", agent.position, f"agents.{agent.name}: {message}", hint)
         for task in (*self._plan.tasks.values(), *self._plan.closing.values()):
             yield from self._task(task)
             if task.compensate is not None:
@@ -177,12 +177,12 @@ class _Check:
             where = ".".join(map(str, ("config", *path)))
             hint = nearest(str(path[-1]), _properties(schema)) if message == "is not known" and path else ""
             hint = hint or _unquote_hint(agent.config, path, message)
-            yield _problem("check.config", agent.position, f"agents.{agent.name}.{where} {message}", hint)
+            yield Problem.at("check.config", agent.position, f"agents.{agent.name}.{where} {message}", hint)
         model = agent.config.get("sampling") if agent.use == TOOL_SERVER else None
         if model and f"{MODELS}{model}" not in self._plan.agents:
             known = [name.removeprefix(MODELS) for name in self._plan.agents if name.startswith(MODELS)]
             message = f"{agent.name}.sampling: the plan has no model {quoted(model)}"
-            yield _problem("check.config", agent.position, message, nearest(model, known) or _listed(known))
+            yield Problem.at("check.config", agent.position, message, nearest(model, known) or _listed(known))
 
     def _limit_key(self, agent: AgentSpec) -> Iterator[Problem]:
         """Report a key of `message_limits` that is an argument of none of the agent's capabilities."""
@@ -203,7 +203,7 @@ class _Check:
             known = sorted({name for gap in gaps if gap and gap[0] == at for name in gap[1]})
             where = ".".join(("arguments", *path[: at + 1]))
             message = f"agents.{agent.name}.message_limits.each.key: no capability has {where}"
-            yield _problem(
+            yield Problem.at(
                 "check.config", agent.position, message, nearest(path[at], known) or _listed(known)
             )
 
@@ -213,7 +213,7 @@ class _Check:
             return
         if not agent.name.startswith(MODELS):
             message = f"agents.{agent.name}.config.serves is for the plan's `models`"
-            yield _problem("check.config", agent.position, message, "move this model there")
+            yield Problem.at("check.config", agent.position, message, "move this model there")
             return
         from ...models.profiles.serving import clashes
 
@@ -221,7 +221,7 @@ class _Check:
             theirs = other.config.get("serves", ()) if other.name.startswith(MODELS) else ()
             for ours, same in clashes(agent.config["serves"], theirs):
                 message = f"{agent.name}.serves is ambiguous: a name can match {quoted(ours)}, and {quoted(same)} of {other.name}"
-                yield _problem(
+                yield Problem.at(
                     "check.config", agent.position, message, "remove one of them, or write exact names"
                 )
 
@@ -237,20 +237,20 @@ class _Check:
         }
         if not agent.name.startswith(MODELS):
             message = f"agents.{agent.name}.config.fallback is for the plan's `models`"
-            yield _problem("check.config", agent.position, message, "move this model there")
+            yield Problem.at("check.config", agent.position, message, "move this model there")
             return
         for name in after[model]:
             if name not in after:
                 known = [other for other in after if other != model]
                 message = f"{where}: the plan has no model {quoted(name)}"
                 hint = nearest(name, known) or (_listed(known) if known else "add it to `models`")
-                yield _problem("check.config", agent.position, message, hint)
+                yield Problem.at("check.config", agent.position, message, hint)
         paths, seen = [[model]], set()
         for path in paths:
             for name in after.get(path[-1], ()):
                 if name == model:
                     message = f"{where} leads back to it: {' → '.join((*path, model))}"
-                    yield _problem("check.config", agent.position, message, "remove one of these fallbacks")
+                    yield Problem.at("check.config", agent.position, message, "remove one of these fallbacks")
                     return
                 if name not in seen:
                     seen.add(name)
@@ -266,7 +266,7 @@ class _Check:
         if task.for_each is not None:
             yield from self._list(task)
         if task.idempotency_key and (reason := why_not_across_runs(task, task.idempotency_key.source)):
-            yield _problem("check.config", task.position, *reason)
+            yield Problem.at("check.config", task.position, *reason)
         templates = {
             "if": task.condition,
             "for_each": task.for_each,
@@ -297,7 +297,7 @@ class _Check:
         ]
         if not bidding and len(manifests) == len(market.bidders):
             message = f"{task.name}: none of {', '.join(list(manifests)[:SHOWN_MAX])} has a capability {quoted(BID)}"
-            yield _problem("check.market", task.position, message, f"add a capability {BID} to an agent")
+            yield Problem.at("check.market", task.position, message, f"add a capability {BID} to an agent")
         for name in bidding:
             yield from self._call(_TaskCall.of(task), name, manifests[name]["capabilities"])
 
@@ -308,7 +308,7 @@ class _Check:
                 return
             hint = nearest(task.capability, capabilities) or _listed(capabilities)
             message = f"agent {quoted(agent)} has no capability {quoted(task.capability)}"
-            yield _problem("check.capability", task.position, message, hint)
+            yield Problem.at("check.capability", task.position, message, hint)
             return
         schema = capabilities[task.capability].get("input", True)
         arguments = task.arguments.known(UNKNOWN)
@@ -318,7 +318,7 @@ class _Check:
             if message == "is not known":
                 hint = nearest(where, known) or f"it takes {', '.join(known) or 'no arguments'}"
             message = f"{task.name}: argument {quoted(where)} of {task.capability} {message}"
-            yield _problem("check.argument", task.position, message, hint)
+            yield Problem.at("check.argument", task.position, message, hint)
 
     def _allowed_tool(self, task: _TaskCall, agent: AgentSpec) -> Iterator[Problem]:
         """Check a tool call against the plan's `allow` list, since a server's own tools are known only once it runs."""
@@ -328,7 +328,7 @@ class _Check:
         if normal_name(task.capability) not in map(normal_name, allow):
             message = f"{quoted(task.capability)} is not among the tools that {agent.name} allows"
             hint = nearest(task.capability, allow) or f"add it to `allow` of {agent.name}"
-            yield _problem("check.capability", task.position, message, hint)
+            yield Problem.at("check.capability", task.position, message, hint)
 
     def _list(self, task: TaskSpec) -> Iterator[Problem]:
         """Report a `for_each` over a task result that is not a list."""
@@ -336,7 +336,7 @@ class _Check:
         kind = schema.get("type") if isinstance(schema, Mapping) else None
         if isinstance(kind, str) and kind != "array":
             message = f"{task.name}.for_each needs a list, but {name}.output is of type {kind}"
-            yield _problem("check.for_each", task.position, message, "refer to a list inside it")
+            yield Problem.at("check.for_each", task.position, message, "refer to a list inside it")
 
     def _references(
         self, template: Template, where: str, place: Position, task: TaskSpec | None
@@ -358,7 +358,7 @@ class _Check:
                     f"{where}: {quoted('.'.join((prefix, *rest[:depth])))} has no field {quoted(rest[depth])}"
                 )
                 hint = nearest(rest[depth], known) or (_listed(known) if known else "")
-                yield _problem("check.output", place, message, hint)
+                yield Problem.at("check.output", place, message, hint)
 
     def _seen(self, name: str, field: str) -> Any:
         """Return the JSON Schema of the value `tasks.<name>.<field>`, including its `$defs`, or True if it is unknown."""
@@ -407,10 +407,6 @@ def _listed(names: Collection[str]) -> str:
     return f"it has {', '.join(list(names)[:SHOWN_MAX]) or 'none'}"
 
 
-def _problem(code: str, place: Position, message: str, hint: str = "") -> Problem:
-    return Problem(code, place.file, place.line, place.column, message, hint)
-
-
 def _unquote_hint(document: Any, path: tuple[str | int, ...], message: str) -> str:
     """Return the hint for a number or boolean that was written in quotes, or "" for any other violation."""
     if not re.match("is a text, not (integer|number|boolean)", message):
@@ -432,11 +428,11 @@ def _unused_keys(plan: Plan) -> Iterator[Problem]:
     for agent in plan.agents.values():
         if agent.density not in (None, 1) and agent.isolation is Isolation.PROCESS:
             message = f"agents.{agent.name}.density has no effect with isolation: process"
-            yield _problem("check.unused", agent.position, message, "remove one of the two")
+            yield Problem.at("check.unused", agent.position, message, "remove one of the two")
     for server in servers_without_owner(plan):
         message = f"{server.name} has one session that all people share, so each can see what the server keeps of the others"
         hint = "write `session: person` or `conversation`; or `shared` if the server keeps nothing private"
-        yield _problem("check.shared_session", server.position, message, hint)
+        yield Problem.at("check.shared_session", server.position, message, hint)
     places = [spec.position for spec in plan.tasks.values()] + [
         spec.position for spec in plan.agents.values()
     ]
@@ -446,10 +442,10 @@ def _unused_keys(plan: Plan) -> Iterator[Problem]:
         yield from _misspelt_units(task.budget, f"tasks.{task.name}.budget", task.position)
         if (vote := task.vote) and vote.method is Method.MAJORITY and (vote.weights or vote.by_reputation):
             message = f"the weights of tasks.{task.name} have no effect with method: majority"
-            yield _problem("check.unused", task.position, message, "remove them, or write method: weighted")
+            yield Problem.at("check.unused", task.position, message, "remove them, or write method: weighted")
         if task.gate is not None and task.gate.default == "approve" and task.gate.expires_s is None:
             message = f"tasks.{task.name}.gate.default has no effect without `expires`: the gate waits for an answer"
-            yield _problem(
+            yield Problem.at(
                 "check.unused", task.position, message, "add expires, such as 24h, or remove default"
             )
 
@@ -469,7 +465,7 @@ def _misspelt_units(budget: Mapping[str, int], what: str, place: Position) -> It
             message = (
                 f"{what}.{limit} is a custom unit: it limits only what agents spend under exactly this name"
             )
-            yield _problem("check.unused", place, message, f"did you mean `{meant}`?")
+            yield Problem.at("check.unused", place, message, f"did you mean `{meant}`?")
 
 
 # Null results
@@ -494,7 +490,7 @@ def _null_reads(task: TaskSpec, tasks: Mapping[str, TaskSpec]) -> Iterator[Probl
         if why and not _is_covered(name, task, tasks):
             message = f"{task.name} reads {quoted(reads[name])}, which is null if {why}"
             hint = f"test tasks.{name}.status first, in `if` or in the same expression"
-            yield _problem("check.null", task.position, message, hint)
+            yield Problem.at("check.null", task.position, message, hint)
 
 
 def _why_null(task: TaskSpec, need: TaskSpec, tasks: Mapping[str, TaskSpec]) -> str:

@@ -9,6 +9,7 @@ from typing import Any
 
 from ...base.formats.text_file import NotText, Stray, decoded, stray_in
 from ...errors import PlanInvalid
+from ..plan import Position
 
 # The maximum number of problems reported, since a generated plan can repeat a mistake 20,000 times.
 PROBLEMS_MAX = 100
@@ -27,6 +28,10 @@ class Problem:
     column: int
     message: str
     suggestion: str = ""
+
+    @classmethod
+    def at(cls, code: str, place: Position, message: str, suggestion: str = "") -> Problem:
+        return cls(code, place.file, place.line, place.column, message, suggestion)
 
     def __str__(self) -> str:
         hint = f" ({self.suggestion})" if self.suggestion else ""

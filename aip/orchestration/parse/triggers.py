@@ -138,8 +138,7 @@ def trigger_warnings(plan: Plan, *, policy_tracks: bool) -> Iterator[Problem]:
 
 
 def _problem(plan: Plan, trigger: Trigger, message: str, hint: str) -> Problem:
-    at = plan.trigger_positions[trigger.name]
-    return Problem("check.trigger", at.file, at.line, at.column, message, hint)
+    return Problem.at("check.trigger", plan.trigger_positions[trigger.name], message, hint)
 
 
 def _budget(trigger: Section, name: str) -> dict[str, int]:
