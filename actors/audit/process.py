@@ -44,7 +44,6 @@ from aip.governance.audit.segments import (
     sealed_ranges,
     unarchived_segments,
 )
-from aip.governance.audit.settings import MIB, AuditSettings
 from aip.governance.audit.signed_note import signer_of
 from aip.runtime.envelope import masked
 from aip.runtime.journal.disk_space import Reserve
@@ -86,9 +85,9 @@ class AuditLog(Process):
         self._reserve = Reserve(home)
         self._vault = Vault(PersonKeyFolder(home), os.urandom)
         self._sealer = Sealer(home, self._vault)
-        self._settings = LiveSettings(home, settings.NAME, AuditSettings(), self.feed.note)
+        self._settings = LiveSettings(home, settings.NAME, settings.AuditSettings(), self.feed.note)
         self._message_records = MessageRecordWriter(
-            log_path(home.audit), self._settings.value.keep_messages_mib * MIB
+            log_path(home.audit), self._settings.value.keep_messages_mib * settings.MIB
         )
         self._message_records.trim()  # The configured limit may have been lowered since the last start.
         self._messages_error = ""  # The last error from storing messages. A failure is reported only once.
@@ -127,7 +126,7 @@ class AuditLog(Process):
         while True:
             await next_tick(SETTINGS_EVERY_S)
             if self._settings.poll():
-                self._message_records.limit(self._settings.value.keep_messages_mib * MIB)
+                self._message_records.limit(self._settings.value.keep_messages_mib * settings.MIB)
 
     def measures(self) -> Iterable[Measure]:
         yield Measure("aip_audit_entries", self._writer.size)

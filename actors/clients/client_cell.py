@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import copy
-import functools
 import itertools
 import logging
 import os
@@ -18,7 +17,7 @@ import secrets
 import time
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextlib import aclosing
-from functools import cached_property
+from functools import cache, cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypedDict, cast
 
@@ -458,7 +457,7 @@ class ClientCell:
             self.peers.close()
 
 
-@functools.cache
+@cache
 def warn_of_other_account(sender: str, owner: str) -> None:
     """Warn once if a program sends under an idempotency key from another account than the platform's."""
     if sender != owner:

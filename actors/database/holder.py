@@ -24,7 +24,6 @@ from aip.compute.imported_code import HeldCode
 from aip.consensus.file_table import File
 from aip.consensus.postgres import frames, inbox, lease
 from aip.consensus.postgres.database import AGAIN_S, Connection, DatabaseUnavailable
-from aip.consensus.postgres.frames import Frames
 from aip.consensus.postgres.lease import LEASE_S, MARGIN_S, RENEW_EVERY_S, Lease, LeaseLost, lease_clock
 from aip.consensus.postgres.target import DatabaseTarget
 from aip.consensus.replicator import Replicator
@@ -62,7 +61,7 @@ class Holder:
         self.replicas: Replicas = _SharedReplicas(self.flush)
         self._loop = asyncio.get_running_loop()
         self._ends_at_s = asked_at_s + LEASE_S - MARGIN_S
-        self._frames = Frames(machine.connection, machine.tie.machine, held.token, is_holder=True)
+        self._frames = frames.Frames(machine.connection, machine.tie.machine, held.token, is_holder=True)
         self._orders = Orders(machine.home)
         self._orders.hold_until(self._ends_at_s)
         self._inbox_has_rows, self._inbox_has_messages = asyncio.Event(), asyncio.Event()

@@ -45,7 +45,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import msgspec
 
@@ -63,6 +63,7 @@ from aip.governance.policy.input import (
     DATA_LABEL,
     KINDS,
     Input,
+    Isolation,
     Kill,
     Kind,
     Level,
@@ -123,7 +124,6 @@ RIGHTS_MAX = 10_000
 
 _encode = msgspec.msgpack.Encoder(order="deterministic").encode
 
-Isolation = Literal["cell", "process", "container"]
 # The parts of a person that the rules read: id, roles and attributes.
 Rights = tuple[bytes, tuple[str, ...], bytes]
 Elsewhere = Callable[[Input], Awaitable[Decision]]  # A function that queries the organisation's own policy.

@@ -20,11 +20,25 @@ from __future__ import annotations
 
 import importlib
 import inspect
-import typing
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from functools import cache, cached_property
 from types import NoneType, UnionType
-from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Concatenate, Generic, ParamSpec, TypeVar, overload
+from typing import (
+    TYPE_CHECKING,
+    Annotated,
+    Any,
+    ClassVar,
+    Concatenate,
+    Generic,
+    Literal,
+    ParamSpec,
+    TypeVar,
+    Union,
+    get_args,
+    get_origin,
+    is_typeddict,
+    overload,
+)
 
 import msgspec
 
@@ -39,7 +53,7 @@ Method = Callable[Concatenate[S, P], Coroutine[Any, Any, R]]
 Encoded = Annotated[bytes, "encoded"]
 
 TIMEOUT_S = 30.0
-_PLAIN = (Any, NoneType, bool, bytes, float, int, str, list, dict, Sequence, Mapping, UnionType, typing.Union)
+_PLAIN = (Any, NoneType, bool, bytes, float, int, str, list, dict, Sequence, Mapping, UnionType, Union)
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -136,10 +150,10 @@ class _AnnotationNamespace(dict[str, Any]):
 
 
 def _is_plain(kind: Any) -> bool:
-    origin = typing.get_origin(kind) or kind
-    if kind is None or origin is typing.Literal or typing.is_typeddict(kind):
+    origin = get_origin(kind) or kind
+    if kind is None or origin is Literal or is_typeddict(kind):
         return True
-    return origin in _PLAIN and all(map(_is_plain, typing.get_args(kind)))
+    return origin in _PLAIN and all(map(_is_plain, get_args(kind)))
 
 
 def _decoder(kind: Any) -> Callable[[bytes], Any]:

@@ -40,7 +40,6 @@ from aip.identity.threshold import requests
 from aip.identity.threshold.coordinator import DISPUTE, Coordinator
 from aip.identity.threshold.dealing import Fault
 from aip.identity.threshold.records import HOLDERS_MAX, HOLDERS_MIN, Committee, KeyRecord, encode, name_of
-from aip.identity.threshold.requests import Entry, LogProof, Request
 from aip.runtime.ports import CellLost, NotSent
 
 from ..base.process import Process
@@ -51,7 +50,6 @@ from ..ipc.platform_keys import whole_issuer_files
 from ..ipc.request import handlers_of, handles
 from . import files
 from .client import SpreadKey, secret_of
-from .files import ISSUING
 from .holders import STEP_WITHIN_S, too_few_nodes
 from .issuing import issuing_key, whole_issuing_key
 
@@ -77,12 +75,12 @@ class ProvingLog:
     def tree(self) -> Tree:
         return self._writer.tree
 
-    async def prove(self, entry: Entry) -> LogProof:
+    async def prove(self, entry: requests.Entry) -> requests.LogProof:
         line = self._writer.enter(time.time(), entry.kind, entry.subject, entry.detail)
         self.proved = size = self._writer.size
         await self._sync()
         note = sign(Checkpoint(self.key.name, size, self.tree.root(size)), self._signer)
-        return LogProof(
+        return requests.LogProof(
             note, str(self.key), line, size - 1, tuple(inclusion_proof(self.tree, size - 1, size))
         )
 
@@ -130,7 +128,7 @@ class Keeper:
         await self._await_holders(lambda committee: committee.need, patience_s=2 * LOOK_EVERY_S)
         async with self._acting:
             if digest not in self._signatures:
-                record = self._records.get(ISSUING)
+                record = self._records.get(files.ISSUING)
                 if record is None or record.key.public != public:
                     why = self._trouble or "it was replaced just now"
                     raise PlatformUnavailable(f"the issuing key cannot sign: {why}", hint="try again")
@@ -145,21 +143,21 @@ class Keeper:
         Return the signature line and the key that verifies it, or None if there is no such key or the checkpoint is outdated.
         Raises `TooFewHolders`.
         """
-        if ISSUING not in self._records:
+        if files.ISSUING not in self._records:
             return None
         async with self._acting:
-            record = self._records.get(ISSUING)
+            record = self._records.get(files.ISSUING)
             if record is None or size < self._log.proved:  # A later checkpoint will be cosigned instead.
                 return None
             key, at_s = record.key, int(time.time())
-            signature = await self._coordinator.cosign(key, LogProof(note, str(self._log.key)), at_s)
+            signature = await self._coordinator.cosign(key, requests.LogProof(note, str(self._log.key)), at_s)
         witness = Verifier(f"aip/issuer/{key.public[:8].hex()}", key.public, COSIGNATURE)
         return witness.line(at_s.to_bytes(8) + signature), witness
 
     async def _await_holders(self, count: Callable[[Committee], int], patience_s: float) -> None:
         deadline = time.monotonic() + patience_s
         while self._is_starting() or time.monotonic() < deadline:
-            record = self._records.get(ISSUING) or self._records.get(files.HOME)
+            record = self._records.get(files.ISSUING) or self._records.get(files.HOME)
             if record and len(self._coordinator.ready(record.committee)) >= count(record.committee):
                 return
             await asyncio.sleep(LOOK_AGAIN_S)
@@ -216,7 +214,7 @@ class Keeper:
         for name, record in records.items():
             if (newest := self._coordinator.newest(record)) is not record:
                 await asyncio.to_thread(files.store, self._home, name, newest)
-        if (issuing := records.get(ISSUING)) and len(self._nodes_of(issuing)) >= issuing.committee.need:
+        if (issuing := records.get(files.ISSUING)) and len(self._nodes_of(issuing)) >= issuing.committee.need:
             await asyncio.to_thread(self._erase_whole_key, issuing)
 
     def _erase_whole_key(self, record: KeyRecord) -> None:
@@ -258,7 +256,7 @@ class Keeper:
             eligible, key=lambda holder: (holder in liars, nodes[holder] == CONTROL, holder not in present)
         )
 
-    async def _request(self, node: str, request: Request) -> bytes:
+    async def _request(self, node: str, request: requests.Request) -> bytes:
         assert self._settings is not None
         is_quick = isinstance(request, requests.Hello | requests.Offer | requests.Commit | requests.Sign)
         try:
@@ -292,7 +290,7 @@ class Keeper:
         """Perform `action` ("spread", "refresh" or "replace"), and return a status row for each key that got new shares."""
         async with self._changing:
             records = files.records_of(self._home)
-            if action == "spread" and ISSUING in records:
+            if action == "spread" and files.ISSUING in records:
                 raise UsageError(
                     "the issuing key is already split across nodes",
                     hint="`aip keys refresh` creates new shares",
@@ -304,7 +302,7 @@ class Keeper:
                 )
             files.require_recovery(self._home)
             await self._find_all(without)
-            names = list(records) if action == "refresh" else [ISSUING]
+            names = list(records) if action == "refresh" else [files.ISSUING]
             for name in names:
                 size = holders or (len(records[name].committee.holders) if name in records else HOLDERS_MIN)
                 await self._deal(action, name, size, without, by)

@@ -12,7 +12,6 @@ from aip.base.system.private_file import write_private
 from aip.errors import Corrupt, NotFound, UsageError
 from aip.identity.threshold import recovery
 from aip.identity.threshold.records import Recovery
-from aip.identity.threshold.recovery import BadShare, PersonShare
 from aip.identity.threshold.requests import UNSEALING
 from aip.runtime.journal.disk import convert_journals
 from aip.storage import at_rest
@@ -79,7 +78,7 @@ def _with_owner_key(home: Home, kept: RecoveryRecord) -> RecoveryRecord:
     return RecoveryRecord(kept.recovery, kept.id, {sealing.key_id: box})
 
 
-def read_share(path: Path) -> PersonShare:
+def read_share(path: Path) -> recovery.PersonShare:
     """Read a recovery share from a file. Raises `NotFound` and `BadShare`."""
     try:
         with path.open("rb") as file:
@@ -96,13 +95,13 @@ def read_share(path: Path) -> PersonShare:
 class Recovered:
     """The keys recovered from shares, held in memory. The constructor verifies them and changes nothing on disk."""
 
-    def __init__(self, home: Home, shares: Sequence[PersonShare], only: str | None) -> None:
+    def __init__(self, home: Home, shares: Sequence[recovery.PersonShare], only: str | None) -> None:
         self._home = home
         issuing = None if only == HOME else files.record_of(home, ISSUING)
         self._issuing = None if issuing is None else recovery.recover(issuing, shares)
         try:
             self._home_key = _home_key(home, shares)
-        except BadShare:
+        except recovery.BadShare:
             if only != ISSUING:
                 raise
             self._home_key = ""
@@ -130,7 +129,7 @@ class Recovered:
                 files.remove(home, HOME)
 
 
-def _home_key(home: Home, shares: Sequence[PersonShare]) -> str:
+def _home_key(home: Home, shares: Sequence[recovery.PersonShare]) -> str:
     sealing = at_rest.sealing_of(home)
     if (sealing is None or sealing.key == at_rest.NODES) and (record := files.record_of(home, HOME)):
         from aip.identity.threshold import bls

@@ -38,11 +38,9 @@ from aip.governance.kill import lease as leases
 from aip.governance.kill.nodes import NodeReports
 from aip.governance.kill.renewal import LeaseIssuer
 from aip.governance.kill.reset import SignedReset
-from aip.governance.kill.settings import KillSettings
 from aip.governance.notify import settings as notify_settings
 from aip.governance.notify.events import encode, event_of
 from aip.governance.notify.senders import senders
-from aip.governance.notify.settings import NotifySettings
 from aip.governance.notify.waiting import Announcer, Change, Heard
 from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.disk_space import Reserve, with_room
@@ -136,8 +134,10 @@ class KillSwitch(Process):
             self._progress.noticed = self._progress.audited
         self._identity = self.fence.identity()
         home = self.site.home
-        self._settings = LiveSettings(home, settings.NAME, KillSettings(), self.feed.note)
-        self._receivers = LiveSettings(home, notify_settings.NAME, NotifySettings(), self.feed.note)
+        self._settings = LiveSettings(home, settings.NAME, settings.KillSettings(), self.feed.note)
+        self._receivers = LiveSettings(
+            home, notify_settings.NAME, notify_settings.NotifySettings(), self.feed.note
+        )
         # This process watches the proxy settings just to audit their changes. It does so for all processes, because it is
         # always running.
         self._proxy = LiveSettings(home, PROXY, ProxySettings(), self.feed.note)

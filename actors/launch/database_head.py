@@ -21,7 +21,6 @@ from typing import IO
 from aip.base.system.record_locks import is_locked
 from aip.consensus.postgres import lease
 from aip.consensus.postgres.database import Database
-from aip.consensus.postgres.lease import LEASE_S, MARGIN_S, RENEW_EVERY_S
 from aip.consensus.postgres.tables import open_tables
 from aip.errors import PlatformUnavailable
 from aip.storage.settings import DATABASE_KEY, DATABASE_SCHEMA, DATABASE_URL, Home
@@ -100,7 +99,7 @@ class Head:
     def start_ray(self, options: LaunchOptions, say: Progress) -> None:
         record = self._record = launcher.start(self.home, options, say, is_attached=True)
         guard = subprocess.Popen(  # noqa: S603 - our own interpreter and module
-            [sys.executable, "-P", "-m", watchdog.__name__, str(LEASE_S - MARGIN_S)],
+            [sys.executable, "-P", "-m", watchdog.__name__, str(lease.LEASE_S - lease.MARGIN_S)],
             bufsize=0,
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,
@@ -122,7 +121,7 @@ class Head:
                     raise PlatformUnavailable(
                         "the head's watchdog has ended", hint="start it again"
                     ) from None
-                await asyncio.sleep(RENEW_EVERY_S)
+                await asyncio.sleep(lease.RENEW_EVERY_S)
 
         holder = self._holder
         await holder.commit()

@@ -35,12 +35,14 @@ from aip.base.system.private_file import write_private
 from aip.errors import PlatformUnavailable, UsageError
 from aip.storage.settings import Home
 
-from ..records import platform as record
 from ..records.platform import (
     LOOPBACK,
     TLS_SETTINGS,
     PlatformRecord,
+    check_ray_version,
     connect_environment,
+    versions_here,
+    versions_of_ray,
     write_record,
 )
 from ..records.processes import Stopped, end, owned_processes, signal_all, wait_until_gone
@@ -70,9 +72,7 @@ def attach(home: Home, address: str, limits: dict[str, float]) -> PlatformRecord
     from aip.governance.kill import settings as signatures
 
     raylet = find_raylet(address)
-    record.check_ray_version(
-        record.versions_of_ray(raylet.python), "install AIP in the environment that Ray runs in"
-    )
+    check_ray_version(versions_of_ray(raylet.python), "install AIP in the environment that Ray runs in")
     token_path = home.platform / "token"
     write_private(token_path, token_of(raylet.environment, os.environ), replace=True, sync=False)
     settings = {**os.environ, **raylet.environment}
@@ -85,7 +85,7 @@ def attach(home: Home, address: str, limits: dict[str, float]) -> PlatformRecord
         tempfile.mkdtemp(prefix="aip-", dir=temp_root()),
         raylet.node_ip,
         host_node_id=raylet.node_id,
-        versions=record.versions_here(),
+        versions=versions_here(),
         tls={name: settings[name] for name in TLS_SETTINGS if name in settings},
         limits=limits,
     )

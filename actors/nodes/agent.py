@@ -35,7 +35,6 @@ from the log's process, and outlives it. It also stores its node's key shares, i
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import os
 import re
@@ -49,7 +48,6 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 import psutil
-from psutil import pid_exists
 
 from aip.base.ids import pool_of, type_of
 from aip.base.system import resident_bytes
@@ -187,7 +185,7 @@ class NodeAgent(Process):
             await self._file_sync.leave()
             self._lease_renewal.cancel()
             # Announce this node's shutdown. If that fails, the kill switch reports the node as missing for a day.
-            with contextlib.suppress(TimeoutError, AIPError, NotSent, CellLost):
+            with suppress(TimeoutError, AIPError, NotSent, CellLost):
                 async with asyncio.timeout(ASK_TIMEOUT_S):
                     await KillClient(self.peers).good_bye.once(self.name)
 
@@ -272,7 +270,7 @@ class NodeAgent(Process):
                 self._overrun_since.clear()
                 continue
             cells = [page for page in self._pages.read(HealthPage.read) if page.name.startswith("cell-")]
-            await asyncio.gather(*(self._enforce_on(page) for page in cells if pid_exists(page.pid)))
+            await asyncio.gather(*(self._enforce_on(page) for page in cells if psutil.pid_exists(page.pid)))
 
     async def _enforce_on(self, page: Health) -> None:
         cell = page.name, page.generation
@@ -345,11 +343,11 @@ class NodeAgent(Process):
 
     async def _check_it_ended(self, page: Health) -> None:
         await asyncio.sleep(SIGKILL_GRACE_S)
-        if not pid_exists(page.pid):
+        if not psutil.pid_exists(page.pid):
             return
         self.feed.note("cell.outlived_sigkill", page.name, {"pid": page.pid, "generation": page.generation})
         # If the orchestrator is down, it checks its child processes anyway when it restarts.
-        with contextlib.suppress(AIPError):
+        with suppress(AIPError):
             await OrchestratorClient(self.peers).outlived(page.name, page.generation)
 
 

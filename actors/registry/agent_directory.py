@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any
 from aip.base.ids import ANY, project_of
 from aip.base.system.extras import require
 from aip.identity import outside_agents
-from aip.identity.outside_agents import FORM, HEARTBEAT_S, OutsideAgent, OutsideAgents
 from aip.results.registry import Announced, FoundAgent
 from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.state_journal import StateJournal
@@ -50,7 +49,7 @@ class AgentDirectory:
         self._note = note
         self._clock, self._monotonic = clock, monotonic
         self._journal: StateJournal | None = None
-        self._outside = OutsideAgents()
+        self._outside = outside_agents.OutsideAgents()
         self._projects: dict[str, AgentSearch] = {}
         self._own: dict[str, tuple[int, dict[str, Entry]]] = {}
         if self._folder.exists():
@@ -62,7 +61,7 @@ class AgentDirectory:
             self._journal = StateJournal(
                 storage,
                 self._outside,
-                form=FORM,
+                form=outside_agents.FORM,
                 snapshot_records=SNAPSHOT_RECORDS,
                 start_task=self._start_task,
             )
@@ -79,7 +78,7 @@ class AgentDirectory:
             search.put(map(self._entry, self._outside.of(project).values()), self._monotonic())
         return self._projects[project]
 
-    def _entry(self, known: OutsideAgent) -> Entry:
+    def _entry(self, known: outside_agents.OutsideAgent) -> Entry:
         from aip.identity.agent_search import Entry
 
         card, url = known.card, known.card.endpoints.get("a2a", "")
@@ -111,7 +110,7 @@ class AgentDirectory:
         """Record an outside agent's heartbeat. Raises `NotFound` for an unknown agent."""
         self._outside.get(project, agent)
         self._search(project).heard(agent, self._monotonic())
-        return {"agent": agent, "heartbeat_s": HEARTBEAT_S}
+        return {"agent": agent, "heartbeat_s": outside_agents.HEARTBEAT_S}
 
     def withdraw(self, project: str, agent: str, by: str) -> None:
         """Remove an outside agent from the directory. Raises `NotFound` for an unknown agent."""

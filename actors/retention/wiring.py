@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -120,7 +119,7 @@ class Retention:
             if now >= (started_s + min(FIRST_SWEEP_S, every_s) if swept_s is None else swept_s + every_s):
                 await self._try("sweep", self._sweep())
                 self._swept_s = time.monotonic()
-            with contextlib.suppress(TimeoutError):
+            with suppress(TimeoutError):
                 await asyncio.wait_for(self._has_work.wait(), LOOK_EVERY_S)
                 self._has_work.clear()
                 await asyncio.sleep(FORGET_AFTER_S)

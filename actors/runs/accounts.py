@@ -26,9 +26,9 @@ from aip.runtime.delivery.peer_identity import PEER
 from aip.runtime.delivery.placement import CellRecord
 from aip.runtime.spending import MODEL_CALLS
 
-from ..clients.ledger import SHARED, Grant, PayerClient, PlatformLedgerClient, Release, Reserve
+from ..clients.ledger import SHARED, Grant, PayerClient, PlatformLedgerClient, Release, Reserve, cell_of
 from ..ipc.request import handles
-from .budget import Pool, RunLedger, cell_of
+from .budget import Pool, RunLedger
 
 REPORT_AGAIN_S = 0.2
 SHARE_GONE = (

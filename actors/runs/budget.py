@@ -29,8 +29,7 @@ from typing import NamedTuple
 from aip.errors import BudgetExceeded, ErrorRecord, NotFound, UsageError, to_record
 from aip.orchestration.budget import Amounts, LeaseRequest, Ledger, check_amounts
 
-from ..clients.ledger import Grant, Reserve
-from ..clients.ledger import cell_of as cell_of
+from ..clients.ledger import Grant, Reserve, cell_of
 from .hold_queue import HoldQueue
 
 # The maximum number of budget parts (`ctx.split`) kept per account, so that repeated calls find them again. Each takes about a

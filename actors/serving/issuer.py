@@ -39,7 +39,6 @@ from aip.governance.kill.orders import LEVEL_RULES, KillOrders, Treatment
 from aip.governance.projects import DEFAULT
 from aip.identity import credential
 from aip.identity.card import Card, card
-from aip.identity.credential import Issuers, Kind
 from aip.identity.did import agent_key, agent_name, did_of, keys_of
 from aip.identity.proof import Json, SigningKey
 from aip.identity.reputation import FORM as REPUTATION_FORM
@@ -127,7 +126,7 @@ class Issuer:
         return did_of(self.key.public_key())
 
     @property
-    def issuers(self) -> Issuers:
+    def issuers(self) -> credential.Issuers:
         """The platform itself, as a trusted issuer."""
         return {self.did: keys_of(self.did)}
 
@@ -177,7 +176,7 @@ class Issuer:
     # Credentials ------------------------------------------------------------------------------------------------------
 
     def issue(
-        self, address: str, kind: Kind, claims: Mapping[str, Any], life_s: float, record: Record
+        self, address: str, kind: credential.Kind, claims: Mapping[str, Any], life_s: float, record: Record
     ) -> Json:
         """Issue a credential about an agent. `record` writes the audit entry.
 
@@ -188,9 +187,9 @@ class Issuer:
         if (order := orders.against(_about(full))) and LEVEL_RULES[order.level].credentials is Treatment.VOID:
             raise refusal(order)
         statements: Json = {"agent": agent_name(full), **claims}
-        if kind is Kind.CAPABILITY:
+        if kind is credential.Kind.CAPABILITY:
             statements["capabilities"] = sorted(deployed.manifest["capabilities"])
-        elif kind is Kind.REPUTATION:
+        elif kind is credential.Kind.REPUTATION:
             statements["reputation"] = self._reputation(full, now)
         with self._journal() as (journal, state):
             place = state.new_place(self._rng, now)

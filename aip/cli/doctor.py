@@ -50,7 +50,6 @@ from aip.base.system import (
 from aip.client.approvals import how_to_raise
 from aip.client.database import DatabaseClient, holds
 from aip.compute.sandbox import DEFAULT, Demand, HostFeature, HostFeatures, Podman, podman_here, probe
-from aip.errors import AIPError
 from aip.governance.audit import log_path
 from aip.governance.audit.entry_fields import text_of
 from aip.governance.audit.lookup import lines_of_kinds
@@ -71,7 +70,7 @@ from aip.storage.at_rest.settings import key_name
 from aip.storage.settings import DATABASE_URL, Home
 from aip.storage.settings.file import SettingsInvalid, check, section
 
-from ..errors import Corrupt, FromLater
+from ..errors import AIPError, Corrupt, FromLater
 from ..runtime.journal.later_versions import refuse_later_home
 from ..storage import stores
 from ..storage.stores.table import readable

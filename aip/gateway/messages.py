@@ -10,9 +10,8 @@ from functools import cached_property
 from typing import Any
 
 from aip.actors.clients.client_cell import Rights
-from aip.base.ids import sender_of
 
-from ..base.ids import is_channel
+from ..base.ids import is_channel, sender_of
 from ..errors import AIPError, NotFound
 from ..protocols.message_bodies import Draft, SettleBody, SubscribeBody, TakeBody
 from ..results.messages import (

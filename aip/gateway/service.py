@@ -8,7 +8,6 @@ conversation (`privacy.py`).
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import itertools
 import os
 import platform as machine
@@ -18,7 +17,7 @@ import time
 import uuid
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import aclosing, contextmanager, suppress
+from contextlib import ExitStack, aclosing, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar, TypeVarTuple
@@ -536,7 +535,7 @@ class Service:
             return asyncio.run_coroutine_threadsafe(request, loop).result()
 
         def work() -> RunSpec:
-            with tempfile.TemporaryDirectory(prefix="aip-plan-") as place, contextlib.ExitStack() as stack:
+            with tempfile.TemporaryDirectory(prefix="aip-plan-") as place, ExitStack() as stack:
                 folder = Path(place)
                 upload = Upload(plan, file, bundle, folder, self.home.code)
                 # Code uploaded with a deploy key may run without a sandbox, so write the audit entry before any of it runs.

@@ -22,7 +22,6 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
 from . import proof
 from .did import DID_WEB, Keys, ProofRefused, keys_for, to_multibase
-from .proof import base64url
 
 DID_WBA = "did:wba:"
 BOUND = "e1_"
@@ -72,8 +71,8 @@ def _check_binding(document: Mapping[str, Any], bound: str, now: float) -> None:
 
 def thumbprint(key: Ed25519PublicKey) -> str:
     """Return the JSON Web Key thumbprint (RFC 7638) of a public key."""
-    x = base64url(key.public_bytes_raw())
-    return base64url(hashlib.sha256(f'{{"crv":"Ed25519","kty":"OKP","x":"{x}"}}'.encode()).digest())
+    x = proof.base64url(key.public_bytes_raw())
+    return proof.base64url(hashlib.sha256(f'{{"crv":"Ed25519","kty":"OKP","x":"{x}"}}'.encode()).digest())
 
 
 def _with_multibase(document: Mapping[str, Any]) -> dict[str, Any]:

@@ -29,7 +29,6 @@ from ..runtime.journal.records import Form, Record
 from . import proof
 from .card import Card, verify_card
 from .did import ProofRefused, keys_of
-from .proof import read_document, time_of
 
 CARD_BYTES_MAX = 64 * 2**10  # Enough for fifty capabilities with their schemas.
 AGENTS_MAX = 10_000  # The maximum agents per project; a search ranks this many within a millisecond.
@@ -175,16 +174,16 @@ class OutsideAgents:
 
 def _signed_card(document: bytes, now_s: float) -> tuple[Card, float]:
     """Verify a signed card, and return it with the time of its signature. Raises `ProofRefused`."""
-    plain = read_document(document, CARD_BYTES_MAX)
+    plain = proof.read_document(document, CARD_BYTES_MAX)
     owner = str(plain.get("owner", ""))
     card = _checked(verify_card(plain, {owner: keys_of(owner)}, now_s))
-    signed = [time_of(item.get("created")) for item in proof.proofs_of(plain)]
+    signed = [proof.time_of(item.get("created")) for item in proof.proofs_of(plain)]
     return card, max(signed)
 
 
 def _own_card(document: bytes, proven: str, now_s: float) -> tuple[Card, float]:
     """Parse the unsigned card of an agent that has proven its DID, and return it with `now_s`. Raises `ProofRefused`."""
-    read_document(document, CARD_BYTES_MAX)
+    proof.read_document(document, CARD_BYTES_MAX)
     try:
         card = _checked(msgspec.json.decode(document, type=Card))
     except msgspec.ValidationError as error:

@@ -50,8 +50,8 @@ from .contents import (
     Record,
     RelationRecord,
     Said,
+    encode_record,
 )
-from .contents import encode_record as encode
 from .items import Found, Item, Query, Relation
 
 SNAPSHOT_RECORDS = 10_000  # Replaying this many records takes a fraction of a second.
@@ -304,7 +304,7 @@ class MemoryStore:
         if not records:
             return
         journal = self._open()
-        encoded = [encode(record) for record in records]
+        encoded = [encode_record(record) for record in records]
         journal.append_many((RECORD_KIND, data) for data in encoded)
         self._behind_bytes += sum(map(len, encoded))
         journal.sync()

@@ -1,7 +1,5 @@
 """Model-written word lists for `terms.py`. Languages are named after their Snowball stemmers."""
 
-from __future__ import annotations
-
 # Stop words weigh little in a query, and identify the language of Latin-script text. On a tie, the first language wins.
 STOP_WORDS = {
     "english": """a about after all also am an and any are as at be been before being both but by can could d did do does

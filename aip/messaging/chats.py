@@ -140,7 +140,6 @@ class Stored(msgspec.Struct, array_like=True):
     turns: dict[str, tuple[str, str, int]] = {}
 
 
-_encode = msgspec.msgpack.encode
 _head = msgspec.msgpack.Decoder(Chat).decode
 _turn = msgspec.msgpack.Decoder(Turn).decode
 _USE = Struct(">qq")
@@ -245,9 +244,7 @@ class Chats:
 
     def is_behind(self, id: str) -> bool:
         """Return whether a message is a chat turn that is blocked by an earlier turn."""
-        if id not in self._turns:
-            return False
-        return chat_order.blocker(*self.turn(id)) is not None
+        return id in self._turns and chat_order.blocker(*self.turn(id)) is not None
 
     def history(self, id: str) -> History:
         """Return the history that the agent receives for this turn."""
@@ -450,13 +447,15 @@ class Chats:
 
     def _store(self, chat: Chat) -> None:
         chat.state = (chat.first_open() or chat.turns[-1]).state if chat.turns else DONE
-        self.map.put(_key(chat.sender, chat.id), _encode(msgspec.structs.replace(chat, turns=[])))
+        self.map.put(
+            _key(chat.sender, chat.id), msgspec.msgpack.encode(msgspec.structs.replace(chat, turns=[]))
+        )
         self._hold(chat)
 
     def _store_turn(self, chat: Chat, place: int) -> None:
         turn = chat.turns[place]
         self._unstored.pop(turn.id, None)
-        self.map.put(_key(chat.sender, chat.id) + place.to_bytes(4), _encode(turn))
+        self.map.put(_key(chat.sender, chat.id) + place.to_bytes(4), msgspec.msgpack.encode(turn))
         for key in _tags(chat, turn):
             self.map.put(key, b"")
 
@@ -505,7 +504,7 @@ def _add_usage(chat: Chat, before: dict[str, int], after: dict[str, int]) -> Non
 
 
 def _digest(*texts: str) -> bytes:
-    return hashlib.sha256(_encode(texts)).digest()[:16]
+    return hashlib.sha256(msgspec.msgpack.encode(texts)).digest()[:16]
 
 
 def _person(sender: str) -> bytes:

@@ -24,7 +24,6 @@ from . import approvals, poison_messages, retries, timers, views
 from .admission import Admission, Ticket
 from .message_limits import Written
 from .messages import Messages
-from .poison_messages import PoolLock, Suspects
 from .states import ENDED, Line, Message, MessageProgress, State
 
 # The key in `_pending` for the task that sleeps until the next held or scheduled message is due.
@@ -65,7 +64,7 @@ class Delivery:
         sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
         note: Callable[[str, str, Mapping[str, Any]], None] = lambda kind, subject, detail: None,
         has_ended: Callable[[str], bool] = lambda run: False,
-        pool_lock: PoolLock | None = None,
+        pool_lock: poison_messages.PoolLock | None = None,
         admission: Admission | None = None,
         durable: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
@@ -88,7 +87,7 @@ class Delivery:
         self._rng = rng
         self._start_task = start_task
         self._sleep = sleep
-        self._suspects = Suspects(clock, sleep, start_task, pool_lock)
+        self._suspects = poison_messages.Suspects(clock, sleep, start_task, pool_lock)
         self._served: set[Line] = set()
         # The queues whose first message is in its backoff, each with the end of that pause. They have no task.
         self._resting: dict[Line, float] = {}

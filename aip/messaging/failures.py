@@ -14,7 +14,7 @@ number of groups, but not on the number of messages.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from ..base.ids import is_channel, plain_type
 from ..errors import ApprovalDenied
@@ -24,9 +24,7 @@ from ..runtime.guard.credential import person_of
 from .addresses import is_url
 from .event_ids import is_trigger
 from .retries import person_waits
-
-if TYPE_CHECKING:
-    from .states import Message, MessageProgress
+from .states import Message, MessageProgress
 
 # Dead letters are kept as long as transcripts, so they outlast an operator's holiday.
 FAILED_KEPT_S = 30 * 86_400.0

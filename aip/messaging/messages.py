@@ -64,8 +64,7 @@ from .message_limits import (
     size_of,
 )
 from .message_waits import decisions_between, is_of_durable_work, is_timed
-from .retries import FAILURES_MAX as FAILURES_MAX
-from .retries import Stalls, cause_of, counted, keeps_place, retry_after
+from .retries import FAILURES_MAX, Stalls, cause_of, counted, keeps_place, retry_after
 from .states import (
     AGAIN,
     ENDED,
@@ -87,7 +86,6 @@ from .states import (
     with_decided,
     without_answer,
 )
-from .topics import Subscription, Topics
 from .webhooks import Webhooks
 
 # The journal format, now at version 14. The versions added: (2) webhooks, subscriptions and conversations; (3) approvals and
@@ -115,7 +113,7 @@ class Snapshot(msgspec.Struct, frozen=True, array_like=True):
     # The ids of ended, queued and waiting messages, in the order in which to re-index them on load.
     order: list[str]
     webhooks: webhooks.Snapshot = webhooks.Snapshot()
-    subscriptions: list[Subscription] = []
+    subscriptions: list[topics.Subscription] = []
     chats: list[Chat] = []  # Used only up to journal version 5.
     stored: Stored = msgspec.field(default_factory=Stored)
     events: dict[int, bytes] = {}
@@ -156,7 +154,7 @@ class Messages:
         self._by_sender: dict[str, dict[str, None]] = {}
         # The messages that continue a call, or retry or clean up after a message, by the `call_root` of their work.
         self._by_work: dict[str, dict[str, None]] = {}
-        self.topics = Topics()
+        self.topics = topics.Topics()
         self.chats = Chats()
         # The message sizes of finished chat turns, by id.
         self._answered: OrderedDict[str, int] = OrderedDict()

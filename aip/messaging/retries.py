@@ -27,7 +27,7 @@ import math
 import random
 from collections.abc import Iterator
 from itertools import islice
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from ..base.ids import base_type
 from ..errors import MAY_HAVE_ACTED, ErrorRecord
@@ -36,9 +36,7 @@ from ..runtime.backoff import Backoff, asked_in, ends_chat_turn
 from ..runtime.guard.conversations import conversation_owner
 from ..runtime.outages import CALLEE, COSTLY, PROBE, PROBED, RESTARTS, outside_cause
 from .addresses import is_url
-
-if TYPE_CHECKING:
-    from .states import Message, MessageProgress
+from .states import Message, MessageProgress
 
 FAILURES_MAX = 5  # The number of failed attempts after which a message becomes a dead letter.
 BACKOFF = Backoff(initial_s=1.0, factor=4.0)  # Pauses of 1, 4, 16 and 60 s outlast a process restart.

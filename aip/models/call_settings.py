@@ -18,7 +18,6 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import msgspec
-from msgspec import Meta
 
 from ..errors import InvalidPayload
 from .errors import Rejected
@@ -28,8 +27,8 @@ from .profiles.traits import traits_of
 if TYPE_CHECKING:
     from .config import ModelConfig
 
-Word = Annotated[str, Meta(pattern=r"^[a-z][a-z_-]{0,31}$")]
-Penalty = Annotated[float, Meta(ge=-2, le=2)]
+Word = Annotated[str, msgspec.Meta(pattern=r"^[a-z][a-z_-]{0,31}$")]
+Penalty = Annotated[float, msgspec.Meta(ge=-2, le=2)]
 
 LACKING = {
     "chat": (),
@@ -54,9 +53,9 @@ class _Fields(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
 class _Settings(_Fields):
     parallel_tool_calls: bool | None = None
     # A level, such as "low", or a token count.
-    reasoning_effort: Word | Annotated[int, Meta(gt=0)] | None = None
+    reasoning_effort: Word | Annotated[int, msgspec.Meta(gt=0)] | None = None
     verbosity: Word | None = None
-    top_p: Annotated[float, Meta(ge=0, le=1)] | None = None
+    top_p: Annotated[float, msgspec.Meta(ge=0, le=1)] | None = None
     seed: int | None = None
     presence_penalty: Penalty | None = None
     frequency_penalty: Penalty | None = None
@@ -83,7 +82,7 @@ class _Search(_Fields):
     search_context_size: Literal["low", "medium", "high"] | None = None
     user_location: _Location | None = None
     filters: _Filters | None = None
-    max_uses: Annotated[int, Meta(gt=0)] | None = None
+    max_uses: Annotated[int, msgspec.Meta(gt=0)] | None = None
     sources: bool | None = None
 
 

@@ -25,7 +25,6 @@ from . import meter
 from .chat import as_mapping, stated_cost
 from .config import ModelConfig
 from .errors import Garbage, ModelFailed, WrongDimensions, endpoint_error, error_in
-from .meter import Bound
 
 PATH = "/embeddings"
 TEXTS_MAX = 256  # This many vectors fit one message at 3,072 dimensions, OpenAI's and Gemini's maximum.
@@ -134,7 +133,7 @@ def body(request: EmbedRequest, config: ModelConfig) -> dict[str, Any]:
     return fields if request.dimensions is None else {**fields, "dimensions": request.dimensions}
 
 
-def bound(request: EmbedRequest, config: ModelConfig) -> Bound:
+def bound(request: EmbedRequest, config: ModelConfig) -> meter.Bound:
     """Return upper bounds on the tokens and cost of `request`. Tokenizers normalise a text first, which may lengthen it.
 
     Raises `InvalidPayload` for a setting that the endpoint does not have.
@@ -148,7 +147,7 @@ def bound(request: EmbedRequest, config: ModelConfig) -> Bound:
         TEXT_TOKENS + max(len(text.encode()), len(unicodedata.normalize("NFKD", text).encode()))
         for text in (request.title + text for text in request.texts)
     )
-    return Bound(tokens, 0, tokens, meter.most_usd_micro(config.prices, tokens, 0))
+    return meter.Bound(tokens, 0, tokens, meter.most_usd_micro(config.prices, tokens, 0))
 
 
 def read_answer(data: bytes, request: EmbedRequest) -> Embeddings:

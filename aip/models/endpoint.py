@@ -38,7 +38,6 @@ from .api_key import REFUSED, ApiKey
 from .chat import ANSWER_BYTES_MAX, Answer, Request, decoded
 from .config import ModelConfig
 from .dialect import Dialect
-from .embeddings import Embeddings, EmbedRequest
 from .errors import (
     QUOTE_CHARS_MAX,
     CutOff,
@@ -150,7 +149,7 @@ class Endpoint:
         with self._redacted():
             return self._dialect.marked(self._dialect.codec.read_answer(body))
 
-    async def embed(self, request: EmbedRequest, timeout_s: float) -> Embeddings:
+    async def embed(self, request: embeddings.EmbedRequest, timeout_s: float) -> embeddings.Embeddings:
         """Return the embeddings of the request's texts. Raises the errors of `errors.py`."""
         ends = asyncio.get_running_loop().time() + timeout_s
         parts = self._keyed(

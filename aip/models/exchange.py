@@ -39,7 +39,6 @@ from . import embeddings, meter, structured_output, tool_forms, tool_names
 from .answer_checks import answer_error, as_declared, cut_at, ending_warning, is_silent
 from .chat import PARTS, Answer, Request, check_extra_size
 from .config import ModelConfig
-from .embeddings import Embeddings, EmbedRequest
 from .endings import NO_REASON, PAUSED, broken_off
 from .errors import (
     CallLimitReached,
@@ -65,7 +64,7 @@ ATTEMPT_S_MIN = 0.1  # With less time left, an attempt would cost money and not 
 PAUSE_S_MAX = 60.0
 BACKOFF = Backoff(initial_s=0.5, max_s=PAUSE_S_MAX)
 
-Paid = TypeVar("Paid", Answer, Embeddings)
+Paid = TypeVar("Paid", Answer, embeddings.Embeddings)
 
 
 def pause_s(failures: int, after_s: float | None, rng: random.Random) -> float:
@@ -78,7 +77,7 @@ class Sender(Protocol):
 
     async def send(self, request: Request, timeout_s: float) -> Answer: ...
     def stream(self, request: Request, timeout_s: float) -> AsyncGenerator[str | Answer, None]: ...
-    async def embed(self, request: EmbedRequest, timeout_s: float) -> Embeddings: ...
+    async def embed(self, request: embeddings.EmbedRequest, timeout_s: float) -> embeddings.Embeddings: ...
 
 
 class Gate(Protocol):
@@ -259,7 +258,7 @@ class Exchange:
             raise self._unstructured(answer, problems)
         yield self._result(answer, value)
 
-    async def embed(self, request: EmbedRequest) -> dict[str, Any]:
+    async def embed(self, request: embeddings.EmbedRequest) -> dict[str, Any]:
         """Return the embeddings of the request's texts. Raises the same kinds of errors as `chat`."""
         config, failures = self.model.config, 0
         if config.api == "messages":
@@ -479,7 +478,7 @@ class Exchange:
         has_money = usd_micro or bound.usd_micro is not None
         return {"tokens": tokens, "usd_micro": usd_micro} if has_money else {"tokens": tokens}
 
-    def _settle(self, held: HeldBudget, bound: Bound, answer: Answer | Embeddings) -> None:
+    def _settle(self, held: HeldBudget, bound: Bound, answer: Answer | embeddings.Embeddings) -> None:
         usage = meter.measured(answer.usage, bound, self.model.config)
         self.used += usage
         self.reported_requests += usage.reported

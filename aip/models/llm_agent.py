@@ -71,7 +71,6 @@ from . import chat, structured_output
 from .ask_limits import CALLS_AT_ONCE_MAX as CALLS_AT_ONCE_MAX
 from .ask_limits import AskLimits as AskLimits
 from .ask_limits import CheckedCall as CheckedCall
-from .chat import ToolCall, object_in
 from .conversation import Conversation
 from .errors import AskFailed as AskFailed
 from .errors import BadArguments as BadArguments
@@ -358,7 +357,7 @@ class LLMAgent(Agent):
                         yield part
             yield {"spent": spent.in_detail()}
             left_out |= dict.fromkeys(answer.get("left_out", ()))
-            calls = tuple(ToolCall(**call) for call in answer["tool_calls"])
+            calls = tuple(chat.ToolCall(**call) for call in answer["tool_calls"])
             if not calls:
                 break
             if acts and any(call.name == READ for call in calls):
@@ -371,7 +370,7 @@ class LLMAgent(Agent):
                 announced = {
                     "id": call.id,
                     "name": call.name,
-                    "arguments": object_in(call.arguments or "{}") or {},
+                    "arguments": chat.object_in(call.arguments or "{}") or {},
                 }
                 tool = checked[place].tool
                 is_effect = tool and (tool.writes or (tool.agent == "" and tool.capability in effects))

@@ -35,9 +35,7 @@ from typing import TYPE_CHECKING, Any
 
 from ..base.system.extras import install_command
 from ..errors import Unavailable, Undelivered, UsageError
-from ..runtime.transcripts.trace_context import SCOPE as SCOPE
-from ..runtime.transcripts.trace_context import WAIT_CODES
-from ..runtime.transcripts.trace_context import span_id as span_id
+from ..runtime.transcripts.trace_context import SCOPE, WAIT_CODES, span_id
 from ..runtime.transcripts.trace_context import trace_id as trace_id
 from .trace import OPEN, Node, Trace, plan_agent
 

@@ -20,7 +20,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from typing import Any
 
-from ..runtime.transcripts.trace_context import WAIT_CODES, TraceContext
+from ..runtime.transcripts.trace_context import WAIT_CODES, TraceContext, span_id
 from .otel import (
     MODELS,
     Span,
@@ -31,7 +31,6 @@ from .otel import (
     real_model,
     shape_of_call,
     shape_of_tool,
-    span_id,
     spans_of,
     spending,
     trace_id,

@@ -12,9 +12,9 @@ from aip.base.ids import event_queue, new_id
 from aip.errors import UsageError
 from aip.messaging import ENDED, Message, Messages, State, queues, topics
 from aip.messaging.message_limits import KEPT_S
-from aip.messaging.messages import FAILURES_MAX
 from aip.messaging.outside_events import unclaimed
 from aip.messaging.queues import LeaseEnded
+from aip.messaging.retries import FAILURES_MAX
 from aip.messaging.topics import Subscription, Topics
 from aip.runtime.journal.records import Record
 

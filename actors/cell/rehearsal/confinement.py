@@ -39,7 +39,6 @@ from aip.base.ids import (
     type_of,
 )
 from aip.compute.sandbox import Demand, Sandbox, playback
-from aip.compute.sandbox.playback import DATA_BYTES_MAX
 from aip.compute.workspace.steps import BEFORE, MemoryWorkspaces
 from aip.errors import AgentLost, AIPError, BudgetExceeded, Denied, Killed, NotFound, UsageError, to_record
 from aip.governance.kill.check import refusal
@@ -279,9 +278,9 @@ class Confinement:
 
 
 def _copyable(folder: Path) -> Path:
-    if sum(path.lstat().st_size for path in folder.rglob("*")) > DATA_BYTES_MAX:
+    if sum(path.lstat().st_size for path in folder.rglob("*")) > playback.DATA_BYTES_MAX:
         raise UsageError(
-            f"{folder} has more than {DATA_BYTES_MAX >> 30} GiB, the most that a rehearsal copies"
+            f"{folder} has more than {playback.DATA_BYTES_MAX >> 30} GiB, the most that a rehearsal copies"
         )
     return folder
 

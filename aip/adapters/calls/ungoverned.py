@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
 from weakref import WeakKeyDictionary
 
 from ...agent import turn_of
 from ...runtime.turns import ungoverned as of_turns
-
-if TYPE_CHECKING:
-    from .turn_limits import TurnLimits
+from .turn_limits import TurnLimits
 
 _passed: WeakKeyDictionary[TurnLimits, frozenset[str]] = WeakKeyDictionary()
 

@@ -14,10 +14,11 @@ from types import FunctionType, MethodType, ModuleType
 from typing import Any
 
 from ...runtime.turns.tool_functions import FRAMEWORKS
+from ...runtime.turns.ungoverned import BLOCKS
 from ..calls.recorded_call import OF_AN_AGENT
 from ..calls.turn_limits import TurnLimits, governed_turn
 from ..calls.ungoverned import ungoverned
-from .langchain_hooks import BLOCKS, ToolCall
+from .langchain_hooks import ToolCall
 
 _INSIDERS = frozenset({*FRAMEWORKS, "aip", "deepagents", "pydantic"})
 

@@ -8,12 +8,11 @@ without them.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import copy
 import functools
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import AbstractAsyncContextManager, nullcontext
+from contextlib import AbstractAsyncContextManager, aclosing, contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass
 from types import ModuleType
@@ -24,14 +23,13 @@ from ...runtime.durable.api_versions import CodeOf
 from ...runtime.durable.playback import NotReplayed
 from ...runtime.terms import Function
 from ...runtime.transcripts.transcript import REHEARSAL
-from ...runtime.turns.ungoverned import UNSERVED
+from ...runtime.turns.ungoverned import BLOCKS, UNSERVED
 from ..calls.raised_tools import CUT_OFF, TimeLimitReached
 from ..calls.recorded_call import AGAIN, OF_AN_AGENT, OF_WORKSPACE, TYPED
 from ..calls.turn_limits import NotRun, TurnLimits, governed_turn
 from ..calls.ungoverned import ungoverned
 from ..vendors.model_choice import gives_way, plan_model_for
 
-BLOCKS = "it is called synchronously on the event loop"
 # The tool name, call id and arguments of a call that the guard checked before its middleware ran
 # (`langgraph_tool_wrappers.py`).
 _PASSED: ContextVar[tuple[str, str | None, Any]] = ContextVar("aip_passed_call")
@@ -67,13 +65,13 @@ def install_models(module: ModuleType) -> None:
     async def governed_astream(self: Any, *given: Any, **options: Any) -> AsyncIterator[Any]:
         async with (
             _ModelRequest(self, options) as request,
-            contextlib.aclosing(astream(await request.model(), *given, **request.options)) as chunks,
+            aclosing(astream(await request.model(), *given, **request.options)) as chunks,
         ):
             async for chunk in chunks:
                 request.may_give_way = False
                 yield chunk
             return
-        async with contextlib.aclosing(astream(self, *given, **options)) as chunks:
+        async with aclosing(astream(self, *given, **options)) as chunks:
             async for chunk in chunks:
                 yield chunk
 
@@ -252,7 +250,7 @@ class ToolCall:
             only_delegates=not is_wrapped and is_on_backend(tool),
         )
 
-    @contextlib.contextmanager
+    @contextmanager
     def passed(self) -> Iterator[None]:
         """Mark this call as checked by the guard. If the `with` block runs the tool, the guard does not check the call again."""
         visible = copy.deepcopy(
@@ -360,7 +358,7 @@ class ToolCall:
             await self._end(None)
             raise NotReplayed(f"cannot replay the call: {self._tool.name} has no recorded result")
 
-    @contextlib.contextmanager
+    @contextmanager
     def ending(self, wait: Callable[[Any], Any]) -> Iterator[None]:
         try:
             yield

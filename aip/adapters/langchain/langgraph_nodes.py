@@ -6,7 +6,7 @@ import dataclasses
 import itertools
 import uuid
 from collections.abc import Awaitable, Callable, Container, Iterator
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from langchain_core.messages import (
     AIMessage,
@@ -30,9 +30,7 @@ from ...runtime.turns.object_forms import is_recordable
 from ..calls.recorded_call import AGAIN, TYPED
 from .langgraph_in_place import InPlaceChanges
 from .langgraph_interrupts import is_answered_here
-
-if TYPE_CHECKING:
-    from .langgraph_run import GraphRun
+from .langgraph_run import GraphRun
 
 
 class Execution:

@@ -12,7 +12,6 @@ or if the plan refuses ungoverned calls.
 from __future__ import annotations
 
 import os
-from typing import TYPE_CHECKING
 from weakref import WeakKeyDictionary
 
 from ...agent import turn_of
@@ -26,11 +25,9 @@ from ...models.profiles.serving import (
     own_address,
     usual_model,
 )
+from ..calls.turn_limits import TurnLimits
 from ..calls.ungoverned import is_refusing
 from ..errors import aip_error_in
-
-if TYPE_CHECKING:
-    from ..calls.turn_limits import TurnLimits
 
 STEP = "aip.models"
 # The statuses of a `model.rejected` error that indicate an unsupported request. Status 0 means that nothing was sent.

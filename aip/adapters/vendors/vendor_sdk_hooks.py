@@ -37,7 +37,6 @@ from ..calls.turn_limits import TurnLimits, governed_turn
 from ..calls.ungoverned import is_refusing, passed_models, ungoverned
 from . import missing_keys
 from .chat_completions import BASE_URL, warn_of_ignored
-from .missing_keys import PLACEHOLDER, check_key
 from .model_choice import gives_way, plan_model_for
 from .vendor_formats import FORMATS, RESPONSE_ID, Format
 
@@ -116,7 +115,7 @@ def _install(sdk: ModuleType, *clients: type) -> None:
                 with replying(intercepted, intercepted.events_in_thread):
                     return send(reader(False), cast_to, options, **how)
             intercepted.report()
-        check_key(self, _model_of(options))
+        missing_keys.check_key(self, _model_of(options))
         if not _leaves_turn(self):
             return send(self, cast_to, options, **how)
         check_budget_blocking(current_turn())
@@ -134,7 +133,7 @@ def _install(sdk: ModuleType, *clients: type) -> None:
                 with replying(intercepted, intercepted.events):
                     return await send_async(reader(True), cast_to, options, **how)
             intercepted.report()
-        check_key(self, _model_of(options))
+        missing_keys.check_key(self, _model_of(options))
         if not _leaves_turn(self):
             return await send_async(self, cast_to, options, **how)
         await check_budget(current_turn())
@@ -273,7 +272,9 @@ class _Request:
         assert self.format is not None
         key = getattr(self._client, "api_key", None) or getattr(self._client, "auth_token", None)
         is_own = self.format.is_stored or key != os.environ.get(f"{self._sdk.upper()}_API_KEY")
-        needs_pattern = is_own and key not in (None, "", PLACEHOLDER) and not is_refusing(self._turn)
+        needs_pattern = (
+            is_own and key not in (None, "", missing_keys.PLACEHOLDER) and not is_refusing(self._turn)
+        )
         self._plan_model = await plan_model_for(
             self._turn, self._model, str(self._client.base_url), needs_pattern=needs_pattern
         )
@@ -291,7 +292,7 @@ class _Request:
                 hint="send the whole conversation as `input`; a response id is valid only in the turn and step that got it",
             )
         what = f"model {self._model}" if self._model else f"{self._sdk} {self._endpoint}"
-        check_key(self._client, self._model, self.why)
+        missing_keys.check_key(self._client, self._model, self.why)
         ungoverned(self._turn, what, self.why, of_framework=False)
 
     async def events(self) -> AsyncGenerator[bytes, None]:

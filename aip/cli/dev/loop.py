@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import re
 import time
@@ -358,7 +357,7 @@ def _output_files() -> set[tuple[int, int]]:
     """Return the device and inode of stdout and stderr, so that output redirected into the folder is not an edit."""
     files = set()
     for stream in (1, 2):
-        with contextlib.suppress(OSError):
+        with suppress(OSError):
             stat = os.fstat(stream)
             files.add((stat.st_dev, stat.st_ino))
     return files

@@ -16,12 +16,11 @@ import msgspec
 
 from ...base.ids import OWN_CODE
 from ...base.system.private_file import write_private
-from ...client.interface import Place
+from ...client.interface import Json, Place, PlatformAPI, TaskReader
 from ...errors import Corrupt, Denied, NotFound, UsageError
 from ...storage.settings import Home
 
 if TYPE_CHECKING:
-    from ...client.interface import Json, PlatformAPI, TaskReader
     from ...compute.inspection import Setup
 
 LOCAL = "local"

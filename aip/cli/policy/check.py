@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
+import msgspec
 
 from ...errors import AIPError, Corrupt, NotFound, Unavailable, UsageError
 from ...storage import stores
@@ -70,8 +71,6 @@ def read_bundle(path: Path | None, config: Path | None) -> Bundle:
 
 
 def describe(bundle: Bundle) -> dict[str, Any]:
-    import msgspec
-
     from ...governance.policy.rules import RuleBook, config_of
 
     config, book = config_of(bundle.data), RuleBook(bundle.data)
@@ -198,8 +197,6 @@ class LoadedPolicy:
     engine: PolicyEngine
 
     def decide(self, document: Any, id: str = "") -> dict[str, Any]:
-        import msgspec
-
         from ...governance.policy.engine import decide
         from ...governance.policy.spellings import decide_tool
 

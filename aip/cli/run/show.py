@@ -16,7 +16,7 @@ from ..framework.arguments import RUN, RUN_OR_TASK, RunAddress
 from ..framework.command import Command
 from ..framework.output import Column, Row, show_rows, show_value
 from ..framework.session import Format, Session
-from .view import check_task, log_line
+from .view import check_task, log_line, read
 
 # The maximum number of characters shown of an input or output. `-o json` prints more.
 VALUE_CHARS_MAX = 4_000
@@ -101,7 +101,6 @@ def show(session: Session, address: RunAddress) -> None:
         def render() -> None:
             from .follow import explain
             from .screen import LINES_MAX, RunScreen
-            from .view import read
 
             view = read(json)
             if json.get("moved_by") == BY_KILL_ORDER:

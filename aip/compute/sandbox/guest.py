@@ -24,7 +24,6 @@ import threading
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextvars import ContextVar
 from pathlib import Path
 from typing import Any, Literal, TextIO
 
@@ -89,7 +88,7 @@ STEPS = (
     "effect",
     "ask_effect",
 )  # The host calls that are recorded as steps of durable work.
-_CURRENT: ContextVar[GuestTurn | None] = ContextVar("aip_guest_turn", default=None)
+_CURRENT: contextvars.ContextVar[GuestTurn | None] = contextvars.ContextVar("aip_guest_turn", default=None)
 TURNS.append(_CURRENT)
 
 

@@ -23,7 +23,6 @@ from typing import NoReturn
 import msgspec
 
 from . import confinement, guest, kernel
-from .confinement import CODE, LaunchSpec
 from .host_features import HostFeature
 
 SPEC_BYTES_MAX = 2**20
@@ -52,7 +51,7 @@ def _report(descriptor: int, event: Event) -> None:
 
 
 def main() -> None:
-    spec = msgspec.json.decode(sys.stdin.buffer.readline(SPEC_BYTES_MAX), type=LaunchSpec)
+    spec = msgspec.json.decode(sys.stdin.buffer.readline(SPEC_BYTES_MAX), type=confinement.LaunchSpec)
     gc.freeze()
     gc.enable()
     os.nice(NICE)
@@ -96,7 +95,7 @@ def _waited(pid: int) -> Event:
     return Event("ended", exit=os.waitstatus_to_exitcode(status), cpu_s=spent_s)
 
 
-def _become(spec: LaunchSpec, requested: int, confirmed: int) -> NoReturn:
+def _become(spec: confinement.LaunchSpec, requested: int, confirmed: int) -> NoReturn:
     """Confine this forked process, run the agent, and exit. Returning would run the launcher's remaining code in the fork."""
     status = 1
     try:
@@ -104,7 +103,7 @@ def _become(spec: LaunchSpec, requested: int, confirmed: int) -> NoReturn:
         if _confined(spec):
             _report(STATUS, Event("ready"))
             os.close(STATUS)
-            sys.path[:] = [CODE, *spec.imports]
+            sys.path[:] = [confinement.CODE, *spec.imports]
             guest.run(SOCKET, spec.playback)
             status = 0
     except BaseException:  # noqa: BLE001 - the traceback goes to the output, whose end the parent shows
@@ -124,7 +123,7 @@ def _arrange(*kept: int) -> None:
     os.closerange(SOCKET + len(kept), os.sysconf("SC_OPEN_MAX"))
 
 
-def _confined(spec: LaunchSpec) -> bool:
+def _confined(spec: confinement.LaunchSpec) -> bool:
     """Run the confinement steps and return whether all succeeded. A failed step is reported to the parent."""
     for name, feature, step in _STEPS:
         if feature is None or feature.value in spec.features:
@@ -136,7 +135,7 @@ def _confined(spec: LaunchSpec) -> bool:
     return True
 
 
-def _tied(_: LaunchSpec) -> None:
+def _tied(_: confinement.LaunchSpec) -> None:
     """Ask the kernel to kill this process when the launcher dies.
 
     Then check that the launcher is still alive, since it may have died before the request.
@@ -150,7 +149,7 @@ def _tied(_: LaunchSpec) -> None:
         os._exit(1)
 
 
-_STEPS: tuple[tuple[str, HostFeature | None, Callable[[LaunchSpec], None]], ...] = (
+_STEPS: tuple[tuple[str, HostFeature | None, Callable[[confinement.LaunchSpec], None]], ...] = (
     ("root", HostFeature.MOUNTS, confinement.root),
     ("identity", HostFeature.USER, confinement.identity),
     # `_tied` makes this process die with the launcher. It must follow `identity`, because changing the uid undoes that setting.

@@ -33,7 +33,6 @@ from pathlib import Path
 from typing import Annotated, Any, Literal
 
 import msgspec
-from msgspec import Meta
 
 from ...agent import Context, turn_of
 from ...base.formats.uri_template import UriTemplate
@@ -395,8 +394,8 @@ def _about(ctx: Context, restored: Any) -> wire.About:
 class _Capability(msgspec.Struct):
     doc: str
     kind: Literal["async", "sync", "stream"]
-    cost: dict[str, Annotated[int, Meta(ge=0)]]
-    timeout_s: Annotated[float, Meta(gt=0)] | None
+    cost: dict[str, Annotated[int, msgspec.Meta(ge=0)]]
+    timeout_s: Annotated[float, msgspec.Meta(gt=0)] | None
     input: dict[str, Any]
     output: dict[str, Any]
     output_by_field: dict[str, Any] | msgspec.UnsetType = msgspec.UNSET
@@ -415,12 +414,12 @@ class _Manifest(msgspec.Struct):
     `type` allows only a few characters, because it becomes part of the agent's address.
     """
 
-    type: Annotated[str, Meta(pattern=r"\A[a-z][a-z0-9-]*\Z", max_length=128)]
+    type: Annotated[str, msgspec.Meta(pattern=r"\A[a-z][a-z0-9-]*\Z", max_length=128)]
     doc: str
     reentrant: bool
     open_ended: bool
     config: dict[str, Any] | None
-    capabilities: Annotated[dict[str, _Capability], Meta(max_length=1_000)]
+    capabilities: Annotated[dict[str, _Capability], msgspec.Meta(max_length=1_000)]
     api_version: ApiVersion | msgspec.UnsetType = msgspec.UNSET
     keeps_conversation: bool | msgspec.UnsetType = msgspec.UNSET
     folders: dict[str, str] | msgspec.UnsetType = msgspec.UNSET

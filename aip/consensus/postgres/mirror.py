@@ -28,7 +28,6 @@ from ..file_table import EMPTY, REMOVED, File, checksum_of
 from ..file_treatment import Treatment, stamp_of, treatment_of
 from ..requests import PART_BYTES_MAX
 from . import chunks
-from .chunks import Chunk
 from .database import Connection
 
 PAGE_CHUNKS_MAX = 2_000
@@ -176,7 +175,7 @@ class Mirror:
             self.term, self.token, visible, horizon = rows[0][:4]
             if only is None and not horizon <= after <= visible:
                 raise _Differs("the list of files")
-            page = [Chunk(*row[4:]) for row in rows if row[4] is not None]
+            page = [chunks.Chunk(*row[4:]) for row in rows if row[4] is not None]
             end = visible if until is None else until
             after = page[-1].number if page else end
             self._list_own(chunk for chunk in page if chunk.path in self._own)
@@ -192,7 +191,7 @@ class Mirror:
             if after >= end:
                 return after
 
-    def _list_own(self, stored: Iterable[Chunk]) -> None:
+    def _list_own(self, stored: Iterable[chunks.Chunk]) -> None:
         """Note what the database has in place of the folder's own files. As the holder, this machine sends the difference."""
         for chunk in stored:
             if chunk.start == REMOVED:
@@ -202,7 +201,7 @@ class Mirror:
                     self._connection.database.seal, chunk.path, chunk.blob, chunk.summary
                 )
 
-    def _apply(self, page: Sequence[Chunk], is_last: bool) -> None:
+    def _apply(self, page: Sequence[chunks.Chunk], is_last: bool) -> None:
         newest = {chunk.path: chunk.blob for chunk in page}
         appends = []
         for chunk in page:
@@ -241,7 +240,7 @@ class Mirror:
         self.files[path] = File(blob)
         self._removed.discard(path)
 
-    def _append(self, chunk: Chunk) -> None:
+    def _append(self, chunk: chunks.Chunk) -> None:
         seal, path = self._connection.database.seal, chunk.path
         known, wanted = self.files[path], chunks.file_of(seal, path, chunk.blob, chunk.summary)
         # A merged chunk may begin with bytes that the file has already.

@@ -54,7 +54,7 @@ from ...results.messages import MessagePage, MessageView, WebhookView
 from ...runtime.guard.conversations import conversation_key
 from ..access.auth import Caller
 from ..messages import CallersMessages
-from ..service import allowed
+from ..service import Service, allowed
 from ..transport.disconnect import while_connected
 from ..transport.problem import MediaType, WrongMethod, headers_of, problem_response
 from .mount import OWN_NAMES, Mount
@@ -62,7 +62,6 @@ from .mount import OWN_NAMES, Mount
 if TYPE_CHECKING:
     from aip.actors.records.deployed_types import TypeRecord
 
-    from ..service import Service
 
 CARDS_PER_S = 5.0  # The rate limit per client address. A card is a few kilobytes, and clients may cache it.
 CARD_S = 60  # How long a client may cache a card. After an upgrade, the card can be stale for this long.
@@ -330,8 +329,8 @@ class AgentApp:
             match, matched = route.matches(scope)
             if match is Match.FULL:
                 request.scope["path_params"] = matched["path_params"]
-                endpoint: Endpoint = route.endpoint
-                return endpoint
+                return route.endpoint
+
             if match is Match.PARTIAL:
                 methods |= route.methods or set()
         if methods:

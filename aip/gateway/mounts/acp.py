@@ -6,7 +6,7 @@ import random
 import time
 from collections.abc import AsyncIterator, Awaitable, Mapping
 from contextlib import AbstractContextManager, asynccontextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 from starlette.requests import Request
@@ -33,14 +33,11 @@ from ...protocols.message_bodies import Draft
 from ...runtime.guard.conversations import conversation_key
 from ..access.auth import Caller
 from ..messages import CallersMessages
-from ..service import allowed
+from ..service import Service, allowed
 from ..transport.disconnect import while_connected
 from ..transport.problem import headers_of, problem_response
 from .a2a import place_of
 from .mount import Mount
-
-if TYPE_CHECKING:
-    from ..service import Service
 
 PATH, SCOPE = "/acp", "acp"
 

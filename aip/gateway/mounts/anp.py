@@ -19,7 +19,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import msgspec
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
@@ -45,16 +45,13 @@ from ...protocols.anp.description import (
     place_of,
 )
 from ..access.auth import Caller, NotAllowed
-from ..service import allowed, unnamed_agent
+from ..service import Service, allowed, unnamed_agent
 from ..settings import load
 from ..transport.disconnect import while_connected
 from ..transport.problem import WrongMethod
 from .a2a import place_of as gateway_place
 from .mcp import error_response
 from .mount import Mount
-
-if TYPE_CHECKING:
-    from ..service import Service
 
 SCOPE = "anp"
 # The rate limit per client address. It lets a crawler read the list of agents and then each agent's description.

@@ -9,7 +9,6 @@ import time
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import aclosing, asynccontextmanager
 from functools import partial
-from typing import TYPE_CHECKING
 
 import msgspec
 from starlette.requests import ClientDisconnect, Request
@@ -21,12 +20,10 @@ from ...protocols.front_ends import ag_ui, completion_turns, completions
 from ...protocols.front_ends.host import Json
 from ..chat import CallersChat
 from ..requests import PartStream, idempotency_key, json_response
+from ..service import Service
 from ..transport.disconnect import while_connected
 from ..transport.problem import WrongMethod, headers_of, problem_response
 from .mount import Mount
-
-if TYPE_CHECKING:
-    from ..service import Service
 
 OPENAI_PATH, AG_UI_PATH = "/openai", "/ag-ui"
 BASE = f"{OPENAI_PATH}/v1"

@@ -41,7 +41,7 @@ from ...governance.projects import Role
 from ...runtime.turns.caller_log import LogReader
 from ...storage.settings import DEFAULT_LIMITS, VERSION
 from ..access.auth import Caller
-from ..service import allowed, unnamed_agent
+from ..service import Service, allowed, unnamed_agent
 from ..transport.disconnect import while_connected
 from ..transport.event_stream import LateAnswer
 from ..transport.problem import headers_of, problem_response
@@ -50,9 +50,8 @@ from .mount import Mount, again
 if TYPE_CHECKING:
     from mcp.server.streamable_http_manager import StreamableHTTPSessionManager
 
-    from ...protocols.mcp.questions import Answers
-    from ...protocols.mcp.server import OnProgress, Request
-    from ..service import Service
+    from ...protocols.mcp.questions import Answers, Request
+    from ...protocols.mcp.server import OnProgress
 
 PATH, SCOPE = "/mcp", "mcp"
 SESSION = "mcp-session-id"

@@ -1,7 +1,5 @@
 """The protocols that the gateway serves beside `/v1`, and the scopes to which a key can be limited."""
 
-from __future__ import annotations
-
 from ..access.auth import REST_SCOPES
 from .a2a import A2A
 from .acp import ACP

@@ -33,7 +33,6 @@ import re
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from itertools import takewhile
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -299,7 +298,7 @@ def _index_behind(file: BinaryIO, offset: int) -> int:
 def entries(folder: Path, first: int = 0, last: int | None = None) -> Iterator[dict[str, Any]]:
     """Yield the entries `first` to `last` inclusive, except those that retention has dropped."""
     decoded = _decoded(lines(log_path(folder), first))
-    return decoded if last is None else takewhile(lambda entry: entry["index"] <= last, decoded)
+    return decoded if last is None else itertools.takewhile(lambda entry: entry["index"] <= last, decoded)
 
 
 def read(path: Path) -> Iterator[dict[str, Any]]:

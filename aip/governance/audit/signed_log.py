@@ -10,9 +10,6 @@ from ...errors import Corrupt, NotFound, UsageError
 from . import segments, signed_note
 from .entry import decode_head
 from .merkle_tree import Tree, Unverified, leaf_hash, open_tree
-from .segments import checkpoint_path, verifier_path, witnessed_path, witnesses_path
-from .signed_note import Checkpoint, Verifier
-from .signed_note import verify as verify_note
 
 
 class NotVerified(Corrupt):
@@ -87,41 +84,41 @@ class SignedLog:
         return line
 
 
-def own_checkpoint(path: Path) -> Checkpoint | None:
+def own_checkpoint(path: Path) -> signed_note.Checkpoint | None:
     """Return the log's latest checkpoint, or None. Raises `Unverified` if none of the log's public keys signed it."""
-    return _signed(checkpoint_path(path), verifiers(path))
+    return _signed(segments.checkpoint_path(path), verifiers(path))
 
 
-def witnessed_checkpoint(path: Path) -> Checkpoint | None:
+def witnessed_checkpoint(path: Path) -> signed_note.Checkpoint | None:
     """Return the latest checkpoint that witnesses cosigned, or None."""
-    return _signed(witnessed_path(path), verifiers(path))
+    return _signed(segments.witnessed_path(path), verifiers(path))
 
 
-def _signed(file: Path, keys: list[Verifier]) -> Checkpoint | None:
+def _signed(file: Path, keys: list[signed_note.Verifier]) -> signed_note.Checkpoint | None:
     try:
-        return verify_note(file.read_text(), keys)
+        return signed_note.verify(file.read_text(), keys)
     except FileNotFoundError:
         return None
     except (UnicodeDecodeError, Unverified) as error:
         raise Unverified(f"{file.name}: {error}") from None
 
 
-def verifiers(path: Path) -> list[Verifier]:
+def verifiers(path: Path) -> list[signed_note.Verifier]:
     """Read the log's public keys from the file beside the log."""
-    return _keys(verifier_path(path))
+    return _keys(segments.verifier_path(path))
 
 
-def witness_verifiers(path: Path) -> list[Verifier]:
+def witness_verifiers(path: Path) -> list[signed_note.Verifier]:
     """Return the public keys of all witnesses that ever cosigned a checkpoint of this log."""
-    return _keys(witnesses_path(path))
+    return _keys(segments.witnesses_path(path))
 
 
-def _keys(path: Path) -> list[Verifier]:
+def _keys(path: Path) -> list[signed_note.Verifier]:
     try:
         text = path.read_text()
     except FileNotFoundError:
         return []
     try:
-        return [Verifier.parse(line) for line in text.splitlines() if line]
+        return [signed_note.Verifier.parse(line) for line in text.splitlines() if line]
     except UsageError as error:
         raise Unverified(f"{path.name}: {error}") from None

@@ -9,8 +9,6 @@ soc2       AICPA Trust Services Criteria 2017 (points of focus 2022), CC7.1 to C
 iso42001   ISO/IEC 42001:2023, Annex A, A.6.2.8
 """
 
-from __future__ import annotations
-
 from .compliance_report import (
     Clause,
     Framework,

@@ -42,7 +42,6 @@ from ...base.formats.canonical_json import from_base64
 from ...errors import NotFound
 from ..audit import entry_fields
 from ..audit.entry import LINE_BYTES_MAX
-from ..audit.entry_fields import Selection
 from ..audit.merkle_tree import GAP_NODES_MAX, HASH_BYTES, Frontier, gap_nodes
 from ..audit.signed_log import NotVerified, SignedLog
 from ..audit.signed_note import NOTE_BYTES_MAX
@@ -210,7 +209,7 @@ class Scope:
     revision_before: int | None
 
 
-def scope_of(entries: Iterable[dict[str, Any]], selection: Selection) -> Scope:
+def scope_of(entries: Iterable[dict[str, Any]], selection: entry_fields.Selection) -> Scope:
     """Return the range of entries in the selected period. Raises `NotFound` if there are none."""
     first = end = revision = None
     for entry in entries:
@@ -247,7 +246,7 @@ def proof_end(tally: Tally, first: int, end: int, size: int, written: int, sha25
 class ExportRequest:
     """The parameters of an export: the selected entries, the format, the file name, and the author and creation time."""
 
-    selection: Selection
+    selection: entry_fields.Selection
     form: str
     file: str
     made_at: float

@@ -18,12 +18,11 @@ A power cut may leave an append incomplete. The folders above the root are not c
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import errno
 import os
 import stat
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, ClassVar, Literal
 
@@ -179,7 +178,7 @@ class _Write:
 
     def _close(self) -> None:
         if self._has_draft:
-            with contextlib.suppress(FileNotFoundError):
+            with suppress(FileNotFoundError):
                 os.unlink(self._draft, dir_fd=self._folder)
             self._has_draft = False
         for descriptor in (self._file, self._folder):
@@ -199,7 +198,7 @@ class _Write:
             raise NotAllowed(f"{self._wish.path} would exceed {self._config.file_bytes_max} bytes")
 
     def _write_draft(self) -> None:
-        with contextlib.suppress(FileNotFoundError):
+        with suppress(FileNotFoundError):
             os.unlink(self._draft, dir_fd=self._folder)
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
         self._file = os.open(self._draft, flags, self._config.permissions, dir_fd=self._folder)
@@ -216,7 +215,7 @@ def _walk(config: FileConfig, folders: list[str]) -> int:
     for name in folders:
         try:
             if config.make_folders:
-                with contextlib.suppress(FileExistsError):
+                with suppress(FileExistsError):
                     os.mkdir(name, FOLDER_MODE, dir_fd=at)
             below = os.open(name, _FOLDER, dir_fd=at)
         finally:

@@ -15,14 +15,12 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Annotated, Any, Literal
 
 import msgspec
-from msgspec import Meta
 
 from ...base.formats.amounts import duration_s
 from ...base.ids import base_type, name_of
 from ...errors import AIPError, ApprovalNeeded, plain, to_record
 from ...runtime import codec, waits
 from ...runtime.guard.approval import QUESTION_CHARS_MAX
-from ...runtime.waits import ApprovalWait
 from .decision import PolicyError
 from .rules import WRITE_RULE
 
@@ -30,9 +28,8 @@ KIND = "approval"
 APPROVERS_MAX = 64  # The maximum number of persons and roles that one approval request may name.
 SHOWN_CHARS_MAX = 800  # The maximum length of the arguments shown to the approver.
 ROLE = "role:"
-_NIL = b"\xc0"  # MessagePack's nil, the payload of a message without arguments.
 
-Approver = Annotated[str, Meta(pattern=r"^(user|role):[^\s:=]{1,128}$")]
+Approver = Annotated[str, msgspec.Meta(pattern=r"^(user|role):[^\s:=]{1,128}$")]
 
 
 class UnclearApproval(PolicyError):
@@ -44,8 +41,8 @@ class UnclearApproval(PolicyError):
 
 class ApprovalObligation(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     kind: Literal["approval"]
-    approvers: Annotated[tuple[Approver, ...], Meta(min_length=1, max_length=APPROVERS_MAX)]
-    question: Annotated[str, Meta(max_length=QUESTION_CHARS_MAX // 4)] = ""
+    approvers: Annotated[tuple[Approver, ...], msgspec.Meta(min_length=1, max_length=APPROVERS_MAX)]
+    question: Annotated[str, msgspec.Meta(max_length=QUESTION_CHARS_MAX // 4)] = ""
     expires: str = ""
     scope: Literal["once", "run"] = "once"
     rule: str = ""  # The rule in rules.yaml that demands the approval.
@@ -82,7 +79,7 @@ def approval_needed(
             f"{again[0]} has already approved this, but the policy asks for the approval again",
             hint="make the rule check `input.approved` before it demands an approval",
         )
-    request = ApprovalWait(
+    request = waits.ApprovalWait(
         run=run,
         digest=digest,
         question=f"{question} {description}"[:QUESTION_CHARS_MAX],
@@ -129,7 +126,7 @@ def refuse_unanswerable(
 
 def describe_message(run: str, sender: str, recipient: str, capability: str, payload: bytes) -> str:
     """Describe a message to its approver in one line, with sender, recipient, capability and arguments."""
-    value = codec.decode(payload or _NIL)
+    value = codec.decode(payload or codec.NIL)
     return f"{_named(sender, run)} asks {_named(recipient, run)} for {capability} with {_shown(value)}"
 
 
@@ -144,7 +141,7 @@ def describe_own_effect(run: str, agent: str, key: str, name: str, payload: byte
     The platform cannot see that code, so the description shows the message that the agent is handling.
     """
     which = f" (key {key})" if key else ""
-    return f"{_named(agent, run)} wants to do {name}{which} itself, asked with {_shown(codec.decode(payload or _NIL))}"
+    return f"{_named(agent, run)} wants to do {name}{which} itself, asked with {_shown(codec.decode(payload or codec.NIL))}"
 
 
 def _shown(value: Any) -> str:

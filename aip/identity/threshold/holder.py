@@ -52,7 +52,6 @@ from .records import (
     name_of,
     read_json,
 )
-from .requests import Entry, LogProof, Presence, Request
 
 # The maximum number of unused signing nonces to keep. Dropping older ones is safe: signatures are made one at a time, so those
 # signatures have already ended without this holder.
@@ -62,7 +61,7 @@ NONCES_MAX = 16
 KEYS_MAX = 100
 _DAMAGED = "remove this node's folder `shares`, and run `aip keys refresh`"
 
-_requests: msgspec.msgpack.Decoder[Request] = msgspec.msgpack.Decoder(Request)
+_requests: msgspec.msgpack.Decoder[requests.Request] = msgspec.msgpack.Decoder(requests.Request)
 
 
 class Holding(msgspec.Struct, frozen=True):
@@ -125,7 +124,7 @@ class Holder:
             raise HolderRefused(f"the payload is not a request for a holder: {error}") from None
         return encode(self._answer(request))
 
-    def _answer(self, request: Request) -> object:
+    def _answer(self, request: requests.Request) -> object:
         match request:
             case requests.Hello(session, records):
                 return self.identity.sign("hello", session, encode(self._presence(records)))
@@ -147,7 +146,7 @@ class Holder:
             case requests.Unseal():
                 return self._unseal(request)
 
-    def _presence(self, records: tuple[KeyRecord, ...]) -> Presence:
+    def _presence(self, records: tuple[KeyRecord, ...]) -> requests.Presence:
         held, later = [], []
         for record in records:
             holding = self._settle(record)
@@ -157,7 +156,7 @@ class Holder:
                 held.append(record.committee.id)
             elif holding.record.committee.epoch > record.committee.epoch:
                 later.append(holding.record)
-        return Presence(tuple(held), tuple(later))
+        return requests.Presence(tuple(held), tuple(later))
 
     def _settle(self, record: KeyRecord) -> Holding:
         """Switch to `record` if it is newer than the stored record of its key and can be trusted.
@@ -203,7 +202,7 @@ class Holder:
             )
         return self._participant
 
-    def _share_to_deal(self, terms: Terms, proof: LogProof | None) -> bytes | None:
+    def _share_to_deal(self, terms: Terms, proof: requests.LogProof | None) -> bytes | None:
         new, holding = terms.committee, self._store.read(terms.committee.id)
         if holding.record is not None:
             old = holding.record.committee
@@ -278,7 +277,9 @@ class Holder:
             )
         return holding.record.key, holding.share
 
-    def _verify(self, committee: Committee, proof: LogProof | None, entry: Entry | None) -> Checkpoint:
+    def _verify(
+        self, committee: Committee, proof: requests.LogProof | None, entry: requests.Entry | None
+    ) -> Checkpoint:
         """Verify the audit log checkpoint in `proof`, and that it includes `entry`. Store it as the last checkpoint seen."""
         if proof is None or (checkpoint := signed_note.parse(proof.note)).origin != committee.log:
             raise HolderRefused(f"the request has no checkpoint of the audit log {committee.log}")

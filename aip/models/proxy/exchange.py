@@ -32,14 +32,13 @@ import aiohttp
 import msgspec
 
 from ...errors import BudgetExceeded
-from .. import meter
 from ..answer_checks import ending_error
 from ..chat import Answer, as_mapping
 from ..config import ModelConfig
 from ..dialect import CODECS
 from ..errors import QUOTE_CHARS_MAX, CutOff, Garbage, ModelFailed, Rejected, Unpriced
 from ..local_window import OLLAMA_FINGERPRINT
-from ..meter import Bound, Usage, most_usd_micro
+from ..meter import Bound, StreamMeter, Usage, measured, most_usd_micro, reasoning_allowance
 from ..profiles.names import ANSWER_TOKENS
 from ..profiles.traits import traits_of
 from ..route import is_unsent
@@ -92,7 +91,7 @@ class ProxyExchange:
             return
         self._config = self._upstream.config(self._request.model)
         hold, bound = await self._reserve()
-        self._written, is_stopped = meter.StreamMeter(), False
+        self._written, is_stopped = StreamMeter(), False
         try:
             await self._pass()
         except asyncio.CancelledError as cancelled:
@@ -129,10 +128,10 @@ class ProxyExchange:
         is_limited = "usd_micro" in budget.limits or "tokens" in budget.limits
         if prompt.fault is not None and is_limited:
             raise prompt.fault
-        beyond = meter.reasoning_allowance(config.model, request.effort)
+        beyond = reasoning_allowance(config.model, request.effort)
         for limit, is_new in output_limits(request, config, budget.limits, self._upstream.output_tokens_max):
             output = request.output_tokens_max(limit + beyond)
-            most = meter.most_usd_micro(config.prices, prompt.tokens, output)
+            most = most_usd_micro(config.prices, prompt.tokens, output)
             bound = Bound(prompt.tokens, output, prompt.tokens + output, most)
             try:
                 hold = await budget.hold(_amounts(bound.as_usage()))
@@ -208,7 +207,7 @@ class ProxyExchange:
             return Usage()
         if (reader := self._reader) is None:
             return bound.as_usage()
-        used = meter.measured(reader.usage(is_whole=self._is_whole), bound, self._config)
+        used = measured(reader.usage(is_whole=self._is_whole), bound, self._config)
         if (failure := reader.failure) is not None:
             failure.message = self._upstream.key.hide(failure.message)[:QUOTE_CHARS_MAX]
             self.failure = failure

@@ -21,15 +21,13 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Mapping
 from contextlib import aclosing
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ...base.ids import name_in_plan, plain_type
 from ...errors import AIPError, BulkheadFull, CircuitOpen, DeadlineExceeded, Denied, Killed
 from ...runtime.durable.recorder import kind_of
 from ...runtime.turns.actions import Actions
-
-if TYPE_CHECKING:
-    from ...runtime.turns.turn import CellTurn
+from ...runtime.turns.turn import CellTurn
 
 OUTAGES = frozenset(
     {

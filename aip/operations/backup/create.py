@@ -10,10 +10,9 @@ from typing import BinaryIO
 
 from aip.actors.records.platform import refuse_half_restored
 from aip.actors.records.running import is_running
-from aip.consensus.settings import RESTORE
 
 from ...base.system.private_file import private_file
-from ...consensus.settings import group_of
+from ...consensus.settings import RESTORE, group_of
 from ...errors import NotFound, Unavailable, UsageError
 from ...storage import stores
 from ...storage.at_rest import NODES, sealing_of

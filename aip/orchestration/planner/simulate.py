@@ -26,7 +26,6 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from heapq import heappop, heappush
 from itertools import accumulate, count
-from math import inf
 from statistics import fmean
 from typing import Any
 
@@ -35,8 +34,7 @@ from ...runtime import codec
 from ...runtime.guard.transitions import Decider, Decision
 from ..expressions.expression import Template
 from ..graph import Edges, critical_path, order
-from ..machine import run_messages as cmd
-from ..machine import run_messages as inp
+from ..machine import run_messages as msg
 from ..machine.run import RunMachine
 from ..plan import Plan, TaskSpec
 from .history import Estimate, Measured, work_of
@@ -284,7 +282,7 @@ class _Simulation:
         self._machine = RunMachine(self._plan, load=_no_artifact, rng=rng, weights=weights)
         self._now_s = 0.0
         self._numbers = count()
-        self._agenda: list[tuple[float, int, inp.Input]] = []
+        self._agenda: list[tuple[float, int, msg.Input]] = []
         self._free_at: dict[tuple[str, int], float] = {}
         # Maps each lease to (task, agent, start time, end time).
         self._began: dict[int, tuple[str, str | None, float, float]] = {}
@@ -300,7 +298,7 @@ class _Simulation:
                 break
             at_s, _, input = heappop(self._agenda)
             self._now_s = max(self._now_s, at_s)
-            if isinstance(input, inp.Succeeded) and input.lease not in self._machine.run.in_flight:
+            if isinstance(input, msg.Succeeded) and input.lease not in self._machine.run.in_flight:
                 continue  # The machine abandoned this attempt after a timeout or at the end of the run.
             self._count(input)
             self._perform(self._machine.handle(input, self._now_s))
@@ -308,26 +306,26 @@ class _Simulation:
             raise UsageError(f"the plan is too large to simulate: a run has more than {EVENTS_MAX} events")
         return self._forecast()
 
-    def _perform(self, step: cmd.Step) -> None:
+    def _perform(self, step: msg.Step) -> None:
         for command in step.commands:
             match command:
-                case cmd.Dispatch():
+                case msg.Dispatch():
                     self._work(command)
-                case cmd.CancelAttempt():
+                case msg.CancelAttempt():
                     self._stop(command.lease)
-                case cmd.SetTimer():
-                    self._note(command.at_s, inp.Tick())
-                case cmd.OpenGate():
+                case msg.SetTimer():
+                    self._note(command.at_s, msg.Tick())
+                case msg.OpenGate():
                     waited_s = self._model.decision_s(self._tasks[command.task], self._rng)
-                    decision = inp.Decide(command.task, Decision(True), Decider("simulation"))
+                    decision = msg.Decide(command.task, Decision(True), Decider("simulation"))
                     self._note(self._now_s + waited_s, decision)
                 case _:
                     pass
 
-    def _note(self, at_s: float, input: inp.Input) -> None:
+    def _note(self, at_s: float, input: msg.Input) -> None:
         heappush(self._agenda, (at_s, next(self._numbers), input))
 
-    def _work(self, dispatch: cmd.Dispatch) -> None:
+    def _work(self, dispatch: msg.Dispatch) -> None:
         """Schedule an attempt's simulated result. The attempt waits for a free replica, unless its task names no agent."""
         task = self._tasks[dispatch.task]
         starts_s = self._now_s
@@ -339,14 +337,14 @@ class _Simulation:
         self._began[dispatch.lease] = (dispatch.task, dispatch.agent, starts_s, ends_s)
         value = codec.encode({"vote": "yes"} if task.vote else None)
         spent = self._spent(task, dispatch.unit)
-        self._note(ends_s, inp.Succeeded(dispatch.attempt, dispatch.lease, value, spent))
+        self._note(ends_s, msg.Succeeded(dispatch.attempt, dispatch.lease, value, spent))
 
     def _spent(self, task: TaskSpec, unit: int) -> dict[str, int]:
         costs = self._model.measured.costs.get(work_of(self._plan, task, unit), {})
         return {name: amount for name, cost in costs.items() if (amount := round(drawn(cost, self._rng))) > 0}
 
-    def _count(self, input: inp.Input) -> None:
-        if isinstance(input, inp.Succeeded):
+    def _count(self, input: msg.Input) -> None:
+        if isinstance(input, msg.Succeeded):
             self._account(input.lease, self._now_s)
             for unit, amount in input.spent.items():
                 self._cost[unit] = self._cost.get(unit, 0) + amount
@@ -440,7 +438,7 @@ def pieces(needs: Edges) -> list[list[str]]:
     names = order(needs)
     place = {name: index for index, name in enumerate(names)}
     # The position of each task's first dependant; infinite if it has none.
-    first_after = [inf] * len(names)
+    first_after = [math.inf] * len(names)
     last_before = [-1] * len(names)  # The position of each task's last dependency.
     for name, wanted in needs.items():
         at = place[name]
@@ -449,7 +447,7 @@ def pieces(needs: Edges) -> list[list[str]]:
             last_before[at] = max(last_before[at], place[need])
     # `reached_from[i]` is the minimum of `last_before[i:]`. So each task from position i on has a dependency at or after that
     # position.
-    reached_from: list[float] = [inf] * (len(names) + 1)
+    reached_from: list[float] = [math.inf] * (len(names) + 1)
     for index in reversed(range(len(names))):
         reached_from[index] = min(reached_from[index + 1], last_before[index])
     result: list[list[str]] = []

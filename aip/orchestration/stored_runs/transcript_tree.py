@@ -10,15 +10,12 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator
-from typing import Any
 
 from ...errors import Corrupt, InvalidPayload
 from ...runtime.transcripts.step_log import Log
 from ...runtime.transcripts.transcript import StepBegun, Transcript, Work, decode_entry, party, work_id
 from .transcript_reader import TranscriptReader
-from .transcript_view import UNITS, WAIT_CODES
-
-Json = dict[str, Any]
+from .transcript_view import UNITS, WAIT_CODES, Json
 
 # The tree includes no further called agents after this many transcript lookups, or after reading `BYTES_MAX` bytes.
 LOOKS_MAX = 2_000

@@ -6,9 +6,6 @@ client gets the complete task every time, in the 0.3 format.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any
-
 import msgspec
 from a2a.types import AuthenticationInfo, StreamResponse, TaskPushNotificationConfig, TaskStatusUpdateEvent
 from google.protobuf.json_format import MessageToDict
@@ -18,12 +15,10 @@ from ...results.messages import WebhookView
 from .card import LEGACY, VERSION
 from .integers import restored
 from .legacy import task_json
-from .tasks import ENDED, status_of, task_of
+from .tasks import ENDED, Json, status_of, task_of
 
 FORM = "a2a"  # The name of this webhook format in `aip.actors.broker.webhooks.FORMS`.
 CHARS_MAX = 4_000  # The maximum length of an id, token or credentials. These are stored and sent as headers.
-
-Json = Mapping[str, Any]
 
 
 def webhook_of(config: TaskPushNotificationConfig, version: str = VERSION) -> WebhookView:

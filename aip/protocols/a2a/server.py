@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import logging
 import uuid
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any, Protocol, TypeVar
 
@@ -64,6 +64,7 @@ from .push import FORM, push_config, webhook_of
 from .tasks import (
     ENDED,
     STATES,
+    Json,
     artifact,
     artifact_of,
     progress_of,
@@ -79,7 +80,6 @@ PAGE_DEFAULT, PAGE_MAX = 50, 100  # The page sizes of a task list (A2A 1.0, 3.1.
 SETTLED = (*ENDED, "asking")
 CAPABILITY = "capability"  # The metadata key with which a message or request selects a capability.
 
-Json = Mapping[str, Any]
 Event = Task | Message | TaskStatusUpdateEvent | TaskArtifactUpdateEvent
 E = TypeVar("E", bound=Event)
 

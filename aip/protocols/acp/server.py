@@ -33,6 +33,7 @@ from ..waits import reason_of, sleeps_long
 from . import messages
 from .runs import (
     ENDED,
+    Json,
     manifest_of,
     message_id,
     parts_of,
@@ -46,7 +47,6 @@ PAGE_DEFAULT, PAGE_MAX = 10, 1_000  # The page sizes that the specification sets
 SETTLED = (*ENDED, "awaiting")
 Mode = Literal["sync", "async", "stream"]
 
-Json = Mapping[str, Any]
 Problem = Callable[[BaseException], Response]
 
 

@@ -25,11 +25,10 @@ from . import sdk_version  # noqa: F401
 # isort: split
 
 import asyncio
-import contextlib
 import json
 import shlex
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager, closing, suppress
 from pathlib import Path
 from typing import Any
 from urllib.parse import parse_qsl, urljoin, urlsplit
@@ -146,7 +145,7 @@ class LoginStorage:
     @asynccontextmanager
     async def locked(self) -> AsyncIterator[None]:
         """Lock the login across processes. Many servers accept a refresh token only once, and revoke the login on reuse."""
-        with contextlib.ExitStack() as lock:
+        with ExitStack() as lock:
             while True:
                 try:
                     lock.enter_context(locked(self.path.with_name(f".{self.path.name}.lock"), waits=False))
@@ -245,7 +244,7 @@ async def new_tokens(login: Login, grant: str, form: dict[str, str]) -> OAuthTok
         raise LoginFailed(
             f"{endpoint} answers with the status {response.status_code}", hint="try again later"
         )
-    with contextlib.suppress(ValidationError):  # The validation error would quote the tokens.
+    with suppress(ValidationError):  # The validation error would quote the tokens.
         return OAuthToken.model_validate_json(response.content)
     return None
 
@@ -411,7 +410,7 @@ async def awaiting_redirect(port: int) -> AsyncIterator[tuple[str, Redirected]]:
     outcome: asyncio.Future[AuthorizationCodeResult] = asyncio.get_running_loop().create_future()
 
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        with contextlib.closing(writer), contextlib.suppress(ValueError, ConnectionError, TimeoutError):
+        with closing(writer), suppress(ValueError, ConnectionError, TimeoutError):
             async with asyncio.timeout(TIMEOUT_S):
                 target = (await reader.readline()).split()[1].decode()
                 while (await reader.readline()).strip():

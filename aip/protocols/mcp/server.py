@@ -24,10 +24,9 @@ from . import sdk_version  # noqa: F401
 # isort: split
 
 import asyncio
-import contextlib
 from collections import OrderedDict, deque
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Protocol
@@ -58,7 +57,7 @@ from ...runtime.turns.caller_log import LogReader
 from .listing import Manifest, MappedCall
 from .long_runs import WAIT_S
 from .prompts import AgentPrompts, messages
-from .questions import Answers, answered, security
+from .questions import Answers, Request, answered, security
 from .resources import AgentResources, contents
 from .tools import AgentTools, answer, failure
 
@@ -78,7 +77,6 @@ LISTS: tuple[CacheableMethod, ...] = (
 FRESH = CacheHint(ttl_ms=round(LOOK_EVERY_S * 1_000), scope="private")
 
 Paged = types.PaginatedRequestParams | None
-Request = ServerRequestContext[Any, Any]
 OnProgress = Callable[[float | None, str], None]
 
 
@@ -542,7 +540,7 @@ class Changes:
         last = -1
         while True:
             # Ignore a failed poll, as during a restart: the next poll catches up.
-            with contextlib.suppress(AIPError):
+            with suppress(AIPError):
                 updated = await self._look(last)
                 listeners = list(self._listeners.values())
                 if revision is not None and updated.revision != revision:

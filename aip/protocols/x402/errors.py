@@ -1,7 +1,5 @@
 """The errors of paid calls."""
 
-from __future__ import annotations
-
 from ...errors import InvalidPayload, Refused, Undelivered
 
 

@@ -25,7 +25,6 @@ from ....errors import AIPError, NotFound
 from ....orchestration.artifact import ArtifactStore
 from ....orchestration.machine import run_events as ev
 from ....orchestration.machine.run import RunMachine
-from ....orchestration.machine.run_events import AnyEvent, AttemptStarted
 from ....orchestration.machine.run_state import Run
 from ....orchestration.machine.run_tasks import TaskRun
 from ....orchestration.machine.run_values import Load, Scopes, encoded_arguments
@@ -118,7 +117,7 @@ def replay_run(stored: StoredRun) -> JournalReplay:
         if step["event"] == "run_retried":
             for again in run.order:
                 scopes.forget(again)
-        if isinstance(event, AttemptStarted):
+        if isinstance(event, ev.AttemptStarted):
             task, sent = run.tasks[event.task], event
             if work := task.cleans:  # A clean-up sends the arguments of the attempt that it cancels.
                 task, sent = (
@@ -132,29 +131,29 @@ def replay_run(stored: StoredRun) -> JournalReplay:
     return result
 
 
-def _task_of(run: Run, event: AnyEvent) -> TaskRun | None:
+def _task_of(run: Run, event: ev.AnyEvent) -> TaskRun | None:
     name = getattr(event, "task", None)
     if name is None and (attempt := run.in_flight.get(getattr(event, "lease", -1))) is not None:
         return attempt.task
     return run.tasks.get(name or "")
 
 
-def _states(run: Run, event: AnyEvent, task: TaskRun | None) -> dict[str, str]:
+def _states(run: Run, event: ev.AnyEvent, task: TaskRun | None) -> dict[str, str]:
     """Return the current state of the run and of each task that `event` may change, under "run" and the tasks' names."""
     moved = [] if task is None else task.downstream() if _tag(event) == "run_retried" else [task]
     return {"run": str(run.state or "new"), **{other.name: str(other.state) for other in moved}}
 
 
-def _tag(event: AnyEvent) -> str:
+def _tag(event: ev.AnyEvent) -> str:
     return str(event.__struct_config__.tag)
 
 
-def _about(event: AnyEvent, task: TaskRun | None) -> dict[str, Any]:
+def _about(event: ev.AnyEvent, task: TaskRun | None) -> dict[str, Any]:
     fields = {key: getattr(event, key) for key in ("unit", "attempt", "lease", "item") if hasattr(event, key)}
     return {**({"task": task.name} if task is not None else {}), **fields}
 
 
-def _consequence(run: Run, event: AnyEvent, task: TaskRun | None) -> str:
+def _consequence(run: Run, event: ev.AnyEvent, task: TaskRun | None) -> str:
     """Describe the consequence of an event in a few words."""
     describe = _CONSEQUENCES.get(_tag(event))
     return describe(run, event, task) if describe is not None else ""
