@@ -45,8 +45,7 @@ class BrokerExpiry:
                     recipients.add(_run_of(message.recipient))
                 if progress.state not in ENDED:
                     runs.update((message.run, _run_of(message.sender), _run_of(message.recipient)))
-            for subscription in project.messages.topics.all():
-                types.add(type_of(subscription.to))
+            types.update(type_of(subscription.to) for subscription in project.messages.topics.all())
         return {"runs": runs, "recipients": recipients, "types": types}
 
     @handles(BrokerClient.open_messages)

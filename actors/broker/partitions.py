@@ -237,5 +237,4 @@ def _locked(path: Path, pool: str) -> Callable[[], None] | None:
 
 
 def _arguments_of(payload: bytes) -> Arguments:
-    arguments: Arguments = msgspec.msgpack.decode(payload or b"\xc0") or {}
-    return arguments
+    return msgspec.msgpack.decode(payload or b"\xc0") or {}

@@ -299,8 +299,7 @@ def _limits(home: Home) -> dict[str, float]:
     # Imported late: every command imports this module.
     from aip.storage.settings.file import check
 
-    limits: dict[str, float] = check(home)["limits"].model_dump(exclude_defaults=True)
-    return limits
+    return check(home)["limits"].model_dump(exclude_defaults=True)
 
 
 def _sign_audit_log(home: Home) -> str:

@@ -167,5 +167,4 @@ def _configuration(home: Home) -> Mapping[str, Any] | None:
 
 @lru_cache(maxsize=1)  # The file is read every second while a pool lacks cells, and parsing it is slow.
 def _parsed(text: str) -> Mapping[str, Any]:
-    config: Mapping[str, Any] = yaml.safe_load(text) or {}
-    return config
+    return yaml.safe_load(text) or {}

@@ -221,8 +221,7 @@ class RunAttempts:
 
     @handles(RunClient.approved)
     async def _approved(self, attempt: str, digest: str) -> list[str]:
-        active = self._active
-        run = active.machine.run
+        run = self._active.machine.run
         known_as = (
             (flight, flight.task.cleans.attempt if flight.task.cleans else flight.id)
             for flight in run.in_flight.values()

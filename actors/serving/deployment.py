@@ -285,8 +285,7 @@ def main() -> None:
     os.chdir(Home.find().root)  # Ray puts the working directory on the replicas' import path.
     match options.verb:
         case "up":
-            wanted = json.loads(options.wanted)
-            _deploy(options.address, Deployment(**wanted))
+            _deploy(options.address, Deployment(**json.loads(options.wanted)))
         case "down":
             _shut_down(options.address)
         case _:

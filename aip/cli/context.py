@@ -119,8 +119,8 @@ def compare_versions(remote: Json) -> list[str]:
 
 def _read_key() -> str:
     if sys.stdin.isatty():
-        key: str = click.prompt("key", hide_input=True, err=True)
-        return key
+        return click.prompt("key", hide_input=True, err=True)
+
     key = sys.stdin.readline(10_000).strip()
     if not key:
         raise UsageError("the gateway's API key is missing", hint="add --key KEY, or write it to stdin")

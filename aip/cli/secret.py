@@ -119,8 +119,8 @@ def _gateway(place: Place) -> closing[RemotePlatform]:
 def read_value(name: str, hint: str = "", *, twice: bool = False) -> str:
     """Read a secret from a hidden prompt, or from stdin. With `twice`, the prompt asks again to catch typos."""
     if sys.stdin.isatty():
-        value: str = click.prompt(name, hide_input=True, confirmation_prompt=twice, err=True)
-        return value
+        return click.prompt(name, hide_input=True, confirmation_prompt=twice, err=True)
+
     value = sys.stdin.read(secrets.SECRET_BYTES_MAX + 2).removesuffix("\n")
     if not value:
         raise UsageError(f"no value for {name} on stdin", hint=hint or f"aip secret set {name} < key.txt")

@@ -20,7 +20,7 @@ import tempfile
 import threading
 import time
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import IO, TypeVar
 
@@ -163,12 +163,9 @@ class DatabaseClient:
 
     async def _pass_through(self, record: PlatformRecord) -> None:
         """Get an answer of the holder. A follower passes that on only after it has copied all earlier commits."""
-        peers = ProgramPeers(self.home, record)
-        try:
+        with closing(ProgramPeers(self.home, record)) as peers:
             async with asyncio.timeout(2 * lease.LEASE_S):
                 await ReplicatorClient(peers).flush.within(0.0)()
-        finally:
-            peers.close()
 
     @contextmanager
     def copy(self) -> Iterator[Home]:

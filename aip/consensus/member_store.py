@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import closing
 from pathlib import Path
 from typing import Protocol
 
@@ -106,14 +107,11 @@ def create(storage: Storage, id: int, node: str) -> None:
         stored = _Stored(id, HardState(1, commit=1), Snapshot(1, 1, MemberIds((id,)), encode(table)))
     else:
         stored = _Stored(id, HardState(), Snapshot(0, 0, MemberIds(), encode(FileTable())))
-    journal = Journal(storage)
-    try:
+    with closing(Journal(storage)) as journal:
         if journal.newest_snapshot() is None:
             # A journal cannot store a snapshot while it is empty, so append one record first.
             journal.append(RECORD, encode((stored.hard, None)))
             journal.compact(encode(stored))
-    finally:
-        journal.close()
 
 
 class MemberStore:

@@ -223,8 +223,8 @@ class FolderIndex:
                 data = read_file(self._path(key))
                 if data[-4:] == _checksum(body := memoryview(data)[:-4]):
                     os.utime(self._path(key))
-                    record: IndexedFile | str = msgspec.msgpack.decode(body, type=IndexedFile | str)
-                    return record
+                    return msgspec.msgpack.decode(body, type=IndexedFile | str)
+
         return None
 
     def _store(self, name: str, key: str, outcome: IndexedFile | str) -> None:

@@ -124,8 +124,9 @@ def as_dot(plan: Plan) -> str:
         shape = ", shape=diamond" if task.gate else ", peripheries=2" if task.for_each else ""
         lines.append(f'  "{name}" [label="{_label(task)}"{shape}];')
     for name, needs in drawn(edges(plan)).items():
-        for need in needs:
-            lines.append(f'  "{need}" -> "{name}"{" [style=bold]" if {need, name} <= on_path else ""};')
+        lines.extend(
+            f'  "{need}" -> "{name}"{" [style=bold]" if {need, name} <= on_path else ""};' for need in needs
+        )
     return "\n".join([*lines, "}"]) + "\n"
 
 

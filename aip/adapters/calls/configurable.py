@@ -141,9 +141,7 @@ class ConfigurableChanges:
         if old and not old.picture:
             is_data = old.is_split or isinstance(old.value, str | bytes)
             return [] if is_data and (new is None or new.value is not old.value) else None
-        if new is None:
-            return []
-        if old is None and form_of(type(new.owners[-1])) == "list":
+        if new is None or (old is None and form_of(type(new.owners[-1])) == "list"):
             return []
         if not new.picture:
             if old and old.value is not None:

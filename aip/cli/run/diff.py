@@ -247,8 +247,7 @@ def _first_divergence(a: RunRecord, b: RunRecord, tasks: list[dict[str, Any]]) -
         left, right = a.tasks.get(name), b.tasks.get(name)
         if left is None or right is None:
             return {"task": name, "why": f"only in {(a if right is None else b).run}"}
-        units = sorted({*left.arguments, *right.arguments})
-        for unit in units:
+        for unit in sorted({*left.arguments, *right.arguments}):
             if left.arguments.get(unit) != right.arguments.get(unit):
                 return {"task": name, "unit": unit, "why": "other arguments"}
             if digest(left.values.get(unit, MISSING)) != digest(right.values.get(unit, MISSING)):

@@ -95,9 +95,8 @@ def interpreter_view() -> tuple[list[str], list[str]]:
     ours = str(PACKAGE.parent)
     dynamic = {str(Path(path) / "lib-dynload") for path in standard}
     named = [path for path in sys.path if Path(path).name in ("site-packages", "dist-packages")]
-    view = {*standard, *packages, *named, str(Path(sys.base_prefix) / "lib"), str(PACKAGE)}
-    for system in ("/lib", "/lib64", "/usr/lib", "/usr/lib64", "/usr/share/zoneinfo", "/etc/ld.so.cache"):
-        view.add(system)
+    system = ("/lib", "/lib64", "/usr/lib", "/usr/lib64", "/usr/share/zoneinfo", "/etc/ld.so.cache")
+    view = {*standard, *packages, *named, str(Path(sys.base_prefix) / "lib"), str(PACKAGE), *system}
     imports = [*sorted(standard), *sorted(dynamic), *sorted(packages), *named, ours]
     there = [path for path in dict.fromkeys(imports) if Path(path).exists()]
     return outermost(path for path in view if Path(path).exists()), there

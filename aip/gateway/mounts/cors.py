@@ -39,8 +39,7 @@ class CrossOriginMiddleware:
         mount = next((mount for mount in self._mounts if mount.covers(scope.get("path", ""))), None)
         app = self._app
         if mount is not None and scope["type"] == "http":
-            headers = Headers(scope=scope)
-            origin = headers.get("origin")
+            origin = Headers(scope=scope).get("origin")
             if origin in self._origins:
                 app = self._allowing
                 # Ignore the client certificate, because browsers send it with form posts, which have no preflight.

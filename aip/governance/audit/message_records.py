@@ -76,8 +76,7 @@ class MessageRecordWriter:
 
     def drop(self, before: int) -> None:
         """Remove the record files that are not needed for log entries with index `before` or later."""
-        files = _files(self._folder)
-        for path, following in pairwise(files):
+        for path, following in pairwise(_files(self._folder)):
             if int(following.name) <= before:
                 path.unlink()
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, closing, contextmanager
 
 from ...base.ids import name_in_plan, plain_type
 from ...runtime.guard.conversations import conversation_owner
@@ -102,12 +102,11 @@ class VendorCall:
 @contextmanager
 def vendor_call(turn: CellTurn, lane: Lane) -> Iterator[VendorCall]:
     assert isinstance(turn.cell.extension, ModelCalls)
-    with turn.cell.extension.queues(turn.cell.tasks).using(lane) as queue:
-        call = VendorCall(turn, queue)
-        try:
-            yield call
-        finally:
-            call.close()
+    with (
+        turn.cell.extension.queues(turn.cell.tasks).using(lane) as queue,
+        closing(VendorCall(turn, queue)) as call,
+    ):
+        yield call
 
 
 @asynccontextmanager

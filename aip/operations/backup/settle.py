@@ -194,12 +194,12 @@ class Settler:
 
         Then no restored or new message or run repeats them.
         """
-        effects = []
-        for (agent, key), effect in self._log.effects.items():
-            if effect.has_key and (
-                not effect.run or BUSINESS in key or (self._home.runs / effect.run).is_dir()
-            ):
-                effects.append((agent, key, effect.is_done))
+        effects = [
+            (agent, key, effect.is_done)
+            for (agent, key), effect in self._log.effects.items()
+            if effect.has_key
+            and (not effect.run or BUSINESS in key or (self._home.runs / effect.run).is_dir())
+        ]
         for start in range(0, len(effects), ROWS_AT_ONCE):
             platform.get(platform.shard.enter_logged(effects[start : start + ROWS_AT_ONCE]))
         self._repeated["keys of effects"] = len(effects)

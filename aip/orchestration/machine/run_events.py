@@ -466,8 +466,7 @@ class ServiceHistory:
 
 def to_json(event: AnyEvent) -> dict[str, Any]:
     """Convert an event to a dict for `aip run events`. Inline results are decoded, and hashes become hexadecimal."""
-    config = event.__struct_config__
-    plain: dict[str, Any] = {"event": config.tag}
+    plain: dict[str, Any] = {"event": event.__struct_config__.tag}
     for name in event.__struct_fields__:
         value = getattr(event, name)
         if name == "arguments_sha256":

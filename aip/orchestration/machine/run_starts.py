@@ -39,8 +39,7 @@ def start(step: RunStep, task: TaskRun, unit: int) -> None:
     run = step.run
     if run.state is RunState.HELD:
         step.emit(ev.RunMoved(step.now_s, RunState.RUNNING, "aip"))
-    agent = task.agent_of(unit)
-    replica = _replica_for(run, task, unit, agent)
+    replica = _replica_for(run, task, unit, task.agent_of(unit))
     before = run.repeats.get((task.number, unit))
     first = task.started_at_s is None
     lease = run.lease_last + 1

@@ -35,8 +35,7 @@ class Capability:
 
     @property
     def parameters(self) -> Mapping[str, Any]:
-        properties: Mapping[str, Any] = self.takes.get("properties") or {}
-        return properties
+        return self.takes.get("properties") or {}
 
     @property
     def summary(self) -> str:
