@@ -38,6 +38,7 @@ import msgspec
 from pydantic import BaseModel, ConfigDict, Field, NonNegativeInt, PositiveFloat, field_validator
 
 from aip.agent import Agent, Context, turn_of
+from aip.base.ids import TOOLS_ONCE_PER
 from aip.base.versions import VERSIONS
 from aip.compute.sandbox import (
     Demand,
@@ -51,7 +52,7 @@ from aip.compute.sandbox import (
 )
 from aip.compute.working_copy import working_copy
 from aip.errors import DeadlineExceeded, Unavailable, UnknownCapability
-from aip.runtime.terms import PLAIN, STATED_VERSION, TOOLS_ONCE_PER, Approval, Terms
+from aip.runtime.terms import PLAIN, STATED_VERSION, Approval, Terms
 
 from .records.pool import SANDBOXED, SANDBOXED_REENTRANT
 

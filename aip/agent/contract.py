@@ -14,7 +14,7 @@ from collections.abc import (
 )
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any, TypeVar, cast, overload
+from typing import Any, TypeVar, cast, overload
 
 from ..base.ids import check_capability
 from ..errors import AgentFailed, InvalidPayload, UsageError
@@ -24,9 +24,6 @@ from ..runtime.terms import OF_FUNCTIONS, PLAIN, Approval, Terms, check_once_nam
 from .context import Context, sent
 from .method_calls import guarded
 from .reservation import with_micro_dollars
-
-if TYPE_CHECKING:
-    pass
 
 F = TypeVar("F", bound=Callable[..., Any])
 # The prefix of the attributes that hold the functions in `tools`. Its dot avoids clashes with user attributes.

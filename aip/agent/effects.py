@@ -16,8 +16,6 @@ from .turn import Turn
 if TYPE_CHECKING:
     from ..runtime.durable.turn_keys import TurnKeys
 
-if TYPE_CHECKING:
-    pass
 
 # `NAME:IDEMPOTENCY_KEY` of the innermost `ctx.effect` call whose function is running, or "" outside of effects.
 ENCLOSING_EFFECT: ContextVar[str] = ContextVar("aip_enclosing_effect", default="")

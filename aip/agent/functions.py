@@ -9,15 +9,12 @@ from collections.abc import (
     Collection,
 )
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ..base.ids import CAPABILITY, capability_name
 from ..errors import UsageError
 from .base import Agent
 from .contract import FUNCTIONS, Capability, Mark, cannot_stream
-
-if TYPE_CHECKING:
-    pass
 
 
 def agent_of(thing: Any) -> type[Agent]:

@@ -4,13 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from types import TracebackType
-from typing import TYPE_CHECKING, Self
+from typing import Self
 
 from ..errors import UsageError
 from .turn import Turn
-
-if TYPE_CHECKING:
-    pass
 
 
 class Reservation:

@@ -66,6 +66,8 @@ CALLER = "aip:caller"
 FOR_TWIN = "aip:twin"
 ACROSS_RUNS = "across-runs:"  # An idempotency key that begins with this text holds in all runs of a plan.
 ONCE = "aip.once:"  # A key from `ctx.once` begins with this text.
+# The key in an agent's configuration, and the attribute of its instance, with the plan's `once_per` for the tools of frameworks.
+TOOLS_ONCE_PER = "aip:once_per"
 CALL_ROOT = "call-"  # The beginning of the id by which a business key names a client's call as its holder.
 _OF_RUN = re.compile(r"[^/]*/r-[0-9a-hjkmnp-tv-z]{18}\.")
 _IN_PLAN = re.compile(r"[^/]*/r-[0-9a-hjkmnp-tv-z]{18}\.([a-z][a-z0-9_.-]*)(?:\.[0-9]+|:([^.]+))\Z")

@@ -196,7 +196,7 @@ SECTIONS = {
         ),
         "effects": Listed(
             "effects:effects",
-            "Inspect what agents can do outside the platform: list, describe, check, reload, in-doubt, resolve.",
+            "Inspect what agents can do outside the platform: list, describe, check, reload, in-doubt, resolve, holder, release.",
         ),
         "audit": Listed(
             "audit:audit", "Read the audit log, verify it and export it: tail, query, verify, export, report."

@@ -20,8 +20,6 @@ UNSTATED_VERSION = (
     "and a replay guesses which step is which (docs/reference/aip-v1.md)"
 )
 ONCE_NAME = re.compile(r"[A-Za-z0-9_.:-]{1,200}\Z")
-# The key in an agent's configuration, and the attribute of its instance, with the plan's `once_per` for the tools of frameworks.
-TOOLS_ONCE_PER = "aip:once_per"
 OF_FUNCTIONS = (
     "functions."  # The business keys of plain functions and of frameworks' tools belong to no class.
 )

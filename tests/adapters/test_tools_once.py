@@ -12,8 +12,8 @@ from nesting_kit import KINDS, Basket, ledger
 from vendor_kit import running, vendors
 
 import aip
+from aip.base.ids import TOOLS_ONCE_PER
 from aip.errors import EffectInDoubt, UsageError, UserError
-from aip.runtime.terms import TOOLS_ONCE_PER
 from aip.runtime.waits import each
 from aip.testing import ScriptedModel, configured, platform, tool_call
 

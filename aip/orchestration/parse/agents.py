@@ -37,8 +37,7 @@ from typing import Any
 from ...base.formats.amounts import unit_of
 from ...base.formats.spelling import identity, normal_name
 from ...base.formats.text_file import nearest
-from ...base.ids import OWN_CODE
-from ...runtime.terms import TOOLS_ONCE_PER
+from ...base.ids import OWN_CODE, TOOLS_ONCE_PER
 from ..expressions.cel import ExpressionInvalid
 from ..expressions.expression import Expression
 from ..plan import AgentSpec, Isolation, Plan, Restart

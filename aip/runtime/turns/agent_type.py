@@ -12,11 +12,10 @@ from types import ModuleType
 from typing import Any
 
 from ...agent import Agent, agent_of, configuration
-from ...base.ids import capability_name
+from ...base.ids import TOOLS_ONCE_PER, capability_name
 from ...base.versions import UNSTATED, Behaviours, flagged
 from ...errors import UserError
 from ..agent_error import copy_hint, own_line
-from ..terms import TOOLS_ONCE_PER
 from ..thread_hooks import hook_pools
 from .frameworks import watch_imports
 

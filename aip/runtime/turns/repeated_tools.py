@@ -29,7 +29,7 @@ from contextlib import suppress
 from fnmatch import fnmatchcase
 from typing import Any
 
-from ...base.ids import capability_name
+from ...base.ids import TOOLS_ONCE_PER, capability_name
 from ...errors import MAY_HAVE_ACTED, AIPError, EffectInDoubt, Killed, UsageError
 from .. import codec
 from ..agent_error import agent_error
@@ -38,7 +38,6 @@ from ..envelope import OWN
 from ..ports import EffectRequest
 from ..state import effect_table
 from ..state.effect_table import ENDINGS, Outcome
-from ..terms import TOOLS_ONCE_PER
 from ..transcripts.transcript import StepsDiverged
 from .claimed_acts import counted as in_claims
 from .declared_kind import note_kind
