@@ -175,20 +175,10 @@ class Play:
                     platform.retry_message(id)
                 elif kind == "task":
                     platform.retry(id.partition("/")[0], "pay")
-                else:
-                    self._retry_calls(holder)
                 self._note("half done", holder)
             except UsageError as error:
                 self._note("not retried", holder, error)
         return holders
-
-    def _retry_calls(self, holder: dict) -> None:
-        """A call that has gone on as a message is not listed as abandoned, and its key does not name that message."""
-        platform = self.shop.platform
-        for row in platform.messages("cancelled"):
-            if row["message"] not in self._retried and holder["name"].endswith(f".{row['capability']}"):
-                self._retried.add(row["message"])
-                platform.retry_message(row["message"])
 
     def _open_work(self) -> list:
         platform = self.shop.platform

@@ -268,6 +268,8 @@ def _taken(claim: Claim, take: TakeClaim) -> Claim:
     kept = {name: getattr(claim, name) for name in ("id", "month", "releases", "status", "record", "acts")}
     if state is State.OWN:  # The arguments are those of the act that has begun.
         kept |= {"work": claim.work, "since_s": claim.since_s, "arguments": claim.arguments}
+        # A client may repeat a call that has gone on as a message. People find the work by that message.
+        kept |= {"root": claim.root} if asked.root.startswith(CALL_ROOT) else {}
     return replace(asked, **kept)
 
 

@@ -47,9 +47,8 @@ from .turn import CellTurn
 if TYPE_CHECKING:
     from ...agent import Capability
 
-AT_WORK_S_MAX = (
-    30.0  # How long a request waits within its turn for an attempt that is running. It then sleeps.
-)
+# How long a request waits within its turn for an attempt that is running. It then sleeps.
+AT_WORK_S_MAX = 30.0
 # How long a holder that has to wait counts as waiting, although no message or task is known to go on with its work.
 GRACE_S = 10.0
 SAME_WORK_S = 2.0  # How long a request waits within its turn for its own work to come back to the holder.
@@ -89,11 +88,11 @@ def of_call(turn: CellTurn, spec: Capability | None, terms: Terms) -> Request:
     arguments = spec.with_defaults(sent) if spec else _with_defaults(sent, terms.schema)
     name = terms.once_as or f"{plain_type(turn.agent)}.{envelope.capability}"
     # A method call has a result of another form, and a personal login has results for one person.
-    form = f"{METHOD_CALL in turn.idempotency_key} {terms.recorded_as[1].rpartition('/')[2] if terms.recorded_as else ''}"
+    person = turn.cell.services.acting_for(envelope)
+    form = METHOD_CALL in turn.idempotency_key, person if terms.recorded_as and terms.recorded_as[1] else ""
     # A request is equal if it is sent alike, or if it means the same. A new default argument changes only the second.
     digests = arguments_digest(codec.as_json(sent)), digest_of(sorted(arguments.items())).hex()
     is_effect = terms.effect or not terms.durable
-    person = turn.cell.services.acting_for(envelope)
     work = work_of(turn) if is_effect else id_of_work(envelope, person, turn.run, turn.agent, turn.sent)
     return Request(
         name,
@@ -277,9 +276,8 @@ async def _state(turn: CellTurn, request: Request, claim: Claim, asked: Claim) -
     if claim.root != asked.root:
         known = await cell.services.is_open(turn.envelope.tenant, claim.root)
         is_open = is_open if known is None else known
-    elif (
-        not is_open and now < asked.since_s + SAME_WORK_S
-    ):  # Work that still wants the first call makes it again now.
+    elif not is_open and now < asked.since_s + SAME_WORK_S:
+        # The holder belongs to this very work. If that still wants the first call, it makes it again now.
         is_open, wait_s = True, 2 * SAME_WORK_S
     return business_keys.state_of(claim, is_open=is_open), wait_s
 
@@ -304,6 +302,9 @@ def _refusal(request: Request, claim: Claim, asked: Claim, state: State) -> Alre
     else:
         why, what = "other_arguments", "has asked first, with other arguments or at another agent's key"
         hint = f"if these are two acts, add what tells them apart to the key; {release}"
+        if state is State.IN_DOUBT:
+            what += ", and its outcome is not known"
+            hint = "resolve its doubt, which `aip approve` lists once its request has been repeated"
     return AlreadyDone(
         f"{request.name} happens once for {request.value}: {_holder(claim)} {what}",
         hint=hint,
