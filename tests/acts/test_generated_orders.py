@@ -43,7 +43,6 @@ class Play:
         self._releases: Counter[Order] = Counter()
         self._grants: Counter[Order] = Counter()
         self._cancelled: set[str] = set()
-        self._retried: set[str] = set()
         self._doubled: set[frozenset[str]] = set()
         self._freed: set[Order] = set()  # The orders whose keys were released while an approval was open.
         self._is_calm = False
