@@ -29,11 +29,13 @@ from .storage import stores
 from .storage.at_rest import check_successor, held, opened, sealed, sealing_of
 from .storage.at_rest.sealing import OVERHEAD_BYTES
 from .storage.settings import Home
-from .storage.settings.secret_names import NAME as NAME
-from .storage.settings.secret_names import PREFIX as PREFIX
-from .storage.settings.secret_names import check_name as check_name
-from .storage.settings.secret_names import file_of as file_of
-from .storage.settings.secret_names import is_reference as is_reference
+from .storage.settings.secret_names import (
+    NAME as NAME,
+    PREFIX as PREFIX,
+    check_name as check_name,
+    file_of as file_of,
+    is_reference as is_reference,
+)
 
 # A function that fetches a secret by name from the control node, or raises `NotFound`. Only cells on other nodes set it.
 elsewhere: Callable[[str], str] | None = None

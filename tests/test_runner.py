@@ -15,10 +15,8 @@ import midnight
 import pytest
 import quiet_machine
 import yaml
-from hypothesis import given
-from hypothesis import strategies as st
-from runner import main as runner
-from runner import parts
+from hypothesis import given, strategies as st
+from runner import main as runner, parts
 
 HERE = Path(__file__).parent
 TESTS = """

@@ -60,8 +60,7 @@ from ..clients.keys import KeeperClient
 from ..ipc.platform_keys import credentials_of
 from ..ipc.request import handles
 from ..nodes.witnesses import Cosigner, witnesses_of
-from ..records.live_settings import LOOK_EVERY_S as SETTINGS_EVERY_S
-from ..records.live_settings import LiveSettings
+from ..records.live_settings import LOOK_EVERY_S as SETTINGS_EVERY_S, LiveSettings
 
 if TYPE_CHECKING:
     from ..keys.keeper import Keeper

@@ -24,8 +24,7 @@ from aip.runtime.addresses import AddressBook
 from aip.runtime.guard.restore_record import last_restore
 from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.state_journal import StateJournal
-from aip.runtime.notifications import Delivery as Notifications
-from aip.runtime.notifications import NotDelivered, Notification, Send
+from aip.runtime.notifications import Delivery as Notifications, NotDelivered, Notification, Send
 from aip.storage import stores
 from aip.storage.settings import Home
 

@@ -10,9 +10,7 @@ from itertools import count
 import msgspec
 
 from aip.errors import AIPError, BudgetExceeded, ErrorRecord, from_record, to_record
-from aip.orchestration.platform_ledger import Account as Account
-from aip.orchestration.platform_ledger import Forget as Forget
-from aip.orchestration.platform_ledger import Hold, Settle, Used
+from aip.orchestration.platform_ledger import Account as Account, Forget as Forget, Hold, Settle, Used
 from aip.runtime.batcher import Batcher
 from aip.runtime.spending import Charge
 

@@ -31,10 +31,8 @@ import msgspec
 from aip import secret
 from aip.errors import AIPError, NotFound, PlatformUnavailable
 from aip.governance.audit.feed import RECORD_TIMEOUT_S
-from aip.governance.effects.proxy import NAME as PROXY
-from aip.governance.effects.proxy import Proxy, ProxySettings
-from aip.governance.kill import PLATFORM, KillOrder, operations, settings, triggers
-from aip.governance.kill import lease as leases
+from aip.governance.effects.proxy import NAME as PROXY, Proxy, ProxySettings
+from aip.governance.kill import PLATFORM, KillOrder, lease as leases, operations, settings, triggers
 from aip.governance.kill.nodes import NodeReports
 from aip.governance.kill.renewal import LeaseIssuer
 from aip.governance.kill.reset import SignedReset
@@ -67,8 +65,7 @@ from ..clients.kill import KillClient
 from ..clients.orchestrator import OrchestratorClient
 from ..ipc.request import handles
 from ..records.health import BEAT_S
-from ..records.live_settings import LOOK_EVERY_S as SETTINGS_EVERY_S
-from ..records.live_settings import LiveSettings
+from ..records.live_settings import LOOK_EVERY_S as SETTINGS_EVERY_S, LiveSettings
 from .headquarters import Headquarters
 
 # Each poll reads one word of shared memory. An order's first notification is delayed by at most this interval.

@@ -71,8 +71,10 @@ from ..records.platform import (
     write_record,
 )
 from ..records.processes import Stopped, end
-from ..records.running import find as find  # Re-exported for this module's callers.
-from ..records.running import head_is_alive
+from ..records.running import (
+    find as find,  # Re-exported for this module's callers.
+    head_is_alive,
+)
 from . import external_ray, local_nodes
 from .drain import DRAIN_S, drain, mark_as_asked
 from .ray_head import (

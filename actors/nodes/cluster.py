@@ -34,8 +34,7 @@ from aip.governance.kill import KillCheck
 from aip.runtime.supervision.supervisor import ChildSpec, ChildState, Restart
 from aip.runtime.tick import next_tick
 
-from ..base.host import SLOTS as SLOTS
-from ..base.host import on_node
+from ..base.host import SLOTS as SLOTS, on_node
 from ..base.process import ADMITTED_WITHIN_S, host_for
 from ..base.supervisor import Branch, Child
 from ..ipc.paths import CONTROL, NodePaths, node_name

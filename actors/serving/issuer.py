@@ -41,11 +41,9 @@ from aip.identity import credential
 from aip.identity.card import Card, card
 from aip.identity.did import agent_key, agent_name, did_of, keys_of
 from aip.identity.proof import Json, SigningKey
-from aip.identity.reputation import FORM as REPUTATION_FORM
-from aip.identity.reputation import Reputations, summary
+from aip.identity.reputation import FORM as REPUTATION_FORM, Reputations, summary
 from aip.identity.status import Issued, IssuedCredentials, entry, list_credential
-from aip.runtime.envelope import Envelope
-from aip.runtime.envelope import Kind as MessageKind
+from aip.runtime.envelope import Envelope, Kind as MessageKind
 from aip.runtime.journal.disk import DiskStorage, JournalHeld
 from aip.runtime.journal.log import Journal, journal_files, open_copy
 from aip.runtime.journal.replicated import PATIENCE_S

@@ -27,12 +27,9 @@ from ..runtime.codec import has_objects
 from ..runtime.new_message import SCHEDULED_AT
 from ..runtime.terms import check_once_name, seconds_of, timer_of
 from .effects import EffectOptions, bound_function, check_name, is_transaction, performer
-from .references import AgentRef as AgentRef
-from .references import CapabilityRef as CapabilityRef
-from .references import ModelRef as ModelRef
+from .references import AgentRef as AgentRef, CapabilityRef as CapabilityRef, ModelRef as ModelRef
 from .reservation import Reservation, whole_amounts
-from .turn import Principal as Principal
-from .turn import Turn as Turn
+from .turn import Principal as Principal, Turn as Turn
 
 if TYPE_CHECKING:
     from enum import Enum

@@ -136,8 +136,7 @@ def _text(file: Path) -> str:
 @click.option("--to", type=FILE, help="Write it to this file (default: stdout).")
 def render(session: Session, file: Path | None, kind: str, to: Path | None, **options: Any) -> None:
     """Write the file that `ray up` or KubeRay reads."""
-    from ..operations.cluster import Provider
-    from ..operations.cluster import render as rendered
+    from ..operations.cluster import Provider, render as rendered
 
     spec = _spec(session, file, options)
     if kind != "cluster" and spec.provider is not Provider.KUBERAY:
@@ -203,8 +202,7 @@ def launch(session: Session, file: Path | None, yes: bool, **options: Any) -> No
     On a running cluster this changes the size. If `max` is lower than the current number of workers, Ray terminates nodes
     immediately, even busy nodes.
     """
-    from ..operations.cluster import Provider
-    from ..operations.cluster import render as rendered
+    from ..operations.cluster import Provider, render as rendered
 
     spec = _spec(session, file, options)
     if spec.provider is Provider.KUBERAY:

@@ -33,8 +33,16 @@ from ..runtime.failure_selection import Selection
 from ..runtime.new_message import MADE_UP
 from ..storage import stores
 from ..storage.settings import DATABASE_URL, Home
-from .interface import CallRequest, Json, KillSwitch, PlatformAPI, Sent, TranscriptSource, forwarded
-from .interface import whoami as whoami
+from .interface import (
+    CallRequest,
+    Json,
+    KillSwitch,
+    PlatformAPI,
+    Sent,
+    TranscriptSource,
+    forwarded,
+    whoami as whoami,
+)
 from .lifetime import GRACE_S, time_limit
 from .local_connection import LocalConnection, per_start
 from .typed_results import check_sent

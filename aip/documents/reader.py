@@ -11,8 +11,7 @@ import sys
 from typing import TYPE_CHECKING, Self
 
 from aip.base.system.extras import install_command
-from aip.documents.document import Document as Document
-from aip.documents.document import LeftOut
+from aip.documents.document import Document as Document, LeftOut
 from aip.documents.encoding import UNKNOWN_ENCODING, decode, with_unix_lines
 from aip.documents.mime import HTML, PDF, UNKNOWN, mime_of
 from aip.errors import InvalidPayload, UsageError

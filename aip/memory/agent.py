@@ -29,8 +29,7 @@ from ..runtime.guard.conversations import conversation_owner, is_of_another, own
 from ..runtime.journal.log import JournalFailed
 from ..storage.settings import Home
 from .consolidation import KNOWN_MAX, facts_of, request_for
-from .contents import NAME_CHARS_MAX, Contents, Erasure, check_count
-from .contents import RELATIONS_MAX as RELATIONS_IN_ALL_MAX
+from .contents import NAME_CHARS_MAX, RELATIONS_MAX as RELATIONS_IN_ALL_MAX, Contents, Erasure, check_count
 from .facts import NewFact, pending, reply_before
 from .items import Found, Item, Query, Relation
 from .rows import ItemRow, RelationRow, Time, moment, relation_of, said_at_s, said_of, seconds

@@ -33,8 +33,7 @@ import msgspec
 from msgspec.structs import replace
 
 from ..errors import AIPError, Corrupt, InvalidPayload, NotFound
-from ..runtime.journal.records import FIRST
-from ..runtime.journal.records import Record as JournalRecord
+from ..runtime.journal.records import FIRST, Record as JournalRecord
 from .items import UNKNOWN, Item, Relation
 from .persons import KIND, Match, Person
 

@@ -27,8 +27,7 @@ from ..runtime.guard.approval import audit_name
 from ..runtime.guard.conversations import conversation_owner
 from ..runtime.guard.credential import person_of
 from ..runtime.guard.question import questions_in
-from ..runtime.guard.waiting import row_of
-from ..runtime.guard.waiting import shown as shown_of
+from ..runtime.guard.waiting import row_of, shown as shown_of
 from ..runtime.waits import ApprovalWait, ExternalEventWait, QuestionWait, combined
 from .approvals import waits_of
 from .failures import FAILED_KEPT_S, STALLED_AFTER_S, is_chosen

@@ -16,8 +16,14 @@ import msgspec
 
 from ..errors import UsageError
 from ..runtime.journal.records import Record
-from ..runtime.notifications import Notification, NotificationQueue, Queued, decode_record, encode_record
-from ..runtime.notifications import Record as QueueRecord
+from ..runtime.notifications import (
+    Notification,
+    NotificationQueue,
+    Queued,
+    Record as QueueRecord,
+    decode_record,
+    encode_record,
+)
 
 WEBHOOKS_MAX = 10  # The maximum number of webhooks per message. Each receives every change.
 

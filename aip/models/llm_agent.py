@@ -68,15 +68,20 @@ from ..runtime.guard.conversations import conversation_owner
 from ..runtime.guard.correction import note_for_model
 from ..runtime.turns.durable_turn import DurableTurn
 from . import chat, structured_output
-from .ask_limits import CALLS_AT_ONCE_MAX as CALLS_AT_ONCE_MAX
-from .ask_limits import AskLimits as AskLimits
-from .ask_limits import CheckedCall as CheckedCall
+from .ask_limits import (
+    CALLS_AT_ONCE_MAX as CALLS_AT_ONCE_MAX,
+    AskLimits as AskLimits,
+    CheckedCall as CheckedCall,
+)
 from .conversation import Conversation
-from .errors import AskFailed as AskFailed
-from .errors import BadArguments as BadArguments
-from .errors import Looped as Looped
-from .errors import PromptTooLong, Unstructured
-from .errors import StepsExhausted as StepsExhausted
+from .errors import (
+    AskFailed as AskFailed,
+    BadArguments as BadArguments,
+    Looped as Looped,
+    PromptTooLong,
+    StepsExhausted as StepsExhausted,
+    Unstructured,
+)
 from .input.chat_history import (
     CUT_MARK,
     NOT_OF_USER,
@@ -113,10 +118,13 @@ from .llm_settings import (
     settings_of,
     warn_of_attribute,
 )
-from .long_term_memory import QUESTION_CHARS_MAX as QUESTION_CHARS_MAX
-from .long_term_memory import REMEMBERED_BYTES_MAX as REMEMBERED_BYTES_MAX
-from .long_term_memory import keep, recalled
-from .long_term_memory import with_remembered as with_remembered
+from .long_term_memory import (
+    QUESTION_CHARS_MAX as QUESTION_CHARS_MAX,
+    REMEMBERED_BYTES_MAX as REMEMBERED_BYTES_MAX,
+    keep,
+    recalled,
+    with_remembered as with_remembered,
+)
 from .summary import FAILURES_MAX, INCOMPLETE, Summariser
 from .team import TEAM, AskBudget, Children, Handover, Team
 

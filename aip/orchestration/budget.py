@@ -40,8 +40,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from ..base.formats.amounts import AMOUNT_MAX as AMOUNT_MAX
-from ..base.formats.amounts import figure, unit_name
+from ..base.formats.amounts import AMOUNT_MAX as AMOUNT_MAX, figure, unit_name
 from ..errors import AIPError, BudgetExceeded, BudgetNotDrawn, Corrupt, NotFound, UsageError
 
 if TYPE_CHECKING:

@@ -28,19 +28,23 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from ..base.formats.cron import CRON_CHARS_MAX as CRON_CHARS_MAX
-from ..base.formats.cron import check_cron, cron_times
-from ..base.formats.cron import zone as zone
+from ..base.formats.cron import CRON_CHARS_MAX as CRON_CHARS_MAX, check_cron, cron_times, zone as zone
 from ..base.ids import new_id
 from ..errors import AIPError, UsageError
 from ..runtime import planned_times
-from ..runtime.planned_times import CATCH_UP_MAX as CATCH_UP_MAX
-from ..runtime.planned_times import LATE_S, Dropped, Rule, choice, with_dropped
-from ..runtime.planned_times import RUNNING_MAX as RUNNING_MAX
-from ..runtime.planned_times import WAITING_MAX as WAITING_MAX
-from ..runtime.planned_times import CatchUp as CatchUp
-from ..runtime.planned_times import Overlap as Overlap
-from ..runtime.planned_times import stamp as stamp
+from ..runtime.planned_times import (
+    CATCH_UP_MAX as CATCH_UP_MAX,
+    LATE_S,
+    RUNNING_MAX as RUNNING_MAX,
+    WAITING_MAX as WAITING_MAX,
+    CatchUp as CatchUp,
+    Dropped,
+    Overlap as Overlap,
+    Rule,
+    choice,
+    stamp as stamp,
+    with_dropped,
+)
 from ..runtime.stranded import Stranded, id_of_times
 
 if TYPE_CHECKING:

@@ -35,8 +35,7 @@ from typing import TYPE_CHECKING, Any
 
 from ..base.system.extras import install_command
 from ..errors import Unavailable, Undelivered, UsageError
-from ..runtime.transcripts.trace_context import SCOPE, WAIT_CODES, span_id
-from ..runtime.transcripts.trace_context import trace_id as trace_id
+from ..runtime.transcripts.trace_context import SCOPE, WAIT_CODES, span_id, trace_id as trace_id
 from .trace import OPEN, Node, Trace, plan_agent
 
 if TYPE_CHECKING:
@@ -386,8 +385,7 @@ def _readable(span: Span, resource: Resource) -> ReadableSpan:
     """Convert a span to the SDK's type directly, since SDK-created spans would get random ids and the current time."""
     from opentelemetry.sdk.trace import Event, ReadableSpan
     from opentelemetry.sdk.util.instrumentation import InstrumentationScope
-    from opentelemetry.trace import SpanKind as Kind
-    from opentelemetry.trace import Status, StatusCode
+    from opentelemetry.trace import SpanKind as Kind, Status, StatusCode
 
     status = Status() if span.error is None else Status(StatusCode.ERROR, span.error)
     return ReadableSpan(

@@ -10,8 +10,7 @@ from snp_machine import MEASUREMENT, RULES, SnpMachine
 
 from aip.actors.ipc.paths import NodePaths
 from aip.actors.ipc.platform_keys import platform_key
-from aip.actors.nodes import agent as node_agent
-from aip.actors.nodes import cluster
+from aip.actors.nodes import agent as node_agent, cluster
 from aip.actors.nodes.admission import JoiningNode, seal_for_node
 from aip.actors.nodes.agent import NodeAgent
 from aip.actors.nodes.cluster import REFUSED_AGAIN_S, ClusterNodes

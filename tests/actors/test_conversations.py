@@ -12,8 +12,7 @@ from typing import Any
 
 import httpx2
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 from processes_kit import POOL, Processes, processes
 
 from aip.actors.base.run_log import RunLogs

@@ -15,8 +15,7 @@ from simulation.council import PROJECTS, question
 
 from aip.actors.base.process import Process
 from aip.actors.clients.councils import ReplicaClient, replica_name
-from aip.actors.councils import client as client_module
-from aip.actors.councils import replica
+from aip.actors.councils import client as client_module, replica
 from aip.actors.councils.client import CouncilClient
 from aip.actors.councils.replica import CouncilReplica, Frame
 from aip.actors.ipc.paths import NodePaths

@@ -9,9 +9,7 @@ from pathlib import Path
 import pytest
 
 from aip.actors.runs.history import LOOKED_AT_MAX, RUNS_MAX, History
-from aip.orchestration.machine import run_events as ev
-from aip.orchestration.machine import run_messages as cmd
-from aip.orchestration.machine import run_messages as inp
+from aip.orchestration.machine import run_events as ev, run_messages as cmd, run_messages as inp
 from aip.orchestration.machine.run import RunMachine
 from aip.orchestration.parse import parse
 from aip.orchestration.plan import Plan

@@ -7,8 +7,7 @@ import random
 from types import SimpleNamespace
 
 import pytest
-from test_run_accounts import ACCOUNT, Run, tokens
-from test_run_accounts import run as run
+from test_run_accounts import ACCOUNT, Run, run as run, tokens
 
 from aip.actors.clients.ledger import WAITS, Reserve
 from aip.actors.runs import hold_queue

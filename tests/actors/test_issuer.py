@@ -21,8 +21,7 @@ from aip.governance.kill.operations import fence_of, raise_order
 from aip.identity.card import verify_card
 from aip.identity.credential import Kind, verify, verify_presentation
 from aip.identity.did import ProofRefused
-from aip.identity.reputation import FORM as REPUTATION_FORM
-from aip.identity.reputation import REPORTED, Beta, Evidence, Factor
+from aip.identity.reputation import FORM as REPUTATION_FORM, REPORTED, Beta, Evidence, Factor
 from aip.identity.status import is_revoked
 from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.log import Journal

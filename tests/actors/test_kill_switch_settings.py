@@ -16,8 +16,7 @@ from aip.actors.ipc.paths import NodePaths
 from aip.actors.kill.process import KillSwitch
 from aip.errors import PlatformUnavailable
 from aip.governance.audit import Batch
-from aip.governance.kill import operations, triggers
-from aip.governance.kill import reset as operators
+from aip.governance.kill import operations, reset as operators, triggers
 from aip.governance.kill.lease import Renewal
 from aip.governance.kill.nodes import NodeReports
 from aip.governance.kill.reset import ResetRefused, SignedReset

@@ -18,8 +18,7 @@ from typing import Any
 
 import psutil
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 import aip
 from aip.actors.ipc.paths import NODE_NUMBER

@@ -5,8 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from aip.actors.records.deployed_types import TypeRecord, current_types
 from aip.actors.records.name_resolution import resolve, resolve_type

@@ -21,8 +21,7 @@ import ray
 from aip.actors.ipc import peers
 from aip.actors.launch import fork_server, ray_head, ray_job, worker
 from aip.actors.nodes.cluster import ENDED_ON_PURPOSE
-from aip.actors.records import platform as record
-from aip.actors.records import processes
+from aip.actors.records import platform as record, processes
 from aip.cli import doctor
 from aip.operations.cluster import kuberay, ray_up
 

@@ -13,9 +13,7 @@ from aip.actors.records.pool import PoolSpec
 from aip.actors.records.run_spec import PoolUse, RunSpec, write_spec
 from aip.errors import AgentFailed, InvalidPayload, NotFound, UsageError, to_record
 from aip.governance.audit import AuditChain, Batch, Note, log_path
-from aip.orchestration.machine import run_events as ev
-from aip.orchestration.machine import run_messages as cmd
-from aip.orchestration.machine import run_messages as inp
+from aip.orchestration.machine import run_events as ev, run_messages as cmd, run_messages as inp
 from aip.orchestration.machine.run import RunMachine
 from aip.orchestration.parse import parse
 from aip.records import Records

@@ -16,8 +16,7 @@ from aip.actors.clients.ledger import LedgerClient
 from aip.actors.ipc.request import handlers_of
 from aip.actors.runs.accounts import RunAccounts
 from aip.errors import BudgetExceeded, ErrorRecord, NotFound
-from aip.orchestration.machine import run_events as ev
-from aip.orchestration.machine import run_messages as msg
+from aip.orchestration.machine import run_events as ev, run_messages as msg
 from aip.orchestration.machine.run import RunMachine
 from aip.orchestration.machine.run_driver import RunDriver
 from aip.orchestration.parse import parse

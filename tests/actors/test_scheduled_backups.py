@@ -11,8 +11,7 @@ from typing import Any
 import psutil
 import pytest
 from click.testing import CliRunner
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 from skipped_deadlines import DEADLINE_S, expired
 
 import aip

@@ -11,8 +11,7 @@ from langgraph.graph import END, START, MessagesState, StateGraph
 from langgraph.prebuilt import ToolNode, tools_condition
 
 import aip
-from aip.adapters import langgraph, openai_agents
-from aip.adapters import pydantic_ai as adapted_pydantic_ai
+from aip.adapters import langgraph, openai_agents, pydantic_ai as adapted_pydantic_ai
 from aip.errors import Denied
 
 TOOLS = ["library.book.find", "library.book.burn"]

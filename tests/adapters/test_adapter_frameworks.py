@@ -19,8 +19,14 @@ from pydantic_ai.usage import RequestUsage
 from scripted_server import Say, scripted
 
 import aip
-from aip.adapters import GuardrailTripped, Misbehaved, Unpriced, current_context, openai_agents
-from aip.adapters import pydantic_ai as adapter
+from aip.adapters import (
+    GuardrailTripped,
+    Misbehaved,
+    Unpriced,
+    current_context,
+    openai_agents,
+    pydantic_ai as adapter,
+)
 from aip.adapters.adapted_agent import OwnModel
 from aip.errors import AgentFailed, BudgetExceeded, InvalidPayload, UsageError
 from aip.runtime.turns.agent_type import AgentType

@@ -12,8 +12,7 @@ from typing import Annotated, Any
 import pydantic
 import pytest
 from adapter_kit import Library, react
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 from langchain_core.tools import tool
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.graph import START, MessagesState, StateGraph

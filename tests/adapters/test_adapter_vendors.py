@@ -6,8 +6,7 @@ from typing import Any
 
 import pytest
 from adapter_kit import FRAMEWORKS, LangGraph
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 from model_kit import model
 from scripted_server import scripted
 from vendors import VENDORS, Vendor, endpoint

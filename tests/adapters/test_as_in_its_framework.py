@@ -23,8 +23,7 @@ from pydantic_ai.providers.openai import OpenAIProvider
 from scripted_server import Reply, Say, _completion, scripted
 
 import aip
-from aip.adapters import langgraph, openai_agents
-from aip.adapters import pydantic_ai as adapted
+from aip.adapters import langgraph, openai_agents, pydantic_ai as adapted
 from aip.errors import Sleeping
 from aip.models.errors import PromptTooLong
 from aip.runtime.durable import recorder

@@ -22,8 +22,7 @@ import websockets
 import websockets.sync.client
 from backstop_kit import endpoint
 from google import genai
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 from langchain_google_genai import ChatGoogleGenerativeAI
 from vendor_kit import reported, running
 

@@ -23,8 +23,7 @@ from langgraph.graph import MessagesState, StateGraph
 from langgraph.prebuilt import ToolNode, tools_condition
 from langgraph.types import Command
 from nesting_kit import expected, graph_input, ledger
-from test_repeated_tools import ONE, TWO, outcomes, pay, shop
-from test_repeated_tools import vendor as vendor
+from test_repeated_tools import ONE, TWO, outcomes, pay, shop, vendor as vendor
 from vendor_kit import reported
 
 import aip

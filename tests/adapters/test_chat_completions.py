@@ -6,8 +6,7 @@ import json
 from typing import Any
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from aip.adapters.calls.turn_limits import distinct
 from aip.adapters.vendors.chat_completions import arguments_of, chunks, completion

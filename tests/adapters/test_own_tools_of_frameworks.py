@@ -14,8 +14,7 @@ from model_kit import model
 from scripted_server import Say, scripted
 
 import aip
-from aip.adapters import current_context, langgraph, openai_agents
-from aip.adapters import pydantic_ai as adapted_pydantic_ai
+from aip.adapters import current_context, langgraph, openai_agents, pydantic_ai as adapted_pydantic_ai
 from aip.errors import InputNeeded, Killed
 from aip.testing import platform
 

@@ -15,8 +15,7 @@ from PIL import Image
 from pydantic import BaseModel
 
 import aip
-from aip.adapters import langgraph, openai_agents
-from aip.adapters import pydantic_ai as adapted
+from aip.adapters import langgraph, openai_agents, pydantic_ai as adapted
 from aip.adapters.calls.request_view import View
 from aip.errors import InputNeeded
 from aip.messaging.chat_log import Output

@@ -9,8 +9,7 @@ import struct
 from pathlib import Path
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from aip.base.formats.canonical_json import (
     DEPTH_MAX,

@@ -5,8 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from aip.base.formats.spelling import PUBLISHED_CHARS_MAX, identity, normal_name, shortened
 from aip.base.ids import capability_name

@@ -7,8 +7,7 @@ from typing import Any
 
 import pytest
 from click.testing import CliRunner
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 from platform_double import T0, Double, failed, run_view, task
 from rich.cells import cell_len
 from rich.console import Console

@@ -6,8 +6,7 @@ import sys
 
 import pytest
 from click.testing import CliRunner
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from aip.cli.framework.session import Session
 from aip.cli.guard.vendors import CODEX, UNGOVERNED, Vendors, variables_in

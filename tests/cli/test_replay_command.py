@@ -20,9 +20,7 @@ from aip.cli.framework.session import Session
 from aip.cli.main import aip
 from aip.compute.bundle import pack
 from aip.errors import AgentFailed, ErrorRecord, to_record
-from aip.orchestration.machine import run_events as ev
-from aip.orchestration.machine import run_messages as cmd
-from aip.orchestration.machine import run_messages as inp
+from aip.orchestration.machine import run_events as ev, run_messages as cmd, run_messages as inp
 from aip.orchestration.machine.run import RunMachine
 from aip.orchestration.parse import parse
 from aip.orchestration.views.run_view import view

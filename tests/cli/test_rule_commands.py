@@ -6,8 +6,7 @@ from pathlib import Path
 
 import pytest
 import yaml
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from aip.actors.guard.rule_conditions import check_conditions
 from aip.actors.guard.rule_names import PROXY_CALLS, KnownTool, unknown_names

@@ -8,8 +8,7 @@ from typing import Any
 
 import pytest
 from click.testing import Result
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 from platform_double import T0, Double, run_view
 
 from aip.cli.run.diff import MISSING, compare, differences, digest, fold, opener

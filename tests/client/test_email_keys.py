@@ -5,8 +5,7 @@ import sys
 import pytest
 from address_kit import until
 from finding_kit import ADA, write_shop
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 import aip
 from aip.base.ids import check_address, child_key, escaped, key_as_written, served_key

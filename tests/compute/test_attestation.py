@@ -10,8 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 from snp_machine import CHIP, FIRMWARE, MEASUREMENT, RULES, SnpMachine
 
 from aip.compute.attestation import evidence, rules, sev_snp, tdx

@@ -5,8 +5,7 @@ from __future__ import annotations
 from contextlib import closing, suppress
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from aip.consensus.file_table import Batch, Claim, FileTable, Superseded, Write
 from aip.errors import NotFound

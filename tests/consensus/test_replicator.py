@@ -12,8 +12,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 from simulation.replica_group import MemoryBlobs
 
 from aip.base.system.private_file import cut_file, write_private

@@ -18,8 +18,7 @@ from typing import Any
 import httpx2
 import pytest
 from fastapi import FastAPI
-from hypothesis import example, given
-from hypothesis import strategies as st
+from hypothesis import example, given, strategies as st
 from skipped_deadlines import DEADLINE_S, skip
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response, StreamingResponse

@@ -7,8 +7,7 @@ import json
 
 import msgspec
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from aip.errors import PlatformUnavailable
 from aip.governance.audit import LINE_BYTES_MAX, AuditChain, Batch, Note, read, resume, verify

@@ -9,8 +9,7 @@ import msgspec
 import pytest
 
 from aip.errors import PlatformUnavailable
-from aip.governance.audit import Batch
-from aip.governance.audit import feed as feeding
+from aip.governance.audit import Batch, feed as feeding
 from aip.governance.audit.feed import ROWS_MAX, AuditFeed
 from aip.runtime.envelope import Envelope, Kind
 

@@ -11,8 +11,7 @@ from pathlib import Path
 
 import pytest
 from audit_kit import Log
-from hypothesis import given, settings
-from hypothesis import strategies as st
+from hypothesis import given, settings, strategies as st
 
 from aip.governance.audit import log_path, verification, verify
 from aip.governance.audit.entry import LINE_BYTES_MAX, AuditChain, Batch, Note

@@ -11,8 +11,7 @@ from dataclasses import dataclass, field
 
 import msgspec
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 from kill_kit import envelope, order
 
 from aip.errors import Killed

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import msgspec
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 from kill_kit import ASKER, GREETER, Board, envelope, folded, order
 
 from aip.errors import Denied, Killed, UsageError

@@ -5,8 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 from kill_kit import folded, order
 
 from aip.errors import Corrupt, InvalidPayload, NotFound, UsageError

@@ -10,8 +10,7 @@ import pytest
 from audit_kit import LOG_KEY, Log
 
 from aip.errors import Corrupt, NotFound, PlatformUnavailable
-from aip.governance.audit import Batch, read, verify
-from aip.governance.audit import feed as feeding
+from aip.governance.audit import Batch, feed as feeding, read, verify
 from aip.governance.audit.entry import Note
 from aip.governance.audit.feed import AuditFeed
 from aip.governance.audit.message_records import FILES, MessageRecords, MessageRecordWriter, messages_path

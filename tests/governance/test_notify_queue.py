@@ -7,8 +7,7 @@ import random
 
 import msgspec
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 from kill_kit import order
 
 from aip.governance.kill import Level

@@ -16,8 +16,7 @@ from kill_kit import order
 
 from aip.errors import NotFound, UsageError
 from aip.governance.effects.webhook import signature
-from aip.governance.notify import senders as delivery
-from aip.governance.notify import settings
+from aip.governance.notify import senders as delivery, settings
 from aip.governance.notify.events import encode, event_of
 from aip.governance.notify.senders import senders
 from aip.runtime.notifications import (

@@ -6,8 +6,7 @@ import multiprocessing
 from pathlib import Path
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from aip.errors import Corrupt
 from aip.governance.session_labels import LABELS_MAX, SessionLabels

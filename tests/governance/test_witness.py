@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import pytest
 from audit_kit import LOG_KEY, WITNESS_KEY
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from aip.errors import UsageError
 from aip.governance.audit import signed_note

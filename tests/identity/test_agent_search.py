@@ -5,8 +5,7 @@ from __future__ import annotations
 import random
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from aip.identity.agent_search import AgentSearch, Entry
 from aip.identity.outside_agents import HEARTBEAT_S, LATE_S

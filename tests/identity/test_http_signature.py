@@ -11,8 +11,7 @@ from typing import Any
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import load_der_public_key
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 from signing_kit import sign
 
 from aip.identity import http_signature, proof

@@ -9,8 +9,7 @@ import math
 import jwt
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from aip.base.formats.canonical_json import canonical
 from aip.identity import proof, status

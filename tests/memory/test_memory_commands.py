@@ -16,8 +16,7 @@ from typing import Any
 import pytest
 from anyio.from_thread import start_blocking_portal
 from click.testing import CliRunner, Result
-from hypothesis import HealthCheck, given, settings
-from hypothesis import strategies as st
+from hypothesis import HealthCheck, given, settings, strategies as st
 from memory_kit import PlainIndex
 
 import aip.testing

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from test_waiting_messages import DAY_S, World, needed
-from test_waiting_messages import world as world
+from test_waiting_messages import DAY_S, World, needed, world as world
 
 from aip.errors import AgentLost, AIPError, Cancelled, InputNeeded, Sleeping, UsageError
 from aip.messaging import Message, Messages, State, views

@@ -7,8 +7,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from aip.errors import AgentFailed, Denied, InputNeeded, InvalidPayload, UnknownCapability, UsageError
 from aip.messaging import ENDED, NEXT, Ahead, Message, Messages, QueueFull, State, addressed, messages

@@ -5,12 +5,10 @@ from datetime import datetime, timedelta, timezone
 from zoneinfo import ZoneInfo
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from aip.errors import UsageError
-from aip.messaging import Message, Messages, State, timers
-from aip.messaging import messages as store
+from aip.messaging import Message, Messages, State, messages as store, timers
 from aip.orchestration import schedules
 from aip.orchestration.schedules import CatchUp, Overlap, Schedule, ScheduleState
 from aip.runtime.journal.records import Record

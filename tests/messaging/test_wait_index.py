@@ -10,8 +10,7 @@ import pytest
 from counted_steps import steps_of
 
 from aip.errors import ApprovalNeeded, InputNeeded, Sleeping, UsageError, to_record
-from aip.messaging import Message, Messages, approvals, timers, views
-from aip.messaging import messages as module
+from aip.messaging import Message, Messages, approvals, messages as module, timers, views
 from aip.messaging.wait_index import Audience, WaitIndex
 from aip.runtime.guard.conversations import conversation_key, is_of, is_of_another
 from aip.runtime.guard.waiting import KINDS, Reader, WaitQuery, agent_of, cursor, kind_of, place_of

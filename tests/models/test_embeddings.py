@@ -8,8 +8,7 @@ import zlib
 from typing import Any
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 from model_kit import KEY, model
 from scripted_server import Drop, Raw, Reply, Status, scripted
 

@@ -10,8 +10,7 @@ from types import TracebackType
 from typing import Any
 
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
+from hypothesis import given, settings, strategies as st
 
 from aip.errors import AIPError, BudgetExceeded
 from aip.models import meter

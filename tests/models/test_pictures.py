@@ -7,8 +7,7 @@ import json
 from typing import Any
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 from model_kit import model
 from scripted_server import Reply, Say, Status, scripted
 from vendors import error, mistral_refuses

@@ -12,8 +12,7 @@ import httpx2
 import openai
 import pytest
 from api_fakes import FAKES, TOKENS, sse
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 from scripted_server import USAGE, Drop, Half, Raw, Reply, Say, Status, scripted
 
 from aip.errors import BudgetExceeded, InvalidPayload

@@ -20,8 +20,7 @@ from typing import Annotated, Any, Literal, NamedTuple
 import jsonschema
 import pytest
 from google.genai.types import Schema as GeminiSchema
-from hypothesis import given, settings
-from hypothesis import strategies as st
+from hypothesis import given, settings, strategies as st
 from model_kit import model
 from pydantic import BaseModel, Field, TypeAdapter, create_model
 from scripted_server import Say, Status, scripted

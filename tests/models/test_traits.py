@@ -8,8 +8,7 @@ import pytest
 from anthropic.types import Model
 from api_fakes import FAKES, sse
 from genai_prices.data import providers
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 from model_kit import model
 from pydantic_ai.profiles.anthropic import anthropic_model_profile
 from scripted_server import USAGE, Raw, Reply, Say, Status, scripted

@@ -9,8 +9,7 @@ import math
 import random
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from aip.errors import AgentFailed, AIPError, UsageError
 from aip.models.errors import Unreachable

@@ -7,8 +7,7 @@ from collections import Counter
 from contextlib import suppress
 
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
+from hypothesis import given, settings, strategies as st
 from open_fence import OpenFence
 
 from aip.errors import BudgetExceeded, BudgetNotDrawn, NotFound, UsageError, from_record, to_record

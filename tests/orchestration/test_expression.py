@@ -7,8 +7,7 @@ import pickle
 from typing import Any
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from aip.orchestration.expressions import expression
 from aip.orchestration.expressions.cel import ExpressionFailed, ExpressionInvalid

@@ -6,8 +6,7 @@ import random
 from collections.abc import Mapping
 from itertools import pairwise
 
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from aip.orchestration import graph
 from aip.orchestration.parse import parse

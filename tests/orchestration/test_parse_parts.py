@@ -8,8 +8,7 @@ import click
 import jsonschema
 import pytest
 import yaml
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 from test_parse import AGENTS, HEAD, plan_of, problems_of
 
 from aip.base.formats.amounts import usd_micro

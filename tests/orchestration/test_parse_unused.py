@@ -10,8 +10,7 @@ from aip.errors import PlanInvalid, UsageError
 from aip.orchestration.parse import check, parse, resolve_inputs
 from aip.orchestration.parse.check import unused_keys
 from aip.orchestration.plan import Plan
-from aip.storage.settings import Home
-from aip.storage.settings import file as settings
+from aip.storage.settings import Home, file as settings
 
 HEAD = "apiVersion: aip/v1\nkind: Plan\nmetadata: {name: p}\n"
 TASKS = "tasks: {t: {capability: c}}\n"

@@ -12,9 +12,7 @@ from aip.errors import BudgetExceeded, Corrupt, DeadlineExceeded, ErrorRecord, t
 from aip.orchestration.artifact import ArtifactRef
 from aip.orchestration.budget import AMOUNT_MAX
 from aip.orchestration.expressions.expression import Template
-from aip.orchestration.machine import run_events as ev
-from aip.orchestration.machine import run_messages as cmd
-from aip.orchestration.machine import run_messages as inp
+from aip.orchestration.machine import run_events as ev, run_messages as cmd, run_messages as inp
 from aip.orchestration.machine.run import CANCEL_GRACE_S
 from aip.orchestration.machine.run_lifecycle import RUN_TRANSITIONS, RunState
 from aip.orchestration.plan import Gate, OnExceeded, Vote, When

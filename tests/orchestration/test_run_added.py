@@ -5,13 +5,11 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
+from hypothesis import given, settings, strategies as st
 from run_kit import ONCE, PERMANENT, TRANSIENT, World, closing, plan, task
 
 from aip.errors import InvalidPayload, UsageError
-from aip.orchestration.machine import run_events as ev
-from aip.orchestration.machine import run_messages as inp
+from aip.orchestration.machine import run_events as ev, run_messages as inp
 from aip.orchestration.parse.plan_file import ADDED_BYTES_MAX, added_source
 from aip.runtime.guard.transitions import Decider, Decision
 

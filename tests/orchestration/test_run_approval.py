@@ -11,9 +11,7 @@ import pytest
 from run_kit import PERMANENT, World, closing, plan, task, undo
 
 from aip.errors import EffectInDoubt, ErrorRecord, InputNeeded, Sleeping, from_record, to_record
-from aip.orchestration.machine import decision
-from aip.orchestration.machine import run_events as ev
-from aip.orchestration.machine import run_messages as inp
+from aip.orchestration.machine import decision, run_events as ev, run_messages as inp
 from aip.orchestration.plan import Tolerance
 from aip.orchestration.views.run_view import view
 from aip.runtime.guard.approval import DIGEST_CHARS, label

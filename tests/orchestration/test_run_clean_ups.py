@@ -6,8 +6,7 @@ import random
 from typing import Any
 
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
+from hypothesis import given, settings, strategies as st
 from msgspec import json
 from run_kit import ONCE, PERMANENT, World, closing, plan, task, undo
 from test_run_random import plans

@@ -12,8 +12,7 @@ from aip.errors import Corrupt, ErrorRecord, PlanInvalid
 from aip.identity.evidence import is_own_fault, marks_of
 from aip.identity.reputation import Beta, Factor, Marks
 from aip.orchestration.expressions.expression import Template
-from aip.orchestration.machine import run_events as ev
-from aip.orchestration.machine import run_messages as inp
+from aip.orchestration.machine import run_events as ev, run_messages as inp
 from aip.orchestration.machine.run import RunMachine
 from aip.orchestration.parse import parse
 from aip.orchestration.plan import Gate, Market, Method, Plan, Vote

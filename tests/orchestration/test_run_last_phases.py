@@ -9,9 +9,7 @@ from run_kit import ONCE, PERMANENT, QUICK, TRANSIENT, World, closing, plan, tas
 
 from aip.errors import ErrorRecord
 from aip.orchestration.expressions.expression import Template
-from aip.orchestration.machine import run_events as ev
-from aip.orchestration.machine import run_messages as cmd
-from aip.orchestration.machine import run_messages as inp
+from aip.orchestration.machine import run_events as ev, run_messages as cmd, run_messages as inp
 from aip.orchestration.plan import OnExceeded, Plan
 from aip.orchestration.views.run_view import view
 

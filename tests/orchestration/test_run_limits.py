@@ -10,9 +10,7 @@ from run_kit import ONCE, PERMANENT, QUICK, World, linked, plan, task
 from aip.base.formats.json_schema import VALUE_DEPTH_MAX, json_pointer
 from aip.errors import ErrorRecord
 from aip.orchestration.artifact import ArtifactRef
-from aip.orchestration.machine import run_events as ev
-from aip.orchestration.machine import run_messages as cmd
-from aip.orchestration.machine import run_messages as inp
+from aip.orchestration.machine import run_events as ev, run_messages as cmd, run_messages as inp
 from aip.orchestration.plan import OutputRule, Position, Priority, Tolerance, Vote
 from aip.orchestration.views.run_view import view
 from aip.runtime import codec

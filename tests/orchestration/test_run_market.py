@@ -8,8 +8,7 @@ import pytest
 from run_kit import ONCE, PERMANENT, World, agent, plan, task
 
 from aip.errors import ErrorRecord, PlanInvalid
-from aip.orchestration.machine import run_events as ev
-from aip.orchestration.machine import run_messages as inp
+from aip.orchestration.machine import run_events as ev, run_messages as inp
 from aip.orchestration.parse import check, parse
 from aip.orchestration.plan import USD_MICRO, Market, Method, Plan, Vote
 from aip.orchestration.views.run_view import view

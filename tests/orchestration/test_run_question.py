@@ -10,8 +10,7 @@ import pytest
 from run_kit import World, closing, plan, task
 
 from aip.errors import ErrorRecord
-from aip.orchestration.machine import run_events as ev
-from aip.orchestration.machine import run_messages as inp
+from aip.orchestration.machine import run_events as ev, run_messages as inp
 from aip.orchestration.plan import Tolerance
 from aip.orchestration.views.run_view import view
 from aip.runtime.guard.approval import label

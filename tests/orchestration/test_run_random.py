@@ -8,14 +8,11 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
+from hypothesis import given, settings, strategies as st
 from run_kit import PERMANENT, QUICK, TRANSIENT, World, closing, plan, task, undo
 
 from aip.orchestration.expressions.expression import Template
-from aip.orchestration.machine import run_events as ev
-from aip.orchestration.machine import run_messages as cmd
-from aip.orchestration.machine import run_messages as inp
+from aip.orchestration.machine import run_events as ev, run_messages as cmd, run_messages as inp
 from aip.orchestration.machine.run_lifecycle import TaskState
 from aip.orchestration.machine.run_state import Run
 from aip.orchestration.machine.run_tasks import COMPENSATION_SUFFIX, compensation_task, with_bids

@@ -9,8 +9,7 @@ import pytest
 from run_kit import ONCE, PERMANENT, World, agent, plan, task, undo
 
 from aip.orchestration.artifact import ArtifactRef
-from aip.orchestration.machine import run_events as ev
-from aip.orchestration.machine import run_messages as inp
+from aip.orchestration.machine import run_events as ev, run_messages as inp
 from aip.orchestration.parse.plan_file import added_source
 from aip.orchestration.plan import OutputRule, Plan, Position, Tolerance, Vote
 from aip.orchestration.views.run_view import view

@@ -6,8 +6,7 @@ import pytest
 from run_kit import World
 
 from aip.errors import PlanInvalid, UsageError
-from aip.orchestration.machine import run_events as ev
-from aip.orchestration.machine import run_messages as inp
+from aip.orchestration.machine import run_events as ev, run_messages as inp
 from aip.orchestration.parse import parse
 from aip.orchestration.plan import Plan
 from aip.orchestration.views.run_view import view

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from run_kit import ONCE, PERMANENT, QUICK, TRANSIENT, World, plan, task, undo
 
-from aip.orchestration.machine import run_messages as cmd
-from aip.orchestration.machine import run_messages as inp
+from aip.orchestration.machine import run_messages as cmd, run_messages as inp
 from aip.orchestration.plan import Plan
 
 OTHER = {"agent": None, "capability": None, "plan": "./other.yaml"}

@@ -13,9 +13,7 @@ from run_kit import ONCE, PERMANENT, TRANSIENT, World, agent, plan, task
 from aip.errors import AIPError, ErrorRecord
 from aip.orchestration import graph
 from aip.orchestration.artifact import ArtifactRef
-from aip.orchestration.machine import run_events as ev
-from aip.orchestration.machine import run_messages as cmd
-from aip.orchestration.machine import run_messages as inp
+from aip.orchestration.machine import run_events as ev, run_messages as cmd, run_messages as inp
 from aip.orchestration.machine.run_tasks import Votes
 from aip.orchestration.plan import TaskSpec, Vote
 from aip.orchestration.views.run_view import DECISIONS_SHOWN_MAX, view

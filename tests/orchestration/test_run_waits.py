@@ -13,9 +13,7 @@ from aip.errors import ApprovalNeeded, ErrorRecord, Sleeping
 from aip.identity.evidence import marks_of
 from aip.orchestration.breaker import BreakerConfig, Judgement
 from aip.orchestration.expressions.expression import Template
-from aip.orchestration.machine import decision, unit_queue
-from aip.orchestration.machine import run_events as ev
-from aip.orchestration.machine import run_messages as msg
+from aip.orchestration.machine import decision, run_events as ev, run_messages as msg, unit_queue
 from aip.orchestration.plan import Gate
 from aip.orchestration.views.run_view import short_view, view
 from aip.orchestration.views.task_detail import task_detail

@@ -10,8 +10,7 @@ from math import inf
 
 import msgspec
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
+from hypothesis import given, settings, strategies as st
 
 from aip.errors import UsageError
 from aip.orchestration import schedules as tt

@@ -12,12 +12,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 from run_kit import World
 
-from aip.orchestration.machine import run_events as ev
-from aip.orchestration.machine import run_messages as msg
+from aip.orchestration.machine import run_events as ev, run_messages as msg
 from aip.orchestration.machine.run_driver import SERVICE_RECORDS, RunDriver
 from aip.orchestration.parse import parse
 from aip.orchestration.views.stored_journal import journaled_view

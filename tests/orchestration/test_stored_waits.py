@@ -11,8 +11,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 from test_wait_transitions import EXPIRES_S, WAITS, InMessage, InTask, no, result, yes
 
 from aip.errors import AIPError, ApprovalNeeded, EffectInDoubt, Sleeping, to_record

@@ -6,8 +6,7 @@ import random
 from typing import Any
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from aip.orchestration.plan import Method, Vote
 from aip.orchestration.vote import VOTE_CHARS_MAX, output, problem, tally, valid_vote, voter_names

@@ -7,8 +7,7 @@ import random
 from collections import Counter
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from aip.orchestration.plan import Method, Vote
 from aip.orchestration.vote import award, draw, leader, run_off, tally, valid_bid

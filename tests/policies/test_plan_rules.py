@@ -7,8 +7,7 @@ import sys
 from contextlib import asynccontextmanager
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from aip.client.deployment.plan_rules import checked_rules, rules_to_name, unused_rules
 from aip.errors import ApprovalDenied, Denied, PlanInvalid

@@ -8,8 +8,7 @@ import shutil
 from contextlib import suppress
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 from pydantic import SecretStr
 
 from aip.actors.guard.rule_conditions import check_conditions

@@ -11,8 +11,7 @@ from pathlib import Path
 import jsonschema
 import msgspec
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
+from hypothesis import given, settings, strategies as st
 
 from aip.errors import InvalidPayload, PlanInvalid
 from aip.orchestration.parse import parse

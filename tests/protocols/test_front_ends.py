@@ -9,8 +9,7 @@ from contextlib import suppress
 from typing import Any, cast
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from aip.errors import UsageError
 from aip.protocols.front_ends import ag_ui

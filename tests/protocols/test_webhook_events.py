@@ -5,8 +5,7 @@ import json
 from urllib.parse import urlencode
 
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
+from hypothesis import given, settings, strategies as st
 
 from aip.errors import PlanInvalid
 from aip.orchestration.parse import check, parse

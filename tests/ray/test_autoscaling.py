@@ -17,8 +17,7 @@ from ray_kit import until
 
 from aip.actors.launch import launcher, local_nodes
 from aip.actors.launch.ray_head import LaunchOptions
-from aip.actors.records import platform as record
-from aip.actors.records import processes
+from aip.actors.records import platform as record, processes
 from aip.client import connect
 from aip.governance.audit import log_path, read
 from aip.storage.settings import Home

@@ -8,8 +8,7 @@ import logging
 import pytest
 from click.testing import CliRunner
 from ray_kit import kill9, pids, until
-from test_ray_retry import AGENTS as TILLS
-from test_ray_retry import HEAD, TASKS
+from test_ray_retry import AGENTS as TILLS, HEAD, TASKS
 
 from aip.actors.sandboxed import host_features
 from aip.cli.framework.session import Session

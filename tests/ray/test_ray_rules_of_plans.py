@@ -5,9 +5,7 @@ from __future__ import annotations
 import pytest
 from ray_kit import until
 from test_ray_gateway import contained
-from test_ray_rehearsal_engine import desk as desk
-from test_ray_rehearsal_engine import payments
-from test_ray_rehearsal_engine import people as people
+from test_ray_rehearsal_engine import desk as desk, payments, people as people
 
 from aip.errors import ApprovalNeeded, Denied, PlanInvalid
 

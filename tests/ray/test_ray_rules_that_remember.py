@@ -10,8 +10,7 @@ import pytest
 from ray_kit import CommandLine, contents, kill9, pids, policy_loaded, until
 from test_mcp_guard import guard as guard
 from test_ray_gateway import contained
-from test_ray_rehearsal_engine import desk as desk
-from test_ray_rehearsal_engine import payments
+from test_ray_rehearsal_engine import desk as desk, payments
 
 from aip.errors import AIPError
 from aip.governance.policy import rollout

@@ -9,8 +9,7 @@ from types import ModuleType
 from typing import Any
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from aip.errors import AgentFailed, AIPError, BudgetExceeded, DeadlineExceeded
 from aip.runtime.agent_error import CAUSES_MAX, agent_error

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 from test_effect_archive import activate, few, pass_days  # noqa: F401
 from test_sleeping_agents import CLERK, Shard, content, new_disk, page_reads, small  # noqa: F401
 

@@ -4,8 +4,7 @@ import base64
 
 import msgspec
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from aip.errors import UsageError
 from aip.runtime.envelope import Envelope, Kind

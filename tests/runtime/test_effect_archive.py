@@ -8,8 +8,7 @@ from contextlib import suppress
 
 import msgspec
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 from test_sleeping_agents import CLERK, MARKS, RUNS, TYPES, Shard, content, new_disk, page_reads, small  # noqa: F401
 
 import aip

@@ -11,8 +11,7 @@ from contextlib import nullcontext
 from dataclasses import dataclass, field
 
 import pytest
-from replay_kit import NEW, OLD, Desk, across_a_wait, attempt, book, note, wait
-from replay_kit import desks as desks_of_any_version
+from replay_kit import NEW, OLD, Desk, across_a_wait, attempt, book, desks as desks_of_any_version, note, wait
 
 import aip
 from aip.errors import AgentFailed, EffectInDoubt, InputNeeded, Sleeping, UsageError

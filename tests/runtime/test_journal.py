@@ -6,8 +6,7 @@ import random
 from collections.abc import Callable, Sequence
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from aip.errors import Corrupt, FromLater, InvalidPayload, UsageError
 from aip.runtime.journal.log import DiskFull, Journal, JournalFailed

@@ -6,8 +6,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from aip.runtime.delivery import peer_identity as module
 from aip.runtime.delivery.peer_identity import (

@@ -11,8 +11,7 @@ from collections import Counter, namedtuple
 
 import msgspec
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from aip.errors import NotFound, UsageError
 from aip.runtime.delivery import placement

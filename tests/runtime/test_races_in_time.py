@@ -8,8 +8,7 @@ import functools
 import itertools
 
 import pytest
-from replay_kit import NEW, attempt, book, note, wait
-from replay_kit import desks as desks_of_any_version
+from replay_kit import NEW, attempt, book, desks as desks_of_any_version, note, wait
 
 from aip.errors import AgentFailed, InputNeeded, Sleeping, UsageError
 from aip.runtime.transcripts.transcript import StepsDiverged

@@ -8,8 +8,7 @@ import threading
 
 import msgspec
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 from replay_kit import book, note, programs, wait
 
 import aip

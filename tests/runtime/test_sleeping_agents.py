@@ -14,8 +14,7 @@ import pytest
 
 from aip.consensus.file_treatment import Treatment, treatment_of
 from aip.errors import AIPError, Corrupt, Fenced
-from aip.runtime.journal import encryption as sealed_journal
-from aip.runtime.journal import state_journal
+from aip.runtime.journal import encryption as sealed_journal, state_journal
 from aip.runtime.journal.disk import DiskStorage, convert_journals
 from aip.runtime.journal.log import Journal, Storage, open_copy
 from aip.runtime.journal.records import Form

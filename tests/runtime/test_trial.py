@@ -6,8 +6,7 @@ import random
 from math import comb
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from aip.errors import AgentFailed, Cancelled, Upgraded
 from aip.runtime.state.canary import FALSE_ALARM, LOOKS, Tally, Verdict, chance, judge, total

@@ -15,8 +15,7 @@ import urllib.error
 import httpx
 import pydantic
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from aip.errors import InvalidPayload
 from aip.runtime import codec

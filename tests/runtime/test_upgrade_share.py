@@ -6,8 +6,7 @@ import random
 from typing import Any
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 from test_upgrade import NEW, NEWER, OLD, Shard
 
 from aip.errors import Fenced, NotFound, UsageError

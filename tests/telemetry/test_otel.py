@@ -6,8 +6,7 @@ from base64 import b64encode
 
 import pytest
 from google.protobuf.json_format import ParseDict
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
 from trace_kit import AGENT, JOURNAL, RUN, T0, VIEW, entry, event, started, succeeded
 

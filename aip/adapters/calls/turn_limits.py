@@ -75,8 +75,7 @@ from .open_transactions import Transaction
 from .raised_tools import RaisedTools
 from .recorded_call import TYPED, RecordedCall, running_call
 from .request_view import Views
-from .turn_loop import LoopBlocked as LoopBlocked
-from .turn_loop import TurnLoop
+from .turn_loop import LoopBlocked as LoopBlocked, TurnLoop
 
 CALL_S_MAX = 86_400.0  # The time limit of a model call, unless its turn ends earlier.
 APPROVAL = Approval("role:operator")  # The same default as for a rule that names no approvers.

@@ -238,8 +238,7 @@ def prove(
 ) -> None:
     """Write one entry with the proof that it is in the signed log (C2SP tlog-proof)."""
     from ...governance.audit.signed_log import SignedLog
-    from ...governance.audit_export.entry_proof import prove as make
-    from ...governance.audit_export.entry_proof import prove_under
+    from ...governance.audit_export.entry_proof import prove as make, prove_under
 
     log = SignedLog(log_of(session, path), witnessed=witnessed)
     if root is None:

@@ -218,8 +218,7 @@ def _level_of(row: Json) -> str:
 )
 def drill(session: Session, live: bool, rounds: int, workers: int, rate: float) -> None:
     """Measure how fast the kill switch stops test processes. Real work is not affected."""
-    from ...governance.kill import DRILL, operations
-    from ...governance.kill import drill as drills
+    from ...governance.kill import DRILL, drill as drills, operations
 
     if live:
         report = drills.run(

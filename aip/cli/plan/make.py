@@ -96,8 +96,7 @@ def make(
     (map-reduce, review-loop, debate, pipeline), and the agents' capabilities. It chooses capabilities by matching words of the
     goal. Exit code 3 if it finds no plan.
     """
-    from ...orchestration.planner import capabilities_of, capabilities_of_registry
-    from ...orchestration.planner import make as make_plan
+    from ...orchestration.planner import capabilities_of, capabilities_of_registry, make as make_plan
 
     typed = collect_inputs(inputs)
     if origin and sources:

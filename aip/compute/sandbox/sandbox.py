@@ -43,8 +43,7 @@ from ...runtime import codec
 from ...runtime.terms import Approval
 from ...runtime.token_bucket import TokenBucket
 from ...runtime.waits import stop_of
-from . import playback as played
-from . import wire
+from . import playback as played, wire
 from .confinement import Playback
 from .host_calls import HostCalls, trusted_error
 from .host_features import Demand, HostFeatures

@@ -13,8 +13,7 @@ from bisect import bisect
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
-from itertools import count as steps
-from itertools import pairwise, repeat
+from itertools import count as steps, pairwise, repeat
 from typing import Any
 
 import pypdfium2

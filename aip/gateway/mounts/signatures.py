@@ -34,8 +34,7 @@ from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from ...errors import AIPError
-from ...governance.effects.connector import EffectFailed
-from ...governance.effects.connector import NotAllowed as AddressRefused
+from ...governance.effects.connector import EffectFailed, NotAllowed as AddressRefused
 from ...governance.projects import Role
 from ...governance.projects.project import AccessKey, mint
 from ...identity.did import DID_KEY, Keys, ProofRefused, keys_of

@@ -21,8 +21,12 @@ from starlette.responses import Response
 from aip.actors.kill.service import KillService
 
 from ...client.kill_switch import kill_switch
-from ...governance.kill.reset import DOCUMENT_BYTES_MAX as RESET_BYTES_MAX
-from ...governance.kill.reset import LIFE_DEFAULT_S, LIFE_MAX_S, decode_reset
+from ...governance.kill.reset import (
+    DOCUMENT_BYTES_MAX as RESET_BYTES_MAX,
+    LIFE_DEFAULT_S,
+    LIFE_MAX_S,
+    decode_reset,
+)
 from ...governance.projects import DEFAULT, Role
 from ..access.auth import NotAllowed
 from ..requests import RequestBody, caller_of, json_response, read_body, service_of

@@ -33,8 +33,7 @@ from typing import Any, ClassVar, Protocol, runtime_checkable
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
-from ...errors import Denied, InvalidPayload, Refused
-from ...errors import EffectFailed as EffectFailed
+from ...errors import Denied, EffectFailed as EffectFailed, InvalidPayload, Refused
 from ...runtime.envelope import Envelope
 from ...runtime.token_bucket import TokenBucket
 

@@ -18,8 +18,7 @@ from msgspec import Meta
 
 from ...base.ids import base_type
 from ...errors import InvalidPayload
-from ...runtime.envelope import Envelope
-from ...runtime.envelope import Kind as EnvelopeKind
+from ...runtime.envelope import Envelope, Kind as EnvelopeKind
 from ...runtime.guard.approval import APPROVED
 from ...runtime.guard.sessions import DATA_LABEL as DATA_LABEL
 

@@ -31,8 +31,7 @@ from ...governance.kill.orders import PLATFORM
 from ...orchestration.machine.run_lifecycle import ENDED
 from ...runtime.waits import RESTORED
 from ...storage import stores
-from ...storage.settings import Home
-from ...storage.settings import file as settings_file
+from ...storage.settings import Home, file as settings_file
 from .report import BackupResult
 from .restore import restore
 

@@ -36,8 +36,7 @@ from ...governance.audit.entry_fields import Entry, detail_of, text_of
 from ...governance.audit.merkle_tree import Unverified
 from ...governance.audit.segments import checkpoint_path, is_log, log_path, read
 from ...governance.audit.signed_log import NotVerified, verifiers
-from ...governance.audit.signed_note import Verifier
-from ...governance.audit.signed_note import verify as verify_note
+from ...governance.audit.signed_note import Verifier, verify as verify_note
 from ...governance.audit_export.export import proof_path
 from ...governance.audit_export.verify_export import verify_export
 from ...runtime.guard.restore_record import Action, Restore

@@ -51,11 +51,11 @@ from .cel import (
     FieldPath,
     Node,
     SyntaxProblem,
+    engine as cel,
     parse,
     path_of,
     scan_end,
 )
-from .cel import engine as cel
 
 if TYPE_CHECKING:
     from cel import Program

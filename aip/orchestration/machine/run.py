@@ -111,9 +111,7 @@ from .. import vote
 from ..artifact import ArtifactRef
 from ..budget import AMOUNT_MAX
 from ..plan import CREDITS, OnExceeded, Plan, Role
-from . import run_end, run_gates, run_retries, run_starts
-from . import run_events as ev
-from . import run_messages as msg
+from . import run_end, run_events as ev, run_gates, run_messages as msg, run_retries, run_starts
 from .added_tasks import not_yet_added
 from .alarms import NO_UNIT, wakes_at_s
 from .decision import BY_EXPIRY, TooManyGates, check_decision, needed_of_people
@@ -123,8 +121,7 @@ from .retry import again_at_s
 from .run_end import CANCEL_GRACE_S as CANCEL_GRACE_S
 from .run_lifecycle import RunState, TaskState
 from .run_state import Run
-from .run_step import IsDurable as IsDurable
-from .run_step import RunStep, located, located_item
+from .run_step import IsDurable as IsDurable, RunStep, located, located_item
 from .run_tasks import Attempt, TaskRun
 from .run_values import Load, Scopes, check_result
 

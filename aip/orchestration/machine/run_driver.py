@@ -34,8 +34,7 @@ from ..artifact import ArtifactRef
 from ..parse import parse
 from ..plan import Plan
 from ..vote import NO_REPUTATION
-from . import run_events as ev
-from . import run_messages as msg
+from . import run_events as ev, run_messages as msg
 from .run import IsDurable, RunMachine
 
 # The number of records between two snapshots of a service's journal. Recovery reads at most twice this many, which is fast.

@@ -9,8 +9,7 @@ from ...runtime import codec
 from ..artifact import ArtifactRef
 from ..budget import task_of
 from ..plan import OnExceeded, Role
-from . import run_events as ev
-from . import run_messages as msg
+from . import run_events as ev, run_messages as msg
 from .run_lifecycle import RunState
 from .run_step import RunStep
 

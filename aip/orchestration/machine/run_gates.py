@@ -8,8 +8,7 @@ import msgspec
 
 from ...errors import AIPError, ErrorRecord, to_record
 from ...runtime.waits import AnyWait, ApprovalWait, ExternalEventWait, records
-from . import run_events as ev
-from . import run_messages as msg
+from . import run_events as ev, run_messages as msg
 from .alarms import wakes_at_s
 from .decision import BY_EXPIRY, GateDenied, awaited, decided_units, withdrawn_gates
 from .run_lifecycle import RunState, TaskState

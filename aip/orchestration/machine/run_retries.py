@@ -15,8 +15,7 @@ from collections.abc import Sequence
 
 from ...errors import UsageError
 from ..plan import Role
-from . import run_events as ev
-from . import run_messages as msg
+from . import run_events as ev, run_messages as msg
 from .run_lifecycle import TaskState
 from .run_state import Run
 from .run_step import RunStep

@@ -11,9 +11,7 @@ from ...runtime.guard.sessions import declared_data, with_data
 from .. import vote
 from ..budget import account_of
 from ..plan import CREDITS, Role
-from . import run_end
-from . import run_events as ev
-from . import run_messages as msg
+from . import run_end, run_events as ev, run_messages as msg
 from .decision import answers_for, grants_for
 from .run_children import Child
 from .run_lifecycle import RunState

@@ -16,8 +16,7 @@ from .. import vote
 from ..artifact import ArtifactRef
 from ..expressions.expression import EFFORT
 from ..plan import Role
-from . import run_events as ev
-from . import run_messages as msg
+from . import run_events as ev, run_messages as msg
 from .alarms import Alarms
 from .result_expiry import ResultExpiry
 from .run_lifecycle import TaskState

@@ -37,8 +37,7 @@ from ...base.formats.text_file import nearest
 from ...base.versions import VERSIONS
 from ...errors import PlanInvalid
 from ...storage.settings import DEFAULT_LIMITS, Limits
-from ..parse.document import Node
-from ..parse.document import read as read_yaml
+from ..parse.document import Node, read as read_yaml
 from ..parse.problem import invalid, quoted
 from ..parse.reader import Reader
 from ..parse.tasks import TASK

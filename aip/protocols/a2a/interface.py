@@ -17,9 +17,7 @@ from typing import Any
 from urllib.parse import quote
 
 from a2a.client.card_resolver import parse_agent_card
-from a2a.compat.v0_3 import a2a_v0_3_pb2 as legacy_proto
-from a2a.compat.v0_3 import conversions
-from a2a.compat.v0_3 import types as legacy_types
+from a2a.compat.v0_3 import a2a_v0_3_pb2 as legacy_proto, conversions, types as legacy_types
 from a2a.compat.v0_3.proto_utils import FromProto, ToProto
 from a2a.compat.v0_3.versions import is_legacy_version
 from a2a.types import AgentCard, AgentInterface, Message, SendMessageRequest, SendMessageResponse, Task

@@ -40,8 +40,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from ...governance.policy import bundle as bundles
-from ...governance.policy import rollout
+from ...governance.policy import bundle as bundles, rollout
 from ...governance.policy.bundle import BUNDLE_BYTES_MAX, MODULE_BYTES_MAX, Bundle
 from ...governance.policy.decision import BundleRejected
 from ...governance.policy.engine import RegorusEngine, reference_name

@@ -51,7 +51,9 @@ from ..transcripts import typed_values
 from ..transcripts.transcript import (
     ACTS,
     CANCELLED,
+    CUT_OFF as CUT_OFF,
     EMBED,
+    ENDS_THE_ATTEMPT as ENDS_THE_ATTEMPT,
     Attempt,
     Outcome,
     PlatformSteps,
@@ -63,8 +65,10 @@ from ..transcripts.transcript import (
     StepCancelled,
     StepEnded,
     Steps,
+    StepsDiverged as StepsDiverged,
     StepSeen,
     TimerFired,
+    TooManySteps as TooManySteps,
     Transcript,
     Ungoverned,
     Work,
@@ -72,19 +76,13 @@ from ..transcripts.transcript import (
     encode_entry,
     id_of_work,
 )
-from ..transcripts.transcript import CUT_OFF as CUT_OFF
-from ..transcripts.transcript import ENDS_THE_ATTEMPT as ENDS_THE_ATTEMPT
-from ..transcripts.transcript import StepsDiverged as StepsDiverged
-from ..transcripts.transcript import TooManySteps as TooManySteps
 from ..waits import WAITS as WAITS
 from .attempt_bounds import ends_attempt, is_handled, state_after, work_of
 from .attempt_trace import AttemptTrace
 from .call_groups import CallGroups
 from .cancelled_calls import OpenCalls, has_callee_unwound
 from .divergence import Divergence
-from .entry_writer import STEP_BYTES_MAX as STEP_BYTES_MAX
-from .entry_writer import EntryWriter
-from .entry_writer import References as References
+from .entry_writer import STEP_BYTES_MAX as STEP_BYTES_MAX, EntryWriter, References as References
 from .event_claims import EventClaims, EventWait, Release
 from .keyless import equal_effect
 from .lanes import Lanes, is_in_framework, note_act
@@ -93,10 +91,14 @@ from .record_order import has_accepted_edit
 from .replay import Event, lanes_of, runs_each_time, state_records
 from .sequencer import Lane, RecordedTurn, Sequencer, Slot
 from .step_numbering import StepNumbering
-from .step_request import MODEL_CAPABILITIES as MODEL_CAPABILITIES
-from .step_request import PATCHED, QUESTION, identity_of
-from .step_request import StepRequest as StepRequest
-from .step_request import kind_of as kind_of
+from .step_request import (
+    MODEL_CAPABILITIES as MODEL_CAPABILITIES,
+    PATCHED,
+    QUESTION,
+    StepRequest as StepRequest,
+    identity_of,
+    kind_of as kind_of,
+)
 from .stream_parts import Parts, decode_parts
 from .time_outs import lasting_deadlines, restore_deadline
 from .turn_keys import Code

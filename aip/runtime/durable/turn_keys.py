@@ -18,8 +18,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from ...base.versions import Behaviours
 from ...errors import AIPError, EventTimeout, UsageError
-from .api_versions import Action as Action
-from .api_versions import Inference, Line, Perform, StepRules
+from .api_versions import Action as Action, Inference, Line, Perform, StepRules
 
 if TYPE_CHECKING:
     from ..transcripts.transcript import Origin, StepBegun

@@ -19,8 +19,15 @@ from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from typing import NamedTuple
 
-from ...base.ids import ANY, PLAN_RULES, RUN, base_type, is_standing, unversioned
-from ...base.ids import PLAN_SETTING as PLAN_SETTING
+from ...base.ids import (
+    ANY,
+    PLAN_RULES,
+    PLAN_SETTING as PLAN_SETTING,
+    RUN,
+    base_type,
+    is_standing,
+    unversioned,
+)
 from ..envelope import Envelope
 from .conversations import conversation_owner
 from .credential import person_of

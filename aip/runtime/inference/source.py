@@ -23,8 +23,7 @@ from dataclasses import dataclass
 from itertools import islice
 from types import CodeType
 
-from ..durable.introspection import CODES_MAX, FILES_MAX, module_with
-from ..durable.introspection import function_of as function_of
+from ..durable.introspection import CODES_MAX, FILES_MAX, function_of as function_of, module_with
 
 FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda)
 LOOPS = (ast.For, ast.AsyncFor, ast.While)

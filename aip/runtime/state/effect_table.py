@@ -50,10 +50,7 @@ from .. import codec
 from ..ports import EffectGrant, EffectRequest
 from . import effect_record
 from .doubt import WHY_CHARS_MAX, Doubt
-from .effect_record import Record as Record
-from .effect_record import State as State
-from .effect_record import new_doubt as new_doubt
-from .effect_record import opened as opened
+from .effect_record import Record as Record, State as State, new_doubt as new_doubt, opened as opened
 
 
 class Step(Enum):

@@ -24,13 +24,10 @@ from collections.abc import Callable, Sequence
 import msgspec
 
 from ...errors import AIPError, BulkheadFull, Corrupt
-from ..journal.records import Form, Lift
-from ..journal.records import Record as JournalRecord
+from ..journal.records import Form, Lift, Record as JournalRecord
 from ..spending import Charge, Days, Spending
 from .client_calls import CallRecord, ClientCall, ClientCalls
-from .transcript import State, Work
-from .transcript import StepsLost as StepsLost
-from .transcript import Superseded as Superseded
+from .transcript import State, StepsLost as StepsLost, Superseded as Superseded, Work
 
 WORKS_MAX = 200_000  # The maximum number of pieces of work in memory, equal to a cell's limit on agents.
 

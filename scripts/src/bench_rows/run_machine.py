@@ -12,9 +12,7 @@ import tracemalloc
 from typing import Any
 
 from aip.orchestration.expressions.expression import Template
-from aip.orchestration.machine import run_events as ev
-from aip.orchestration.machine import run_messages as cmd
-from aip.orchestration.machine import run_messages as inp
+from aip.orchestration.machine import run_events as ev, run_messages as cmd, run_messages as inp
 from aip.orchestration.machine.run import RunMachine
 from aip.orchestration.plan import (
     AgentSpec,

@@ -21,8 +21,7 @@ from typing import Any
 
 from aip import client
 from aip.actors.launch import launcher, ray_head
-from aip.actors.records import platform as record
-from aip.actors.records import processes
+from aip.actors.records import platform as record, processes
 from aip.orchestration.machine.run_lifecycle import ENDED
 from aip.results.runs import RunView
 from aip.storage.settings import Home

@@ -29,8 +29,7 @@ from aip.gateway.transport.listen import Endpoint, listening
 from aip.governance.projects import DEFAULT, ProjectStore, Role
 from aip.governance.projects.sign_in import new_code
 from aip.orchestration.artifact import ArtifactRef
-from aip.orchestration.machine import run_events as ev
-from aip.orchestration.machine import run_messages as msg
+from aip.orchestration.machine import run_events as ev, run_messages as msg
 from aip.orchestration.machine.run import RunMachine
 from aip.orchestration.parse import parse
 from aip.orchestration.stored_runs import VIEW_FILE

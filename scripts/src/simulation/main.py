@@ -23,8 +23,7 @@ from simulation import consensus, council, replication, simulate
 from simulation.plans import generate, hosts
 from simulation.plans.lives import batches
 from simulation.plans.lives.generate import pieces_of
-from simulation.programs import FAMILIES, releases, spelling, tools
-from simulation.programs import simulate as simulate_program
+from simulation.programs import FAMILIES, releases, simulate as simulate_program, spelling, tools
 
 
 def raft(seed: int, *, verbose: bool = False) -> simulate.Result:

@@ -18,8 +18,7 @@ from aip.agent import Agent
 from aip.base.versions import VERSIONS
 from aip.errors import AIPError, Cancelled, PlatformUnavailable, to_record
 from aip.governance.kill import KillCheck
-from aip.orchestration.machine import run_events as ev
-from aip.orchestration.machine import run_messages as msg
+from aip.orchestration.machine import run_events as ev, run_messages as msg
 from aip.orchestration.machine.run_driver import RunDriver
 from aip.orchestration.machine.run_lifecycle import TaskState
 from aip.orchestration.plan import Plan, When

@@ -14,8 +14,7 @@ from typing import Any
 
 import pytest
 from certificates import make_certificate
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 from team import NOW, Team, days, served
 
 from aip.cli.framework.exit_code import ExitCode, of_error

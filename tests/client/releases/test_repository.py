@@ -18,8 +18,8 @@ from aip.client.deployment.releases import (
     ReleaseRefused,
     ReleaseUnsigned,
     keys,
+    repository as module,
 )
-from aip.client.deployment.releases import repository as module
 from aip.client.deployment.releases.repository import Keys
 from aip.compute.bundle import files_of
 from aip.errors import Denied, NotFound, UsageError

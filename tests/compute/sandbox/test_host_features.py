@@ -6,8 +6,7 @@ import json
 import sys
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from aip.compute.sandbox import (
     DEFAULT,

@@ -5,8 +5,7 @@ from __future__ import annotations
 import struct
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from aip.compute.sandbox import seccomp
 from aip.compute.sandbox.seccomp import ALLOW, KILL, REFUSE, UNKNOWN, compiled

@@ -5,8 +5,7 @@ from __future__ import annotations
 from typing import Any, cast
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from aip.compute.sandbox import wire
 from aip.compute.sandbox.host_calls import HostCalls, trusted_error

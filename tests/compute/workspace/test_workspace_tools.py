@@ -6,8 +6,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 from workspace_kit import needs_container, workspace
 
 sys.path.append(str(Path(__file__).parents[2]))

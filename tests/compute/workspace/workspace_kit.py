@@ -8,9 +8,7 @@ from pathlib import Path
 from typing import Any
 
 sys.path.append(str(Path(__file__).parents[2] / "compute" / "sandbox"))
-from sandbox_kit import here as here
-from sandbox_kit import means_of as means_of
-from sandbox_kit import needs_container
+from sandbox_kit import here as here, means_of as means_of, needs_container
 
 import aip
 import aip.testing

@@ -20,8 +20,7 @@ from gate.finding import canonical
 from gate.hooks import lines_of
 from gate.record import Entry
 from gate.source import Unparsed, parse
-from hypothesis import given, settings
-from hypothesis import strategies as st
+from hypothesis import given, settings, strategies as st
 
 Build = Callable[..., Path]
 SITE = "lib/python3.11/site-packages"

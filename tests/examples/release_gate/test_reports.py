@@ -21,8 +21,7 @@ from gate.report import bom, content, graph, markdown, page, sarif, timeline
 from gate.report.content import BaselineInvalid, Report
 from gate.verdict import Verdict
 from gate_kit import DATA, EXAMPLE
-from hypothesis import given, settings
-from hypothesis import strategies as st
+from hypothesis import given, settings, strategies as st
 
 HOSTILE = [
     "</script><script>alert(1)</script>",

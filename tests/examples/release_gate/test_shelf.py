@@ -11,8 +11,7 @@ from typing import Any
 
 import pytest
 from gate import collector, shelf
-from hypothesis import given, settings
-from hypothesis import strategies as st
+from hypothesis import given, settings, strategies as st
 
 from aip.actors.records.run_spec import RunSpec, write_spec
 from aip.records import Records

@@ -11,8 +11,7 @@ from research.report import Report
 from research_kit import EXAMPLE, TORN
 
 from aip.errors import ErrorRecord
-from aip.orchestration.machine import run_messages as cmd
-from aip.orchestration.machine import run_messages as inp
+from aip.orchestration.machine import run_messages as cmd, run_messages as inp
 from aip.orchestration.machine.run import RunMachine
 from aip.orchestration.parse import resolve_inputs
 from aip.orchestration.parse.plan_file import parse

@@ -6,8 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 from research import notes, report, review, search, shelf, text
 from research.report import Report
 from research_kit import DOCUMENTS, QUESTION, TORN

@@ -6,8 +6,7 @@ import ipaddress
 from urllib.parse import urlsplit
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from aip.governance.effects.connector import NotAllowed
 from aip.governance.effects.destination import ADDRESSES_MAX, Url, UrlRule, allowed_addresses, is_allowed

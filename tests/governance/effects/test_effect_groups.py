@@ -7,8 +7,7 @@ from typing import Any
 
 import msgspec
 from effects_kit import World
-from hypothesis import given, settings
-from hypothesis import strategies as st
+from hypothesis import given, settings, strategies as st
 
 from aip.errors import AIPError, Fenced
 from aip.runtime.batcher import Batcher

@@ -8,8 +8,7 @@ import random
 import msgspec
 import pytest
 from effects_kit import AGENT, NOW, World, unavailable
-from hypothesis import given, settings
-from hypothesis import strategies as st
+from hypothesis import given, settings, strategies as st
 from skipped_deadlines import DEADLINE_S, skip
 
 from aip.base.ids import type_of

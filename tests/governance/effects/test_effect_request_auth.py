@@ -5,8 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 from effects_kit import AGENT, NOW, PLATFORM_KEY, World
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from aip.errors import PlatformUnavailable
 from aip.governance.effects import request_auth as stamps

@@ -14,8 +14,7 @@ from typing import Any
 
 import pytest
 from certificates import make_certificate
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 from pydantic import ValidationError
 from skipped_deadlines import DEADLINE_S, skip
 

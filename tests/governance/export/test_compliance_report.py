@@ -10,8 +10,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
+from hypothesis import given, settings, strategies as st
 from written_log import ADA, EVERY_KIND, T0, Said
 
 from aip.governance.audit.entry import AuditChain, Batch, Note

@@ -8,8 +8,7 @@ import json
 from typing import Any
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 from written_log import EVERY_KIND, T0
 
 from aip.base.formats.spreadsheet import formula_safe

@@ -13,8 +13,7 @@ from typing import Any
 
 import jsonschema
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 from written_log import EVERY_KIND, T0, WrittenLog
 
 from aip.base.formats.canonical_json import canonical

@@ -10,8 +10,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
+from hypothesis import given, settings, strategies as st
 from written_log import EVERY_KIND, SIGNER, T0, TRUSTED, WrittenLog
 
 from aip.errors import NotFound

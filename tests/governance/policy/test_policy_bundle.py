@@ -10,8 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 from policies_for_tests import ROLES, RULES, bundle, files
 
 from aip.governance.policy import bundle as bundles

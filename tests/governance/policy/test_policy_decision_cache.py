@@ -6,12 +6,10 @@ from typing import Any
 
 import msgspec
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 from policies_for_tests import RULES, bundle
 
-from aip.governance.policy import decision_cache as caches
-from aip.governance.policy import rollout
+from aip.governance.policy import decision_cache as caches, rollout
 from aip.governance.policy.bundle import Bundle, from_files
 from aip.governance.policy.decision import Decision
 from aip.governance.policy.decision_cache import EQUALS, FROM, DecisionCache, input_fields_read

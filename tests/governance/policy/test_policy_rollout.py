@@ -12,8 +12,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 from policies_for_tests import bundle
 
 from aip.errors import Corrupt, NotFound, UsageError
-from aip.governance.policy import bundle as bundles
-from aip.governance.policy import rollout
+from aip.governance.policy import bundle as bundles, rollout
 from aip.governance.policy.decision import BundleRejected
 from aip.governance.policy.load_gate import Certificate
 from aip.governance.policy.rollout import GOOD_MAX, Version, Versions

@@ -9,8 +9,7 @@ from functools import cache
 from pathlib import Path
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 from msgspec.structs import replace
 from threshold_kit import DOCUMENT, ID, LOG_KEY, NOW, MemoryLog, World, honest
 

@@ -15,8 +15,7 @@ from typing import Any
 
 import pytest
 import yaml
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from aip.errors import NotFound, UsageError
 from aip.operations.cluster import problems_of, ray_up, read, render, warnings_of

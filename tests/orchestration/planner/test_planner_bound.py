@@ -8,8 +8,7 @@ from collections.abc import Sequence
 from itertools import permutations
 
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
+from hypothesis import given, settings, strategies as st
 from planner_kit import edges_of, plan_of, random_plan, taking
 
 from aip.orchestration.planner.simulate import Model, Work, lower_bound, pieces, pigeonhole, simulate

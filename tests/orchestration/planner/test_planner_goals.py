@@ -5,8 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
+from hypothesis import given, settings, strategies as st
 from planner_kit import TEXT, TEXTS, capability
 
 from aip.orchestration.planner import Capabilities, NoMethod, capabilities_of, make

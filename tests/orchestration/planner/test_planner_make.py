@@ -5,14 +5,12 @@ from __future__ import annotations
 import random
 
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
+from hypothesis import given, settings, strategies as st
 from planner_kit import TEXT, TEXTS, VERDICT, capability, newsroom
 
 from aip.base.formats.json_schema import Compatibility, compatibility
 from aip.errors import UsageError
-from aip.orchestration.machine import run_messages as cmd
-from aip.orchestration.machine import run_messages as inp
+from aip.orchestration.machine import run_messages as cmd, run_messages as inp
 from aip.orchestration.machine.run import RunMachine
 from aip.orchestration.parse import check, parse
 from aip.orchestration.plan import Plan

@@ -9,8 +9,7 @@ from typing import Any
 import pytest
 from a2a.types import Artifact, Part, StreamResponse, Task
 from google.protobuf.json_format import MessageToDict, Parse
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from aip.protocols.a2a.integers import TAG, protected_body, restored_body
 from aip.protocols.a2a.parts import LEVELS_MAX, parts_of, read_artifacts, read_part

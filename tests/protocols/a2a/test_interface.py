@@ -8,8 +8,7 @@ from typing import Any
 
 import pytest
 from a2a.types import Message, Role
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from aip.protocols.a2a.interface import Interface, Unreadable, interfaces_of, read_card
 from aip.protocols.a2a.parts import parts_of, read_artifacts

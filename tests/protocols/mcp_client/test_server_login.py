@@ -31,8 +31,7 @@ from pydantic import AnyHttpUrl
 from served import served
 from starlette.applications import Starlette
 from test_tool_plan_keys import planned
-from test_tool_server_web import SEEN, bound, heard, listening
-from test_tool_server_web import server as friendly
+from test_tool_server_web import SEEN, bound, heard, listening, server as friendly
 
 from aip.actors.launch.ray_head import free_port
 from aip.cli.framework.session import Session

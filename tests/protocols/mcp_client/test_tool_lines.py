@@ -7,8 +7,7 @@ from typing import Any
 
 import mcp_types as types
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 from mcp_types.methods import validate_server_result
 
 from aip.protocols.mcp.transport import messages_in

@@ -9,16 +9,13 @@ from contextlib import asynccontextmanager
 import pytest
 import yaml
 from forked import forked
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 from mcp.server import MCPServer
 from served import HOSTILE, Served, served
-from test_tool_server_web import SEEN, heard, listening
-from test_tool_server_web import server as friendly
+from test_tool_server_web import SEEN, heard, listening, server as friendly
 
 from aip.errors import EffectInDoubt, InvalidPayload, NotFound, PlanInvalid
-from aip.orchestration.parse import parse
-from aip.orchestration.parse import vocabulary as v
+from aip.orchestration.parse import parse, vocabulary as v
 from aip.orchestration.parse.agents import TOOL
 from aip.orchestration.plan import Plan
 from aip.protocols.mcp import transport

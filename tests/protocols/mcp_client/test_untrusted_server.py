@@ -7,8 +7,7 @@ import unicodedata
 from typing import Any
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 from mcp_types import (
     CallToolResult,
     EmbeddedResource,
@@ -16,8 +15,8 @@ from mcp_types import (
     ResourceLink,
     TextContent,
     TextResourceContents,
+    Tool as ToolRecord,
 )
-from mcp_types import Tool as ToolRecord
 
 from aip.base.ids import CAPABILITY, capability_name
 from aip.errors import InvalidPayload, UnknownCapability

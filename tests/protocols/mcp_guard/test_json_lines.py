@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import json
 
-from hypothesis import example, given
-from hypothesis import strategies as st
+from hypothesis import example, given, strategies as st
 
 from aip.protocols.mcp.lines import EDGE_BYTES, LineSplitter, LongLine, answered_id
 

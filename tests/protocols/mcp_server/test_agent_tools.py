@@ -7,8 +7,7 @@ import re
 from typing import Any
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from aip.errors import Denied, InvalidPayload, NotFound, UnknownCapability
 from aip.models.input.model_tools import NAME_CHARS_MAX, TOOLS_MAX

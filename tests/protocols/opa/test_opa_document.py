@@ -5,8 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from aip.protocols.opa.document import MISSING, get, patch, put, remove, too_deep
 from aip.protocols.opa.errors import Rejected

@@ -25,8 +25,7 @@ from aip.governance.policy.bundle import Bundle, from_files
 from aip.governance.policy.decision import BundleRejected
 from aip.governance.policy.engine import RegorusEngine, reference_name
 from aip.governance.policy.load_gate import INPUTS, Certificate
-from aip.protocols.opa import app
-from aip.protocols.opa import server as in_force
+from aip.protocols.opa import app, server as in_force
 from aip.protocols.opa.server import PolicyFollower
 from aip.storage.settings import Home
 

@@ -12,8 +12,7 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from pydantic import ValidationError
-from x402_facilitator import Facilitator as Served
-from x402_facilitator import serving
+from x402_facilitator import Facilitator as Served, serving
 
 from aip.errors import UsageError
 from aip.governance.effects.vault import Vault

@@ -7,8 +7,7 @@ import json
 from typing import Any
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 from x402_facilitator import Wallet, decoded, digest_of, encoded, keccak, signer
 
 from aip.protocols.x402.errors import PaymentMalformed, PaymentNeeded

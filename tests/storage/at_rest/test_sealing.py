@@ -5,8 +5,7 @@ from __future__ import annotations
 import random
 
 import pytest
-from hypothesis import given, seed, settings
-from hypothesis import strategies as st
+from hypothesis import given, seed, settings, strategies as st
 
 from aip.errors import AIPError, Corrupt
 from aip.storage.at_rest.sealing import OVERHEAD_BYTES, HomeKeyNeeded, Seal, is_sealed

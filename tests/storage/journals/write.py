@@ -28,8 +28,7 @@ from aip.consensus.council.members import CLERK
 from aip.consensus.council.messages import Kind as CouncilKind
 from aip.consensus.council.pbft import TIMEOUT_TICKS, Replica
 from aip.consensus.file_table import Batch, Claim, Write, checksum_of
-from aip.consensus.messages import Entry as RaftEntry
-from aip.consensus.messages import HardState
+from aip.consensus.messages import Entry as RaftEntry, HardState
 from aip.consensus.settings import GroupRecord
 from aip.economy import bank
 from aip.economy.bank import Books, Entry
@@ -50,8 +49,7 @@ from aip.messaging.turn_log import Event
 from aip.models.input.chat_history import Exchange
 from aip.orchestration import platform_ledger
 from aip.orchestration.artifact import ArtifactRef
-from aip.orchestration.machine import run_events as ev
-from aip.orchestration.machine import run_messages as inp
+from aip.orchestration.machine import run_events as ev, run_messages as inp
 from aip.orchestration.parse import parse
 from aip.orchestration.parse.plan_file import added_source
 from aip.orchestration.platform_ledger import Account, Change, Forget, Hold, Refused, Settle, Terms, Used

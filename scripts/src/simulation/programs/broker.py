@@ -23,8 +23,7 @@ import msgspec
 import aip
 import aip.testing
 from aip.errors import AIPError, Cancelled, to_record
-from aip.runtime import codec
-from aip.runtime import waits as runtime_waits
+from aip.runtime import codec, waits as runtime_waits
 from aip.runtime.envelope import Kind
 from aip.runtime.new_message import NewMessage
 from aip.runtime.state.memory_checkpoints import MemoryCheckpoints
