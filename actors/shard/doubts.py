@@ -39,7 +39,7 @@ from aip.runtime.guard.approval import COMMENT_CHARS_MAX
 from aip.runtime.ports import CellLost, EffectGrant, NotSent
 from aip.runtime.state import business_keys, effect_table
 from aip.runtime.state.checkpoint import MADE, CheckpointTable
-from aip.runtime.state.checkpoint_records import ClaimRecord, DoubtRecord
+from aip.runtime.state.checkpoint_records import DoubtRecord
 from aip.runtime.state.doubt import Doubt
 from aip.runtime.state.shared_keys import business_key
 from aip.runtime.waits import how_to_resolve
@@ -209,6 +209,8 @@ class ShardDoubts:
     async def _business_key(
         self, project: str, name: str, value: str, by: str, release: bool, comment: str
     ) -> BusinessKeyView:
+        from ..clients.resolver import RegistryResolver
+
         only_clients("look a business key up")
         keys, cells = self._table.business, (await self._members()).cells()
         claim = keys.get(project, id := keys.id_of(project, name, value))
@@ -217,17 +219,20 @@ class ShardDoubts:
                 f"nobody holds {name} for {value}",
                 hint="a key's name is CLASS.CAPABILITY, as in account.collect, unless the code gives it another",
             )
-        is_running = claim.cell in {f"{cell.cell_id}#{cell.generation}" for cell in cells}
         doubt = self._table.doubt_of(well_known("keys", project), business_key("", id))
+        is_running = not doubt and claim.cell in {f"{cell.cell_id}#{cell.generation}" for cell in cells}
+        resolver = RegistryResolver(self._process.peers, self._process.rng)
+        is_open = bool(not doubt and claim.attempt and await resolver.is_open(project, claim.root))
+        state = business_keys.state_of(claim, is_running=is_running, is_open=is_open)
         view = business_keys.view(
-            name, claim, keys.details(project, id, claim), is_running, doubt.id if doubt else ""
+            name, claim, keys.details(project, id, claim), state, doubt.id if doubt else ""
         )
-        if release and (doubt or view["state"] == "at work"):
+        if release and (doubt or is_running or is_open):
             raise UsageError(
                 f"{name} for {value} cannot be released while it is {view['state']}",
                 hint=f"first: {how_to_resolve(doubt.id)}"
                 if doubt
-                else "wait for its end, or cancel its work",
+                else f"wait for the end of {view['work']}, or cancel it",
             )
         detail = {"key": f"once:{name}/{value}", "state": view["state"], "work": view["work"], "by": by}
         detail |= {"comment": comment[:COMMENT_CHARS_MAX]} | ({"tenant": project} if project else {})
@@ -235,7 +240,7 @@ class ShardDoubts:
         if release and keys.get(project, id) != claim:
             self._process.feed.note("once.release_void", name, detail)
             raise UsageError(f"{name} for {value} has changed meanwhile", hint="look at it again")
-        self._keep(ClaimRecord(project, business_keys.released(claim)) if release else None)
+        self._keep(*(keys.decide_release(project, claim) if release else ()))
         await self._durable()
         return view
 

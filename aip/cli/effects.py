@@ -255,7 +255,12 @@ def holder(session: Session, name: str, values: tuple[str, ...], project: str) -
     """
     with session.local_platform() as platform:
         view = platform.business_key(name, *values, project=project)
-    show_value(session, view, lambda: show_rows(session, [view], HOLDER_COLUMNS, nothing=""))
+    key = (
+        [Column("IDEMPOTENCY KEY", lambda row: row["idempotency_key"])]
+        if view["state"] == "half done"
+        else []
+    )
+    show_value(session, view, lambda: show_rows(session, [view], (*HOLDER_COLUMNS, *key), nothing=""))
 
 
 @effects.command(

@@ -591,7 +591,7 @@ class Platform(LocalConnection, PlatformAPI):
 
         Raises:
             NotFound: The key is free.
-            UsageError: Its holder is at work, or its effect is listed as in doubt.
+            UsageError: Its holder is at work or waits, or its effect is listed as in doubt.
         """
         return self._business_key(name, values, project, True, comment)
 

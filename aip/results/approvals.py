@@ -212,15 +212,16 @@ class Decided(TypedDict):
 
 
 class BusinessKeyView(TypedDict):
-    """The holder of a business key. `person` and `agent` are "" once they have expired or were erased, as is the result."""
+    """The holder of a business key. The texts after `since_s` are "" once the result has expired or was erased."""
 
     name: str
-    # `claimed` (nothing has happened yet), `at work`, `acted` (durable work without its result), `in doubt` or `done`.
+    # `at work`, `waiting`, `claimed` (its holder has ended without acting), `half done`, `in doubt` or `done`.
     state: str
     work: str
     since_s: float | None
     person: str
     agent: str
+    idempotency_key: str  # A client repeats a call that is half done under this key.
     has_result: bool
     doubt: str  # The id under which its effect is listed as in doubt, if it is.
     releases: int

@@ -166,6 +166,7 @@ class Details(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
 
     person: str = ""
     agent: str = ""
+    idempotency_key: str = ""
     record: bytes | None = None
 
 
@@ -176,8 +177,11 @@ class TakeClaim(msgspec.Struct, frozen=True, array_like=True, tag=True):
     value: str
     claim: Claim
     works: tuple[str, ...]
-    person: str
+    details: Details
     follows: tuple[str, str] = ("", "")
+    is_step: bool = (
+        False  # Durable work that asks again after a release means a new act, since it replays the old one.
+    )
 
 
 class NoteAct(msgspec.Struct, frozen=True, array_like=True, tag=True):

@@ -44,7 +44,6 @@ class Play:
         self._grants: Counter[Order] = Counter()
         self._cancelled: set[str] = set()
         self._doubled: set[frozenset[str]] = set()
-        self._freed: set[Order] = set()  # The orders whose keys were released while an approval was open.
         self._is_calm = False
 
     def _note(self, event: str, *about: object) -> None:
@@ -133,12 +132,8 @@ class Play:
             payment = self._payment(order := self._order_in(row))
             platform.resolve_effect(row["id"], bool(payment), payment and payment[2])
             self._note("resolved", order.id, row["id"], payment)
-        elif (order := self._order_in(row)) not in self._freed and self._may_free(order, row):
-            # This release allows no further payment. The next request takes the key, and asks for its own approval.
-            assert platform.release_business_key(*self._key(order))["state"] == "claimed"
-            self._freed.add(order)
-            self._note("released before its act", order.id)
         else:
+            order = self._order_in(row)
             is_approved = self._is_calm or self._draw.random() < 0.7
             platform.decide_approval(row["id"], is_approved)
             self._grants[order] += is_approved
@@ -146,17 +141,13 @@ class Play:
                 "approved" if is_approved else "denied", order.id, row["id"], row["message"] or row["run"]
             )
 
-    def _may_free(self, order: Order, row: dict) -> bool:
-        is_chosen = self._draw.random() < 0.15 and self._cancelled.isdisjoint((row["message"], row["run"]))
-        return is_chosen and self._holder(order)["state"] == "claimed"
-
     def _check_approvals(self, rows: list[dict]) -> None:
         """The list is not read at one instant, so two approvals count as open together only if two lists have them."""
         assert not [row["question"] for row in rows if SHARED in row["question"]], (
             "an approver sees an internal mark"
         )
         rows = [row for row in rows if self._cancelled.isdisjoint((row["message"], row["run"]))]
-        orders = set(self.orders) - self._freed
+        orders = set(self.orders)
         groups = {frozenset(row["id"] for row in rows if mentions(row, order.id)) for order in orders}
         doubled = {ids for ids in groups if len(ids) > 1}
         again = set().union(*doubled & self._doubled)
@@ -166,7 +157,7 @@ class Play:
     def _finish_half_done(self) -> list[dict]:
         """Retry the ended work that has acted under a key, as the refusals of other requests advise. Return its keys."""
         platform = self.shop.platform
-        holders = [holder for holder in map(self._holder, self.orders) if holder["state"] == "acted"]
+        holders = [holder for holder in map(self._holder, self.orders) if holder["state"] == "half done"]
         for holder in holders:
             kind, _, id = holder["work"].removeprefix("the ").partition(" ")
             try:

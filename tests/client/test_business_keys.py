@@ -185,7 +185,7 @@ def test_half_done_work_stops_other_requests_until_its_retry_has_ended_it(office
     with pytest.raises(AlreadyDone, match=first) as refused:
         office.platform.call("pm.account/t4", "collect", {"month": "04"})
     assert refused.value.details["why"] == "half_done"
-    assert office.platform.business_key("account.collect", "t4", "04")["state"] == "acted"
+    assert office.platform.business_key("account.collect", "t4", "04")["state"] == "half done"
     office.platform.retry_message(first)
     until(lambda: office.platform.business_key("account.collect", "t4", "04")["state"] == "done")
     assert office.platform.call("pm.account/t4", "collect", {"month": "04"}) == "receipt for t4-04"
@@ -290,6 +290,45 @@ def test_a_released_key_lets_the_next_request_act_and_is_audited(office):
     assert office.paid("released") == [10, 11]
     assert office.command("effects", "holder", "till.refund", "released").splitlines()[1].startswith("done")
     assert "once.released" in office.command("audit", "tail", "-n", "200")
+
+
+@pytest.mark.parametrize("capability", ["refund", "by_key"])
+def test_the_work_that_has_paid_keeps_its_result_after_a_release(office, capability):
+    call = "pm.till/any", capability, {"order": (order := f"again-{capability}"), "usd": 10}
+    for key, paid in (("first", [10]), ("second", [10, 10])):
+        office.platform.call(*call, idempotency_key=key)
+        office.platform.release_business_key("till.refund" if capability == "refund" else "till.pay", order)
+        for repeated in {"first", key}:
+            assert office.platform.call(*call, idempotency_key=repeated) == f"receipt for {order}"
+        assert office.paid(order) == paid
+
+
+def test_a_key_whose_holder_waits_is_not_released(office):
+    id = office.waits(ApprovalNeeded, "pm.till/any", "approved", {"order": "kept", "usd": 5})
+    with pytest.raises(UsageError, match="while it is waiting"):
+        office.platform.release_business_key("till.approved", "kept")
+    office.platform.cancel_message(id)
+    assert office.platform.release_business_key("till.approved", "kept")["state"] == "claimed"
+
+
+def test_a_half_done_call_is_finished_under_the_key_that_its_holder_shows(office):
+    (broken := office.root / "broken-06").touch()
+    call = "pm.account/t6", "collect", {"month": "06"}
+    with pytest.raises(UsageError):
+        office.platform.call(*call)
+    broken.unlink()
+    with pytest.raises(AlreadyDone) as refused:
+        office.platform.call(*call)
+    assert "aip effects holder account.collect" in refused.value.hint
+    key = office.platform.business_key("account.collect", "t6", "06")["idempotency_key"]
+    office.platform.call(*call, idempotency_key=key)
+    assert (office.paid("t6-06"), office.platform.call("pm.account/t6", "show")) == ([900], 900)
+
+
+def test_the_conversations_of_one_person_have_one_agent_key(office):
+    for user in ("ada", "ada", "bob"):
+        office.refund_for(user, "voucher")
+    assert office.paid("voucher") == [5, 5]
 
 
 def test_erasure_removes_the_result_and_keeps_the_protection(office):

@@ -24,9 +24,7 @@ from sqlalchemy.orm import scoped_session, sessionmaker
 import aip
 from aip.agent.transactions import receipt_id, receipts_sql, remove_receipts
 from aip.errors import PlatformUnavailable, UsageError
-from aip.runtime.state.business_keys import released
 from aip.runtime.state.checkpoint import CheckpointTable
-from aip.runtime.state.checkpoint_records import ClaimRecord
 from aip.runtime.state.shared_keys import SHARED
 from aip.runtime.transcripts.transcript import StepsDiverged
 from aip.testing import platform
@@ -473,7 +471,8 @@ async def test_a_transaction_under_a_business_key_writes_once_for_each_release(b
             for _ in range(2):
                 await p.call("clerk/any", "enter")
             assert books.rows == (writes, writes)
-            keys.apply(ClaimRecord("", released(keys.get("", keys.id_of("", "clerk.book", "A17")))))
+            for record in keys.decide_release("", keys.get("", keys.id_of("", "clerk.book", "A17"))):
+                keys.apply(record)
 
 
 @using("sqlite")

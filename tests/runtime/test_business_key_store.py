@@ -10,7 +10,7 @@ from test_sleeping_agents import CLERK, Shard, content, new_disk, page_reads, sm
 from aip.errors import UsageError
 from aip.runtime import codec
 from aip.runtime.durable.keyless import business_text
-from aip.runtime.ports import ANY_REQUEST, Claim, LeaveClaim, NoteAct, TakeClaim
+from aip.runtime.ports import ANY_REQUEST, Claim, Details, LeaveClaim, NoteAct, TakeClaim
 from aip.runtime.state import effect_table
 from aip.runtime.state.business_keys import ACTS_MAX, State, state_of
 from aip.runtime.state.checkpoint_records import ForgetRecord
@@ -41,7 +41,9 @@ def take(
     shard: Shard, value: str, work: str, person: str = "user:ada", follows: str = "", agent: str = OFFICE
 ) -> Claim:
     asked = Claim(work=work, arguments=("10",), is_effect=True, attempt=work, cell="cell#1")
-    return change(shard, TakeClaim(NAME, value, asked, (work,), person, (follows, "cell#1")), agent)
+    return change(
+        shard, TakeClaim(NAME, value, asked, (work,), Details(person, agent), (follows, "cell#1")), agent
+    )
 
 
 def pay(shard: Shard, value: str, result: object, person: str = "user:ada", agent: str = OFFICE) -> None:

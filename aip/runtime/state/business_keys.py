@@ -123,10 +123,9 @@ def named(claim: Claim) -> str:
     return f"the task {claim.root.rpartition('/')[0]}" if "/" in claim.root else f"the message {claim.root}"
 
 
-def view(name: str, claim: Claim, details: Details, is_running: bool, doubt: str) -> BusinessKeyView:
+def view(name: str, claim: Claim, details: Details, state: State, doubt: str) -> BusinessKeyView:
     """Describe a claim for a person, without its result."""
-    state = state_of(claim, is_running=is_running and not doubt)
-    words = {State.FREE: "claimed", State.HALF_DONE: "acted", State.GONE: "done"}
+    words = {State.FREE: "claimed", State.GONE: "done"}
     return {
         "name": name,
         "state": words.get(state, state.value),
@@ -134,6 +133,7 @@ def view(name: str, claim: Claim, details: Details, is_running: bool, doubt: str
         "since_s": claim.since_s or None,
         "person": details.person,
         "agent": details.agent,
+        "idempotency_key": details.idempotency_key,
         "has_result": state is State.DONE,
         "doubt": doubt,
         "releases": claim.releases,
@@ -190,11 +190,27 @@ class BusinessKeys:
         project, details = project_of(agent), None
         if isinstance(change, NoteAct):
             claim = _noted(before := self.held(agent, change.key), change)
+        elif isinstance(change, LeaveClaim):
+            claim = _left(before := self.get(project, self.id_of(project, change.name, change.value)), change)
         else:
-            before = self.get(project, self.id_of(project, change.name, change.value))
-            details = Details(change.person, agent) if isinstance(change, TakeClaim) else None
-            claim = _taken(before, change) if isinstance(change, TakeClaim) else _left(before, change)
+            before, details = (
+                self.get(project, self.id_of(project, change.name, change.value)),
+                change.details,
+            )
+            works = change.works if before.releases and not change.is_step else ()
+            former = (self.get(project, _former_id(before.id, work)) for work in works)
+            claim = _taken(before := next((found for found in former if found.work), before), change)
         return claim, None if claim == before else ClaimRecord(project, claim, details)
+
+    def decide_release(self, project: str, claim: Claim) -> list[ClaimRecord]:
+        """Return the records that free a key. The work that has done it keeps its result, since it may start again."""
+        former = replace(claim, id=_former_id(claim.id, claim.work))
+        kept = (
+            [ClaimRecord(project, former, self.details(project, claim.id, claim))]
+            if claim.status == "done"
+            else []
+        )
+        return [*kept, ClaimRecord(project, Claim(id=claim.id, releases=claim.releases + 1))]
 
     # Apply ----------------------------------------------------------------------------------------------------------
 
@@ -288,15 +304,15 @@ def _left(claim: Claim, leave: LeaveClaim) -> Claim:
         return _done(claim, effect_table.ended(ANY_REQUEST, Outcome.RETURNED, leave.result))
     if leave.waits or has_acted:
         return replace(claim, cell="", until_s=leave.until_s)
-    return released(claim, 0)
+    return Claim(id=claim.id, releases=claim.releases)
 
 
 def _done(claim: Claim, record: bytes | None) -> Claim:
     return replace(claim, status="done", record=record, attempt="", cell="", until_s=0.0, acts=())
 
 
-def released(claim: Claim, count: int = 1) -> Claim:
-    return Claim(id=claim.id, releases=claim.releases + count)
+def _former_id(id: str, work: str) -> str:
+    return digest(id, work).hex()
 
 
 def _key(project: str, id: str) -> bytes:

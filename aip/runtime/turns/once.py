@@ -14,7 +14,7 @@ from uuid import UUID
 
 import msgspec
 
-from ...base.ids import ANY, CALLER, ONCE, call_root, key_as_written, plain_type
+from ...base.ids import ANY, CALL_ROOT, CALLER, ONCE, call_root, key_as_written, plain_type
 from ...errors import (
     AIPError,
     AlreadyDone,
@@ -31,7 +31,7 @@ from ..durable.keyless import business_text
 from ..guard.approval import in_durable_work
 from ..guard.conversations import conversation_owner
 from ..guard.question import decode_answers
-from ..ports import Claim, EffectGrant, LeaveClaim, TakeClaim
+from ..ports import Claim, Details, EffectGrant, LeaveClaim, TakeClaim
 from ..state import business_keys, effect_table
 from ..state.business_keys import State
 from ..state.effect_table import Record, Step
@@ -65,6 +65,7 @@ class Request:
     arguments: tuple[str, ...]
     works: tuple[str, ...]
     is_effect: bool
+    is_step: bool = False
 
     @property
     def key(self) -> str:
@@ -97,7 +98,7 @@ def of_call(turn: CellTurn, spec: Capability | None, terms: Terms) -> Request:
     return Request(
         name,
         value_in(turn, spec, terms, sent),
-        tuple(id_of(_compared_key(turn), form, digest)[:16] for digest in digests if digest),
+        tuple(id_of(_agent_key(turn), form, digest)[:16] for digest in digests if digest),
         (work, *ids_as_twin(turn, turn.sent)),
         is_effect,
     )
@@ -106,18 +107,22 @@ def of_call(turn: CellTurn, spec: Capability | None, terms: Terms) -> Request:
 def of_effect(turn: CellTurn, effect: str, key: str, arguments: bytes) -> Request:
     """Describe a `ctx.effect` whose `key` comes from `ctx.once`."""
     name, _, value = key.removeprefix(ONCE).partition("/")
-    digest = id_of(_compared_key(turn), arguments)[:16]
+    digest = id_of(_agent_key(turn), arguments)[:16]
     works = tuple(id_of(work, digest) for work in (work_of(turn.whole), *ids_as_twin(turn.whole, turn.sent)))
-    return Request(name or f"{plain_type(turn.agent)}.{effect}", value, (digest,), works, True)
-
-
-def _compared_key(turn: CellTurn) -> str:
-    """Return the agent's key, which is compared like an argument. All conversations of one person count as one agent."""
-    return conversation_owner(turn.agent) or _agent_key(turn)
+    return Request(
+        name or f"{plain_type(turn.agent)}.{effect}",
+        value,
+        (digest,),
+        works,
+        True,
+        turn.whole.recorder is not None,
+    )
 
 
 def _agent_key(turn: CellTurn) -> str:
-    return "" if (key := key_as_written(turn.agent)) == ANY else key
+    """Return the agent's key, which is compared like an argument. All conversations of one person count as one agent."""
+    key = conversation_owner(turn.agent) or key_as_written(turn.agent)
+    return "" if key == ANY else key
 
 
 def _with_defaults(sent: Any, schema: Any) -> dict[str, Any]:
@@ -216,9 +221,8 @@ def _root_of(turn: CellTurn) -> str:
 
 
 async def _take(turn: CellTurn, request: Request, asked: Claim, cancels: bool) -> Taken:
-    take = TakeClaim(
-        request.name, request.value, asked, request.works, turn.cell.services.acting_for(turn.envelope)
-    )
+    details = Details(turn.cell.services.acting_for(turn.envelope), turn.agent, turn.idempotency_key)
+    take = TakeClaim(request.name, request.value, asked, request.works, details, is_step=request.is_step)
     patience_s = turn.remaining_s() / 2
     for tries in itertools.count(1):
         claim = await change(turn, take)
@@ -296,7 +300,8 @@ def _refusal(request: Request, claim: Claim, asked: Claim, state: State) -> Alre
     release = f"to have it happen again, release the key: aip effects release {request.name} VALUE"
     if state is State.HALF_DONE or (state is State.IN_DOUBT and not request.is_effect):
         why, what = "half_done", "has acted, and has ended without a result"
-        hint = f"retry or continue that work; {release}"
+        again = f"repeat that call under its idempotency key, which `aip effects holder {request.name} VALUE` shows"
+        hint = f"{again if claim.root.startswith(CALL_ROOT) else 'retry that work'}; {release}"
     elif state is State.GONE and business_keys.is_equal(claim, asked):
         why, what, hint = "result_gone", "has done it, and its result is no longer kept", release
     else:

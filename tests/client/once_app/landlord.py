@@ -125,4 +125,10 @@ class Account(aip.Agent):
 class Desk(aip.Agent):
     @aip.capability
     async def ask_stream(self, prompt: str, ctx: aip.Context) -> AsyncIterator[str]:
-        yield await ctx.call("till", "refund", {"order": prompt})
+        yield await (
+            ctx.call_own(prompt, {}) if prompt == "voucher" else ctx.call("till", "refund", {"order": prompt})
+        )
+
+    @aip.capability(effect=True, once_per="agent_key")
+    async def voucher(self) -> str:
+        return pay("voucher", 5)

@@ -315,7 +315,11 @@ def archived(journal: Journal) -> None:
     keep(table.decide_begin(truck, 1, "fuel", False, "", request)[1])
     keep(table.decide_end(truck, "fuel", effect_table.ended(request, effect_table.Outcome.RETURNED, b"\x07")))
     take = TakeClaim(
-        "truck.deliver", "A17", ports.Claim(work="w-1", arguments=("a",), attempt="1"), ("w-1",), "user:ada"
+        "truck.deliver",
+        "A17",
+        ports.Claim(work="w-1", arguments=("a",), attempt="1"),
+        ("w-1",),
+        ports.Details("user:ada", truck),
     )
     claim, record = table.decide_claim(truck, 1, take)
     keep(record)
