@@ -159,6 +159,7 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
         0.0  # The attempt's deadline. After its end, the time by which its work should be known to go on.
     )
     acts: tuple[str, ...] = ()  # The tokens of the acts of durable work.
+    is_of_former: bool = False  # Whether the holder's class had been replaced by one of another name.
 
 
 class Details(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):

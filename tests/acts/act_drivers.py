@@ -110,7 +110,8 @@ class Driver:
         agent, capability, arguments = self._request(10, "")
         if self.road.name != "capability":
             agent, capability, arguments = "clerk", f"do_{self.name}", {"steps": [self.act()]}
-        return Message(self, self.office.platform.send(f"office.{agent}/{self.name}", arguments, capability))
+        address, key = f"office.{agent}/{self.name}", self.name
+        return Message(self, self.office.platform.send(address, arguments, capability, idempotency_key=key))
 
     def call(self, usd: int, key: str, version: str = "aip/v2") -> End:
         """Act as a client of a service."""

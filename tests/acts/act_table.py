@@ -290,7 +290,8 @@ def block() -> str:
     introduction = (
         "A *road* is a way to change the outside world. The tests try each road against each check, with a ledger that does not "
         "deduplicate as their witness, and with `kill -9` for each crash. The plans are under `aip/v2` with its defaults, "
-        "unless a check names another version."
+        "unless a check names another version. For a function and a connector, the key of a check is that of `ctx.effect`. "
+        "Without one, they act as a framework's tool does under a client's key."
     )
     on_act = (
         "In the next table the act has a business key: `ctx.once` for a function or a connector, and `once_per` on the "

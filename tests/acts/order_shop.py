@@ -131,6 +131,13 @@ class Shop:
             case "batch":
                 self._submit(order, "Till", order.kind, arguments)
 
+    def repeat(self, order: Order, key: str) -> None:
+        """Repeat a call under its idempotency key. The request for the amount that was not asked for is refused."""
+        for usd in order.amounts:
+            self._call(
+                order, f"shop.account/{order.account}", order.kind, {"order": order.id, "usd": usd}, key
+            )
+
     def _call(self, order: Order, address: str, capability: str, arguments: dict, key: str = "") -> None:
         call = self.platform.call
         answer = self._clients.submit(

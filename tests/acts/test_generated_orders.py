@@ -157,18 +157,23 @@ class Play:
     def _finish_half_done(self) -> list[dict]:
         """Retry the ended work that has acted under a key, as the refusals of other requests advise. Return its keys."""
         platform = self.shop.platform
-        holders = [holder for holder in map(self._holder, self.orders) if holder["state"] == "half done"]
-        for holder in holders:
+        holders = {order: self._holder(order) for order in self.orders}
+        holders = {order: holder for order, holder in holders.items() if holder["state"] == "half done"}
+        for order, holder in holders.items():
             kind, _, id = holder["work"].removeprefix("the ").partition(" ")
             try:
-                if kind == "message":
+                if (
+                    kind == "message" and platform.message(id)["state"] == "done"
+                ):  # A model has read the error.
+                    self.shop.repeat(order, holder["idempotency_key"])
+                elif kind == "message":
                     platform.retry_message(id)
                 elif kind == "task":
                     platform.retry(id.partition("/")[0], "pay")
                 self._note("half done", holder)
             except UsageError as error:
                 self._note("not retried", holder, error)
-        return holders
+        return [*holders.values()]
 
     def _open_work(self) -> list:
         platform = self.shop.platform

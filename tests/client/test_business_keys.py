@@ -19,6 +19,7 @@ from aip.errors import (
     EffectInDoubt,
     InvalidPayload,
     NotFound,
+    PlanInvalid,
     Sleeping,
     UsageError,
 )
@@ -83,6 +84,7 @@ class Office:
             check=False,
         )
         assert done.returncode in (0, -9), done.stderr
+        self.log = done.stderr
         return done.stdout.strip()
 
 
@@ -255,6 +257,15 @@ def test_replicas_of_a_batch_and_a_later_run_share_the_keys_of_a_service(office)
     assert (office.ended(first)["state"], office.paid("b1"), office.paid("b2")) == ("done", [5], [5])
 
 
+def test_a_task_may_not_undo_work_that_keeps_its_key(office):
+    undo = "    compensate: {agent: till, capability: transfer, with: {order: A, usd: -5}}\n    for_each:"
+    (plan := office.app / "saga.yaml").write_text(
+        (APP / "batch.yaml").read_text().replace("    for_each:", undo)
+    )
+    with pytest.raises(PlanInvalid, match="would skip undone work"):
+        office.platform.submit(plan, {"orders": ["A"]})
+
+
 def test_a_certain_failure_frees_the_key(office):
     (office.root / "fault-declined").write_text("declined")
     with pytest.raises(aip.EffectFailed):
@@ -387,6 +398,16 @@ def test_an_effect_under_an_older_key_of_the_same_value_is_found_by_ctx_once(tmp
     (office.app / "landlord.py").write_text(source)
     assert office.life(call) == "receipt for x 1"
     assert office.paid("x 1") == [10]
+
+
+def test_an_update_warns_of_another_order_in_once_per(tmp_path):
+    office, source = Office(tmp_path), (APP / "landlord.py").read_text()
+    office.life("pass")
+    (office.app / "landlord.py").write_text(
+        source.replace('("agent_key", "month")', '("month", "agent_key")')
+    )
+    office.life("pass")
+    assert "account.collect has changed its `once_per=`" in office.log
 
 
 def test_work_that_a_crash_has_cut_off_is_held_if_once_per_is_then_removed(tmp_path):

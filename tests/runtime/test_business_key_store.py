@@ -12,7 +12,7 @@ from aip.runtime import codec
 from aip.runtime.durable.keyless import business_text
 from aip.runtime.ports import ANY_REQUEST, Claim, Details, LeaveClaim, NoteAct, TakeClaim
 from aip.runtime.state import effect_table
-from aip.runtime.state.business_keys import ACTS_MAX, State, state_of
+from aip.runtime.state.business_keys import ACTS_MAX, State, is_equal, state_of
 from aip.runtime.state.checkpoint_records import ForgetRecord
 from aip.runtime.state.effect_archive import GENERATION_DAYS, KEPT_DAYS
 from aip.runtime.state.shared_keys import business_key
@@ -146,6 +146,35 @@ async def test_a_claim_passes_on_only_if_each_of_its_acts_has_certainly_failed(
     for number in range(failed):
         change(shard, NoteAct(key, str(number), False, has_failed=True))
     assert (take(shard, "A17", "w-2", follows="w-1").work == "w-2") == passes_on
+
+
+@pytest.mark.parametrize("has_own_keys", [False, True])
+async def test_a_class_inherits_only_the_earlier_results_of_the_one_that_it_replaces(
+    new_shard, has_own_keys: bool
+) -> None:
+    shard = new_shard()
+
+    def ask(kind: str, value: str) -> str:
+        agent, asked = (
+            f"{kind}@000000000001/office",
+            Claim(work=(work := kind + value), arguments=("10",), attempt=work),
+        )
+        claim = change(
+            shard, TakeClaim(f"{kind}.pay", value, asked, (work,), Details("user:ada", agent)), agent
+        )
+        if claim.status:
+            return "replay" if is_equal(claim, asked) else "refuse"
+        change(shard, NoteAct(business_key("", claim.id, work), "act", False), agent)
+        change(shard, LeaveClaim(f"{kind}.pay", value, work, b"\x01"), agent)
+        return "act"
+
+    assert [ask("one", "before"), *[ask("two", "own") for _ in range(has_own_keys)]] == ["act"] * (
+        1 + has_own_keys
+    )
+    shard.table.business.rename("two@000000000001/r-1", ["one@000000000001/r-1"])
+    assert [ask("one", "since"), ask("two", "new")] == ["act", "act"]
+    steps = [ask("two", "before"), ask("two", "since"), ask("one", "new")]
+    assert steps == (["act"] * 3 if has_own_keys else ["replay", "refuse", "refuse"])
 
 
 VALUES = st.lists(st.text(st.characters(codec="ascii"), min_size=1, max_size=200), min_size=1, max_size=3)

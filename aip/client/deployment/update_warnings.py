@@ -30,18 +30,24 @@ def timer_warnings(platform: Connection, run: str) -> list[str]:
 
 
 def kind_warnings(old: RunSpec, new: RunSpec) -> list[str]:
-    """Return a warning for each capability that can no longer read the records of its unfinished work (semantics W36)."""
+    """Return a warning for each capability that can no longer read the records of its work (semantics W36, E15)."""
     before, after = (
         {
-            f"{agent}.{name}": (bool(declared.get("effect")), bool(declared.get("durable")))
+            f"{agent}.{name}": [declared.get(term) for term in ("effect", "durable", "once_per", "once_as")]
             for agent, manifest in spec.manifests().items()
             for name, declared in manifest["capabilities"].items()
         }
         for spec in (old, new)
     )
+    changed = {name: (before[name], terms) for name, terms in after.items() if name in before}
     return [
         f"{name} has changed its `effect=` or `durable=`, so work that a crash has just cut off may act again; "
         "give a capability a new name when you change these"
-        for name, (is_effect, is_durable) in after.items()
-        if name in before and (is_effect != before[name][0] or is_durable < before[name][1])
+        for name, (was, now) in changed.items()
+        if was[0] != now[0] or bool(now[1]) < bool(was[1])
+    ] + [
+        f"{name} has changed its `once_per=` or `once_as=`, so a value that it has done may act again; "
+        "keep both as they were, with the same order, or make sure that no old value comes again"
+        for name, (was, now) in changed.items()
+        if was[2] and was[2:] != now[2:]
     ]

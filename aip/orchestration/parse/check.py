@@ -38,7 +38,7 @@ from itertools import islice, takewhile
 from typing import Any
 
 from ...base.formats.json_schema import UNKNOWN, missing_field, resolved, violations, with_definitions
-from ...base.formats.spelling import normal_name
+from ...base.formats.spelling import identity, normal_name
 from ...base.formats.text_file import nearest, quoted_kind
 from ...runtime.service_limits import BY_ARGUMENT
 from ..expressions.cel import ExpressionInvalid
@@ -166,6 +166,7 @@ class _Check:
             yield from self._task(task)
             if task.compensate is not None:
                 yield from self._compensation(task, task.compensate)
+                yield from self._undone_key(task)
         file = next((task.position.file for task in self._plan.tasks.values()), "")
         for name, template in self._plan.outputs.items():
             yield from self._references(template, f"outputs.{name}", Position(file, 1, 1), None)
@@ -279,6 +280,21 @@ class _Check:
             if template is not None and not template.is_constant:
                 in_items = task if key != "for_each" else None
                 yield from self._references(template, f"{task.name}.{key}", task.position, in_items)
+
+    def _undone_key(self, task: TaskSpec) -> Iterator[Problem]:
+        """Yield a problem if the work that a task undoes keeps a business key, so that the next run would skip it."""
+        agent, name = self._plan.agents.get(task.agent or ""), task.capability or ""
+        declared = self._manifests.get(task.agent or "", {}).get("capabilities", {}).get(name, {})
+        if declared.get("once_per") or (
+            agent
+            and agent.name.startswith("tools.")
+            and identity(name) in map(identity, agent.config.get("once_per", ()))
+        ):
+            message = f"task {task.name} undoes {name}, which has `once_per`, so the next run would skip undone work"
+            hint = (
+                "remove `compensate`, or call a capability without `once_per`: a task happens once in its run"
+            )
+            yield Problem.at("check.capability", task.position, message, hint)
 
     def _compensation(self, task: TaskSpec, how: Compensation) -> Iterator[Problem]:
         manifest = self._manifests.get(how.agent or "")

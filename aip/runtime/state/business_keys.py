@@ -145,17 +145,42 @@ def digest(*parts: str, size: int = _ID_BYTES) -> bytes:
 
 
 class BusinessKeys:
-    """The claims of one shard. `namesakes` maps `PROJECT/TYPE` to all names that a renamed class has had, oldest first."""
+    """The claims of one shard. `namesakes` maps `PROJECT/TYPE` of each class with keys to all its names, oldest first."""
 
     def __init__(self, archive: EffectArchive, namesakes: dict[str, list[str]]) -> None:
         self._archive, self._map, self.namesakes = archive, archive.map, namesakes
 
     def id_of(self, project: str, name: str, value: str) -> str:
-        """Return the id of a key, which is that under an earlier name of its class if it has been claimed there."""
+        """Return the id of a key, which is that under another name of its class if it has been claimed there."""
+        ids, own = self._ids(project, name, value)
+        return next(
+            (id for id in ids if len(ids) > 1 and self._map.get(_CLAIMS + _key(project, id))), ids[own]
+        )
+
+    def _ids(self, project: str, name: str, value: str) -> tuple[list[str], int]:
+        """Return a key's ids under all names of its class, and the place of `name` among them."""
         kind, dot, rest = name.partition(".")
         kinds = self.namesakes.get(f"{project}/{kind}", [kind])
-        ids = [digest(project, other + dot + rest, value).hex() for other in kinds]
-        return next((id for id in ids if len(ids) > 1 and self._map.get(_CLAIMS + _key(project, id))), ids[0])
+        return [digest(project, other + dot + rest, value).hex() for other in kinds], kinds.index(kind)
+
+    def _found(self, project: str, take: TakeClaim) -> tuple[Claim, TakeClaim]:
+        """Return the claim that a request finds, and the request as it is stored.
+
+        An upgrade may also have replaced a class by an unrelated one, while both stay in use. So a result passes only from a
+        class to its successor, and only from before it was replaced. Any other request of a namesake is never equal.
+        """
+        ids, own = self._ids(project, take.name, take.value)
+        claim = self.get(project, self.id_of(project, take.name, take.value))
+        if (
+            claim.status == "done"
+            and (place := ids.index(claim.id)) != own
+            and (place > own or claim.is_of_former)
+        ):
+            claim = replace(claim, arguments=("",))
+        works = take.works if claim.releases and not take.is_step else ()
+        former = (self.get(project, _former_id(claim.id, work)) for work in works)
+        asked = replace(take, claim=replace(take.claim, is_of_former=own < len(ids) - 1))
+        return next((found for found in former if found.work), claim), asked
 
     def get(self, project: str, id: str) -> Claim:
         """Return a claim with the record of its effect, unless that has expired."""
@@ -193,13 +218,8 @@ class BusinessKeys:
         elif isinstance(change, LeaveClaim):
             claim = _left(before := self.get(project, self.id_of(project, change.name, change.value)), change)
         else:
-            before, details = (
-                self.get(project, self.id_of(project, change.name, change.value)),
-                change.details,
-            )
-            works = change.works if before.releases and not change.is_step else ()
-            former = (self.get(project, _former_id(before.id, work)) for work in works)
-            claim = _taken(before := next((found for found in former if found.work), before), change)
+            (before, take), details = self._found(project, change), change.details
+            claim = _taken(before, take)
         return claim, None if claim == before else ClaimRecord(project, claim, details)
 
     def decide_release(self, project: str, claim: Claim) -> list[ClaimRecord]:
@@ -219,6 +239,8 @@ class BusinessKeys:
         key, before = _key(project, claim.id), self.get(project, claim.id)
         earlier = self.details(project, claim.id, before)
         details = record.details or earlier
+        if kind := plain_type(details.agent):
+            self.namesakes.setdefault(f"{project}/{kind}", [kind])
         if claim.status == "done" and not effect_table.is_empty(claim.record):
             details, claim = replace(details, record=claim.record), replace(claim, record=None)
         if not (claim.work or claim.status):
@@ -251,13 +273,14 @@ class BusinessKeys:
         self.apply(ClaimRecord(project, claim))
 
     def rename(self, successor: str, older: Sequence[str]) -> None:
-        """Let the classes of an upgrade share their keys from now on."""
-        project = project_of(successor)
-        kinds = map(plain_type, (*reversed(older), successor))
+        """Let a class inherit the keys of those that an upgrade replaces by it, unless it has had keys of its own."""
+        project, new = project_of(successor), plain_type(successor)
+        kinds = map(plain_type, reversed(older))
         names = [
-            *dict.fromkeys(name for kind in kinds for name in self.namesakes.get(f"{project}/{kind}", [kind]))
+            *dict.fromkeys(name for kind in kinds for name in self.namesakes.get(f"{project}/{kind}", ()))
         ]
-        if len(names) > 1:
+        if names and (new in names or f"{project}/{new}" not in self.namesakes):
+            names = [*(name for name in names if name != new), new]
             self.namesakes.update((f"{project}/{name}", names) for name in names)
 
     def expire(self) -> None:

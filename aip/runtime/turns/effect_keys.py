@@ -44,7 +44,9 @@ async def under_given_key(turn: CellTurn, spec: Capability | None) -> Envelope:
     envelope = msgspec.structs.replace(
         envelope, labels=tuple(label for label in envelope.labels if label[0] != GIVEN_KEY)
     )
-    if spec is not None and spec.context_parameter is None and not spec.terms.effect:
+    # A capability that cannot act needs no such key, unless an earlier declaration of it has acted (`declared_kind.py`).
+    has_acted = any(name.startswith(f"{envelope.capability} ") for name in turn.activation.logging)
+    if spec is not None and spec.context_parameter is None and not (spec.terms.effect or has_acted):
         return envelope
     if sender.startswith("client/") and not (
         turn.behaviours.messages_keep_client_keys and await _is_first_sender(turn, key, sender)

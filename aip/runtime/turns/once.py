@@ -14,7 +14,7 @@ from uuid import UUID
 
 import msgspec
 
-from ...base.ids import ANY, CALL_ROOT, CALLER, ONCE, call_root, key_as_written, plain_type
+from ...base.ids import ANY, CALLER, ONCE, call_root, key_as_written, plain_type
 from ...errors import (
     AIPError,
     AlreadyDone,
@@ -300,12 +300,17 @@ def _refusal(request: Request, claim: Claim, asked: Claim, state: State) -> Alre
     release = f"to have it happen again, release the key: aip effects release {request.name} VALUE"
     if state is State.HALF_DONE or (state is State.IN_DOUBT and not request.is_effect):
         why, what = "half_done", "has acted, and has ended without a result"
-        again = f"repeat that call under its idempotency key, which `aip effects holder {request.name} VALUE` shows"
-        hint = f"{again if claim.root.startswith(CALL_ROOT) else 'retry that work'}; {release}"
+        again = (
+            f"repeat its call under the idempotency key that `aip effects holder {request.name} VALUE` shows"
+        )
+        hint = f"retry that work if it has failed, or {again}; {release}"
     elif state is State.GONE and business_keys.is_equal(claim, asked):
         why, what, hint = "result_gone", "has done it, and its result is no longer kept", release
     else:
-        why, what = "other_arguments", "has asked first, with other arguments or at another agent's key"
+        why, what = (
+            "other_arguments",
+            "has asked first, with other arguments, or at another agent's key or class",
+        )
         hint = f"if these are two acts, add what tells them apart to the key; {release}"
         if state is State.IN_DOUBT:
             what += ", and its outcome is not known"
