@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from aip.base.ids import PLAN_RULES
+from aip.base.ids import PLAN_RULES, UNDOABLE
 from aip.errors import (
     AIPError,
     Cancelled,
@@ -180,6 +180,7 @@ class RunAttempts:
                 ("task", of_task),
                 ("attempt", attempt),
                 *causes_label(active.spec.causes),
+                *(((UNDOABLE, of_task),) if task.spec.compensate else ()),
                 *(((SCHEDULED_AT, active.spec.scheduled_at),) if active.spec.scheduled_at else ()),
                 *(((CANCEL, "1"),) if dispatch.cancels else ()),
                 *dispatch.approved.as_labels(),

@@ -64,6 +64,9 @@ PLAN_RULES = "aip:rules"
 CALLER = "aip:caller"
 # The name of a label on a message that was sent to a twin, and on the calls that it causes. Its value is the service's run id.
 FOR_TWIN = "aip:twin"
+UNDOABLE = (
+    "aip:undoable"  # The name of a label on the work of a task that has `compensate`, and on its calls.
+)
 ACROSS_RUNS = "across-runs:"  # An idempotency key that begins with this text holds in all runs of a plan.
 ONCE = "aip.once:"  # A key from `ctx.once` begins with this text.
 # The key in an agent's configuration, and the attribute of its instance, with the plan's `once_per` for the tools of frameworks.

@@ -264,6 +264,11 @@ def test_a_task_may_not_undo_work_that_keeps_its_key(office):
     )
     with pytest.raises(PlanInvalid, match="would skip undone work"):
         office.platform.submit(plan, {"orders": ["A"]})
+    plan.write_text(plan.read_text().replace("capability: approved", "capability: by_key"))
+    run = office.platform.submit(plan, {"orders": ["A"]})
+    view = until(lambda: (view := office.platform.run(run))["finished_at_s"] and view)
+    assert "would skip undone work" in json.dumps(view["tasks"]["refund"]["error"])
+    assert not office.paid("A")
 
 
 def test_a_certain_failure_frees_the_key(office):

@@ -40,7 +40,7 @@ from ...base.ids import check_capability
 from ...base.versions import ApiVersion
 from ...errors import AIPError, InvalidPayload, PlanInvalid, to_record
 from ...runtime import codec
-from ...runtime.terms import Approval
+from ...runtime.terms import ONCE_NAME, Approval
 from ...runtime.token_bucket import TokenBucket
 from ...runtime.waits import stop_of
 from . import playback as played, wire
@@ -403,6 +403,10 @@ class _Capability(msgspec.Struct):
     named_only: bool | msgspec.UnsetType = msgspec.UNSET
     durable: bool | msgspec.UnsetType = msgspec.UNSET
     effect: bool | msgspec.UnsetType = msgspec.UNSET
+    once_per: Annotated[list[str], msgspec.Meta(max_length=64)] | msgspec.UnsetType = msgspec.UNSET
+    once_as: Annotated[str, msgspec.Meta(pattern=rf"\A{ONCE_NAME.pattern}")] | msgspec.UnsetType = (
+        msgspec.UNSET
+    )
     approval: dict[str, Any] | msgspec.UnsetType = msgspec.UNSET
     calls: bool | msgspec.UnsetType = msgspec.UNSET
 

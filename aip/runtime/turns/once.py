@@ -14,7 +14,7 @@ from uuid import UUID
 
 import msgspec
 
-from ...base.ids import ANY, CALLER, ONCE, call_root, key_as_written, plain_type
+from ...base.ids import ANY, CALLER, ONCE, UNDOABLE, call_root, key_as_written, plain_type
 from ...errors import (
     AIPError,
     AlreadyDone,
@@ -170,6 +170,11 @@ def check_key(key: str) -> None:
 async def claimed(turn: CellTurn, request: Request, *, cancels: bool = False) -> AsyncIterator[Taken]:
     """Enclose a request. Raises `Sleeping` while other work holds its key, or `Cancelled` if the attempt `cancels`."""
     cell, now = turn.cell, turn.cell.clock()
+    if task := turn.labels.get(UNDOABLE):
+        raise UsageError(
+            f"task {task} has `compensate`, and {request.name} a business key, so the next run would skip undone work",
+            hint="remove `compensate`, or use `ctx.key`: a task happens once in its run",
+        )
     asked = Claim(
         work=request.works[0],
         arguments=request.arguments,

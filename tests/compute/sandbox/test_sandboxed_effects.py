@@ -1,6 +1,7 @@
 """E10 and G6 in a sandbox: effects that raise, and capabilities that are called as methods."""
 
 import asyncio
+import dataclasses
 import random
 
 import pytest
@@ -52,6 +53,26 @@ class Till(aip.Agent):
     @aip.capability
     async def collect_plainly(self, key: str, ctx: aip.Context) -> None:
         await collect(ctx, key)
+
+    @aip.capability(durable=True, once_per=("agent_key", "month"))
+    async def rent(self, month: int, ctx: aip.Context, usd: int = 900) -> int:
+        if usd:
+            await ctx.effect("bank", {"usd": usd})
+            await ctx.update(Books.add, usd)
+        return (await ctx.state()).usd
+
+    @aip.capability(
+        cost={"tool_calls": 1},
+        timeout_s=60,
+        durable=True,
+        effect=True,
+        approval=aip.Approval("role:operator"),
+        once_per="order",
+        once_as="shop.bonus",
+    )
+    async def bonus(self, order: str, ctx: aip.Context) -> str:
+        await ctx.effect("bank", {"usd": 7})
+        return order
 
     @aip.capability
     async def enter(self, ctx: aip.Context) -> None:
@@ -128,3 +149,22 @@ async def test_the_second_work_that_books_one_effect_is_warned(p, capability, ca
 async def test_a_transaction_is_refused(p):
     with pytest.raises(UsageError, match="does not work in a sandbox"):
         await p.call("till/a", "enter")
+
+
+async def test_the_sandbox_keeps_every_term_of_a_capability(p):
+    own = {"__name__": "tills"}
+    exec(compile(AGENTS, "tills.py", "exec", dont_inherit=True), own)
+    terms = own["Till"].capabilities["bonus"].terms
+    assert terms.as_json().keys() == {field.name for field in dataclasses.fields(terms) if field.compare}
+    described = (await p.call("till/a", "aip.describe"))["capabilities"]["bonus"]
+    assert terms.as_json().items() <= described.items()
+
+
+async def test_work_happens_once_for_its_business_key(p):
+    paid.clear()
+    p.approvals.clear()
+    assert await p.call("till/t1", "rent", month=1, usd=0) == 0
+    for month in (1, "1", "01"):
+        assert await p.call("till/t1", "rent", month=month) == 900
+        assert await p.call("till/t1", "bonus", order="A") == "A"
+    assert (paid, len(p.approvals)) == ([900, 7], 1)
