@@ -82,7 +82,7 @@ from aip.runtime import codec
 from aip.runtime.delivery.placement import NO_FACTS, AgentFacts
 from aip.runtime.envelope import OWN, Envelope
 from aip.runtime.guard.approval import Grant, Grants, asked_again, digest, digest_of, used
-from aip.runtime.guard.checks import Callee, Recall, admit_and_count
+from aip.runtime.guard.checks import Callee, Recall, action_of, admit_and_count
 from aip.runtime.guard.sessions import sessions_of, state_session
 from aip.runtime.guard.totals import covers_totals
 from aip.runtime.tick import Ticker
@@ -758,15 +758,6 @@ class LocalPolicy:
 
     def close(self) -> None:
         self.labels.store.close()
-
-
-def action_of(request: Any) -> str:
-    """Return an effect's action within its connector: an HTTP method, a file mode, a command or a capability."""
-    if isinstance(request, Mapping):
-        for name in ("method", "mode", "command", "capability"):
-            if isinstance(word := request.get(name), str):
-                return word.lower()[:64]
-    return ""
 
 
 def _with_other(ruling: Ruling, other: Decision, duties: tuple[Mapping[str, Any], ...]) -> Ruling:

@@ -68,7 +68,9 @@ _CLAIM = (
 )
 _READ = "SELECT arguments, result FROM aip_receipts WHERE id = :id"
 _STORE = "UPDATE aip_receipts SET result = :result WHERE id = :id"
-_INNER_END = "a function under aip.transaction must not commit or roll back"
+_INNER_END = (
+    "a function under aip.transaction must not commit or roll back, nor have a session in autocommit mode"
+)
 # These statements enclose the steps, and the second fails if the transaction has ended in between. PostgreSQL also evaluates
 # an open cursor WITH HOLD when it commits, so this one, which names no setting, makes an early commit fail as a whole.
 _FENCES = {

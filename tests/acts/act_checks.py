@@ -267,7 +267,9 @@ def killed(cell: Driver) -> str:
     """Issue the order after the work has begun, and before it acts."""
     hold = cell.outside.hold(cell.name, "before")
     reach(cell, work := cell.start(cell.pause("before"), cell.act()), hold)
-    cell.office.platform.kill(f"capability:{cell.name}", "a test")
+    # The next check names a connector directly, so this one takes the spelling of rules.
+    name = f"effects.{cell.name}.post" if cell.road.name == "connector" else cell.name
+    cell.office.platform.kill(f"capability:{name}", "a test")
     hold.is_over.set()
     return refused(cell, work.end(), "killed")
 

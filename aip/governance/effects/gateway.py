@@ -68,7 +68,7 @@ from ...errors import (
 from ...runtime import codec
 from ...runtime.backoff import ASKED_S_MAX, asked_in, retry_after_s
 from ...runtime.envelope import OWN, Envelope, work_ids
-from ...runtime.guard.checks import Recall
+from ...runtime.guard.checks import Recall, action_of
 from ...runtime.guard.credential import person_of
 from ...runtime.ports import ANY_REQUEST, EffectGrant, EffectRequest
 from ...runtime.state import effect_table
@@ -228,10 +228,17 @@ class _Effect:
         return f"{self.stamp.connector}:{self.stamp.key}"
 
     def refusal(self, fence: Fence, now: float) -> AIPError | None:
-        """Return the refusal of a kill order on the agent's work, or on the connector's name as on that of any effect."""
+        """Return the refusal of a kill order on the agent's work, or on the effect under any name that a rule has for it."""
         agent, name = self.stamp.agent, self.stamp.connector
-        named = msgspec.structs.replace(self.envelope, sender=agent, recipient=OWN, capability=name)
-        return fence.against(self.envelope, now) or fence.against(named, now)
+        action = action_of(getattr(self.wish, "__dict__", self.wish))
+        domains = name, f"effects.{name}", self.connector.kind if self.connector else name
+        named = (
+            msgspec.structs.replace(
+                self.envelope, sender=agent, recipient=OWN, capability=f"{domain}.{action}".rstrip(".")
+            )
+            for domain in domains
+        )
+        return next(filter(None, (fence.against(message, now) for message in (self.envelope, *named))), None)
 
     def person(self) -> dict[str, str]:
         """Return the audit log field `person`, which names the person for whom the agent acts.

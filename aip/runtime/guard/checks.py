@@ -318,3 +318,12 @@ class Guard:
     def settle(self, envelope: Envelope, now: float, duration_s: float, error: AIPError | None) -> None:
         for settle in self._settles:
             settle(envelope, now, duration_s, error)
+
+
+def action_of(request: Any) -> str:
+    """Return an effect's action within its connector: an HTTP method, a file mode, a command or a capability."""
+    if isinstance(request, Mapping):
+        for name in ("method", "mode", "command", "capability"):
+            if isinstance(word := request.get(name), str):
+                return word.lower()[:64]
+    return ""

@@ -193,7 +193,13 @@ class MemoryFence:
     def against(self, envelope: Envelope, now: float) -> AIPError | None:
         if envelope.recipient != "own":  # The check of the connector's name belongs to the same step.
             self._at("fence")
-        covered = {envelope.sender, envelope.recipient, f"run/{envelope.run}", *envelope.chain}
+        covered = {
+            f"capability:{envelope.capability}",
+            envelope.sender,
+            envelope.recipient,
+            f"run/{envelope.run}",
+            *envelope.chain,
+        }
         found = next((target for target in self.standing if target in covered), None)
         return None if found is None else Killed(f"{found} was killed", target=found)
 

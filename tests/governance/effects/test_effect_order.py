@@ -518,3 +518,11 @@ async def test_old_key_is_not_resent_after_eviction_or_erasure(
     world.checkpoints.table.erase(AGENT.__eq__)
     assert [await world.effect({"say": key}, key=key) for key in "09"] == [None, None]
     assert len(world.bell.rung) == 10
+
+
+@pytest.mark.parametrize("name", ["bell", "effects.bell"])
+async def test_an_order_covers_the_names_that_a_rule_has_for_an_effect(world: World, name: str) -> None:
+    world.kill(f"capability:{name}")
+    with pytest.raises(Killed):
+        await world.effect()
+    assert not world.bell.rung
