@@ -82,9 +82,10 @@ def execute(db, statement):
 @pytest.fixture
 async def books(request, server, tmp_path):
     kind, schema = getattr(request, "param", "url"), f"books_{uuid.uuid4().hex}"
-    # A role's own schema comes first in its search path.
+    # The role must not see `public`, where the examples have a table of receipts.
     with psycopg.connect(address(server.port), dbname="shop", autocommit=True) as administrator:
         administrator.execute(f"CREATE ROLE {schema} LOGIN; CREATE SCHEMA AUTHORIZATION {schema}")
+        administrator.execute(f"ALTER ROLE {schema} SET search_path = {schema}")
     url = f"postgresql://{schema}@127.0.0.1:{server.port}/shop"
     driver = url.replace("://", f"+{kind if kind in ('psycopg2', 'asyncpg') else 'psycopg'}://")
     async with AsyncExitStack() as stack:
