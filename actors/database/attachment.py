@@ -25,7 +25,7 @@ from functools import cache
 from aip.base.system.record_locks import exclusive
 from aip.consensus.postgres import chunks, inbox, lease
 from aip.consensus.postgres.database import AGAIN_S, Database, DatabaseUnavailable
-from aip.consensus.postgres.frames import POLL_S, Frames
+from aip.consensus.postgres.frames import Frames
 from aip.consensus.postgres.lease import HELD, LEASE_S, RELEASED, Lease, LeaseLost, lease_clock
 from aip.consensus.postgres.tables import open_tables
 from aip.consensus.postgres.target import WentBack
@@ -76,8 +76,7 @@ class Attachment:
         self.thread.run(open_tables(self.machine.connection, may_create=may_create))
         self.home.make()
         with locked(self.home):
-            if not is_running(self.home):
-                self.thread.run(self._catch_up())
+            self.thread.run(self.machine.check_running() if is_running(self.home) else self._catch_up())
 
     def ticket(self) -> int:
         """Return a number that is higher than those of all workers which have started before."""
@@ -97,11 +96,11 @@ class Attachment:
             if is_running(self.home):
                 return False
             try:
-                found, is_free = self.thread.run(self._catch_up())
+                found, is_free = self.thread.run(self._catch_up(probes=True))
             except DatabaseUnavailable as problem:
-                self.machine.report(problem)
+                self.machine.health.report(problem)
                 return False
-            self.machine.report(None)
+            self.machine.health.report(found.problem)
             self._refuse_ray(found)
             if not is_free:
                 lock.enter_context(exclusive(holder_lock_path(self.home)))
@@ -109,13 +108,15 @@ class Attachment:
                 self._following.add_done_callback(lambda _: self._on_change())
             return is_free
 
-    async def _catch_up(self) -> tuple[Lease, bool]:
+    async def _catch_up(self, *, probes: bool = False) -> tuple[Lease, bool]:
         """Bring the folder up to date. Return the lease, and whether this machine may take it."""
         machine = self.machine
         if (stale := read_record(self.home)) is not None:
             end(self.home, stale, grace_s=1.0)
         await self.read_notices()
-        machine.attach(await lease.read(machine.connection))
+        machine.attach(found := await lease.read(machine.connection))
+        if probes:
+            await machine.probe(found)
         news = await Frames(machine.connection, machine.tie.machine, "", is_holder=False).poll()
         await machine.exchange_workers(news.workers)
         await machine.check(news.lease)
@@ -159,7 +160,7 @@ class Attachment:
         With `stands_by`, wait for the end of a living Ray head instead.
         """
         home, machine, self._role, say = self.home, self.machine, role, cache(say)
-        expiry = None
+        expiry, machine.gives_up = None, role != RAY_HEAD
         with ExitStack() as held:
             while True:
                 with locked(home), ExitStack() as taking:
@@ -191,6 +192,7 @@ class Attachment:
                     )
                 expiry = expires
                 time.sleep(AGAIN_S)
+            held.callback(setattr, machine, "gives_up", True)
             yield holder
 
     async def _tell(self, say: Callable[[str], None]) -> None:
@@ -215,7 +217,11 @@ class Attachment:
                 hint="run the application in a container, or without a database; commands such as `aip status` work from here",
             )
         self._holder = None
-        holder = self._holder = self.thread.run(self._take())
+        try:
+            holder = self._holder = self.thread.run(self._take())
+        except DatabaseUnavailable as problem:
+            self.machine.health.report(problem)
+            raise
         try:
             yield holder
         finally:
@@ -239,10 +245,11 @@ class Attachment:
         await machine.check(found)
         has_held, asked_at_s = machine.has_held(found), lease_clock()
         name = f"{self._role and f'{self._role}, '}process {os.getpid()} on {socket.gethostname()}"
-        taken = await lease.take(connection, uuid.uuid4().hex, name, found.token if has_held else "")
+        machine.note(asked=(machine.place, token := uuid.uuid4().hex))
+        taken = await lease.take(connection, token, name, found.token if has_held else "")
         if taken is None:
             return None
-        holder = Holder(machine, taken, asked_at_s)
+        holder = Holder(machine, taken, asked_at_s, self._check)
         try:
             waiting = await self.read_notices()
             if machine.tie.is_moving and not any(notice.event == IMPORT for notice in waiting.values()):
@@ -278,27 +285,23 @@ class Attachment:
                 await holder.commit()
                 machine.note(sync=True, is_moving=False)
                 await inbox.delete(connection, done, taken.token)
-            holder.task(self._watch(holder))
+            holder.task(holder.watch())
         except BaseException:
             await holder.close()
             raise
         return holder
 
-    async def _watch(self, holder: Holder) -> None:
-        """End the term if the database goes back in time, even while nothing is committed."""
-        machine, connection = self.machine, self.machine.connection
-        while holder.holds():
-            await asyncio.sleep(POLL_S)
-            with suppress(DatabaseUnavailable):
-                if (found := await lease.read(connection)).token == holder.lease.token:
-                    if found.visible < machine.tie.position:
-                        raise WentBack(f"{machine.database} has lost commits that it had acknowledged")
-                    machine.saw(found.visible)
-                for id, notice in (await self.read_notices()).items():
-                    if notice.is_new_loss(self.home):
-                        raise WentBack(f"{machine.database} has gone back in time, as {notice.by} reports")
-                    if notice.event == RESTORE:
-                        await inbox.delete(connection, [id], holder.lease.token)
+    async def _check(self, found: Lease, has_inbox: bool) -> None:
+        """End the holder's term if the database has gone back in time, even while nothing is committed."""
+        machine = self.machine
+        if found.visible < machine.tie.position:
+            raise WentBack(f"{machine.database} has lost commits that it had acknowledged")
+        machine.saw(found.visible)
+        for id, notice in (await self.read_notices() if has_inbox else {}).items():
+            if notice.is_new_loss(self.home):
+                raise WentBack(f"{machine.database} has gone back in time, as {notice.by} reports")
+            if notice.event == RESTORE:
+                await inbox.delete(machine.connection, [id], found.token)
 
     def close(self) -> None:
         async def leave() -> None:

@@ -29,7 +29,7 @@ from aip.base.system.private_file import write_private
 from aip.compute.imported_code import HeldCode
 from aip.consensus.postgres.database import AGAIN_S, DatabaseUnavailable
 from aip.consensus.postgres.frames import POLL_S, Frames
-from aip.consensus.postgres.lease import EXPIRED, LEASE_S, RELEASED, Lease
+from aip.consensus.postgres.lease import EXPIRED, HELD, LEASE_S, RELEASED, THE_ROW, Lease
 from aip.consensus.postgres.mirror import Mirror
 from aip.storage import stores
 from aip.storage.settings import DEFAULT_LIMITS, Home
@@ -48,13 +48,15 @@ HOLDER_FIRST_S = LEASE_S / 4
 STALE_AFTER_S = 2.5
 # The pause between two searches for files that programs have changed without forwarding, and the share of time that they take.
 SEARCH_EVERY_S, SEARCH_SHARE = 5.0, 0.01
+_TIME_LEFT = f"""
+SELECT coalesce(extract(epoch FROM expires - clock_timestamp()), 0)::float8 FROM {{schema}}.lease WHERE {THE_ROW}"""  # noqa: S608
 
 log = logging.getLogger("aip.database")
 
 
 def is_vacant(machine: Machine, lease: Lease) -> bool:
     """Return whether the lease may be taken."""
-    connected_s = asyncio.get_running_loop().time() - machine.connection.opened_at_s
+    connected_s = asyncio.get_running_loop().time() - max(machine.connection.opened_at_s, machine.back_at_s)
     return lease.state == RELEASED or (lease.state == EXPIRED and connected_s > HOLDER_FIRST_S)
 
 
@@ -111,7 +113,7 @@ class Follower:
             tasks = [asyncio.create_task(frames.listen()), asyncio.create_task(tunnel.run(send))]
             tasks.append(asyncio.create_task(self._search()))
             while not tunnel.has_ended and not tasks[1].done() and await self._poll(tunnel):
-                await frames.pause()
+                await frames.pause(tunnel.active_at_s)
         finally:
             record_path(machine.home).unlink(missing_ok=True)
             if machine.workers is None:  # No later writer on this machine should wait for a takeover.
@@ -133,23 +135,23 @@ class Follower:
                 await machine.exchange_workers(news.workers)
                 break
             except DatabaseUnavailable as problem:
-                machine.report(problem)
+                machine.health.report(problem)
                 await asyncio.sleep(AGAIN_S)
-        machine.report(None)
+        is_in_term = news.lease.token == self._lease.token
+        has_holder = is_in_term and news.lease.state == HELD
+        machine.health.report((news.lease.problem or machine.connection.stall()) if has_holder else None)
         until_s = self._renewed_at_s + (LEASE_S if machine.workers is None else STALE_AFTER_S)
         os.utime(sockets_of(self.record) / FRESH_UNTIL, (until_s, until_s))
         # The last answers of a holder that has stopped are true, since their changes were committed before them.
         for frame in (decode(content) for sender, content in arrived if sender == self._lease.token):
             if await tunnel.receive(frame) and frame.facts is not None:
                 self._publish(frame.facts)
-        return news.lease.token == self._lease.token and not is_vacant(machine, news.lease)
+        return is_in_term and not is_vacant(machine, news.lease)
 
     async def _ask_for_renewal(self) -> None:
         """Learn when the holder has last renewed its lease, by this machine's clock."""
         if abs((now_s := time.time()) - self._asked_at_s) > POLL_S / 2:
-            [(left_s,)] = await self._machine.connection.execute(
-                "SELECT coalesce(extract(epoch FROM expires - clock_timestamp()), 0)::float8 FROM {schema}.lease"
-            )
+            [(left_s,)] = await self._machine.connection.execute(_TIME_LEFT)
             self._asked_at_s, self._renewed_at_s = now_s, now_s + left_s - LEASE_S
 
     async def _search(self) -> None:

@@ -20,9 +20,10 @@ from functools import partial
 from typing import Any
 
 from aip.base.system import forwarding
+from aip.base.system.database_health import FAIL_AFTER_S, age_of
 from aip.compute.imported_code import HeldCode
 from aip.consensus.file_table import File
-from aip.consensus.postgres import frames, inbox, lease
+from aip.consensus.postgres import frames, inbox, lease, tables
 from aip.consensus.postgres.database import AGAIN_S, Connection, DatabaseUnavailable
 from aip.consensus.postgres.lease import LEASE_S, MARGIN_S, RENEW_EVERY_S, Lease, LeaseLost, lease_clock
 from aip.consensus.postgres.target import DatabaseTarget
@@ -49,15 +50,25 @@ LAST_FRAMES_WITHIN_S = 1.0
 
 
 class Holder:
-    """Holds the term of `held`, which was asked for at `asked_at_s` by `lease_clock`. It lives on the machine's event loop."""
+    """Holds the term of `held`, which was asked for at `asked_at_s` by `lease_clock`. It lives on the machine's event loop.
+
+    `check` gets each reading of the lease, and whether the inbox may have rows. It raises an error to end the term.
+    """
 
     _replicator: Replicator
     _target: DatabaseTarget
 
-    def __init__(self, machine: Machine, held: Lease, asked_at_s: float) -> None:
+    def __init__(
+        self,
+        machine: Machine,
+        held: Lease,
+        asked_at_s: float,
+        check: Callable[[Lease, bool], Awaitable[None]],
+    ) -> None:
         self.machine, self.lease = machine, held
         self.lost: Exception | None = None  # Why this process no longer holds the platform.
         self.on_lost: Callable[[], None] = lambda: None  # Any thread may call this, once.
+        self._check, self._is_polling = check, False
         self.replicas: Replicas = _SharedReplicas(self.flush)
         self._loop = asyncio.get_running_loop()
         self._ends_at_s = asked_at_s + LEASE_S - MARGIN_S
@@ -110,19 +121,34 @@ class Holder:
             await asyncio.sleep(min(RENEW_EVERY_S, self._ends_at_s - lease_clock()))
 
     async def _renew(self) -> None:
+        machine, is_published = self.machine, False
         while self.holds():
             asked_at_s = lease_clock()
             try:
-                await lease.renew(self.machine.connection, self.lease.token)
+                await machine.renew(self.lease.token)
                 self._ends_at_s = asked_at_s + LEASE_S - MARGIN_S
                 self._orders.hold_until(self._ends_at_s)
-                await self.machine.announce()
+                await machine.announce(at_once=True)
             except DatabaseUnavailable as problem:
-                self.machine.report(problem)
+                machine.health.report(problem)
                 await asyncio.sleep(AGAIN_S)
-            else:
-                self.machine.report(None)
-                await asyncio.sleep(RENEW_EVERY_S)
+                continue
+            stall = self._connection.stall() or machine.connection.stall()
+            machine.health.report(stall)
+            if machine.gives_up and age_of(stall) >= FAIL_AFTER_S:
+                raise LeaseLost(str(stall))
+            with suppress(DatabaseUnavailable):
+                if is_published := is_published or stall is not None:
+                    await lease.publish(machine.connection, self.lease.token, stall)
+                    is_published = stall is not None
+            await asyncio.sleep(RENEW_EVERY_S)
+
+    async def watch(self) -> None:
+        """Check the database until the polls of `serve` do so."""
+        while await asyncio.sleep(frames.POLL_S, True) and self.holds() and not self._is_polling:
+            with suppress(DatabaseUnavailable):
+                if (found := await lease.read(self.machine.connection)).token == self.lease.token:
+                    await self._check(found, True)
 
     # Commits
 
@@ -135,7 +161,7 @@ class Holder:
                 await self._replicator.run()
 
         async def tidy() -> None:
-            ticks = 0
+            ticks, is_migrated = 0, False
             while True:
                 await asyncio.sleep(RENEW_EVERY_S)
                 with suppress(DatabaseUnavailable):
@@ -143,6 +169,7 @@ class Holder:
                     await self._target.tidy(removals_too=is_due)
                     if is_due:
                         await frames.forget_old(connection)
+                        is_migrated = is_migrated or await tables.migrate(connection)
 
         connection = self._connection
         watcher = HomeWatcher(self.machine.home.root, marks=(DATABASE_RECORD, OLDEST), with_keys=True)
@@ -185,7 +212,7 @@ class Holder:
         """Answer as the platform's replicator, for the processes and programs that wait for a commit."""
 
         async def progress() -> ReplicationStatus:
-            problem = self.lost or self._target.problem
+            problem = self.lost or self._connection.stall()
             replicator = self._replicator
             return ReplicationStatus(
                 replicator.batches, replicator.sent_bytes, None if problem is None else to_record(problem)
@@ -205,7 +232,7 @@ class Holder:
         await self._orders.obey(machine.connection)
         await self.commit()
         if machine.workers is not None:
-            statement = "UPDATE {schema}.lease SET deployed = %(deployed)b::text[] WHERE token = %(token)s"
+            statement = f"UPDATE {{schema}}.lease SET deployed = %(deployed)b::text[] WHERE {lease.IN_TERM}"  # noqa: S608
             await machine.connection.execute(
                 statement, {"deployed": machine.workers.deployed(), "token": self.lease.token}
             )
@@ -233,11 +260,13 @@ class Holder:
                 texts[0], files | ({DRAIN_ASKED: b""} if (sockets / DRAIN_ASKED).exists() else {}), texts[1]
             )
 
+        self._is_polling, active_at_s = True, 0.0
         while self.holds():
             with suppress(DatabaseUnavailable):
                 news = await self._frames.poll()
                 if news.lease.token != self.lease.token:
                     raise lease.taken_over(self.machine.connection)
+                await self._check(news.lease, news.has_inbox)
                 for sender, content in news.frames:
                     frame = decode(content)
                     if sender not in self._tunnels and frame.number == 1:
@@ -248,14 +277,16 @@ class Holder:
                     elif frame.number:
                         await self._frames.send(sender, END)
                 if news.has_inbox:
+                    active_at_s = self._loop.time()
                     await self._orders.obey(self.machine.connection)
                     self._inbox_has_rows.set()
                     self._inbox_has_messages.set()
                 await self.machine.exchange_workers(news.workers)
             for sender, (tunnel, _) in [*self._tunnels.items()]:
+                active_at_s = max(active_at_s, tunnel.active_at_s)
                 if tunnel.has_ended or self._loop.time() - tunnel.heard_at_s > SILENT_S_MAX:
                     self._tunnels.pop(sender)[0].end()
-            await self._frames.pause()
+            await self._frames.pause(active_at_s)
 
     async def _send(self, recipient: str, frame: bytes) -> None:
         await self.flush()

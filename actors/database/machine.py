@@ -9,7 +9,6 @@ import shutil
 import socket
 import time
 import uuid
-from collections.abc import Callable
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any, Protocol
@@ -17,13 +16,14 @@ from typing import Any, Protocol
 import msgspec
 
 from aip.base.system import boot_id
+from aip.base.system.database_health import HEALTH_FILE, DatabaseUnavailable, age_of, problem_of
 from aip.base.system.private_file import write_private
 from aip.consensus.file_table import File
 from aip.consensus.postgres import frames
-from aip.consensus.postgres.database import Connection, Database, DatabaseUnavailable
-from aip.consensus.postgres.lease import LEASE_S, Lease, read
+from aip.consensus.postgres.database import Connection, Database
+from aip.consensus.postgres.lease import EXPIRED, LEASE_S, Lease, read, renew, touch
 from aip.consensus.postgres.mirror import Mirror, stored_paths
-from aip.errors import Corrupt, UsageError
+from aip.errors import Corrupt, UsageError, to_record
 from aip.governance.kill import Fence
 from aip.governance.session_labels import SessionLabels
 from aip.runtime.guard.restore_record import last_restore
@@ -38,7 +38,6 @@ ANNOUNCE_EVERY_S = LEASE_S / 4
 # the absence of that record is what keeps a folder that is being deleted from emptying the database.
 SEEN = "seen.json"
 SEEN_EVERY_S = 1.0
-OUTAGE = "outage"  # While the database is away, this file in `platform/` has the cause.
 FILES = "mirror.msgpack"  # The mirror's list of files, in `platform/`, for the next process that keeps the folder.
 # By each of its times, this file is older than all others. So a cleaner of old files deletes it in the same sweep as any of them,
 # and the holder then stops instead of committing their removal.
@@ -76,6 +75,10 @@ class Tie(msgspec.Struct, frozen=True):
     is_ahead: bool = False
     # Whether an import of this folder has not ended. The folder is then still the only whole copy of its state.
     is_moving: bool = False
+    # The place and the token of a takeover that has not ended. The database may have committed it without an answer.
+    asked: tuple[str, str] = ("", "")
+    # Whether only commands have used this folder. It then has no evidence that a worker could need.
+    is_of_commands: bool = False
 
 
 def tie_of(home: Home) -> Tie:
@@ -85,6 +88,37 @@ def tie_of(home: Home) -> Tie:
         return msgspec.json.decode(path.read_bytes(), type=Tie)
     except msgspec.DecodeError:
         raise Corrupt(f"{path} is damaged", hint=f"remove {home.root}, which is only a cache") from None
+
+
+def _with_seen(home: Home, tie: Tie) -> Tie:
+    """Return a folder's record with the last position that a process has seen."""
+    with suppress(OSError, msgspec.DecodeError):
+        token, position = msgspec.json.decode((home.platform / SEEN).read_bytes(), type=tuple[str, int])
+        if token == tie.token and position > tie.position:
+            return msgspec.structs.replace(tie, position=position)
+    return tie
+
+
+class Health:
+    """Tells the programs that use the cache `root` of the database's health, and logs each change."""
+
+    def __init__(self, root: Path) -> None:
+        self._root = root
+        self._logged = ""  # The code of the problem that was logged last.
+
+    def report(self, problem: DatabaseUnavailable | None) -> None:
+        """Record the present problem, or that there is none. One problem after another counts as one that lasts."""
+        with suppress(OSError):
+            if problem is None:
+                (self._root / HEALTH_FILE).unlink()
+            else:
+                age_s = max(age_of(problem), age_of(problem_of(self._root)))
+                content = msgspec.json.encode((time.time(), age_s, to_record(problem)))
+                write_private(self._root / HEALTH_FILE, content, replace=True, sync=False)
+        if (code := "" if problem is None else problem.code) != self._logged:
+            text = "the database commits again" if problem is None else f"{problem}; work waits meanwhile"
+            log.warning("%s", text)
+            self._logged = code
 
 
 class Machine:
@@ -101,7 +135,12 @@ class Machine:
         self._saved: tuple[int, int] | None = (
             None  # The inode and time of the list of files that this process has saved.
         )
-        self._problem = ""
+        self.health = Health(home.root)
+        self.back_at_s = 0.0  # The event loop's time at which the database has last recovered.
+        self.gives_up = (
+            False  # Whether a holder ends its term during a stall, since its process is about to end.
+        )
+        self.is_command = False
         self._seen = 0, 0.0  # The last position in `SEEN`, and when it was written.
 
     def attach(self, lease: Lease, *, takes_files: bool = False) -> None:
@@ -128,12 +167,11 @@ class Machine:
                 f"{root} is the cache of another database than {self.database}, or that schema was dropped and made again",
                 hint=f"check {DATABASE_URL} and {DATABASE_SCHEMA}; to go on with this database, remove the folder",
             )
+        if self.tie.is_of_commands and not self.is_command:
+            self.note(is_of_commands=False)
         if not (root / OLDEST).exists():
             self._mark_age()
-        with suppress(OSError, msgspec.DecodeError):
-            token, position = msgspec.json.decode((home.platform / SEEN).read_bytes(), type=tuple[str, int])
-            if token == self.tie.token and position > self.tie.position:
-                self.tie = msgspec.structs.replace(self.tie, position=position)
+        self.tie = _with_seen(home, self.tie)
         with suppress(OSError):
             if self._saved == _identity(home.platform / FILES):
                 return
@@ -169,7 +207,13 @@ class Machine:
             )
         if takes_files and lease.visible:
             raise notices.has_state(self.database)
-        return Tie(lease.home, uuid.uuid4().hex, () if takes_files else own, is_moving=takes_files)
+        return Tie(
+            lease.home,
+            uuid.uuid4().hex,
+            () if takes_files else own,
+            is_moving=takes_files,
+            is_of_commands=self.is_command,
+        )
 
     def notice(self, event: str) -> notices.Notice:
         by = f"{self.home.root} on {socket.gethostname()}"
@@ -201,21 +245,50 @@ class Machine:
                 seen = msgspec.json.encode((self.tie.token, self.tie.position))
                 write_private(self.home.platform / SEEN, seen, replace=True, sync=False)
 
-    def _has_seen_more(self, lease: Lease) -> bool:
-        tie = self.tie
-        position = max(tie.position, self.mirror.position)
-        if lease.token == tie.token:
-            return lease.visible < position
-        if lease.previous == tie.token:
-            return lease.began < position
-        return lease.term <= tie.term + 1 or lease.visible < position
+    async def _has_seen_more(self, tie: Tie, lease: Lease) -> bool:
+        """Return whether the database lacks what the folder has seen in it."""
+
+        def lacks(lease: Lease) -> bool:
+            if lease.token == tie.token:
+                return lease.visible < tie.position
+            if lease.previous == tie.token:
+                return lease.began < tie.position
+            return lease.term <= tie.term + 1 or lease.visible < tie.position
+
+        # The caller's lease may be older than the folder, so only a new reading is evidence.
+        return lacks(lease) and lacks(await read(self.connection))
+
+    async def check_running(self) -> Lease:
+        """Return the lease. Raises `UsageError` unless the process that keeps the folder has this database's state."""
+        home, lease = self.home, await read(self.connection)
+        tie = _with_seen(home, tie_of(home)) if home.has_database else None
+        if tie is None or tie.home != lease.home or await self._has_seen_more(tie, lease):
+            raise UsageError(
+                f"a platform runs in {home.root} whose state is not in {self.database}",
+                hint=f"check {DATABASE_URL} and {DATABASE_SCHEMA}, or set AIP_HOME to another folder",
+            )
+        return lease
 
     async def check(self, lease: Lease) -> None:
-        """If the database lacks what this folder has seen in it, report that there, and forget what was seen."""
-        # The caller's lease may be older than the folder, so only a new reading is evidence.
-        if not self._has_seen_more(lease) or not self._has_seen_more(await read(self.connection)):
+        """If the database lacks what this folder has seen in it, report that there, and forget what was seen.
+
+        A command reports nothing, since it may have been given a copy of the database. It raises `UsageError` instead of erasing
+        a worker's evidence.
+        """
+        tie = msgspec.structs.replace(self.tie, position=max(self.tie.position, self.mirror.position))
+        if not await self._has_seen_more(tie, lease):
+            if lease.token != tie.token and tie.asked[1] == lease.token and tie.asked[0] == self.place:
+                # This term has committed nothing, so the folder's records that are ahead still fit.
+                self.mirror.position, is_ahead = -1, tie.is_ahead and lease.previous == tie.token
+                self.note(term=lease.term, token=lease.token, held_in=self.place, is_ahead=is_ahead)
             return
-        await notices.put(self.connection, self.notice(notices.RESTORE))
+        if not self.is_command:
+            await notices.put(self.connection, self.notice(notices.RESTORE))
+        elif not tie.is_of_commands:
+            raise UsageError(
+                f"{self.database} lacks commits that {self.home.root} has seen: it is a copy, or it was restored",
+                hint="set AIP_HOME to another folder; after a restore, run `aip database restored` and start the workers",
+            )
         aside = self.home.root / SET_ASIDE / time.strftime("%Y%m%dT%H%M%SZ", time.gmtime()) / "audit"
         log.warning("%s lacks commits that %s has seen in it", self.database, self.home.root)
         with suppress(OSError):  # A folder without a log, or without room, must still follow the database.
@@ -285,25 +358,16 @@ class Machine:
                 await frames.announce(self.connection, self.tie.machine, here, is_news=here != announced)
                 self._announced = here, now_s
 
-    def report(self, problem: DatabaseUnavailable | None, warn: Callable[[str], None] = log.warning) -> None:
-        """Log that the database is away, or back, once for each change, and let this machine's other workers know it."""
-        with suppress(OSError):
-            if problem is None:
-                (self.home.platform / OUTAGE).unlink()
-            else:
-                write_private(self.home.platform / OUTAGE, problem.message, replace=True, sync=False)
-        if problem is not None and not self._problem:
-            warn(f"{problem.message}; work waits until it is back")
-        elif problem is None and self._problem:
-            warn(f"{self.database} answers again")
-        self._problem = "" if problem is None else problem.message
+    async def renew(self, token: str) -> None:
+        """Extend the lease, and with it this machine's last announcement."""
+        await renew(self.connection, token, self.tie.machine)
+        self._announced = self._announced[0], asyncio.get_running_loop().time()
 
-
-def outage_of(home: Home) -> DatabaseUnavailable | None:
-    """Return why the process that keeps the folder does not reach the database, or None if it does."""
-    with suppress(OSError):
-        return DatabaseUnavailable((home.platform / OUTAGE).read_text())
-    return None
+    async def probe(self, lease: Lease) -> None:
+        """Raise `DatabaseUnavailable` if there is cause to doubt that the database commits, and a write confirms that."""
+        if (problem := problem_of(self.home.root)) or lease.state == EXPIRED:
+            await touch(self.connection)
+            self.back_at_s = asyncio.get_running_loop().time() if problem else self.back_at_s
 
 
 def _identity(path: Path) -> tuple[int, int]:

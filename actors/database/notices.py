@@ -1,6 +1,6 @@
 """Rows of the inbox that concern the whole state: it is being imported, it was exported, or it has gone back in time.
 
-Every taker of the lease reads these rows after the takeover, and a holder reads them twice a second.
+Every taker of the lease reads these rows after the takeover, and a holder finds them with its next poll.
 
     notice    written by                                      effect
     import    `aip database import`, until it has finished    only that command, from that folder, may use the database
@@ -21,6 +21,7 @@ import msgspec
 
 from aip.consensus.postgres import inbox, lease
 from aip.consensus.postgres.database import Connection, Database
+from aip.consensus.postgres.tables import drop_statement
 from aip.errors import UsageError
 from aip.governance.audit.log_writer import LogWriter
 from aip.governance.audit.segments import is_log, log_path
@@ -47,7 +48,7 @@ class Notice(msgspec.Struct, frozen=True):
         )
 
     def refusal(self, database: Database) -> UsageError:
-        drop = f"drop the schema: DROP SCHEMA {database.schema} CASCADE"
+        drop = f"drop AIP's tables: {drop_statement(database.schema)}"
         if self.event == IMPORT:
             return UsageError(
                 f"{database} is not usable yet: the import of {self.by} has not ended",
@@ -77,7 +78,7 @@ async def read(connection: Connection) -> dict[int, Notice]:
 async def put(connection: Connection, notice: Notice, token: str | None = None) -> None:
     """Store a notice durably. With `token`, raise `LeaseLost` instead if that term has ended."""
     if not await connection.execute(
-        f"""WITH held AS (SELECT FROM {{schema}}.lease WHERE token = coalesce(%(token)s, token) FOR UPDATE)
+        f"""WITH held AS (SELECT FROM {{schema}}.lease WHERE {lease.THE_ROW} AND token = coalesce(%(token)s, token) FOR UPDATE)
             INSERT INTO {{schema}}.inbox (kind, data) SELECT %(kind)s, %(data)s FROM held RETURNING {lease.DURABLY}""",  # noqa: S608
         inbox.sealed(connection.database, KIND, msgspec.json.encode(notice)) | {"token": token},
     ):

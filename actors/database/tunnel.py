@@ -89,6 +89,7 @@ class Tunnel:
         self.channels: dict[int, asyncio.Transport] = {}
         self.has_ended = False
         self.heard_at_s = asyncio.get_running_loop().time()
+        self.active_at_s = self.heard_at_s  # The time of the last request or answer, in either direction.
         self._received = 0
         self._events: deque[tuple[int, int, bytes]] = deque()
         self._waiting_bytes = 0
@@ -104,6 +105,7 @@ class Tunnel:
     def queue(self, number: int, verb: int, data: bytes) -> None:
         self._events.append((number, verb, data))
         self._waiting_bytes += len(data)
+        self.active_at_s = asyncio.get_running_loop().time()
         self._woken.set()
         if self._waiting_bytes > WAITING_BYTES_MAX:
             self.end()
@@ -158,6 +160,7 @@ class Tunnel:
                 (self._sockets / name).symlink_to(self._listener)
                 self._links.add(name)
         for number, verb, data in frame.events:
+            self.active_at_s = self.heard_at_s
             if verb == OPEN:
                 await self._connect(number, data.decode("ascii", "replace"))
             elif (transport := self.channels.get(number)) is None or transport.is_closing():

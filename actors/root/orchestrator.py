@@ -33,6 +33,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from aip.base.system.database_health import age_of, problem_of
 from aip.errors import AIPError
 from aip.governance.kill.nodes import NodeReports
 from aip.governance.kill.site import headquarters_status
@@ -594,6 +595,8 @@ class Orchestrator(Process):
 
     def measures(self) -> Iterable[Measure]:
         yield Measure("aip_root_started_seconds", self.started_at)
+        if self.site.has_database:
+            yield Measure("aip_database_uncommitted_seconds", age_of(problem_of(self.site.home.root)))
         yield from self.vendors.measures()
         yield from self.backups.measures()
         yield from self._stranded.measures()

@@ -2,6 +2,7 @@
 
     problem                                                  new work              `/v1/ready`
     the disk is full (`aip/runtime/journal/disk_space.py`)   is refused            no
+    the database has stalled (`database_health.py`)          is refused            no
     the audit log is starting or restarting                  waits for it          no
     the audit log cannot start                               is refused            no
     a sync of the audit log or a core journal has failed     is refused            no
@@ -23,6 +24,7 @@ import asyncio
 import time
 from collections.abc import Callable
 
+from aip.base.system.database_health import stall_of
 from aip.errors import AIPError, PlatformUnavailable, from_record, to_record
 from aip.governance.audit.log_writer import LogHeld
 from aip.runtime.journal.disk_space import Reserve, is_no_room, typed
@@ -144,7 +146,8 @@ class Readiness:
     # Checks
 
     async def _look(self) -> None:
-        refusal = await self._disk_problem()
+        site = self._root.site
+        refusal = await self._disk_problem() or (stall_of(site.home.root) if site.has_database else None)
         delay = None
         if refusal is None:
             try:

@@ -90,7 +90,7 @@ def import_folder(session: Session, folder: Path | None) -> None:
 def export_folder(session: Session, folder: Path) -> None:
     """Move the state of a stopped database into a plain data directory, with its waiting work, keys and secrets.
 
-    FOLDER is new, empty, or a cache of this database. Afterwards the database refuses all programs, until you drop its schema.
+    FOLDER is new, empty, or a cache of this database. Afterwards the database refuses all programs, until you drop AIP's tables.
     If the command is interrupted, repeat it with the same folder. For a copy, use `aip backup` instead.
     """
     _show_move(session, move_out(Home.find(folder), session.say), "home")

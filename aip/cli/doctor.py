@@ -50,6 +50,7 @@ from aip.base.system import (
 from aip.client.approvals import how_to_raise
 from aip.client.database import DatabaseClient, holds
 from aip.compute.sandbox import DEFAULT, Demand, HostFeature, HostFeatures, Podman, podman_here, probe
+from aip.consensus.postgres.tables import is_migrated
 from aip.governance.audit import log_path
 from aip.governance.audit.entry_fields import text_of
 from aip.governance.audit.lookup import lines_of_kinds
@@ -198,7 +199,7 @@ def _database(home: Home) -> list[Finding]:
     try:
         client.follow()
         client.await_follower()
-        found = client.status()
+        found, has_keys = client.status(), client.run(is_migrated)
         [(refused,)] = client.run(
             lambda connection: connection.execute("SELECT count(refusal) FROM {schema}.inbox")
         )
@@ -207,7 +208,14 @@ def _database(home: Home) -> list[Finding]:
     text = (
         f"{found['name']}; holder {found['holder'] or 'none'}, term {found['term']}, lease {found['lease']}"
     )
+    if problem := found.get("problem"):
+        return [Finding("database", Status.FAIL, problem["message"], problem["hint"])]
+    unmigrated = "the table `lease` has no primary key, which logical replication needs"
+    cure = (
+        "a worker of this version adds it if its role owns the table, and no other session has a lock on it"
+    )
     return [
+        *([] if has_keys else [Finding("tables", Status.WARN, unmigrated, cure)]),
         _finding(
             "database", text, found["lease"] == "held", "start a worker of the application, or `aip up`"
         ),

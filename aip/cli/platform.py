@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from ..errors import AIPError
+from ..errors import AIPError, PlatformUnavailable
 from ..storage.settings import DATABASE_URL
 from .framework import text
 from .framework.arguments import DURATION, NODES
@@ -345,7 +345,7 @@ def show_status(session: Session, status: Json) -> None:
     if database := status.get("database"):
         write("state", f"in {database['name']}")
         write("holder", f"{database['holder']}, term {database['term']}, lease {database['lease']}")
-    if problem := status.get("not_ready"):
+    if problem := status.get("not_ready") or (database or {}).get("problem"):
         write("ready", f"no: {problem['message']} ({problem['hint']})")
     write("agents", status.get("agents", 0))
     write(
@@ -486,14 +486,21 @@ def metrics(session: Session, targets: bool) -> None:
 
     Ray exports the same series. With -o json each series is a row. Exit code 7 if no platform is running.
     """
+    from ..client.monitoring import database_metrics
     from ..telemetry.metrics import prometheus_text
 
-    with session.local_platform() as platform:
-        if targets:
+    if targets:
+        with session.local_platform() as platform:
             groups = [{"targets": [address], "labels": {}} for address in platform.exporters().values()]
-            session.write(text.pretty_json(groups))
-            return
-        nodes = platform.metrics()
+        session.write(text.pretty_json(groups))
+        return
+    try:
+        with session.local_platform() as platform:
+            nodes = platform.metrics()
+    except PlatformUnavailable as problem:
+        if "age_s" not in problem.details:
+            raise
+        nodes = database_metrics(problem)
     if session.machine:
         show_rows(session, metric_rows(nodes), (), nothing="")
     else:

@@ -32,16 +32,17 @@ from aip.actors.launch.ray_head import temp_root
 from aip.actors.records.platform import OutOfReach, PlatformRecord, read_record
 from aip.actors.records.running import find, is_running
 
+from ..base.system.database_health import DatabaseStalled, DatabaseUnavailable, age_of, lasting, problem_of
 from ..base.system.private_file import try_lock
 from ..consensus.postgres import lease
 from ..consensus.postgres.database import Connection, Database
 from ..consensus.postgres.frames import POLL_S
-from ..consensus.postgres.lease import HELD, Lease
+from ..consensus.postgres.lease import EXPIRED, HELD, Lease
 from ..consensus.postgres.mirror import Mirror
 from ..consensus.postgres.tables import open_tables
-from ..errors import PlatformUnavailable, UsageError
+from ..errors import PlatformUnavailable
 from ..results.status import DatabaseStatus
-from ..storage.settings import DATABASE_SCHEMA, DATABASE_URL, Home
+from ..storage.settings import DATABASE_URL, Home
 from .lifetime import survive_forks
 from .local_connection import TAKEOVER_LOOK_S, TAKEOVER_S, LocalConnection, ProgramPeers
 from .worker_roster import Roster
@@ -105,6 +106,7 @@ class DatabaseClient:
                     attachment.close()
                     raise
                 self._attached, attachment.is_client = attachment, True
+                attachment.machine.is_command = self.is_command
             return self._attached
 
     @property
@@ -130,7 +132,26 @@ class DatabaseClient:
 
     def status(self) -> DatabaseStatus:
         found = self.lease()
-        return {"name": str(self.database), "holder": found.holder, "term": found.term, "lease": found.state}
+        status: DatabaseStatus = {
+            "name": str(self.database),
+            "holder": found.holder,
+            "term": found.term,
+            "lease": found.state,
+        }
+        if problem := self.problem(found):
+            status["problem"] = {"code": problem.code, "message": problem.message, "hint": problem.hint}
+        return status
+
+    def problem(self, found: Lease) -> DatabaseUnavailable | None:
+        """Return why the database does not commit. Without a living holder, only a write can show that."""
+        try:
+            if found.state == EXPIRED:
+                self.run(lease.touch)
+        except DatabaseUnavailable as problem:
+            return problem_of(self.home.root) or problem
+        if (published := found.problem) is not None:
+            return lasting(published, age_of(published))
+        return problem_of(self.home.root) if is_running(self.home) else None
 
     def refresh(self) -> None:
         """Return once the folder has all that the database had at the start of this call. No holder needs to live."""
@@ -141,19 +162,18 @@ class DatabaseClient:
             self._commands = (home.platform / COMMANDS_LOCK).open("ab")
             fcntl.flock(self._commands, fcntl.LOCK_SH)
         while is_running(home):
-            found = self.lease()
-            if not home.has_database or tie_of(home).home != found.home:
-                raise UsageError(
-                    f"a platform runs in {home.root} whose state is not in {self.database}",
-                    hint=f"check {DATABASE_URL} and {DATABASE_SCHEMA}, or set AIP_HOME to another folder",
-                )
+            found = attachment.thread.run(attachment.machine.check_running())
             if holds(home) and tie_of(home).token == found.token:
+                return None
+            if (
+                found.problem is not None
+            ):  # The holder sends no answer, and has committed nothing for seconds.
                 return None
             with suppress(PlatformUnavailable, TimeoutError):
                 if (record := find(home)) is not None:
                     return attachment.thread.run(self._pass_through(record))
             if time.monotonic() > until_s:
-                raise PlatformUnavailable(
+                raise self.problem(found) or PlatformUnavailable(
                     f"the process that keeps {home.root} does not answer, so its files may be behind {self.database}",
                     hint="continue or end that process, or set AIP_HOME to another folder",
                 )
@@ -188,7 +208,12 @@ class DatabaseClient:
         """Wait until writes and requests can reach the holder, if one lives."""
         until_s = time.monotonic() + 2 * lease.LEASE_S
         with suppress(OutOfReach):  # The command reports that, if it needs the platform.
-            while find(self.home) is None and self._may_live() and time.monotonic() < until_s:
+            while (
+                find(self.home) is None
+                and self._may_live()
+                and not self.lease().problem
+                and time.monotonic() < until_s
+            ):
                 time.sleep(TAKEOVER_LOOK_S)
 
     def _may_live(self) -> bool:
@@ -226,6 +251,8 @@ class DatabaseClient:
         """Raise `PlatformUnavailable` unless a holder lives, or a worker on any machine may take its place."""
         if self._problem is not None:
             raise self._problem
+        if self.is_command and isinstance(stall := self.problem(self.lease()), DatabaseStalled):
+            raise stall
         if self._may_live():
             return
         try:
@@ -254,6 +281,7 @@ def main() -> None:
     home = Home.find()
     with (home.platform / COMMANDS_LOCK).open("ab") as commands:
         if not try_lock(commands) and (client := DatabaseClient.of(home)) is not None:
+            client.attachment.machine.is_command = True
             client.follow()
             fcntl.flock(commands, fcntl.LOCK_EX)
             client.close()

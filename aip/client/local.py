@@ -28,6 +28,7 @@ from aip.actors.records.platform import PlatformRecord, check_client_version
 from aip.actors.records.running import find
 
 from ..base.ids import escaped, is_channel
+from ..base.system.database_health import problem_of, refuse_if_stalled
 from ..errors import AIPError, PlatformUnavailable, UsageError
 from ..runtime.failure_selection import Selection
 from ..runtime.new_message import MADE_UP
@@ -305,7 +306,10 @@ class Platform(LocalConnection, PlatformAPI):
     def metrics(self) -> dict[str, list[Measure]]:
         """Return each node's metric series as (name, value, label value) (docs/reference/metrics.md)."""
         from ..telemetry.metrics import Measure
+        from .monitoring import database_metrics
 
+        if (problem := problem_of(self.home.root)) and (self._is_tunnelled or find(self.home) is None):
+            return database_metrics(problem)
         reports = self._monitor.node_reports()
         return {node: [Measure(*series) for series in report["series"]] for node, report in reports}
 
@@ -733,7 +737,7 @@ class Platform(LocalConnection, PlatformAPI):
             sent = msgspec.structs.replace(sent, idempotency_key=MADE_UP + os.urandom(16).hex())
 
         def send() -> str:
-            (id,) = self._calls.send([sent])
+            (id,) = self._send_all([sent])
             if isinstance(id, AIPError):
                 raise id
             return id
@@ -741,7 +745,14 @@ class Platform(LocalConnection, PlatformAPI):
         return self._across_takeover(send) if is_repeated else send()
 
     def send_all(self, messages: Iterable[Mapping[str, Any]]) -> list[str | AIPError]:
-        return self._calls.send([Sent(**fields) for fields in messages])
+        return self._send_all([Sent(**fields) for fields in messages])
+
+    def _send_all(self, messages: list[Sent]) -> list[str | AIPError]:
+        if (
+            self._databases
+        ):  # The messages would otherwise wait behind earlier ones, before the platform could refuse them.
+            refuse_if_stalled(self.home.root)
+        return self._calls.send(messages)
 
     def _messages(self, limit: int, filters: Mapping[str, Any]) -> list[MessageRow]:
         return self.get(self.broker.messages(limit=limit, **filters))

@@ -22,8 +22,9 @@ from typing import TYPE_CHECKING, Any, ClassVar, Protocol, TypeVar
 
 from aip.actors.ipc.peers import Peers
 from aip.actors.records.platform import PlatformRecord, check_client_version, holder_lock_path, record_path
-from aip.actors.records.running import find, head_is_alive, sockets_of
+from aip.actors.records.running import FRESH_UNTIL, find, head_is_alive, sockets_of
 
+from ..base.system import database_health
 from ..base.system.ownership import OWNER
 from ..errors import PlatformUnavailable
 from ..storage.settings import Home
@@ -44,6 +45,7 @@ TAKEOVER_LOOK_S = 0.05
 RESTART = "restart this program with the platform's version of AIP"
 
 _record_path = lru_cache(record_path)
+_unawaited: set[asyncio.Task[Any]] = set()  # An event loop keeps only weak references to its tasks.
 
 
 class DatabaseTie(Protocol):
@@ -159,6 +161,7 @@ class LocalConnection:
     # The databases of the folders that are caches, for all clients of this process.
     _databases: ClassVar[dict[Home, DatabaseTie]] = {}
     _is_of_default_home = False
+    _is_tunnelled = False  # Whether the platform runs on another machine.
 
     def __init__(self, home: Home, record: PlatformRecord | None) -> None:
         self._home = home
@@ -230,7 +233,7 @@ class LocalConnection:
         until_s = time.monotonic() + (TAKEOVER_S if limit_s is None else limit_s)
         while not self._is_closed and not self._is_ready(of_draining) and asyncio._get_running_loop() is None:
             if time.monotonic() > until_s:
-                raise PlatformUnavailable(
+                raise database_health.problem_of(self.home.root) or PlatformUnavailable(
                     f"no worker has taken over the platform in {self.home.root} in time",
                     hint="see the application's log, under the logger aip.embedded",
                 )
@@ -246,6 +249,9 @@ class LocalConnection:
             known = self._current().record
             is_alive = _own_is_alive if is_served and known.pid == os.getpid() else head_is_alive
             record = known if is_alive(known) else None
+        # The holder's own machine can still read, so only its new work is refused.
+        if record is None or self._is_tunnelled or (of_draining and self._databases):
+            database_health.refuse_if_stalled(self.home.root)
         is_draining = record is not None and of_draining and record.is_embedded and was_asked(record)
         if is_served is not None:
             return is_served(record) and not is_draining
@@ -280,6 +286,7 @@ class LocalConnection:
         if earlier is None or earlier.record.platform_id != record.platform_id:
             check_client_version(record, hint=RESTART)
             self._start = Start(record, ProgramPeers(self.home, record))
+            self._is_tunnelled = (sockets_of(record) / FRESH_UNTIL).exists()
             if earlier is not None:
                 self._begin(earlier.leave())
 
@@ -348,13 +355,15 @@ class LocalConnection:
         # give the request's sockets no owner.
         context.run(OWNER.set, None)
         if loop is not None:
+            watched = _unless_stalled(request, self._unloaded_home) if self._databases else request
             with contextlib.suppress(
                 RuntimeError
             ):  # Another thread has just closed this client, and its loop.
-                future = context.run(asyncio.run_coroutine_threadsafe, request, loop)
+                future = context.run(asyncio.run_coroutine_threadsafe, watched, loop)
                 if self._is_closed:  # `_leave` may have missed this request.
                     future.cancel()
                 return future
+            watched.close()
         request.close()
         raise PlatformUnavailable("this client is closed", hint="open another with `aip.connect()`")
 
@@ -366,6 +375,22 @@ class LocalConnection:
         finally:
             if not self._is_closed:
                 self.get(close_parts(parts))
+
+
+async def _unless_stalled(request: Coroutine[Any, Any, T], home: Home) -> T:
+    """Await a request, but raise `DatabaseStalled` if it waits during a stall. It then goes on, since it may be half done."""
+    task = asyncio.ensure_future(request)
+    try:
+        while not (await asyncio.wait([task], timeout=database_health.LOOK_EVERY_S))[0]:
+            database_health.refuse_if_stalled(home.root, was_sent=True)
+    except asyncio.CancelledError:
+        task.cancel()
+        raise
+    except PlatformUnavailable:
+        _unawaited.add(task)
+        task.add_done_callback(lambda _: (_unawaited.discard(task), task.cancelled() or task.exception()))
+        raise
+    return task.result()
 
 
 async def next_part(parts: AsyncGenerator[T, None]) -> list[T]:

@@ -8,9 +8,11 @@ from collections.abc import Callable, Coroutine, Iterator
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from aip.actors.ipc.paths import CONTROL
 from aip.actors.records.platform import HOLDER_RECORD, PlatformRecord
 from aip.actors.records.running import sockets_of
 
+from ..base.system.database_health import age_of
 from ..errors import NotFound, PlatformUnavailable
 from ..storage import stores
 from .local_connection import LocalConnection
@@ -21,6 +23,7 @@ if TYPE_CHECKING:
 
     from ..results.agents import AgentView, BreakerView
     from ..results.status import ServiceBacklog, Status
+    from ..telemetry.metrics import Measure
     from .connection import Connection
 
 T = TypeVar("T")
@@ -29,6 +32,13 @@ CELL_TIMEOUT_S = 2.0
 BROKER_TIMEOUT_S = 2.0  # A status must come even while the broker is down.
 # Long enough for a busy node to answer. A frozen or unreachable node delays a report by at most this time.
 NODE_TIMEOUT_S = 5.0
+
+
+def database_metrics(problem: PlatformUnavailable) -> dict[str, list[Measure]]:
+    """Return the only series that a machine has while the database keeps it from the holder."""
+    from ..telemetry.metrics import Measure
+
+    return {CONTROL: [Measure("aip_database_uncommitted_seconds", age_of(problem))]}
 
 
 class Monitor:

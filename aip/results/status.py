@@ -40,12 +40,16 @@ class ServiceBacklog(Backlog):
 
 
 class DatabaseStatus(TypedDict):
-    """The database that has the state, and its lease, which is `held`, `expired` or `released`. `holder` has or had it."""
+    """The database that has the state, and its lease, which is `held`, `expired` or `released`. `holder` has or had it.
+
+    `problem` is present while the database does not commit, and has `code`, `message` and `hint`.
+    """
 
     name: str
     holder: str
     term: int
     lease: str
+    problem: NotRequired[dict[str, str]]
 
 
 class Status(TypedDict):

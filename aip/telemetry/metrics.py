@@ -102,6 +102,7 @@ METRICS: Mapping[str, Metric] = {
         Metric("aip_consensus_members_missing", _G, "Mirrors that are wanted, and have no voting member that answers."),
         Metric("aip_consensus_majority_lost", _G, "1 while the mirrors have no majority, and durable work waits."),
         Metric("aip_consensus_failing", _G, "1 while an error blocks the replication of the data directory."),
+        Metric("aip_database_uncommitted_seconds", _G, "Age of the oldest write that PostgreSQL has not committed; 0 under 3 s."),
         Metric("aip_backup_age_seconds", _G, "Age of the last backup, scheduled or made by hand; absent before the first."),
         Metric("aip_backup_late", _G, "1 while a backup is overdue; without a schedule, once the last is a week old."),
         Metric("aip_backup_failing", _G, "1 while the last scheduled backup or its command has failed."),

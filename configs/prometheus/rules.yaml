@@ -16,6 +16,10 @@ groups:
         for: 30s
         labels: {severity: page}
         annotations: {summary: "Durable work waits for the replicas: see `aip consensus status`."}
+      - alert: AipDatabaseStalled
+        expr: max(aip_database_uncommitted_seconds) > 15
+        labels: {severity: page}
+        annotations: {summary: "PostgreSQL has not committed for {{ $value | humanizeDuration }}: see `aip doctor`."}
       - alert: AipSupervisorGaveUp
         expr: sum(increase(aip_supervisors_gave_up_total[10m])) > 0
         labels: {severity: page}

@@ -13,7 +13,7 @@ from aip.actors.database.follower import drop_old_code
 from aip.actors.database.loop_thread import cancelled
 from aip.consensus import replicator, watcher
 from aip.consensus.file_table import REMOVED, Batch, Write, checksum_of
-from aip.consensus.postgres import chunks, lease, mirror, target
+from aip.consensus.postgres import chunks, database as connections, lease, mirror, target
 from aip.consensus.postgres.database import Connection, Database, DatabaseUnavailable
 from aip.consensus.postgres.lease import LeaseLost
 from aip.consensus.postgres.mirror import Mirror, stored_paths
@@ -97,7 +97,7 @@ async def test_mirrors_at_any_distance_become_equal_to_the_holders_folder(
     for module, name, value in [
         (target, "MERGED_CHUNKS", 4),
         (target, "REMOVALS_KEPT_S", 0.0),
-        (target, "AGAIN_S", 0.0),
+        (connections, "AGAIN_S", 0.0),
         (replicator, "PART_BYTES_MAX", 300),
         (watcher, "WARY_PAUSE_S", 0.0),
         (mirror, "_PAGE", mirror._PAGE.replace(f"LIMIT {mirror.PAGE_CHUNKS_MAX}", "LIMIT 5")),

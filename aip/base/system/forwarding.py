@@ -27,6 +27,7 @@ from typing import Any, Protocol
 import msgspec
 
 from ...errors import PlatformUnavailable, Unavailable
+from .database_health import problem_of, refuse_if_stalled
 from .ownership import OWNER, Owner
 
 LINK = "platform/writes"  # A symbolic link to the socket, kept by the process that holds or follows.
@@ -116,11 +117,12 @@ def directly() -> Iterator[None]:
 
 def _connect(root: Path) -> Channel:
     until_s = time.monotonic() + HOLDER_WITHIN_S
+    refuse_if_stalled(root)
     while (session := HELD.get(root.resolve())) is None:
         with suppress(OSError, EOFError):
             return _Socket(root)
         if time.monotonic() > until_s or not (root / LINK).is_symlink():
-            raise PlatformUnavailable(
+            raise problem_of(root) or PlatformUnavailable(
                 f"nothing was changed: {root} is only the cache of a database, and no platform holds that database",
                 hint="start the application, or `aip up --database`, and give this program the database's URL and key",
             )

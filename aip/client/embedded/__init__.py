@@ -69,12 +69,15 @@ class Embedded:
     def problem(self) -> PlatformUnavailable | None:
         """Why this worker's agents do not run, for a health page. It is None while they run, and during an ordinary takeover.
 
-        It also names a frozen holder on this machine and an outage of the database, during which requests wait.
+        It also names a frozen holder on this machine, and a database that is away or does not commit. All workers have these
+        at once, so do not use it for a probe of readiness or liveness.
         """
         if self._opened is None:
             return PlatformUnavailable("the platform is not open", hint="call `open()`")
         if (worker := self._opened[0]) is not None and worker.is_starting:
-            return PlatformUnavailable("the platform is still starting", hint="wait, or see `aip doctor`")
+            return worker.outage() or PlatformUnavailable(
+                "the platform is still starting", hint="wait, or see `aip doctor`"
+            )
         return None if worker is None else worker.problem or worker.outage()
 
     def open(self) -> Platform:

@@ -31,6 +31,7 @@ from aip.actors.records.health import read_pulses
 from aip.actors.records.platform import OutOfReach, PlatformRecord, read_record
 from aip.actors.records.running import find
 
+from ...base.system import database_health
 from ...compute.bundle import renewed
 from ...compute.imported_code import HeldCode, ImportedCode
 from ...errors import AIPError, PlatformUnavailable, Unavailable, UsageError
@@ -124,7 +125,9 @@ class Worker:
                 self._fail(error)
             if not (required and self._ready.done()) and not patching_library():
                 self._thread.start()
-            if wait([self._ready], None if required else BOOT_WAIT_S).done:
+            while required and not wait([self._ready], database_health.LOOK_EVERY_S).done:
+                database_health.refuse_if_stalled(home.root)
+            if wait([self._ready], BOOT_WAIT_S).done:
                 self._ready.result()
         except BaseException:
             self.close()
@@ -135,12 +138,10 @@ class Worker:
         return not self._ready.done()
 
     def outage(self) -> PlatformUnavailable | None:
-        """Return why the holder or the database is away. Requests wait for that, whereas a `problem` makes them fail."""
-        if (frozen := self._frozen_holder()) or self._attachment is None:
-            return frozen
-        from aip.actors.database.machine import outage_of
-
-        return outage_of(self.home)
+        """Return why the holder is away, or the database does not commit."""
+        return self._frozen_holder() or (
+            database_health.problem_of(self.home.root) if self._attachment else None
+        )
 
     def _frozen_holder(self) -> PlatformUnavailable | None:
         """Return an error if another process on this machine holds the platform, and has no heartbeat."""
@@ -157,6 +158,8 @@ class Worker:
         if Worker.current is self:
             self._stopping.set()
             self._look_now.set()
+            if self._attachment is not None:
+                self._attachment.machine.gives_up = True
             if self._thread.ident is not None:
                 self._thread.join()
             self._roster.leave()

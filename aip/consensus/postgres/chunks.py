@@ -14,6 +14,7 @@ from typing import NamedTuple
 from ...storage.at_rest.sealing import Cipher, Seal
 from ..file_table import REMOVED, File
 from .database import Connection
+from .lease import THE_ROW
 
 CIPHERS_MAX = 4_096  # The number of paths whose derived keys are kept.
 LISTED_WITHIN_S = 300.0
@@ -60,10 +61,10 @@ def opened(seal: Seal, chunk: Chunk) -> bytes:
 async def read_files(connection: Connection) -> tuple[int, dict[str, File]]:
     """Return the number of the last visible chunk, and all files as they are after it."""
     rows = await connection.execute(
-        """SELECT visible, path, blob, start, summary FROM {schema}.lease LEFT JOIN LATERAL (
-             SELECT DISTINCT ON (path) path, blob, start, summary FROM {schema}.chunks
-             WHERE number <= visible ORDER BY path DESC, number DESC
-           ) AS last ON true""",
+        f"""SELECT visible, path, blob, start, summary FROM {{schema}}.lease LEFT JOIN LATERAL (
+              SELECT DISTINCT ON (path) path, blob, start, summary FROM {{schema}}.chunks
+              WHERE number <= visible ORDER BY path DESC, number DESC
+            ) AS last ON true WHERE {THE_ROW}""",  # noqa: S608 - only constants
         {},
         LISTED_WITHIN_S,
     )

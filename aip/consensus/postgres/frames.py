@@ -8,27 +8,33 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from functools import partial
 from typing import NamedTuple
 
-from .database import AGAIN_S, Connection, DatabaseUnavailable
-from .lease import COLUMNS, EVERYBODY, LEASE_S, RENEWED_WITHIN_S, Lease
+from .database import Connection, DatabaseUnavailable
+from .lease import COLUMNS, EVERYBODY, LEASE_S, RENEWED_WITHIN_S, THE_ROW, Lease
 
 HOLDER = "holder"  # The channel of notifications for the holder.
 FRAMES_MAX = 64  # The most rows that one poll returns.
-POLL_S = 0.5  # The wait between two polls, while notifications arrive.
-# Without notifications, the wait is this share of the time since the last frame, within these bounds.
-BLIND_SHARE, BLIND_POLL_S_MIN, BLIND_POLL_S_MAX = 0.1, 0.004, 0.2
+POLL_S = 0.5  # A follower's wait between two polls, while notifications arrive.
+# The wait is this share of the time since the last request or answer. These are its bounds without notifications.
+IDLE_SHARE, BLIND_POLL_S_MIN, BLIND_POLL_S_MAX = 0.1, 0.004, 0.2
+IDLE_POLL_S = (
+    0.75  # The holder's longest wait. With its renewals, it then sends under three statements a second.
+)
 FRAMES_KEPT_S = 120.0  # A frame that is not read for this long has no reader any more.
 
 _POLL = f"""
 WITH deleted AS (DELETE FROM {{schema}}.frames WHERE recipient = %(own)s AND id = ANY (%(read)b::bigint[]))
 SELECT {COLUMNS},
-  deployed || ARRAY(SELECT unnest(workers) FROM {{schema}}.machines WHERE id <> %(machine)s AND machines.expires > now()),
+  deployed || ARRAY(
+    SELECT unnest(workers) FROM {{schema}}.machines WHERE id > '' AND id <> %(machine)s AND machines.expires > now()
+  ),
   %(is_holder)s AND EXISTS (SELECT FROM {{schema}}.inbox WHERE due_at <= now()), frame.*
 FROM {{schema}}.lease LEFT JOIN (
   SELECT id, sender, data FROM {{schema}}.frames WHERE recipient = %(own)s AND id <> ALL (%(read)b::bigint[])
   ORDER BY id LIMIT {FRAMES_MAX}
-) AS frame ON true ORDER BY frame.id"""  # noqa: S608 - only constants
+) AS frame ON true WHERE {THE_ROW} ORDER BY frame.id"""  # noqa: S608 - only constants
 
 
 class News(NamedTuple):
@@ -49,7 +55,6 @@ class Frames:
         self._read: list[int] = []
         self._woken = asyncio.Event()
         self._is_notified = False
-        self._active_at_s = 0.0
 
     async def poll(self) -> News:
         """Return the frames that have arrived since the last poll. Raises `DatabaseUnavailable`."""
@@ -64,8 +69,6 @@ class Frames:
         workers, has_inbox = rows[0][-5:-3]
         arrived = [row[-3:] for row in rows if row[-1] is not None]
         self._read = [id for id, _, _ in arrived]
-        if arrived:
-            self._active_at_s = asyncio.get_running_loop().time()
         if len(arrived) == FRAMES_MAX:
             self._woken.set()
         seal = self._connection.database.seal
@@ -81,27 +84,22 @@ class Frames:
             "data": database.seal.seal(f"frames/{self.own}", recipient, frame),
             "channel": f"{database.schema}_{EVERYBODY if self._is_holder else HOLDER}",
         }
-        while True:
-            with suppress(DatabaseUnavailable):
-                await self._connection.execute(
-                    """INSERT INTO {schema}.frames (recipient, sender, data) VALUES (%(recipient)s, %(sender)s, %(data)b)
-                       RETURNING pg_notify(%(channel)s, '')::text""",
-                    arguments,
-                    2 * RENEWED_WITHIN_S,
-                )
-                break
-            await asyncio.sleep(AGAIN_S)
-        self._active_at_s = asyncio.get_running_loop().time()
+        statement = """INSERT INTO {schema}.frames (recipient, sender, data) VALUES (%(recipient)s, %(sender)s, %(data)b)
+                       RETURNING pg_notify(%(channel)s, '')::text"""
+        await self._connection.persist(
+            partial(self._connection.execute, statement, arguments, 2 * RENEWED_WITHIN_S)
+        )
         if not self._is_notified:
             self._woken.set()
 
-    async def pause(self) -> None:
-        """Wait until the next poll is due."""
+    async def pause(self, active_at_s: float) -> None:
+        """Wait until the next poll is due. `active_at_s` is the event loop's time of the last request or answer."""
         loop = asyncio.get_running_loop()
-        blind_s = min(
-            BLIND_POLL_S_MAX, max(BLIND_POLL_S_MIN, BLIND_SHARE * (loop.time() - self._active_at_s))
+        shortest_s, longest_s = (
+            (POLL_S, POLL_S) if self._is_notified else (BLIND_POLL_S_MIN, BLIND_POLL_S_MAX)
         )
-        timer = loop.call_later(POLL_S if self._is_notified else blind_s, self._woken.set)
+        pause_s = max(shortest_s, IDLE_SHARE * (loop.time() - active_at_s))
+        timer = loop.call_later(min(pause_s, IDLE_POLL_S if self._is_holder else longest_s), self._woken.set)
         try:
             await self._woken.wait()
         finally:
@@ -123,11 +121,12 @@ class Frames:
 
 
 async def announce(connection: Connection, machine: str, workers: list[str], *, is_news: bool) -> None:
-    """Name a machine's workers to the others, for the length of a lease."""
+    """Name a machine's workers to the others, for the length of a lease. This waits for no disk and no standby."""
     await connection.execute(
         f"""INSERT INTO {{schema}}.machines VALUES (%(machine)s, %(workers)b::text[], now() + interval '{LEASE_S} s')
             ON CONFLICT (id) DO UPDATE SET workers = excluded.workers, expires = excluded.expires
-            RETURNING CASE WHEN %(is_news)s THEN pg_notify(%(channel)s, '')::text END""",  # noqa: S608
+            RETURNING set_config('synchronous_commit', 'off', true),
+              CASE WHEN %(is_news)s THEN pg_notify(%(channel)s, '')::text END""",  # noqa: S608
         {
             "machine": machine,
             "workers": workers,

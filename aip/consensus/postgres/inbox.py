@@ -13,7 +13,7 @@ import msgspec
 
 from .database import Connection, Database
 from .frames import HOLDER
-from .lease import DURABLY
+from .lease import DURABLY, IN_TERM
 
 ORDER = "order"  # A kill order. Each commit looks for these, so no effect begins while one waits.
 MESSAGE = "message"  # A message that an application has sent in its own transaction.
@@ -112,7 +112,7 @@ async def wake_together(connection: Connection, refusal: str) -> bool:
 async def delete(connection: Connection, ids: Collection[int], token: str) -> None:
     """Delete rows, unless the term `token` has ended."""
     await connection.execute(
-        """DELETE FROM {schema}.inbox
-           WHERE id = ANY (%(ids)b::bigint[]) AND EXISTS (SELECT FROM {schema}.lease WHERE token = %(token)s)""",
+        f"""DELETE FROM {{schema}}.inbox
+            WHERE id = ANY (%(ids)b::bigint[]) AND EXISTS (SELECT FROM {{schema}}.lease WHERE {IN_TERM})""",  # noqa: S608
         {"ids": [*ids], "token": token},
     )

@@ -8,10 +8,12 @@ the expiry, by its own clock, so that it answers nothing from a state that a suc
 from __future__ import annotations
 
 import time
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
-from ...errors import PlatformUnavailable
-from .database import Connection
+import msgspec
+
+from ...errors import ErrorRecord, PlatformUnavailable, from_record, to_record
+from .database import Connection, DatabaseUnavailable
 
 LEASE_S = 10.0
 MARGIN_S = 2.0
@@ -21,8 +23,14 @@ UNSETTLED_MAX = 3  # The most earlier holders that the row names. A further one 
 HELD, EXPIRED, RELEASED = "held", "expired", "released"
 EVERYBODY = "all"  # The channel of notifications for all machines but the holder.
 
+# This condition is always true, and lets the server use the primary key. A long snapshot spreads the row's dead versions over
+# hundreds of pages, which the table keeps.
+THE_ROW = "home > ''"
+IN_TERM = f"{THE_ROW} AND token = %(token)s"
+# The column `stall` is read by its name, since the tables may still wait for their migration.
 COLUMNS = f"""home, term, token, previous, holder, began, visible, horizon, unsettled,
-  CASE WHEN expires IS NULL THEN '{RELEASED}' WHEN expires > clock_timestamp() THEN '{HELD}' ELSE '{EXPIRED}' END"""
+  CASE WHEN expires IS NULL THEN '{RELEASED}' WHEN expires > clock_timestamp() THEN '{HELD}' ELSE '{EXPIRED}' END,
+  (to_jsonb(lease) -> 'stall' -> token)::text"""
 # A database may be set to acknowledge commits before they are on its disk. This overrides that for one transaction.
 DURABLY = "CASE current_setting('synchronous_commit') WHEN 'off' THEN set_config('synchronous_commit', 'on', true) END"
 _EXPIRY = f"clock_timestamp() + interval '{LEASE_S} s'"
@@ -48,6 +56,14 @@ class Lease(NamedTuple):
     horizon: int
     unsettled: list[str]
     state: str
+    stall: str | None = None  # The holder's `ErrorRecord` as JSON, while it cannot commit.
+
+    @property
+    def problem(self) -> DatabaseUnavailable | None:
+        """Why a living holder cannot commit."""
+        if self.stall is None or self.state != HELD:
+            return None
+        return cast("DatabaseUnavailable", from_record(msgspec.json.decode(self.stall, type=ErrorRecord)))
 
     @classmethod
     def of(cls, row: tuple[Any, ...]) -> Lease:
@@ -61,8 +77,20 @@ def lease_clock() -> float:
 
 
 async def read(connection: Connection) -> Lease:
-    [row] = await connection.execute(f"SELECT {COLUMNS} FROM {{schema}}.lease")  # noqa: S608 - only constants
+    [row] = await connection.execute(f"SELECT {COLUMNS} FROM {{schema}}.lease WHERE {THE_ROW}")  # noqa: S608 - only constants
     return Lease.of(row)
+
+
+async def touch(connection: Connection) -> tuple[str, int]:
+    """Return the token and the last chunk, by a write that changes nothing.
+
+    So this shows that the database commits, and that its standbys have what is returned.
+    """
+    statement = (
+        f"UPDATE {{schema}}.lease SET stored = stored WHERE {THE_ROW} RETURNING token, stored, {DURABLY}"  # noqa: S608
+    )
+    [(token, stored, _)] = await connection.execute(statement, None, RENEWED_WITHIN_S)
+    return token, stored
 
 
 async def take(connection: Connection, token: str, holder: str, ended: str = "") -> Lease | None:
@@ -73,7 +101,7 @@ async def take(connection: Connection, token: str, holder: str, ended: str = "")
                 began = visible, stored = visible,
                 unsettled = CASE WHEN expires IS NULL OR token = %(ended)s THEN unsettled
                                  ELSE unsettled[:{UNSETTLED_MAX - 1}] || holder END
-            WHERE expires IS NULL OR expires <= clock_timestamp() OR token = %(ended)s
+            WHERE {THE_ROW} AND (expires IS NULL OR expires <= clock_timestamp() OR token = %(ended)s)
             RETURNING {COLUMNS}, {DURABLY}""",  # noqa: S608
         {"token": token, "holder": holder, "ended": ended},
         RENEWED_WITHIN_S,
@@ -83,30 +111,37 @@ async def take(connection: Connection, token: str, holder: str, ended: str = "")
     # The earlier holder may have stored half a round. Only a statement that begins after the takeover sees all of it.
     # The messages that it has refused are tried again at once, since a new release may take them.
     await connection.execute(
-        """WITH woken AS (UPDATE {schema}.inbox SET due_at = now() WHERE due_at > now())
-           DELETE FROM {schema}.chunks WHERE number > (SELECT stored FROM {schema}.lease WHERE token = %(token)s FOR UPDATE)""",
+        f"""WITH woken AS (UPDATE {{schema}}.inbox SET due_at = now() WHERE due_at > now())
+            DELETE FROM {{schema}}.chunks WHERE number > (SELECT stored FROM {{schema}}.lease WHERE {IN_TERM} FOR UPDATE)""",  # noqa: S608
         {"token": token},
     )
     return Lease.of(rows[0])
 
 
-async def renew(connection: Connection, token: str) -> None:
-    """Extend the lease. Raises `LeaseLost` if another term has begun."""
-    statement = f"UPDATE {{schema}}.lease SET expires = {_EXPIRY} WHERE token = %(token)s RETURNING term"  # noqa: S608
-    if not await connection.execute(statement, {"token": token}, RENEWED_WITHIN_S):
+async def renew(connection: Connection, token: str, machine: str = "") -> None:
+    """Extend the lease, and the announcement of the holder's machine. Raises `LeaseLost` if another term has begun."""
+    statement = f"""WITH announced AS (UPDATE {{schema}}.machines SET expires = {_EXPIRY} WHERE id = %(machine)s)
+                    UPDATE {{schema}}.lease SET expires = {_EXPIRY} WHERE {IN_TERM} RETURNING term"""  # noqa: S608
+    if not await connection.execute(statement, {"token": token, "machine": machine}, RENEWED_WITHIN_S):
         raise taken_over(connection)
+
+
+async def publish(connection: Connection, token: str, problem: DatabaseUnavailable | None) -> None:
+    """Tell the other machines why the holder cannot commit, or that it can. This counts only for the term `token`."""
+    stall = problem and msgspec.json.encode({token: to_record(problem)}).decode()
+    statement = f"UPDATE {{schema}}.lease SET stall = %(stall)s::jsonb WHERE {IN_TERM}"  # noqa: S608
+    await connection.execute(statement, {"token": token, "stall": stall}, RENEWED_WITHIN_S)
 
 
 async def settle(connection: Connection, token: str) -> None:
     """Forget the earlier holders, whose names the term `token` has committed in a file."""
-    await connection.execute(
-        "UPDATE {schema}.lease SET unsettled = DEFAULT WHERE token = %(token)s", {"token": token}
-    )
+    statement = f"UPDATE {{schema}}.lease SET unsettled = DEFAULT WHERE {IN_TERM}"  # noqa: S608
+    await connection.execute(statement, {"token": token})
 
 
 async def release(connection: Connection, token: str) -> None:
     await connection.execute(
-        "UPDATE {schema}.lease SET expires = NULL WHERE token = %(token)s RETURNING pg_notify(%(channel)s, '')::text",
+        f"UPDATE {{schema}}.lease SET expires = NULL WHERE {IN_TERM} RETURNING pg_notify(%(channel)s, '')::text",  # noqa: S608
         {"token": token, "channel": f"{connection.database.schema}_{EVERYBODY}"},
         RENEWED_WITHIN_S,
     )

@@ -29,6 +29,7 @@ from ..file_treatment import Treatment, stamp_of, treatment_of
 from ..requests import PART_BYTES_MAX
 from . import chunks
 from .database import Connection
+from .lease import THE_ROW
 
 PAGE_CHUNKS_MAX = 2_000
 PAGE_BYTES = 16 * 2**20
@@ -45,7 +46,7 @@ FROM {{schema}}.lease LEFT JOIN LATERAL (
     SELECT * FROM {{schema}}.chunks WHERE number > %(after)s::bigint AND number <= least(visible, %(until)s::bigint) /* more */
     ORDER BY number LIMIT {PAGE_CHUNKS_MAX}
   ) AS first
-) AS page ON before < {PAGE_BYTES} ORDER BY number"""  # noqa: S608 - only constants
+) AS page ON before < {PAGE_BYTES} WHERE {THE_ROW} ORDER BY number"""  # noqa: S608 - only constants
 _PAGE_OF_PATHS = _PAGE.replace("/* more */", "AND path = ANY (%(paths)b::text[])")
 
 

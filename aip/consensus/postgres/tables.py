@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import uuid
+from contextlib import suppress
 
 from ...errors import FromLater, NotFound, UsageError
 from ...storage.settings import DATABASE_KEY, DATABASE_SCHEMA, DATABASE_URL
-from .database import Connection
+from .database import Connection, DatabaseUnavailable
 
 FORMAT = 1  # Increment this whenever an earlier AIP would misread the tables.
 
@@ -68,10 +69,45 @@ DO $$ BEGIN
   INSERT INTO {schema}.lease (format, home, key_id) VALUES (%d, '%s', '%s');
 END $$
 """
+_IS_MIGRATED = (
+    "EXISTS (SELECT FROM pg_attribute WHERE attrelid = '{schema}.lease'::regclass AND attname = 'stall')"
+)
+# An earlier AIP works on with the migrated tables, and this one without the migration. While ALTER TABLE waits for its lock, as
+# behind pg_dump, no renewal passes. So it gives up soon.
+_MIGRATE = f"""
+DO $$ BEGIN
+  SET LOCAL lock_timeout = '300 ms';
+  LOCK {{schema}}.lease;
+  IF {_IS_MIGRATED} THEN RETURN; END IF;
+  ALTER TABLE {{schema}}.lease ADD stall jsonb;  -- Why the holder cannot commit, under its token.
+  -- An administrator may have added a key for logical replication.
+  IF NOT EXISTS (SELECT FROM pg_index WHERE indrelid = '{{schema}}.lease'::regclass AND indisprimary) THEN
+    ALTER TABLE {{schema}}.lease ADD PRIMARY KEY (home);
+  END IF;
+END $$"""
+
+
+def drop_statement(schema: str) -> str:
+    """Return the statements that remove AIP's tables. The schema may have others, and may be the application's own."""
+    tables = ", ".join(f'"{schema}".{name}' for name in ("lease", "chunks", "inbox", "frames", "machines"))
+    return f'DROP TABLE {tables}; DROP SEQUENCE "{schema}".tickets'
+
+
+async def is_migrated(connection: Connection) -> bool:
+    return await connection.execute(f"SELECT {_IS_MIGRATED}") == [(True,)]
+
+
+async def migrate(connection: Connection) -> bool:
+    """Bring the tables of an earlier AIP up to date. Return False if that is not possible now."""
+    with suppress(DatabaseUnavailable):
+        if not await is_migrated(connection):
+            await connection.execute(_MIGRATE)
+        return True
+    return False
 
 
 async def open_tables(connection: Connection, *, may_create: bool) -> None:
-    """Check that the database has AIP's tables, in a known format and under this key, or create them."""
+    """Check that the database has AIP's tables, in a known format and under this key. With `may_create`, make or migrate them."""
     database = connection.database
     key_id = database.seal.key_id.hex()
     if await connection.execute("SELECT to_regclass('{schema}.lease') IS NULL") == [(True,)]:
@@ -92,3 +128,5 @@ async def open_tables(connection: Connection, *, may_create: bool) -> None:
             f"{database} is encrypted under another key than the present value of {DATABASE_KEY}",
             hint=f"provide the key with which it was made; another application needs its own {DATABASE_SCHEMA}",
         )
+    if may_create:
+        await migrate(connection)

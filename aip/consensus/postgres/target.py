@@ -9,9 +9,9 @@ Guarantees
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -19,9 +19,9 @@ import msgspec
 from ..file_table import REMOVED, Batch, Claim, File, FileTable
 from ..requests import PART_BYTES_MAX
 from . import chunks
-from .database import AGAIN_S, Connection, DatabaseUnavailable
+from .database import Connection
 from .inbox import ORDER
-from .lease import DURABLY, LeaseLost, taken_over
+from .lease import DURABLY, IN_TERM, THE_ROW, LeaseLost, taken_over, touch
 
 MERGED_CHUNKS = 256  # This many small appends to a file are merged into one row.
 STORED_WITHIN_S = 10.0
@@ -31,7 +31,7 @@ REMOVALS_KEPT_S = 60.0
 _STORE = f"""
 WITH held AS (
   UPDATE {{schema}}.lease SET stored = %(last)s::bigint, visible = greatest(visible, %(visible)s::bigint)
-  WHERE token = %(token)s AND stored = %(before)s::bigint RETURNING {DURABLY}
+  WHERE {IN_TERM} AND stored = %(before)s::bigint RETURNING {DURABLY}
 ), added AS (
   INSERT INTO {{schema}}.chunks (number, path, blob, start, summary, data)
   SELECT (item ->> 0)::bigint, item ->> 1, (item ->> 2)::bigint, (item ->> 3)::bigint, decode(item ->> 4, 'base64'),
@@ -47,22 +47,23 @@ _STORE_AND_DELETE = _STORE.replace(
   WHERE path = ANY (%(replaced)b::text[]) AND path = name AND number < successor AND EXISTS (SELECT FROM held)
 )""",
 )
-_MERGE = """
+_MERGE = f"""
 WITH small AS (
-  SELECT * FROM {schema}.chunks WHERE path = %(path)s AND number BETWEEN %(first)s AND %(last)s
-    AND EXISTS (SELECT FROM {schema}.lease WHERE token = %(token)s FOR UPDATE)
+  SELECT * FROM {{schema}}.chunks WHERE path = %(path)s AND number BETWEEN %(first)s AND %(last)s
+    AND EXISTS (SELECT FROM {{schema}}.lease WHERE {IN_TERM} FOR UPDATE)
 ), deleted AS (
-  DELETE FROM {schema}.chunks WHERE number IN (SELECT number FROM small) AND number < %(last)s
+  DELETE FROM {{schema}}.chunks WHERE number IN (SELECT number FROM small) AND number < %(last)s
 )
-UPDATE {schema}.chunks
+UPDATE {{schema}}.chunks
 SET (start, data) = (SELECT min(start), string_agg(data, ''::bytea ORDER BY number) FROM small)
-WHERE number = %(last)s AND EXISTS (SELECT FROM small)"""
-_FORGET_REMOVALS = """
+WHERE number = %(last)s AND EXISTS (SELECT FROM small)"""  # noqa: S608
+_FORGET_REMOVALS = f"""
 WITH deleted AS (
-  DELETE FROM {schema}.chunks WHERE start < 0 AND written_at < now() - make_interval(secs => %(kept_s)s)
-    AND number <= (SELECT visible FROM {schema}.lease WHERE token = %(token)s FOR UPDATE) RETURNING number
+  DELETE FROM {{schema}}.chunks WHERE start < 0 AND written_at < now() - make_interval(secs => %(kept_s)s)
+    AND number <= (SELECT visible FROM {{schema}}.lease WHERE {IN_TERM} FOR UPDATE) RETURNING number
 )
-UPDATE {schema}.lease SET horizon = greatest(horizon, (SELECT max(number) FROM deleted)) WHERE EXISTS (SELECT FROM deleted)"""
+UPDATE {{schema}}.lease SET horizon = greatest(horizon, (SELECT max(number) FROM deleted))
+WHERE {THE_ROW} AND EXISTS (SELECT FROM deleted)"""  # noqa: S608
 
 
 class WentBack(LeaseLost):
@@ -97,7 +98,6 @@ class DatabaseTarget:
     ) -> None:
         self._connection, self._token, self._files, self._obey = connection, token, files, obey
         self.stored = self.visible = stored
-        self.problem: DatabaseUnavailable | None = None  # Why the present batch has not been stored yet.
         self._blobs = {path: file.blob for path, file in files.items()}
         # The files that this round replaces or removes, each with the number of the chunk that does so.
         self._successors: dict[str, int] = {}
@@ -122,7 +122,7 @@ class DatabaseTarget:
             statement = _STORE_AND_DELETE
             arguments |= {"replaced": [*self._successors], "successors": [*self._successors.values()]}
             self._successors = {}
-        await self._store(statement, arguments)
+        await self._connection.persist(partial(self._store, statement, arguments))
         self.stored, self.visible = last, last if request.is_last else self.visible
         return b""
 
@@ -160,25 +160,16 @@ class DatabaseTarget:
                 self._to_merge.append((path, appends))
 
     async def _store(self, statement: str, arguments: dict[str, Any]) -> None:
-        """Commit a batch once, and obey the orders that wait."""
+        """Commit a batch unless it is stored already, and obey the orders that wait."""
         connection = self._connection
-        while True:
-            try:
-                rows = await connection.execute(statement, arguments, STORED_WITHIN_S)
-                if not rows:
-                    [(token, stored)] = await connection.execute("SELECT token, stored FROM {schema}.lease")
-                    if token != self._token:
-                        raise taken_over(connection)
-                    if stored != arguments["last"]:
-                        raise WentBack(f"{connection.database} has lost commits that it had acknowledged")
-                if not rows or rows[0][0]:
-                    await self._obey(connection)
-            except DatabaseUnavailable as problem:
-                self.problem = problem
-                await asyncio.sleep(AGAIN_S)
-            else:
-                self.problem = None
-                return
+        if not (rows := await connection.execute(statement, arguments, STORED_WITHIN_S)):
+            token, stored = await touch(connection)
+            if token != self._token:
+                raise taken_over(connection)
+            if stored != arguments["last"]:
+                raise WentBack(f"{connection.database} has lost commits that it had acknowledged")
+        if not rows or rows[0][0]:
+            await self._obey(connection)
 
     async def tidy(self, *, removals_too: bool) -> None:
         """Merge small appends, and forget old removals. A failure leaves more rows, and loses nothing."""
