@@ -45,7 +45,7 @@ TAKEOVER_LOOK_S = 0.05
 RESTART = "restart this program with the platform's version of AIP"
 
 _record_path = lru_cache(record_path)
-_unawaited: set[asyncio.Task[Any]] = set()  # An event loop keeps only weak references to its tasks.
+_requests: set[asyncio.Task[Any]] = set()  # An event loop keeps only weak references to its tasks.
 
 
 class DatabaseTie(Protocol):
@@ -275,11 +275,12 @@ class LocalConnection:
         self._await_takeover()
         try:
             return repeatable()
-        except PlatformUnavailable:
-            if not self._follows_takeovers:
+        except PlatformUnavailable as problem:
+            if not self._follows_takeovers or isinstance(problem, database_health.DatabaseStalled):
                 raise
-        self._await_takeover()
-        return repeatable()
+        with database_health.after_sending():
+            self._await_takeover()
+            return repeatable()
 
     def _follow(self, record: PlatformRecord) -> None:
         earlier = self._start
@@ -379,18 +380,22 @@ class LocalConnection:
 
 async def _unless_stalled(request: Coroutine[Any, Any, T], home: Home) -> T:
     """Await a request, but raise `DatabaseStalled` if it waits during a stall. It then goes on, since it may be half done."""
-    task = asyncio.ensure_future(request)
+    _requests.add(task := asyncio.ensure_future(request))
+    task.add_done_callback(_forget)
     try:
         while not (await asyncio.wait([task], timeout=database_health.LOOK_EVERY_S))[0]:
-            database_health.refuse_if_stalled(home.root, was_sent=True)
+            with database_health.after_sending():
+                database_health.refuse_if_stalled(home.root)
     except asyncio.CancelledError:
         task.cancel()
         raise
-    except PlatformUnavailable:
-        _unawaited.add(task)
-        task.add_done_callback(lambda _: (_unawaited.discard(task), task.cancelled() or task.exception()))
-        raise
     return task.result()
+
+
+def _forget(request: asyncio.Task[Any]) -> None:
+    _requests.discard(request)
+    if not request.cancelled():
+        request.exception()  # Its caller may be gone, and asyncio would log an error that is never read.
 
 
 async def next_part(parts: AsyncGenerator[T, None]) -> list[T]:

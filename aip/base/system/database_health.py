@@ -13,7 +13,8 @@ In both cases stored work waits, and goes on by itself.
 from __future__ import annotations
 
 import time
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import cast
 
@@ -28,6 +29,7 @@ FORGOTTEN_AFTER_S = (
     30.0  # A file that is not written again for this long was left by a process that has ended.
 )
 LOOK_EVERY_S = 1.0  # A waiting request reads the file this often.
+_MAY_HAPPEN = "this request may still be carried out, so repeat it only under the same idempotency key"
 
 
 class DatabaseUnavailable(PlatformUnavailable):
@@ -71,9 +73,16 @@ def stall_of(root: Path) -> DatabaseStalled | None:
     return problem if isinstance(problem, DatabaseStalled) and age_of(problem) >= FAIL_AFTER_S else None
 
 
-def refuse_if_stalled(root: Path, *, was_sent: bool = False) -> None:
-    """Raise `DatabaseStalled` if requests fail now. If a request `was_sent` already, the error says that it may still happen."""
+def refuse_if_stalled(root: Path) -> None:
     if (stall := stall_of(root)) is not None:
-        if was_sent:
-            stall.hint = f"this request may still be carried out, so repeat it only under the same idempotency key; {stall.hint}"
         raise stall
+
+
+@contextmanager
+def after_sending() -> Iterator[None]:
+    """Let a failure of the database in the block say that the request, which has been sent, may still happen."""
+    try:
+        yield
+    except DatabaseUnavailable as problem:
+        problem.hint = f"{_MAY_HAPPEN}; {problem.hint.removeprefix(f'{_MAY_HAPPEN}; ')}"
+        raise
