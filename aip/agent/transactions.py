@@ -43,6 +43,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Any, NamedTuple, NoReturn, TypeVar
 
+from ..base.formats.postgres_url import libpq_options
 from ..base.ids import unversioned
 from ..errors import EffectFailed, EffectInDoubt, PlatformUnavailable, UsageError
 from ..runtime import codec
@@ -359,7 +360,8 @@ async def _begin(source: Any, is_async: bool, stack: AsyncExitStack) -> _Databas
         return _Database(db.vendor, (), on_cursor)
     if isinstance(source, str):
         psycopg = importlib.import_module("psycopg")
-        opened = (psycopg.AsyncConnection if is_async else psycopg).connect(source, prepare_threshold=None)
+        options = libpq_options(source, needs_schema=True)
+        opened = (psycopg.AsyncConnection if is_async else psycopg).connect(prepare_threshold=None, **options)
     else:
         factory = source.connection if hasattr(source, "getconn") else source
         opened = factory() if callable(factory) else None

@@ -78,6 +78,8 @@ class AsyncPlatform:
         start: Start a platform if none runs. With a `Place` it raises `UsageError`.
         lazy: Connect with the first request. Such a client needs no `async with`, and can be made while the platform is down.
         database: The URL of the database that has the platform's state, as for `aip.connect`.
+        database_key: The key that encrypts that state, as for `aip.connect`.
+        database_schema: AIP's schema in that database, as for `aip.connect`.
     """
 
     def __init__(
@@ -87,14 +89,21 @@ class AsyncPlatform:
         start: bool = False,
         lazy: bool = False,
         database: str | None = None,
+        database_key: str | None = None,
+        database_schema: str | None = None,
     ) -> None:
         if isinstance(place, str) and "://" in place:
             raise UsageError("a gateway needs a key", hint="pass aip.client.Place(url, key)")
         if isinstance(place, Place) and start:
             raise UsageError("only a local platform can be started", hint="omit start=True")
-        if isinstance(place, Place) and database:
+        if isinstance(place, Place) and (database or database_key or database_schema):
             raise UsageError("both a gateway and a database name a platform", hint="omit one of them")
-        self._place, self._start, self._is_lazy, self._database = place, start, lazy, database
+        self._place, self._start, self._is_lazy = place, start, lazy
+        self._database: dict[str, Any] = {
+            "database": database,
+            "database_key": database_key,
+            "database_schema": database_schema,
+        }
         self._opened = self._open() if lazy else None
         self.chat = AsyncChat(self)
         self._forget_connections()
@@ -123,9 +132,9 @@ class AsyncPlatform:
     def _open(self) -> Local | Remote:
         if isinstance(self._place, Place):
             return Remote(self._place)
-        with connect(self._place, start=self._start, lazy=self._is_lazy, database=self._database) as platform:
+        with connect(self._place, start=self._start, lazy=self._is_lazy, **self._database) as platform:
             local = Local(platform._unloaded_home, None if self._is_lazy else platform.record)
-            local._is_of_default_home = platform._is_of_default_home
+            local._is_of_default_home, local._named = platform._is_of_default_home, platform._named
             return local
 
     async def __aexit__(self, *_: object) -> None:
@@ -154,8 +163,9 @@ class AsyncPlatform:
 
     def in_transaction(self, connection: Any) -> AsyncTransaction:
         """Return a sender for the transaction of an asynchronous connection or session, like `Platform.in_transaction`."""
-        is_in_test = self._client._is_in_test
-        return cast(AsyncTransaction, self) if is_in_test else AsyncTransaction(connection, whoami())
+        if self._client._is_in_test:
+            return cast(AsyncTransaction, self)
+        return AsyncTransaction(connection, whoami(), self._client._database_settings)
 
     async def _prepared(self, call: CallRequest) -> tuple[CallRequest, Callable[[Any], Any]]:
         # Waiting for a free thread counts against the call's timeout. If the call deploys a class first, this step is

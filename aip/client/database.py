@@ -21,6 +21,7 @@ import threading
 import time
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import closing, contextmanager, suppress
+from dataclasses import astuple
 from pathlib import Path
 from typing import IO, TypeVar
 
@@ -41,7 +42,7 @@ from ..consensus.postgres.mirror import Mirror
 from ..consensus.postgres.tables import open_tables
 from ..errors import PlatformUnavailable, UsageError
 from ..results.status import DatabaseStatus
-from ..storage.settings import DATABASE_SCHEMA, DATABASE_URL, Home
+from ..storage.settings import DATABASE_KEY, DATABASE_SCHEMA, DATABASE_URL, DatabaseSettings, Home
 from .lifetime import survive_forks
 from .local_connection import TAKEOVER_LOOK_S, TAKEOVER_S, LocalConnection, ProgramPeers
 from .worker_roster import Roster
@@ -59,8 +60,8 @@ def holds(home: Home) -> bool:
 class DatabaseClient:
     """The tie of this process and the folder `home` to a database. It connects with its first use."""
 
-    def __init__(self, home: Home, url: str) -> None:
-        self.home, self.url = home, url
+    def __init__(self, home: Home, settings: DatabaseSettings) -> None:
+        self.home, self.settings = home, settings
         self.is_command = False
         self._attached: Attachment | None = None
         self._forget_connections()
@@ -68,14 +69,18 @@ class DatabaseClient:
         atexit.register(self.close)
 
     @classmethod
-    def of(cls, home: Home, url: str | None = None) -> DatabaseClient | None:
-        """Return this process's client for a folder. Make one for `url`, which is that of the environment if None."""
+    def of(cls, home: Home, settings: DatabaseSettings | None = None) -> DatabaseClient | None:
+        """Return this process's client for a folder. Make one for `settings`, which are those of the environment if None."""
         known = LocalConnection._databases.get(home)
-        if url and known is not None and url != known.url:
+        if (
+            settings
+            and known is not None
+            and settings.over(known.settings).completed() != known.settings.completed()
+        ):
             known.close()
             known = None
-        if known is None and (url := os.environ.get(DATABASE_URL, "").strip() if url is None else url):
-            known = LocalConnection._databases.setdefault(home, cls(home, url))
+        if known is None and (settings := settings or DatabaseSettings.of(None, None, None)).url:
+            known = LocalConnection._databases.setdefault(home, cls(home, settings))
         return known if isinstance(known, cls) else None
 
     def _forget_connections(self) -> None:
@@ -94,7 +99,7 @@ class DatabaseClient:
         """Raises `UsageError` for a wrong URL or key, `NotFound` for an empty database, and `DatabaseUnavailable`."""
         with self._opening:
             if self._attached is None:
-                database = Database.find(self.url)
+                database = Database.find(*astuple(self.settings))
                 assert database is not None
                 attachment = Attachment(
                     self.home, database, temp_root(), Roster(self.home), self._look_now.set
@@ -213,9 +218,11 @@ class DatabaseClient:
             with self._turn:
                 attachment.look()
         elif (self._follower is None or self._follower.poll() is not None) and not is_running(self.home):
+            database = attachment.machine.database
+            named = {DATABASE_URL: database.url, DATABASE_KEY: database.key, DATABASE_SCHEMA: database.schema}
             self._follower = subprocess.Popen(  # noqa: S603 - this module, in this interpreter
                 [sys.executable, "-P", "-m", __name__],
-                env=os.environ | {"AIP_HOME": str(self.home.root), DATABASE_URL: self.url},
+                env=os.environ | {"AIP_HOME": str(self.home.root), **named},
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
                 stderr=subprocess.DEVNULL,

@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, Self, T
 import msgspec
 
 from ..errors import AIPError, InputNeeded, NotFound, UsageError
+from ..storage.settings import DatabaseSettings
 from .typed_results import check_sent, converter, outputs_of
 
 if TYPE_CHECKING:
@@ -706,7 +707,13 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         """
         from .transactions import Transaction
 
-        return cast(Transaction, self) if self._is_in_test else Transaction(connection, whoami())
+        if self._is_in_test:
+            return cast(Transaction, self)
+        return Transaction(connection, whoami(), self._database_settings)
+
+    @property
+    def _database_settings(self) -> DatabaseSettings:
+        return DatabaseSettings()
 
     @property
     def _is_in_test(self) -> bool:

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from aip.actors.kill.service import KillService
 
 from ..errors import UsageError
-from ..storage.settings import DATABASE_KEY, DATABASE_URL, Home
+from ..storage.settings import DATABASE_KEY, DATABASE_URL, DatabaseSettings, Home
 
 
 def kill_switch(home: Home, by: str, clock: Callable[[], float] = time.time) -> KillService:
@@ -19,7 +19,7 @@ def kill_switch(home: Home, by: str, clock: Callable[[], float] = time.time) -> 
         from .database import DatabaseClient, holds
         from .database_kill import DatabaseKillService
 
-        if (client := DatabaseClient.of(home, None if home.has_database else "")) is not None:
+        if (client := DatabaseClient.of(home, None if home.has_database else DatabaseSettings())) is not None:
             return DatabaseKillService(client, by, clock)
         if home.has_database and not holds(home):
             raise UsageError(

@@ -32,7 +32,7 @@ from ..errors import AIPError, PlatformUnavailable, UsageError
 from ..runtime.failure_selection import Selection
 from ..runtime.new_message import MADE_UP
 from ..storage import stores
-from ..storage.settings import DATABASE_URL, Home
+from ..storage.settings import DatabaseSettings, Home
 from .interface import (
     CallRequest,
     Json,
@@ -115,6 +115,8 @@ def connect(
     idle_stop_s: float | None = None,
     lazy: bool = False,
     database: str | None = None,
+    database_key: str | None = None,
+    database_schema: str | None = None,
 ) -> Platform:
     """Connect to the platform of this data directory, without importing Ray.
 
@@ -127,17 +129,29 @@ def connect(
             `limits.idle_stop_s` (1,800), or never on a Ray that another program started.
         lazy: Connect with the first request, so that an application can start while the platform is down.
         database: The URL of the PostgreSQL database that has the platform's state; by default `AIP_DATABASE_URL`, and ""
-            for none. It needs the key in `AIP_DATABASE_KEY`. The platform may then run on any machine, and is never started here.
+            for none. The platform may then run on any machine, and is never started here.
+        database_key: The key that encrypts the state; by default that of `aip.embed` in this process, or `AIP_DATABASE_KEY`.
+        database_schema: AIP's schema; by default that of `aip.embed` in this process, or `AIP_DATABASE_SCHEMA`, or "aip".
 
     Raises:
         PlatformUnavailable: No platform runs, and `start` is false; or its audit log cannot start.
     """
-    is_default, home = home is None, LocalConnection.test_home or Home.find(home, database)
-    url = (os.environ.get(DATABASE_URL, "") if database is None else database).strip()
-    if url and LocalConnection.test_home is None:
+    named = DatabaseSettings()
+    if LocalConnection.test_home is None:
+        named = DatabaseSettings.of(database, database_key, database_schema)
+    is_default, home = home is None, LocalConnection.test_home or Home.find(home, database, named.schema)
+    tied = named
+    if home == Home.embedded and Home.embedded_database.url:
+        tied = Home.embedded_database
+        if named.schema not in ("", tied.schema) or named.key.strip() not in ("", tied.key):
+            raise UsageError(
+                f"this process embeds the platform of {home.root} with another key or schema",
+                hint="omit `database_key` and `database_schema`, or give this client another `home`",
+            )
+    if tied.url:
         from .database import DatabaseClient
 
-        DatabaseClient.of(home, url)
+        DatabaseClient.of(home, tied)
     if lazy:
         if start or options is not None or idle_stop_s is not None:
             raise UsageError(
@@ -145,7 +159,7 @@ def connect(
                 hint="omit `lazy=True`, or omit `start`, `options` and `idle_stop_s`",
             )
         platform = Platform(home, None)
-        platform._is_of_default_home = is_default
+        platform._is_of_default_home, platform._named = is_default, named
         return platform
     if home in LocalConnection._databases:
         if options is not None or idle_stop_s is not None:
@@ -153,7 +167,9 @@ def connect(
                 "conflicting arguments: a client of a database starts no platform",
                 hint="omit `options` and `idle_stop_s`, and start the platform with `aip up` or `aip.embed`",
             )
-        (platform := Platform(home, None))._await_takeover()
+        platform = Platform(home, None)
+        platform._named = named
+        platform._await_takeover()
         return platform
     say = on_progress or (lambda _: None)
     home.make()

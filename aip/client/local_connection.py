@@ -26,7 +26,7 @@ from aip.actors.records.running import find, head_is_alive, sockets_of
 
 from ..base.system.ownership import OWNER
 from ..errors import PlatformUnavailable
-from ..storage.settings import Home
+from ..storage.settings import DatabaseSettings, Home
 from .lifetime import remaining_s, survive_forks, timed_out
 
 if TYPE_CHECKING:
@@ -49,7 +49,7 @@ _record_path = lru_cache(record_path)
 class DatabaseTie(Protocol):
     """The methods of `database.DatabaseClient` that connections use."""
 
-    url: str
+    settings: DatabaseSettings
 
     def follow(self) -> None: ...
 
@@ -159,6 +159,7 @@ class LocalConnection:
     # The databases of the folders that are caches, for all clients of this process.
     _databases: ClassVar[dict[Home, DatabaseTie]] = {}
     _is_of_default_home = False
+    _named = DatabaseSettings()  # The arguments of `connect` that name a database.
 
     def __init__(self, home: Home, record: PlatformRecord | None) -> None:
         self._home = home
@@ -186,7 +187,14 @@ class LocalConnection:
 
     @property
     def _unloaded_home(self) -> Home:
-        return self.test_home or (Home.embedded if self._is_of_default_home else None) or self._home
+        embedded = Home.embedded_with(self._named.schema) if self._is_of_default_home else None
+        return self.test_home or embedded or self._home
+
+    @property
+    def _database_settings(self) -> DatabaseSettings:
+        if (home := self._unloaded_home) == Home.embedded:
+            return self._named.over(Home.embedded_database)
+        return self._named.over(tie.settings) if (tie := self._databases.get(home)) else self._named
 
     def _forget_connections(self) -> None:
         # An ordinary request makes no system call under this lock. Such a call gives up the interpreter, and in a busy process

@@ -23,7 +23,7 @@ from ..consensus.postgres import inbox
 from ..consensus.postgres.database import Database
 from ..errors import UsageError
 from ..runtime import codec
-from ..storage.settings import DATABASE_KEY, DATABASE_SCHEMA, DEFAULT_LIMITS
+from ..storage.settings import DATABASE_KEY, DATABASE_SCHEMA, DEFAULT_LIMITS, DatabaseSettings
 from .local_connection import LocalConnection
 from .typed_results import check_sent
 
@@ -51,12 +51,19 @@ class _Row:
     """The statement that stores one message."""
 
     def __init__(
-        self, by: str, target: str, message: str | Mapping[str, Any], capability: str, key: str
+        self,
+        settings: DatabaseSettings,
+        by: str,
+        target: str,
+        message: str | Mapping[str, Any],
+        capability: str,
+        key: str,
     ) -> None:
         check_sent(message)
         if ask := LocalConnection._ask:
             ask()
-        id, self._database = new_id("m", time.time(), random.SystemRandom()), Database.at("")
+        id = new_id("m", time.time(), random.SystemRandom())
+        self._database = Database.at("", settings.key, settings.schema)
         self.id = None if key else id
         sent = inbox.Sent(id, by, target, codec.encode(message, DEFAULT_LIMITS), capability, key)
         self.arguments = {
@@ -79,6 +86,15 @@ class _Row:
         insert = sql.insert(_mapped_inbox(database.schema)).from_select(["kind", "data"], select)
         return insert.execution_options(preserve_rowcount=True, autoflush=False)
 
+    def execute_in_sqlalchemy(self, session: Any) -> int:
+        """Run the statement in a synchronous session or connection, and return the number of rows."""
+        statement, connection = self.statement(of_sqlalchemy=True), session
+        if hasattr(session, "get_bind"):
+            mapper = sys.modules["sqlalchemy"].inspect(_mapped_inbox(self._database.schema))
+            connection = session.connection(bind_arguments={"mapper": mapper, "clause": statement})
+        with _unprepared(connection.connection.driver_connection):
+            return int(session.execute(statement).rowcount)
+
     def stored(self, row_count: int) -> str | None:
         if row_count != 1:
             raise UsageError(
@@ -95,6 +111,21 @@ def _explained() -> Iterator[None]:
     except Exception as error:
         error.add_note(f"AIP could not write a message to its inbox: {_WRONG_PLACE}")
         raise
+
+
+@contextmanager
+def _unprepared(driver: Any) -> Iterator[None]:
+    """Keep psycopg from preparing a statement. Behind a pooler, the next transaction may run in a session that lacks it.
+
+    SQLAlchemy and Django do not pass on the argument `prepare=False`, so this changes the connection's setting for a moment.
+    """
+    if (threshold := getattr(driver, "prepare_threshold", None)) is not None:
+        driver.prepare_threshold = None
+    try:
+        yield
+    finally:
+        if threshold is not None:
+            driver.prepare_threshold = threshold
 
 
 def _is_of_sqlalchemy(connection: Any, *, is_async: bool) -> bool:
@@ -114,8 +145,8 @@ def _is_of_sqlalchemy(connection: Any, *, is_async: bool) -> bool:
 class Transaction:
     """Sends messages that start once if the transaction of a connection commits, and never if it rolls back."""
 
-    def __init__(self, connection: Any, by: str) -> None:
-        self._connection, self._by = connection, by
+    def __init__(self, connection: Any, by: str, settings: DatabaseSettings) -> None:
+        self._connection, self._by, self._settings = connection, by, settings
         self._is_of_sqlalchemy = _is_of_sqlalchemy(connection, is_async=False)
 
     def send(
@@ -134,14 +165,13 @@ class Transaction:
             idempotency_key: A repeated send with this key starts nothing. Since that is known only after the commit, a send
                 with a key returns None.
         """
-        row = _Row(self._by, target, message, capability, idempotency_key)
-        statement = row.statement(of_sqlalchemy=self._is_of_sqlalchemy)
+        row = _Row(self._settings, self._by, target, message, capability, idempotency_key)
         with _explained():
             if self._is_of_sqlalchemy:
-                row_count = self._connection.execute(statement).rowcount
+                row_count = row.execute_in_sqlalchemy(self._connection)
             else:
-                with self._connection.cursor() as cursor:
-                    cursor.execute(statement, row.arguments)
+                with self._connection.cursor() as cursor, _unprepared(getattr(cursor, "connection", None)):
+                    cursor.execute(row.statement(of_sqlalchemy=False), row.arguments)
                     row_count = cursor.rowcount
         return row.stored(row_count)
 
@@ -153,8 +183,8 @@ class Transaction:
 class AsyncTransaction:
     """A `Transaction` for psycopg's `AsyncConnection`, and for SQLAlchemy's asynchronous sessions and connections."""
 
-    def __init__(self, connection: Any, by: str) -> None:
-        self._connection, self._by = connection, by
+    def __init__(self, connection: Any, by: str, settings: DatabaseSettings) -> None:
+        self._connection, self._by, self._settings = connection, by, settings
         self._is_of_sqlalchemy = _is_of_sqlalchemy(connection, is_async=True)
 
     async def send(
@@ -166,13 +196,17 @@ class AsyncTransaction:
         idempotency_key: str = "",
     ) -> str | None:
         """Send a message as `Transaction.send` does."""
-        row = _Row(self._by, target, message, capability, idempotency_key)
+        row = _Row(self._settings, self._by, target, message, capability, idempotency_key)
         with _explained():
-            statement = row.statement(of_sqlalchemy=self._is_of_sqlalchemy)
-            result = await self._connection.execute(
-                statement, None if self._is_of_sqlalchemy else row.arguments
-            )
-        return row.stored(result.rowcount)
+            if self._is_of_sqlalchemy:
+                # An `async_scoped_session` has no `run_sync`, and returns its present session when it is called.
+                session: Any = self._connection() if callable(self._connection) else self._connection
+                row_count = await session.run_sync(row.execute_in_sqlalchemy)
+            else:
+                with _unprepared(self._connection):
+                    cursor = await self._connection.execute(row.statement(of_sqlalchemy=False), row.arguments)
+                row_count = cursor.rowcount
+        return row.stored(row_count)
 
     async def send_event(self, name: str, data: Any = None, *, idempotency_key: str = "") -> str | None:
         """Send an event as `Platform.send_event` does."""

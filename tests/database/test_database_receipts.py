@@ -284,6 +284,12 @@ async def test_a_missing_table_names_its_cure(books):
     assert books.rows == (1, 1)
 
 
+async def test_a_url_may_have_an_unencoded_password_and_prismas_parameters(books):
+    books.source = books.url.replace("@", ":a@b/c@") + "?schema=public&pgbouncer=true"
+    await enter(books.writing())
+    assert books.rows == (1, 1)
+
+
 async def test_an_enclosing_transaction_is_refused_and_left_as_it_was(books):
     inner = books.writing()
     with pytest.raises(aip.EffectFailed, match="within another transaction"):

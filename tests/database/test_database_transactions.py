@@ -9,8 +9,9 @@ import psycopg2
 import pytest
 from database_machines import EMBED, TILL, until
 from sqlalchemy import create_engine, event
-from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
-from sqlalchemy.orm import Session
+from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, create_async_engine
+from sqlalchemy.orm import Session, scoped_session
+from test_database_receipts_crashes import pgbouncer
 
 import aip
 from aip.errors import UsageError
@@ -186,3 +187,53 @@ def test_a_message_that_ends_each_holder_is_counted_in_the_database(machines, pl
             break
     assert machines.paid == [1]
     assert "(poison) was running at 2 ends" in worker.log
+
+
+# This is Django with the options under which it leaves psycopg's prepared statements on.
+PREPARING_DJANGO = DJANGO.replace(
+    '{"PORT": sys.argv[1]}',
+    '{"PORT": sys.argv[1], "OPTIONS": {"server_side_binding": True, "prepare_threshold": 0}}',
+).replace("(8, -8)", "[8] * 8")
+
+
+async def test_a_send_through_pgbouncer_prepares_no_statement(machines, platform, server):
+    machines.start("a").stop()
+    with pgbouncer(server.port) as port:
+        url = f"postgresql://tenant@127.0.0.1:{port}/shop"
+        engine = create_engine(url.replace("://", "+psycopg://"))
+        async_engine = create_async_engine(engine.url)
+        # All clients share one session of the server, in which their statements' names would collide.
+        with psycopg.connect(url) as raw, Session(engine) as session, engine.connect() as core:
+            for connection in [raw, session, core, scoped_session(lambda: session)] * 8:
+                platform.in_transaction(connection).send(*order(1))
+                connection.commit()
+            assert raw.prepare_threshold == core.connection.driver_connection.prepare_threshold == 5
+        async with (
+            await psycopg.AsyncConnection.connect(url) as raw,
+            AsyncSession(async_engine) as session,
+            async_engine.connect() as core,
+        ):
+            for connection in [raw, session, core, async_scoped_session(lambda: session, int)] * 8:
+                await aip.AsyncPlatform(lazy=True).in_transaction(connection).send(*order(1))
+                await connection.commit()
+        subprocess.run([sys.executable, "-c", PREPARING_DJANGO, str(port)], check=True)
+        with psycopg.connect(url) as raw:
+            inserts = "SELECT name FROM pg_prepared_statements WHERE statement LIKE 'INSERT%'"
+            assert raw.execute(inserts).fetchall() == []
+        engine.dispose()
+        await async_engine.dispose()
+    assert len(refusals(machines)) == 72
+
+
+@pytest.mark.xfail(strict=True, reason="AIP's own connections still follow the default isolation level")
+def test_a_send_commits_in_a_database_whose_transactions_are_serializable(machines, platform):
+    # The send reads the lease and writes the inbox, and the holder's commits do the reverse. That is a conflict only if both
+    # are serializable.
+    options = "-cdefault_transaction_isolation=serializable"
+    holder = machines.start("a", PGOPTIONS=options)
+    with psycopg.connect(machines.database.url, options=options) as connection:
+        for invoice in range(3):
+            platform.in_transaction(connection).send(*order(invoice))
+            holder.ask("call('add')")
+            connection.commit()
+    until(lambda: len(machines.paid) == 3)

@@ -14,7 +14,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from ...errors import PlatformUnavailable, UsageError
-from ...storage.settings import DATABASE_URL, Home
+from ...storage.settings import DatabaseSettings, Home
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -31,6 +31,8 @@ def embed(
     required: bool = True,
     files: Sequence[str] = (),
     database: str | None = None,
+    database_key: str | None = None,
+    database_schema: str | None = None,
 ) -> Embedded:
     """Run the platform in this process, without Ray. Start it by using the result in a `with` block, or by calling `open()`.
 
@@ -44,9 +46,11 @@ def embed(
         files: Further files and folders that belong to the code, such as prompts, relative to the plan. A change to one of them
             makes a new release, as a change to a Python file does.
         database: The URL of a PostgreSQL database that has the state, for workers on any number of machines; by default
-            `AIP_DATABASE_URL`. It needs the key in `AIP_DATABASE_KEY`. The data directory is then only a cache.
+            `AIP_DATABASE_URL`. The data directory is then only a cache.
+        database_key: At least 32 random characters, which encrypt the state in the database; by default `AIP_DATABASE_KEY`.
+        database_schema: AIP's own schema in the database; by default `AIP_DATABASE_SCHEMA`, or "aip".
     """
-    return Embedded(plan, home, required, files, database)
+    return Embedded(plan, home, required, files, database, database_key, database_schema)
 
 
 class Embedded:
@@ -59,8 +63,10 @@ class Embedded:
         required: bool = True,
         files: Sequence[str] = (),
         database: str | None = None,
+        database_key: str | None = None,
+        database_schema: str | None = None,
     ) -> None:
-        self._database = database
+        self._database = database or None, database_key, database_schema
         self._files = [*map(os.fspath, [files] if isinstance(files, str | os.PathLike) else files)]
         self._plan, self._home, self._is_required = plan, home, required
         self._opened: tuple[Worker | None, Platform] | None = None
@@ -97,21 +103,21 @@ class Embedded:
                 "this platform is open already",
                 hint="open it only once, and reuse the client that it returned",
             )
-        database = self._database or os.environ.get(DATABASE_URL)
-        if not (self._home or os.environ.get("AIP_HOME") or database or LocalConnection.test_home):
+        database = DatabaseSettings() if LocalConnection.test_home else DatabaseSettings.of(*self._database)
+        if not (self._home or os.environ.get("AIP_HOME") or database.url or LocalConnection.test_home):
             # Do not default to ~/.aip. Two checkouts would share it, and mistake each other for workers of one application.
             raise UsageError(
                 "aip.embed needs a data directory of this application's own",
                 hint='pass home=".aip", or set AIP_HOME',
             )
-        home = Home.find(self._home, database)
+        home = Home.find(self._home, database.url, database.schema)
         # Start no worker in a test, where the test harness already runs a platform.
         worker = (
             None
             if LocalConnection.test_home
             else Worker(home, self._plan, required=self._is_required, files=self._files, database=database)
         )
-        self._opened = worker, connect(home, lazy=True, database=database)
+        self._opened = worker, connect(home, lazy=True)
         return self._opened[1]
 
     def close(self) -> None:

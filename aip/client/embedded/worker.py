@@ -19,6 +19,7 @@ import time
 from collections.abc import Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait  # noqa: F401 - see the last line
 from contextlib import ExitStack, suppress
+from dataclasses import astuple
 from typing import TYPE_CHECKING, ClassVar
 
 from aip.actors.clients.orchestrator import OrchestratorClient
@@ -34,7 +35,7 @@ from aip.actors.records.running import find
 from ...compute.bundle import renewed
 from ...compute.imported_code import HeldCode, ImportedCode
 from ...errors import AIPError, PlatformUnavailable, Unavailable, UsageError
-from ...storage.settings import Home
+from ...storage.settings import DatabaseSettings, Home
 from ..green_threads import patching_library, refuse_embedding
 from ..local_connection import LocalConnection
 from ..worker_roster import ASKS, FAILED, WAITS, Roster, is_returning, newer_than, short_hash
@@ -89,9 +90,9 @@ class Worker:
         *,
         required: bool = True,
         files: Sequence[str] = (),
-        database: str | None = None,
+        database: DatabaseSettings | None = None,
     ) -> None:
-        self._database = database
+        self._database = database or DatabaseSettings()
         self._attachment: Attachment | None = None
         self._plan, self._host_type, self._is_required = plan, host_type, required
         self.home, self._files = home, files
@@ -117,6 +118,7 @@ class Worker:
                 )
             Worker.current, Home.embedded, LocalConnection._is_served = self, home, self._is_served
             LocalConnection._ask = self._ask
+            Home.embedded_database = self._database.completed()
         try:
             try:
                 self._enter()  # The first import is made in the caller's thread, which may be importing the same modules.
@@ -223,13 +225,13 @@ class Worker:
 
     def _attach(self) -> int:
         """Fill the folder from the database, and return this worker's ticket. Return 0 without a database."""
-        if self._attachment is None and self._database:
+        if self._attachment is None and self._database.url:
             from aip.actors.database.attachment import Attachment
             from aip.actors.launch.ray_head import temp_root
 
             from ...consensus.postgres.database import Database
 
-            if (database := Database.find(self._database)) is not None:
+            if (database := Database.find(*astuple(self._database))) is not None:
                 self._attachment = Attachment(
                     self.home, database, temp_root(), self._roster, self._look_now.set
                 )

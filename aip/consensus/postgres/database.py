@@ -8,15 +8,16 @@ import re
 import socket
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import astuple, dataclass, field
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 from weakref import WeakSet
 
+from ...base.formats.postgres_url import libpq_options
 from ...base.system.extras import install_command
 from ...errors import PlatformUnavailable, Unavailable, UsageError
 from ...storage.at_rest.sealing import OWNER_KEY_CHARS_MIN, Seal
-from ...storage.settings import DATABASE_KEY, DATABASE_SCHEMA, DATABASE_URL
+from ...storage.settings import DATABASE_KEY, DATABASE_SCHEMA, DATABASE_URL, DatabaseSettings
 
 if TYPE_CHECKING:
     from psycopg import AsyncConnection
@@ -36,7 +37,6 @@ _DEFAULTS = {
 # A name has at most 63 bytes in PostgreSQL, and the channels of notifications add to the schema's name.
 _SCHEMA = re.compile(r"[a-z_][a-z0-9_]{0,39}")
 _RIGHTS = "give the role a schema of its own: CREATE SCHEMA aip AUTHORIZATION ROLE, or GRANT CREATE ON DATABASE NAME TO ROLE"
-_DRIVER = re.compile(r"\A(postgres(?:ql)?)\+\w+(?=://)")  # SQLAlchemy's URLs name a driver.
 
 
 class DatabaseUnavailable(PlatformUnavailable):
@@ -57,27 +57,29 @@ class Database:
     schema: str = "aip"
 
     @classmethod
-    def find(cls, url: str | None = None) -> Database | None:
+    def find(cls, url: str | None = None, key: str = "", schema: str = "") -> Database | None:
         """Return the database of `url` or of the environment, or None if neither names one. Raises `UsageError`."""
         if not (url := (url or os.environ.get(DATABASE_URL, "")).strip()):
             return None
-        database = cls.at(_DRIVER.sub(r"\1", url))
+        database = cls.at(url, key, schema)
         database.options  # noqa: B018 - a wrong URL must fail here
         return database
 
     @classmethod
-    def at(cls, url: str) -> Database:
-        """Return the database of `url`, with the key and the schema of the environment. Raises `UsageError`."""
-        key, schema = os.environ.get(DATABASE_KEY, "").strip(), os.environ.get(DATABASE_SCHEMA) or "aip"
+    def at(cls, url: str, key: str = "", schema: str = "") -> Database:
+        """Return the database of `url`, by default with the key and the schema of the environment. Raises `UsageError`."""
+        key_name = "`database_key`" if key else DATABASE_KEY
+        schema_name = "`database_schema`" if schema else DATABASE_SCHEMA
+        url, key, schema = astuple(DatabaseSettings(url, key, schema).completed())
         if len(key) < OWNER_KEY_CHARS_MIN:
             fault = f"has fewer than {OWNER_KEY_CHARS_MIN} characters" if key else "is not set"
             raise UsageError(
-                f"{DATABASE_KEY} {fault}, but AIP encrypts all that it stores in the database under that key",
+                f"{key_name} {fault}, but AIP encrypts all that it stores in the database under that key",
                 hint="make one with `openssl rand -hex 32`, give it to every worker, and keep a copy: the state is lost with it",
             )
         if not _SCHEMA.fullmatch(schema):
             raise UsageError(
-                f"{DATABASE_SCHEMA} is not a name that AIP can use: {schema!r:.80}",
+                f"{schema_name} is not a name that AIP can use: {schema!r:.80}",
                 hint="use at most 40 small letters, digits and underscores",
             )
         return cls(url, key, schema)
@@ -86,20 +88,12 @@ class Database:
     def options(self) -> dict[str, Any]:
         """The arguments for libpq."""
         try:
-            from psycopg import ProgrammingError
-            from psycopg.conninfo import conninfo_to_dict
+            return _DEFAULTS | libpq_options(self.url)
         except ImportError as error:
             raise Unavailable(
                 f"a database needs the package psycopg, which cannot be imported: {error}",
                 hint=install_command("postgres"),
             ) from None
-        with suppress(ProgrammingError):  # Its text may quote the password.
-            if self.url.startswith(("postgresql://", "postgres://")):
-                return _DEFAULTS | conninfo_to_dict(self.url)
-        raise UsageError(
-            "the database's URL is not valid, or has a parameter that libpq does not know",
-            hint="write postgresql://USER:PASSWORD@HOST:PORT/NAME, with special characters percent-encoded",
-        )
 
     @cached_property
     def seal(self) -> Seal:

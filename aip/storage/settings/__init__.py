@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import os
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import ClassVar
 
+from ...errors import UsageError
 from .. import stores
 
 VERSION = "0.1.0"
@@ -114,28 +115,68 @@ DEFAULT_LIMITS = Limits()
 
 
 @dataclass(frozen=True, slots=True)
+class DatabaseSettings:
+    """The database that a program has named. An empty key or schema is read from the environment when it is needed."""
+
+    url: str = field(default="", repr=False)
+    key: str = field(default="", repr=False)
+    schema: str = ""
+
+    @classmethod
+    def of(cls, url: str | None, key: str | None, schema: str | None) -> DatabaseSettings:
+        """Check the arguments of `aip.embed` or `aip.connect`. A `url` of None is that of the environment."""
+        for name, value in ("database", url), ("database_key", key), ("database_schema", schema):
+            if not isinstance(value, str | None):
+                raise UsageError(f"`{name}` must be a string, not {type(value).__name__}")
+        url = (os.environ.get(DATABASE_URL, "") if url is None else url).strip()
+        if not url and (key or schema):
+            raise UsageError(
+                f"`{'database_key' if key else 'database_schema'}` is given, but no database is named",
+                hint=f"pass its URL as `database`, or set {DATABASE_URL}",
+            )
+        return cls(url, key or "", schema or "")
+
+    def completed(self) -> DatabaseSettings:
+        """Return these settings with the key and the schema that the environment has now, where they are empty."""
+        key = (self.key or os.environ.get(DATABASE_KEY, "")).strip()
+        return DatabaseSettings(self.url, key, self.schema or os.environ.get(DATABASE_SCHEMA) or "aip")
+
+    def over(self, other: DatabaseSettings) -> DatabaseSettings:
+        """Return these settings, with the empty ones taken from `other`."""
+        return DatabaseSettings(self.url or other.url, self.key or other.key, self.schema or other.schema)
+
+
+@dataclass(frozen=True, slots=True)
 class Home:
     """The data directory, which holds all state of one platform (`AIP_HOME`, default `~/.aip`)."""
 
     root: Path
     embedded: ClassVar[Home | None] = None
+    embedded_database: ClassVar[DatabaseSettings] = (
+        DatabaseSettings()
+    )  # This counts only while `embedded` is set.
 
     @classmethod
-    def find(cls, given: Home | Path | str | None = None, database: str | None = None) -> Home:
+    def embedded_with(cls, schema: str) -> Home | None:
+        """Return the data directory that this process embeds, unless `schema` names another platform's state."""
+        return cls.embedded if schema in ("", cls.embedded_database.schema) else None
+
+    @classmethod
+    def find(
+        cls, given: Home | Path | str | None = None, database: str | None = None, schema: str = ""
+    ) -> Home:
         """Return the given data directory, else the one that this process embeds, else `AIP_HOME`, else `~/.aip`.
 
         With the URL `database` or `AIP_DATABASE_URL`, the last resort is that database's own folder in `~/.aip-databases`.
         """
         if isinstance(given, Home):
             return given
-        if not given and Home.embedded is not None:
-            return Home.embedded
-        path = Path(given or os.environ.get("AIP_HOME") or _default_folder(database))
+        if not given and (embedded := Home.embedded_with(schema)):
+            return embedded
+        path = Path(given or os.environ.get("AIP_HOME") or _default_folder(database, schema))
         try:
             return cls(path.expanduser().absolute())
         except RuntimeError:
-            from ...errors import UsageError
-
             raise UsageError(
                 f"cannot find the data directory {path}: this user has no home folder",
                 hint="set AIP_HOME to a folder on a lasting disk",
@@ -202,11 +243,13 @@ class Home:
         return [name for name, record in SHARED_KEYS.items() if (self.root / record).exists()]
 
 
-def _default_folder(database: str | None) -> str:
+def _default_folder(database: str | None, schema: str) -> str:
     if not (url := database or os.environ.get(DATABASE_URL)):
         return "~/.aip"
     import hashlib
 
+    from ...base.formats.postgres_url import place_of
+
     # The password is left out, so that the folder outlasts it. A cleaner of temporary files must not remove the holder's.
-    place = f"{url.strip().rpartition('@')[2].partition('?')[0]} {os.environ.get(DATABASE_SCHEMA) or 'aip'}"
+    place = f"{place_of(url)} {DatabaseSettings(schema=schema).completed().schema}"
     return f"~/.aip-databases/{hashlib.sha256(place.encode()).hexdigest()[:16]}"
