@@ -359,7 +359,8 @@ def test_after_a_lost_disk_each_invoice_is_paid_once(seed, paid, monkeypatch):
             for row in platform.approvals(kinds=["approval"]):
                 platform.decide_approval(row["id"])
             for row in platform.approvals(kinds=["doubt"]):  # The backup has caught an effect halfway.
-                platform.resolve_effect(row["id"], row["agent"].rpartition("/")[2] in paid(), "receipt")
+                is_paid = row["agent"].rpartition("/")[2] in paid()
+                platform.resolve_effect(row["id"], is_paid, "receipt" if is_paid else None)
             is_open = any(message["ended_at"] is None for message in platform.messages())
             return not is_open and works.keys() - unwanted <= {*paid()}
 
