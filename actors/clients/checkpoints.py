@@ -42,6 +42,9 @@ from .shard import (
 
 # The batching delay for the outcomes of queued effects. No caller waits for them, and a batch has at most a few hundred.
 OUTCOMES_GATHER_S = 0.02
+# The next batch of outcomes waits at most this long for the answer to the last one. That answer waits for a commit, which takes
+# minutes in an outage, and an outcome that has not reached the shard's journal is lost when the platform stops.
+OUTCOMES_HELD_S_MAX = 0.05
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -110,10 +113,17 @@ class ShardCheckpoints:
         return (await self._submit(FindEffect(agent, incarnation, key, default, syncs))).grant
 
     async def end_effect(self, agent: str, incarnation: int, key: str, result: bytes | None) -> None:
-        await self.end(agent, key, result)
+        await asyncio.shield(await self._ends.submit((agent, key, result)))
 
-    async def count_tries(self, agent: str, incarnation: int, key: str, at_least: int) -> int:
-        return (await self._submit(CountTries(agent, incarnation, key, at_least))).count
+    async def count_tries(
+        self, agent: str, incarnation: int, key: str, at_least: int, syncs: bool = True
+    ) -> int:
+        request = CountTries(agent, incarnation, key, at_least, syncs)
+        # An outcome waits for a count without `syncs`, which therefore must not queue behind a commit.
+        answer = await self._submit(request) if syncs else (await self._send([request]))[0]
+        if isinstance(answer, AIPError):
+            raise answer
+        return answer.count
 
     async def claim(self, agent: str, incarnation: int, change: ClaimChange) -> Claim:
         return (await self._submit(ChangeClaim(agent, incarnation, change))).claim
@@ -144,16 +154,14 @@ class ShardCheckpoints:
     async def doubt_effect(self, doubt: Doubt, is_audited: bool) -> str:
         return await self._doubt(doubt, is_audited)
 
-    def end(self, agent: str, key: str, result: bytes | None) -> asyncio.Future[None]:
-        """Report an effect's outcome. The future completes when the outcome is durable."""
-        return self._ends.submit((agent, key, result))
-
-    async def _end_all(self, outcomes: list[Outcome]) -> list[None]:
+    async def _end_all(self, outcomes: list[Outcome]) -> list[asyncio.Future[None]]:
+        """Send a batch, and return for each outcome a future that completes when it is durable."""
         # If the disk is full, wait for space: these effects have happened, and would be in doubt without a stored outcome.
-        await with_room(lambda: self._end(outcomes))
+        ended = asyncio.ensure_future(with_room(lambda: self._end(outcomes)))
+        await asyncio.wait([ended], timeout=OUTCOMES_HELD_S_MAX)
         if self._soon:
             await asyncio.sleep(OUTCOMES_GATHER_S)
-        return [None] * len(outcomes)
+        return [ended] * len(outcomes)
 
 
 class NodeCellCheckpoints(ShardCheckpoints):

@@ -60,6 +60,7 @@ class Release(HolderRequest, frozen=True):
 class CountTries(HolderRequest, frozen=True):
     key: str
     at_least: int
+    syncs: bool = True
 
 
 class FindEffect(HolderRequest, frozen=True):

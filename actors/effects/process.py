@@ -72,14 +72,12 @@ class ShardLedger:
     def __init__(self, peers: Peers, *, soon: bool = False) -> None:
         self._checkpoints = ShardCheckpoints(peers, soon=soon)
         self.find_effect, self.doubt_effect = self._checkpoints.find_effect, self._checkpoints.doubt_effect
+        self.end_effect = self._checkpoints.end_effect
 
     def begin_effect(
         self, agent: str, incarnation: int, key: str, idempotent: bool, cell: str, request: EffectRequest
     ) -> Awaitable[EffectGrant]:
         return self._checkpoints.begin_for(cell, agent, incarnation, key, idempotent, request)
-
-    def end_effect(self, agent: str, incarnation: int, key: str, result: bytes | None) -> Awaitable[None]:
-        return self._checkpoints.end(agent, key, result)
 
 
 class RunGrants:

@@ -121,11 +121,10 @@ class ShardDoubts:
             raise SenderNotAllowed(
                 f"{peer} may not report an effect in doubt, since it does not hold {doubt.agent}"
             )
-        if doubt.has_raised:
-            id = doubt.id
+        if doubt.has_raised:  # The effect's outcome follows, and must not wait for a commit of this record.
             self._keep(DoubtRecord(doubt), DoubtRecord(doubt, False))
-        else:
-            id = self._list(doubt, is_audited)
+            return doubt.id
+        id = self._list(doubt, is_audited)
         await self._durable()
         return id
 
@@ -312,7 +311,11 @@ class ShardDoubts:
         if status == MADE or detail.get("is_tool"):
             return
         if status in ("done", "failed"):
-            self._process.feed.note(f"effect.{status}", agent, about | {"recovered": True})
+            kind, more = f"effect.{status}", {"recovered": True}
+            if status == "done" and not is_of_connector and effect_table.is_suspect(result):
+                raised = effect_table.ENDINGS[effect_table.Outcome.RAISED]
+                kind, more = raised.audited_as, more | raised.detail
+            self._process.feed.note(kind, agent, about | more)
             return
         if detail.get("is_transaction"):  # The next attempt reads its receipt.
             self._transactions.add(about["key"])

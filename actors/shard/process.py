@@ -195,7 +195,11 @@ class CheckpointShard(Process):
                 answer = HolderAnswer(acts=table.acts(agent, incarnation, request.key, request.attempt))
             case CountTries():
                 count, counted = table.decide_count(agent, incarnation, request.key, request.at_least)
-                records, answer, syncs = [counted], HolderAnswer(count), bool(request.at_least)
+                records, answer, syncs = (
+                    [counted],
+                    HolderAnswer(count),
+                    request.syncs and request.at_least > 0,
+                )
             case FindEffect():
                 grant, found = table.decide_find(agent, incarnation, request.key, request.default)
                 _only(agent, table.holder(agent), EffectsClient.process)

@@ -343,7 +343,8 @@ class StepStore:
         if records and len(entry) > INLINE_BYTES_MAX:
             digest = digest_of(entry)
             self._keep([*records[:-1], PartRecord(id, digest)])
-            await self.durable()
+            # Replicas never get the file without this record, so neither this step nor those behind it wait for them.
+            await self._opened().synced()
             with _needing_room(f"a step of {len(entry)} bytes"):
                 entry = await asyncio.to_thread(self.files.put_large, id, digest, entry)
             await self._unchanged(id)

@@ -239,10 +239,13 @@ class Checkpoints(Protocol):
         """
 
     async def end_effect(self, agent: str, incarnation: int, key: str, result: bytes | None) -> None: ...
-    async def count_tries(self, agent: str, incarnation: int, key: str, at_least: int) -> int:
+    async def count_tries(
+        self, agent: str, incarnation: int, key: str, at_least: int, syncs: bool = True
+    ) -> int:
         """Return how many tries of the effect `key` have failed.
 
-        If the stored count is below `at_least`, first increase it durably to `at_least`.
+        If the stored count is below `at_least`, first increase it to `at_least`. Without `syncs`, the new count is
+        durable only with the outcome that follows it.
         """
 
     async def claim(self, agent: str, incarnation: int, change: ClaimChange) -> Claim:

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from typing import Any
 
 import msgspec
@@ -209,9 +210,7 @@ class AuditFeed:
             self._close_settled()
             last = self._notes[-1].number if self._notes else self._sent
             while self._sent < last or (durable and self._durable < last):
-                notes = self._notes[:BATCH_MAX]
-                upto = notes[-1].number if notes else 0
-                flushes = {number: flush for number, flush in self._flushes.items() if number <= upto}
+                notes, upto, flushes = self._oldest()
                 try:
                     await self._send(Batch(self._producer, notes, durable, dict(flushes.values())))
                 except AIPError:
@@ -232,10 +231,24 @@ class AuditFeed:
                     self._durable = self._sent
         return True
 
+    def _oldest(self) -> tuple[list[Note], int, dict[int, tuple[bytes, bytes]]]:
+        """Return the events of the next batch, the number of its last one, and their records of messages."""
+        notes = self._notes[:BATCH_MAX]
+        upto = notes[-1].number if notes else 0
+        return notes, upto, {number: flush for number, flush in self._flushes.items() if number <= upto}
+
     async def run(self) -> None:
         while True:
             await self._ticker.next(lambda: self._admitted or self._settled or self._notes, FLUSH_EVERY_S)
-            await self.flush()
+            try:
+                async with asyncio.timeout(FLUSH_EVERY_S if self._sending.locked() else None):
+                    await self.flush()
+            except TimeoutError:
+                # A durable batch waits for its commit, and the platform may stop before that comes. So later events go ahead to
+                # the log's file. They stay here too, and the log skips those that it has.
+                notes, _, flushes = self._oldest()
+                with suppress(AIPError, TypeError, ValueError, OverflowError):
+                    await self._send(Batch(self._producer, notes, False, dict(flushes.values())))
 
 
 def _encodable(noted: Note) -> Note:

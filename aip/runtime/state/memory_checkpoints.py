@@ -64,7 +64,9 @@ class MemoryCheckpoints:
     async def end_effect(self, agent: str, incarnation: int, key: str, result: bytes | None) -> None:
         self._apply(self.table.decide_end(agent, key, result))
 
-    async def count_tries(self, agent: str, incarnation: int, key: str, at_least: int) -> int:
+    async def count_tries(
+        self, agent: str, incarnation: int, key: str, at_least: int, syncs: bool = True
+    ) -> int:
         count, record = self.table.decide_count(agent, incarnation, key, at_least)
         self._apply(record)
         return count

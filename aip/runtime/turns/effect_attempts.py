@@ -62,9 +62,9 @@ class Tries:
             self._counts[key] = await count(self._turn, key, 0)
 
     async def add(self) -> None:
-        """Record durably that the current try has raised."""
+        """Record that the current try has raised. The effect's outcome follows, and makes that durable."""
         for key, raised in self._counts.items():
-            await count(self._turn, key, raised + 1)
+            await count(self._turn, key, raised + 1, syncs=False)
 
 
 def _key(*parts: object) -> str:

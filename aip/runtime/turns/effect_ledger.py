@@ -21,9 +21,11 @@ from .acts import id_of
 from .turn import CellTurn
 
 
-async def count(turn: CellTurn, key: str, at_least: int) -> int:
+async def count(turn: CellTurn, key: str, at_least: int, *, syncs: bool = True) -> int:
     """Increase a counter in the agent's effect ledger to `at_least`, and return it. Pass 0 to only read it."""
-    counting = turn.cell.checkpoints.count_tries(turn.agent, turn.activation.incarnation, key, at_least)
+    counting = turn.cell.checkpoints.count_tries(
+        turn.agent, turn.activation.incarnation, key, at_least, syncs
+    )
     return await turn.unless_fenced(counting)
 
 

@@ -53,6 +53,9 @@ HELD_TOOLS = "tools"
 BEGUN = "aip.tools"  # The beginning of the key that is claimed when non-durable work starts running tools.
 # The tool result for the model if a person confirms that a call happened, but supplies no result.
 HAPPENED = "done"
+# How long a tool's result waits for a database to commit its audit entry. The result is lost in an outage unless its step is
+# written, and by then the entry is in the log's file (`AuditFeed.run`).
+COMMIT_S_MAX = 0.5
 _log = logging.getLogger("aip.agent")  # This is the logger of `ctx.log`.
 
 
@@ -104,10 +107,13 @@ async def _audited(turn: CellTurn, tool: str, key: str, run: Callable[[], Awaita
     audit, detail = turn.cell.audit, about(turn, tool, f"{tool}:{key}") | {"is_tool": True}
 
     async def end(outcome: Outcome, **more: str) -> None:
-        with suppress(AIPError):  # The tool has run. The audit log writes the entry later.
-            await audit.record(
-                ENDINGS[outcome].audited_as, turn.agent, detail | more | ENDINGS[outcome].detail
-            )
+        with suppress(AIPError, TimeoutError):  # The tool has run. The audit log writes the entry later.
+            async with asyncio.timeout(
+                COMMIT_S_MAX if getattr(turn.cell.steps, "has_database", False) else None
+            ):
+                await audit.record(
+                    ENDINGS[outcome].audited_as, turn.agent, detail | more | ENDINGS[outcome].detail
+                )
 
     await note_kind(turn)
     # In durable work the tool's step is its intent, so not even a loss of power may lose it.

@@ -512,7 +512,9 @@ class ShardCheckpoints:
     async def end_effect(self, agent: str, incarnation: int, key: str, result: bytes | None) -> None:
         await self._ask(lambda shard: shard.end_effect(agent, key, result))
 
-    async def count_tries(self, agent: str, incarnation: int, key: str, at_least: int) -> int:
+    async def count_tries(
+        self, agent: str, incarnation: int, key: str, at_least: int, syncs: bool = True
+    ) -> int:
         return int(
             await self._requests.submit(lambda shard: shard.count_tries(agent, incarnation, key, at_least))
         )

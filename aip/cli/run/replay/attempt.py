@@ -306,8 +306,10 @@ class RecordedEffects:
     async def end_effect(self, agent: str, incarnation: int, key: str, result: bytes | None) -> None:
         raise AssertionError("`end_effect` was called, but a replay must never begin an effect")
 
-    async def count_tries(self, agent: str, incarnation: int, key: str, at_least: int) -> int:
-        return await self._inner.count_tries(agent, incarnation, key, at_least)
+    async def count_tries(
+        self, agent: str, incarnation: int, key: str, at_least: int, syncs: bool = True
+    ) -> int:
+        return await self._inner.count_tries(agent, incarnation, key, at_least, syncs)
 
     async def claim(self, agent: str, incarnation: int, change: ClaimChange) -> Claim:
         return await self._inner.claim(agent, incarnation, change)
