@@ -155,7 +155,8 @@ class AuditLog(Process):
         if self._writer.size - self._writer.signed >= CHECKPOINT_ENTRIES:
             self._many_unsigned.set()
         if batch.durable:
-            await self._sync()
+            replicas = self.replicas
+            await (self._sync() if replicas is None or replicas.needs_disk else replicas.majority())
 
     def _keep(self, first: int, flushes: dict[bytes, bytes]) -> None:
         """Store batches of per-message audit records. A failure is audited, and not raised.

@@ -149,7 +149,9 @@ class CellProcess(Process):
             else None
         )
         resolver = RegistryResolver(self.peers, self.rng)
-        checkpoints = (NodeCellCheckpoints if is_node_cell else ShardCheckpoints)(self.peers)
+        checkpoints = (NodeCellCheckpoints if is_node_cell else ShardCheckpoints)(
+            self.peers, has_database=self.site.has_database
+        )
         self.cell = Cell(
             self.name,
             self.generation,

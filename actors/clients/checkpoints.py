@@ -56,16 +56,20 @@ class ShardCheckpoints:
     wait for a twin, an intent must not be resent, and an outcome waits out a full disk.
     """
 
-    def __init__(self, peers: Peers, *, soon: bool = False) -> None:
+    def __init__(self, peers: Peers, *, soon: bool = False, has_database: bool = False) -> None:
         """With `soon`, the checkpoint shard confirms an effect's records without waiting for the disk.
 
         This client then also collects the outcomes of effects for longer before it sends a batch.
+
+        With `has_database`, an intent may be granted before its commit. The caller must await an audit entry before it acts.
         """
         shard = ShardClient(peers)
         self._soon = soon
         self._doubt, self._for_agents = shard.doubt, shard.for_agents
         self.make_way = shard.make_way
         self._begin, self._end = (shard.begin_soon, shard.end_soon) if soon else (shard.begin, shard.end)
+        if has_database:
+            self._begin = shard.begin_before_audit
         self._activations = Batcher(shard.activate, lambda item: len(item[0]))
         # The largest state exceeds the size of a batch, and then travels alone.
         self._requests = Batcher[Any, HolderAnswer](

@@ -147,6 +147,13 @@ class ShardClient(Client):
         """
 
     @at_most_once
+    async def begin_before_audit(self, intents: list[Intent], /) -> list[Granted]:
+        """Record intents like `begin`, but perhaps leave their commit to the audit entries that follow.
+
+        This is for a database, in which every commit has all earlier writes to any file.
+        """
+
+    @at_most_once
     async def begin_soon(self, intents: list[Intent], /) -> list[Granted]:
         """Record the intent to perform effects like `begin`, but reply before the intents are on disk."""
 

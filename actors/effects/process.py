@@ -69,8 +69,8 @@ _encode = msgspec.msgpack.Encoder().encode
 class ShardLedger:
     """Records intents and outcomes of effects in the checkpoint shard. The shard checks that the cell hosts the agent."""
 
-    def __init__(self, peers: Peers, *, soon: bool = False) -> None:
-        self._checkpoints = ShardCheckpoints(peers, soon=soon)
+    def __init__(self, peers: Peers, *, soon: bool = False, has_database: bool = False) -> None:
+        self._checkpoints = ShardCheckpoints(peers, soon=soon, has_database=has_database)
         self.find_effect, self.doubt_effect = self._checkpoints.find_effect, self._checkpoints.doubt_effect
         self.end_effect = self._checkpoints.end_effect
 
@@ -158,7 +158,7 @@ class EffectGateway(Process):
             grants=RunGrants(home),
             policy=self.policy,
             fence=OneFence(self.kill_check, self.fence),
-            ledger=ShardLedger(self.peers),
+            ledger=ShardLedger(self.peers, has_database=self.site.has_database),
             audit=self.feed,
             vault=self.vault,
             clock=time.time,

@@ -18,6 +18,7 @@ so a crash loses no progress.
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Iterable, Sequence
 from operator import methodcaller
 
@@ -80,6 +81,7 @@ ERASED_STOP_S = 5.0  # How long an erasure waits for agents to stop. This is bel
 RETIRED_MAX = 10_000  # The maximum number of outdated agents in one request to a cell.
 FINAL_EVERY_S = 60.0  # How often to check for upgrades and effect records that have expired.
 SNAPSHOT_RECORDS = 200_000  # Records between snapshots. Replaying this many takes about a second.
+FRESH_COMMIT_S = 0.05  # For this long after a commit, the database counts as reachable.
 DONE = HolderAnswer()
 
 
@@ -232,6 +234,17 @@ class CheckpointShard(Process):
         await self._steps.durable()
         answers = await self._begin(intents)
         await self._journal.durable()  # Sync always, since a reply may rely on an earlier unsynced record.
+        return answers
+
+    @handles(ShardClient.begin_before_audit)
+    async def _begin_before_audit(self, intents: list[Intent], /) -> list[Granted]:
+        assert self.replicas is not None
+        # An intent that is written in an outage leaves its effect in doubt, although that never begins.
+        if time.monotonic() - self.replicas.confirmed_at_s > FRESH_COMMIT_S:
+            await self.replicas.majority()
+        answers = await self._begin(intents)
+        if not all(grant and grant.status == "go" for grant, _ in answers):
+            await self._journal.durable()  # No audit entry follows a replay.
         return answers
 
     @handles(ShardClient.end)

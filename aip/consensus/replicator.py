@@ -28,6 +28,7 @@ from typing import Protocol
 import msgspec
 
 from ..errors import Unavailable
+from ..storage.stores.lookup import is_draft
 from .file_table import EMPTY, REMOVED, Batch, Claim, File, FileTable, Write, checksum_of
 from .requests import PART_BYTES_MAX, PART_FILES_MAX
 
@@ -172,7 +173,8 @@ class Replicator:
                         writes, size_bytes = [], 0
                     writes.append(write)
                     size_bytes += len(write.data)
-                    has_removals |= write.offset == REMOVED
+                    # A temporary file goes when it is renamed, as the witness's note does every second.
+                    has_removals |= write.offset == REMOVED and not is_draft(path)
             if has_removals and (pause_s := pause_s or self._removal_pause_s()):
                 await asyncio.sleep(pause_s)
             changes = self._source.changes(settling=True)
@@ -205,6 +207,7 @@ class Replicator:
             offset, checksum, tail = 0, EMPTY, b""
             if sent is not None and (old_tail := self._kept_tail(path, file, sent, changed)) is not None:
                 if is_alike:
+                    self._tails[path] = checksum_of(old_tail)
                     return
                 offset, checksum, tail = sent.size_bytes, sent.checksum, old_tail
             while True:

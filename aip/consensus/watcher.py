@@ -28,6 +28,7 @@ from stat import S_ISREG
 from inotify_simple import INotify, flags
 
 from ..errors import Unavailable
+from ..storage import stores
 from ..storage.settings import GROUP_RECORD
 from .file_treatment import Treatment, resting_folder, stamp_of, treatment_of
 from .replicator import Changed, OpenFile
@@ -40,6 +41,7 @@ SCANS_PER_S = 20  # The number of idle, unwatched folders scanned per second.
 WARY_PAUSE_S, WARY_S = 3.0, 10.0
 TREATMENTS_MAX = 1_024  # The number of paths whose treatment is remembered.
 _EVENTS = flags.MODIFY | flags.ATTRIB | flags.CREATE | flags.DELETE | flags.MOVED_FROM | flags.MOVED_TO
+_INTENTS, _STEPS = f"{stores.CHECKPOINTS.path}/", f"{stores.STEPS.path}/"
 _GONE = (FileNotFoundError, NotADirectoryError)
 
 
@@ -68,6 +70,7 @@ class HomeWatcher:
         self._contents: defaultdict[str, set[str]] = defaultdict(set)
         self._changes: dict[str, Changed] = {}
         self._are_appends = True  # Whether all pending changes are appends to logs.
+        self._steps = ""  # The newest segment of the journal of steps.
         # The time of the last change in each watched folder that can become idle.
         self._active: dict[str, float] = {}
         self._resting: OrderedDict[str, None] = OrderedDict()
@@ -103,6 +106,9 @@ class HomeWatcher:
         if not settling and abs(now - self._tidied_at) >= 1.0:
             self._tidy(now)
         changes, self._changes, self._are_appends = self._changes, {}, True
+        # The files grow while the replicator reads them. Reading the steps last gives every intent the steps before it (W5).
+        if self._steps and any(path.startswith(_INTENTS) for path in changes):
+            changes[self._steps] = changes.pop(self._steps, Changed.GROWN)
         return changes
 
     @contextmanager
@@ -162,6 +168,8 @@ class HomeWatcher:
         # If a change of a different kind is pending, assume that the file may have changed in any way.
         self._changes[path] = changed if self._changes.get(path, changed) is changed else Changed.ANYHOW
         self._are_appends &= is_append
+        if path.startswith(_STEPS) and self._treatment(path) is Treatment.LOG:
+            self._steps = max(self._steps, path)
 
     def _scan(self, folder: str) -> None:
         """Watch a folder recursively, and mark every file that is or was in it as possibly changed."""

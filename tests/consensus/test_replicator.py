@@ -176,6 +176,37 @@ async def test_a_record_is_never_replicated_before_its_large_file(copy) -> None:
         assert all(files[f"artifacts/objects/{name}"] == large for name in files.get(SEGMENT, b"").decode())
 
 
+async def test_an_intent_is_never_replicated_before_the_steps_that_precede_it(copy, monkeypatch) -> None:
+    steps, intents = (f"state/{name}/{Path(SEGMENT).name}" for name in ("steps", "checkpoint-0"))
+    copy.append(steps, b"a")
+    copy.append(intents, b"a")
+    async with copy.replicating():
+        later, opened = [steps, intents], copy.watcher.open
+
+        def grow_and_open(path: str):
+            while later:
+                copy.append(later.pop(0), b"b")
+            return opened(path)
+
+        monkeypatch.setattr(copy.watcher, "open", grow_and_open)
+        copy.append(intents, b"-")
+        await copy.flush()
+    assert {(files[intents], files[steps]) for files in copy.states} == {(b"a", b"a"), (b"a-b", b"ab")}
+
+
+async def test_a_round_waits_for_further_removals_unless_only_a_temporary_file_has_gone(copy) -> None:
+    note, draft, pauses = f"{CODE}/a.note", f"{CODE}/.a.note.5b5ee87e9249555c.part", []
+    copy.append(draft, b"signed")
+    async with copy.replicating() as replicator:
+        replicator._removal_pause_s = lambda: pauses.append(1) or 0.0
+        (copy.home.root / draft).rename(copy.home.root / note)
+        await copy.flush()
+        assert (copy.files, pauses) == ({note: b"signed"}, [])
+        (copy.home.root / note).unlink()
+        await copy.flush()
+        assert pauses
+
+
 async def test_writers_share_a_batch_which_has_only_their_new_bytes(copy) -> None:
     copy.append("audit/audit.jsonl", bytes(100_000))
     async with copy.replicating() as replicator:

@@ -1,9 +1,12 @@
 """An outcome that is known stays known, although the holder gives up before the database has it (C10)."""
 
+import ast
 import asyncio
+import statistics
 import sys
 import time
 from contextlib import contextmanager
+from itertools import pairwise
 from pathlib import Path
 
 sys.path += [str(Path(__file__).parents[1] / folder) for folder in ("acts", "actors")]
@@ -12,6 +15,7 @@ from act_checks import SUM, rule_for, said
 from act_drivers import Driver
 from act_office import opened, until
 from act_outside import BROKEN
+from database_machines import EMBED
 from step_kit import Shard, work
 
 from aip.runtime.journal.replicated import Replicas, use_replicas
@@ -34,6 +38,39 @@ CELLS = {
 }
 # An act that counts in a sum records a failed try before its outcome.
 RULES = {("plan", "function_raises"): [rule_for("function", "function_raises", SUM)]}
+
+# Each effect returns the number of commits that were waited for so far, and the logs of which the database lacks a part.
+COUNTING = """
+import math, pathlib, aip
+from aip.actors.database.holder import Holder
+from aip.actors.audit import process as audit
+from aip.actors.shard import process as shard
+from aip.consensus.postgres.target import DatabaseTarget
+
+shard.FRESH_COMMIT_S, audit.CHECKPOINT_EVERY_S = math.inf, 1e6
+waits, sizes, home = [], {}, pathlib.Path(os.environ["AIP_HOME"])
+
+async def flush(holder, flush=Holder.flush):
+    waits.append(await flush(holder))
+
+async def request(target, batch, request=DatabaseTarget.request):
+    await request(target, batch)
+    sizes.update({home / write.path: write.offset + len(write.data) for write in batch.writes})
+
+def look(number):
+    logs = [*home.glob("state/steps/*.log"), *home.glob("state/checkpoint-0/*.log")]
+    return len(waits), [log.parent.name for log in logs if log.stat().st_size != sizes[log]]
+
+Holder.flush, DatabaseTarget.request, sys.look = flush, request, look
+"""
+LOOKING = """
+import sys, aip
+
+class Till(aip.Agent):
+    @aip.capability(durable=True)
+    async def look(self, ctx: aip.Context) -> list:
+        return [await ctx.effect("look", sys.look, number) for number in range(20)]
+"""
 
 
 def start(cell: Driver):
@@ -94,3 +131,10 @@ async def test_a_large_step_is_written_while_nothing_is_committed(tmp_path):
         use_replicas(None)
     assert shard.on_disk(text)
     shard.kill()
+
+
+def test_an_effect_waits_for_two_commits_and_the_first_has_its_steps_and_intent(machines):
+    machines.code(till=LOOKING)
+    looks = ast.literal_eval(machines.start("one", program=COUNTING + EMBED).ask("call('look')"))
+    assert [uncommitted for _, uncommitted in looks] == [[]] * 20
+    assert statistics.median(after - before for (before, _), (after, _) in pairwise(looks)) == 2

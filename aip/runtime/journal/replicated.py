@@ -31,6 +31,7 @@ class Replicas:
     """Lets one process's writers wait for replication. `flush` must return once a majority has all earlier writes."""
 
     needs_disk = True  # With a database the local disk is only a cache, so no writer waits for it.
+    confirmed_at_s = -math.inf  # When `majority` has last returned, by `time.monotonic`.
 
     def __init__(self, flush: Callable[[], Awaitable[None]]) -> None:
         self._loop = asyncio.get_running_loop()
@@ -55,6 +56,7 @@ class Replicas:
             if meanwhile is not None:
                 await meanwhile
             await flushed
+            self.confirmed_at_s = time.monotonic()
         finally:
             flushed.cancel()
             if timer is not None:
