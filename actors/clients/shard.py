@@ -60,6 +60,7 @@ class Release(HolderRequest, frozen=True):
 class CountTries(HolderRequest, frozen=True):
     key: str
     at_least: int
+    syncs: bool = True
 
 
 class FindEffect(HolderRequest, frozen=True):
@@ -143,6 +144,13 @@ class ShardClient(Client):
 
         Each intent is granted or refused separately. The request must not be resent: a second intent for an unfinished effect
         makes that effect count as in doubt.
+        """
+
+    @at_most_once
+    async def begin_before_audit(self, intents: list[Intent], /) -> list[Granted]:
+        """Record intents like `begin`, but perhaps leave their commit to the audit entries that follow.
+
+        This is for a database, in which every commit has all earlier writes to any file.
         """
 
     @at_most_once
