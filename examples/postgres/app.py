@@ -57,6 +57,12 @@ def orders() -> dict[int, int]:
 
 @app.get("/ready")
 def ready() -> str:
-    if embedded.problem:
-        raise HTTPException(503, str(embedded.problem))
+    return "ok"
+
+
+@app.get("/agents")
+def agents() -> str:
+    """This is for monitoring. As a probe, it would take all workers out of service when the database stalls."""
+    if problem := embedded.problem:
+        raise HTTPException(503, str(problem))
     return "ok"

@@ -35,7 +35,7 @@ def test_each_order_is_charged_once_across_a_takeover(machines):
         assert httpx2.post(orders, trust_env=False, timeout=60).json() == {"order": 2}
         workers["one"].wait()
         until(lambda: get(port, "/orders")["2"])
-        assert get(port, "/orders") == {"1": 1, "2": 1}
+        assert (get(port, "/orders"), get(port, "/agents")) == ({"1": 1, "2": 1}, "ok")
 
 
 def test_the_deployment_fits_the_schema_of_kubernetes(machines):

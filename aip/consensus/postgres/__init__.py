@@ -2,7 +2,7 @@
 
     the holder's folder ─► watcher.py ─► replicator.py ─► target.py ─► table `chunks` ─► mirror.py ─► other machines' folders
 
-    database.py     the URL, the key, and a connection that never hangs
+    database.py     the URL, the key, and a connection that never hangs and tells what stalls it
     tables.py       the schema
     lease.py        the row that names the one holder
     chunks.py       how the bytes of files are encrypted and stored
