@@ -6,6 +6,7 @@ import shutil
 import signal
 import tempfile
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +16,7 @@ from ray_kit import AGENTS, until
 
 from aip.actors.launch import launcher
 from aip.client import Platform, connect
+from aip.errors import NotFound, UsageError
 from aip.governance.policy import load_gate, rollout
 from aip.governance.policy.bundle import unpack
 from aip.storage.settings import Home
@@ -22,6 +24,7 @@ from aip.storage.settings.file import FILE
 
 # Each test has agents of its own, and each idle cell costs some percent of a core: with the usual minutes they would pile up.
 LIMITS = "limits: {idle_passivate_s: 15, idle_pool_s: 15}"
+_shared: list[Platform] = []  # The session's platform, once a test has needed it.
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -65,13 +68,24 @@ def home() -> Iterator[Home]:
 @pytest.fixture(scope="session")
 def running(home: Home) -> Iterator[Platform]:
     with connect(home, start=True, idle_stop_s=0) as platform:
+        _shared.append(platform)
         yield platform
+        _shared.clear()
 
 
 @pytest.fixture
 def platform(running: Platform) -> Platform:
     until(running.answers)
     return running
+
+
+@pytest.fixture(autouse=True)
+def _unpaid_examples() -> None:
+    """Free the business keys under which several tests pay the examples' order A17, since they outlast every plan."""
+    for platform in filter(Platform.answers, _shared):
+        for name in "support.refund", "clerk.pay":
+            with suppress(NotFound, UsageError):
+                platform.release_business_key(name, "A17")
 
 
 @pytest.fixture
