@@ -54,6 +54,7 @@ OF_ERROR: dict[str, ExitCode] = {
     "refused.denied": _X.DENIED_OR_HELD,
     "refused.denied.approval": _X.DENIED_OR_HELD,
     "refused.approval": _X.DENIED_OR_HELD,
+    "refused.already_done": _X.DENIED_OR_HELD,
     "gate.denied": _X.DENIED_OR_HELD,
     "input.needed": _X.DENIED_OR_HELD,
     "input.declined": _X.DENIED_OR_HELD,
