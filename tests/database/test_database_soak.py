@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 from soak.machines.checks import late_answers, wrong_counts, wrong_turns
+from soak.machines.partial import PARTIAL, dearer_tables, fault_names, lasting_excess, stated_problem
 from soak.machines.people import Count, Order
 from soak.machines.postgres import NO_SERVER, find_initdb
 
@@ -37,6 +38,41 @@ def test_a_conversation_must_have_the_acknowledged_turns(change):
     turn = {"turn": "t1", "prompt": "Hello", "state": "done", "answer": "Hi", "error": None}
     assert not any(wrong_turns(order, [turn]))
     assert any(wrong_turns(order, [turn | change] if change else []))
+
+
+def test_faults_are_chosen_by_name():
+    assert fault_names(["release", "outage:5", "partial"]) == ["release", "outage:5", *PARTIAL]
+    for wrong in ("outage", "outage:soon", "kill:broker", ""):
+        with pytest.raises(ValueError, match="full-tablespace"):
+            fault_names([wrong])
+
+
+@pytest.mark.parametrize(
+    ("excesses", "lasting"),
+    [([0] * 6, {}), ([0, 3, 3, 3, 3, 0], {}), ([1, 2, 3, 4, 5, 6], {"a": 2}), ([1] * 5 + [-1], {"a": 1})],
+)
+def test_only_a_lasting_excess_of_connections_counts(excesses, lasting):
+    assert lasting_excess([{"a": excess} for excess in excesses]) == lasting
+
+
+@pytest.mark.parametrize(("buffers", "is_dearer"), [(1.0, False), (6.0, False), (40.0, True)])
+def test_a_table_may_need_an_index_after_a_snapshot_but_no_scan_of_dead_pages(buffers, is_dearer):
+    assert any(dearer_tables({"lease": 1.5}, {"lease": buffers})) == is_dearer
+
+
+@pytest.mark.parametrize(
+    ("command", "code", "output", "problem"),
+    [
+        ("status", 0, 'a warning\n{"database": {"problem": "full"}}', "full"),
+        ("status", 0, 'full\n{"database": {"problem": null}}', ""),
+        ("status", 7, "refused", "refused"),
+        ("doctor", 1, '[{"check": "database", "status": "fail", "text": "full"}]', "full"),
+        ("doctor", 1, '[{"check": "database", "status": "ok", "text": "full"}]', ""),
+        ("doctor", 1, "Traceback: full", ""),
+    ],
+)
+def test_a_command_must_name_the_cause_in_its_report(command, code, output, problem):
+    assert stated_problem(command, code, output) == problem
 
 
 def soak(*options):

@@ -13,6 +13,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 
 import click
 import msgspec
@@ -36,8 +37,12 @@ from soak.restore import Outcome, lose_and_restore, summary  # noqa: E402
 from soak.verdict import Figure, Quarters, Sample  # noqa: E402
 
 
-def _faults(_context: click.Context, _option: click.Parameter, given: Sequence[str]) -> list[Fault]:
+def _faults(context: click.Context, _option: click.Parameter, given: Sequence[str]) -> Sequence[Fault | str]:
     try:
+        if context.params.get("machines"):
+            from soak.machines.partial import fault_names  # Only this form needs psycopg.
+
+            return fault_names(given)
         return [Fault.parse(one) for one in given]
     except ValueError as error:
         raise click.BadParameter(str(error)) from None
@@ -49,7 +54,8 @@ def _faults(_context: click.Context, _option: click.Parameter, given: Sequence[s
     "of an hour to reach their limits at the rate 1, so a short test fails on them.",
     epilog="\b\nExamples:\n  scripts/soak --minutes 60 --seed 7\n  scripts/soak --minutes 0\n"
     "  scripts/soak --fault kill:broker --fault freeze:gateway --fault outage:20\n"
-    "  scripts/soak --restores 20 --embedded\n  scripts/soak --life 8 --embedded\n  scripts/soak --machines 20",
+    "  scripts/soak --restores 20 --embedded\n  scripts/soak --life 8 --embedded\n  scripts/soak --machines 20\n"
+    "  scripts/soak --machines 1 --fault partial\n  scripts/soak --machines 1 --fault outage:30 --fault release",
 )
 @click.option(
     "--minutes",
@@ -75,7 +81,9 @@ def _faults(_context: click.Context, _option: click.Parameter, given: Sequence[s
     multiple=True,
     callback=_faults,
     metavar="KIND:TARGET",
-    help="Only these faults, and no measure of growth: kill:PROCESS, freeze:PROCESS or outage:SECONDS.",
+    help="Only these faults, and no measure of growth: kill:PROCESS, freeze:PROCESS or outage:SECONDS. "
+    "With --machines: lost-holder, disturbed-standby, disturbed-holder, restart or release, which a seed has by default; "
+    "full-tablespace, stalled-commits, outage:SECONDS, publication, snapshot or full-pool; or partial for these six.",
 )
 @click.option(
     "--restores",
@@ -94,6 +102,7 @@ def _faults(_context: click.Context, _option: click.Parameter, given: Sequence[s
 @click.option(
     "--machines",
     default=0,
+    is_eager=True,  # It decides which faults there are.
     type=click.IntRange(0),
     metavar="SEEDS",
     help="In place of all else: run a shop on three machines with one PostgreSQL, for so many seeds of faults from --seed on.",
@@ -113,7 +122,7 @@ def main(
     growth_only: bool,
     rate: float,
     seed: int,
-    only: list[Fault],
+    only: list[Any],  # Each is a `Fault`, or a name with --machines.
     restores: int,
     life: int,
     machines: int,
@@ -122,8 +131,10 @@ def main(
     embedded: bool,
     keep: bool,
 ) -> None:
-    if sum(map(bool, (restores, life, machines, only))) > 1:
-        raise click.UsageError("choose one of --restores, --life, --machines and --fault")
+    if sum(map(bool, (restores, life, machines or only))) > 1:
+        raise click.UsageError(
+            "choose one of --restores, --life, --machines and --fault; only the last two go together"
+        )
     if growth_only and (not minutes or restores or life or machines or only):
         raise click.UsageError("--growth-only needs --minutes above 0, and excludes the other forms")
     if (as_json or mutant) and not machines:
@@ -135,7 +146,9 @@ def main(
         if machines:
             from soak.machines.checks import prove  # Only this form needs psycopg.
 
-            passed = prove(range(seed, seed + machines), rate, as_json=as_json, is_mutant=mutant, keep=keep)
+            passed = prove(
+                range(seed, seed + machines), only, rate, as_json=as_json, is_mutant=mutant, keep=keep
+            )
         elif restores:
             passed = restore(range(seed, seed + restores), rate, embedded, keep)
         elif life:

@@ -26,6 +26,7 @@ from ..vendor import Vendor
 from .faults import HEALED_WITHIN_S, Shop
 from .network import BACK, FRONT, ROOT, hub, isolate
 from .outside import Balancer, Bank, running
+from .partial import PartialFailures
 from .people import Count, Order, People, Unanswered
 from .postgres import NO_SERVER, find_initdb, serving
 
@@ -145,7 +146,9 @@ CHECKS: tuple[Callable[[Shop], str], ...] = (
 
 
 @contextmanager
-def _open_shop(rate: float, is_mutant: bool, keep: bool) -> Iterator[Shop]:
+def _open_shop(
+    only: Sequence[str], rate: float, is_mutant: bool, keep: bool
+) -> Iterator[tuple[Shop, PartialFailures]]:
     if (initdb := find_initdb()) is None:
         raise Failed(NO_SERVER)
     for package in (
@@ -160,6 +163,7 @@ def _open_shop(rate: float, is_mutant: bool, keep: bool) -> Iterator[Shop]:
         else:
             stack.callback(shutil.rmtree, folder)
         server = stack.enter_context(serving(initdb, hub(BACK), syncs=True))
+        stack.callback(lambda: (folder / "postgres.log").write_bytes(b"".join(server.log)))
         bank, balancer = (
             stack.enter_context(running(Bank(host))),
             stack.enter_context(running(Balancer(host))),
@@ -169,10 +173,11 @@ def _open_shop(rate: float, is_mutant: bool, keep: bool) -> Iterator[Shop]:
         variables = {"SOAK_MUTANT": "1"} if is_mutant else {}
         model_url = f"http://{host}:{model.server_port}/v1"
         shop = Shop(folder, server, bank, balancer, people, model_url, variables, _say)
+        failures = PartialFailures(shop, only, stack)
         stack.callback(shop.close)
         stack.callback(people.abandon)
         shop.open()
-        yield shop
+        yield shop, failures
 
 
 def _say(text: str) -> None:
@@ -194,18 +199,18 @@ def _finish_orders(shop: Shop) -> str:
     return ""
 
 
-def _run(shop: Shop, seeds: range) -> dict[str, bool]:
+def _run(shop: Shop, seeds: range, only: Sequence[str], failures: PartialFailures) -> dict[str, bool]:
     """Return the result of each seed and check. A seed after which the shop does not heal is the last."""
 
     def heals(seed: int) -> str:
-        shop.run_seed(seed)
+        shop.run_seed(seed, only, failures.steps)
         wrong = shop.people.wrong
         return f"{len(shop.people.orders)} orders so far" + (
             f"; {len(wrong)} wrong answers, last {wrong[-1]}" if wrong else ""
         )
 
     shop.people.start()
-    passed = {}
+    passed = failures.passed
     for seed in seeds:
         passed[f"seed {seed}"] = run_check(f"seed {seed}", heals, seed)
         if not passed[f"seed {seed}"]:
@@ -218,14 +223,19 @@ def _run(shop: Shop, seeds: range) -> dict[str, bool]:
     }
 
 
-def prove(seeds: range, rate: float, *, as_json: bool, is_mutant: bool, keep: bool) -> list[bool]:
+def prove(
+    seeds: range, only: Sequence[str], rate: float, *, as_json: bool, is_mutant: bool, keep: bool
+) -> list[bool]:
     is_isolated = isolate()
-    with redirect_stdout(sys.stderr if as_json else sys.stdout), _open_shop(rate, is_mutant, keep) as shop:
+    with (
+        redirect_stdout(sys.stderr if as_json else sys.stdout),
+        _open_shop(only, rate, is_mutant, keep) as (shop, failures),
+    ):
         if not is_isolated:
             click.echo(
                 "namespaces need root on Linux, so the workers are plain processes, and are frozen in place of cuts"
             )
-        passed = _run(shop, seeds)
+        passed = _run(shop, seeds, only, failures)
         sizes = dict(shop.sql(_SIZES))
         for cause, times_s in shop.pauses_s.items():
             click.echo(
@@ -240,6 +250,7 @@ def prove(seeds: range, rate: float, *, as_json: bool, is_mutant: bool, keep: bo
             "namespaces": is_isolated,
             "orders": len(shop.people.orders),
             "faults": shop.faults,
+            "skipped": failures.skipped,
             "failed": [name for name, has_passed in passed.items() if not has_passed],
             "pauses_s": {
                 cause: [round(time_s, 2) for time_s in times_s] for cause, times_s in shop.pauses_s.items()

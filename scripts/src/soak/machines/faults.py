@@ -1,6 +1,7 @@
 """Starts the shop's workers, and gives them the faults of a seed.
 
 A seed has each of these once, in an order of its own. It repeats the faults and their pauses, but not the timing of the work.
+`NAMES` has their names for `--fault`, in this order.
 
     the holder       is killed, frozen or cut off until another worker has taken over; a standby has another fault meanwhile
     a standby        has the third fault, for a moment
@@ -18,7 +19,7 @@ import signal
 import sys
 import time
 from collections import Counter, defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -41,6 +42,7 @@ T = TypeVar("T")
 WORKERS = 3
 HEALED_WITHIN_S = 180.0
 KINDS = ("cut", "kill", "freeze")
+NAMES = ("lost-holder", "disturbed-standby", "disturbed-holder", "restart", "release")
 DEATH, RESTART = "a holder's death", "the database's return"
 # After SIGTERM, the server and then the agents finish their work. Only then does the holder release its lease.
 SIGTERM, RELEASE = "a holder's SIGTERM", "the release of its lease"
@@ -76,11 +78,11 @@ class Shop:
         variables: dict[str, str],
         say: Callable[[str], None],
     ) -> None:
-        self.people, self.bank, self.say = people, bank, say
-        self._folder, self._server, self._balancer, self._model_url = folder, server, balancer, model_url
+        self.people, self.bank, self.server, self.say = people, bank, server, say
+        self._folder, self._balancer, self._model_url = folder, balancer, model_url
+        self.port = server.port  # New machines reach the database here.
         self._environment = {
             **{name: value for name, value in os.environ.items() if name in ("PATH", "LANG", "PYTHONPATH")},
-            "AIP_DATABASE_URL": f"postgresql://tenant@{server.host}:{server.port}/postgres",
             "AIP_DATABASE_KEY": os.urandom(32).hex(),
             "INVOICES": webhook_secret(),
             **variables,
@@ -95,12 +97,16 @@ class Shop:
         self._random = random.Random()
 
     def sql(self, statement: str) -> list[tuple[Any, ...]]:
-        server = self._server
+        server = self.server
         with psycopg.connect(
             host=server.host, port=server.port, user="postgres", autocommit=True
         ) as connection:
             cursor = connection.execute(statement.encode())
             return cursor.fetchall() if cursor.description else []
+
+    def url(self, application: str) -> str:
+        """Return a URL whose connections the server lists under the name `application`."""
+        return f"postgresql://tenant@{self.server.host}:{self.port}/postgres?application_name={application}"
 
     def until(self, condition: Callable[[], T | None], otherwise: str) -> T:
         until_s = time.monotonic() + HEALED_WITHIN_S
@@ -140,7 +146,8 @@ class Shop:
         """Run Python on a new machine with the newest release."""
         number, code = len(self.machines) + 1, self._folder / f"release-{self.release}"
         place = self._folder / f"machine-{number}"
-        self.machines.append(Machine(number, place, code, [sys.executable, *arguments], self._environment))
+        environment = {**self._environment, "AIP_DATABASE_URL": self.url(place.name)}
+        self.machines.append(Machine(number, place, code, [sys.executable, *arguments], environment))
         return self.machines[-1]
 
     def _begin_worker(self) -> Worker:
@@ -154,7 +161,7 @@ class Shop:
         """Start workers until there are `count`, and give each to the balancer when it is ready."""
         began_s = time.monotonic()
         for worker in [self._begin_worker() for _ in range(count - len(self.workers))]:
-            self.until(partial(self._is_ready, worker), f"{worker.machine.name} is not ready")
+            self.until(partial(self.is_ready, worker), f"{worker.machine.name} is not ready")
             self.pauses_s["a machine's start"].append(time.monotonic() - began_s)
             self.say(f"{worker.machine.name} is ready")
             self._balancer.lost.discard(worker.address)
@@ -162,7 +169,7 @@ class Shop:
             is_wanted = partial(self.workers.__contains__, worker)
             self.people.begin(partial(self.people.probe, worker.address, is_wanted), "the probe")
 
-    def _is_ready(self, worker: Worker) -> bool:
+    def is_ready(self, worker: Worker) -> bool:
         with suppress(Unanswered):
             return bool(self.people.ask("health", worker.address) == "ok")
         return False
@@ -204,7 +211,7 @@ class Shop:
             for worker in self.workers
         ][-1]
 
-    def _await_work(self, cause: str, since_s: float, but_not_by: str = "") -> None:
+    def await_work(self, cause: str, since_s: float, but_not_by: str = "") -> None:
         def continued_s() -> float | None:
             counts = self.people.counts[-1_000:]
             times = (
@@ -221,7 +228,10 @@ class Shop:
 
     # Faults
 
-    def run_seed(self, seed: int) -> None:
+    def run_seed(
+        self, seed: int, only: Sequence[str], others: Mapping[str, Callable[[Worker], None]]
+    ) -> None:
+        """Give the faults of a seed, or `only` these in their order. `others` has the faults that are not in `NAMES`."""
         self._random.seed(seed)
         first, second, third = (KINDS[(seed + step) % len(KINDS)] for step in range(len(KINDS)))
         steps: list[Callable[[Worker], None]] = [
@@ -231,8 +241,9 @@ class Shop:
             partial(self._restart_database, seed % 5 == 4),
             partial(self._roll_out, seed % 2 == 0),
         ]
+        named = {**dict(zip(NAMES, steps, strict=True)), **others}
         self._random.shuffle(steps)
-        for step in steps:
+        for step in [named[name] for name in only] or steps:
             holder = self.await_service()
             self.people.resolve_doubts()
             time.sleep(self._random.uniform(0.0, 1.0))
@@ -243,21 +254,21 @@ class Shop:
             self.fill()
         self.await_service()
 
-    def _note(self, fault: str, worker: Worker | None = None) -> None:
+    def note(self, fault: str, worker: Worker | None = None) -> None:
         self.faults[fault] += 1
         self.say(f"{fault} ({worker.machine.name})" if worker else fault)
 
     def _strike(self, kind: str, role: str, worker: Worker) -> None:
         machine, variant, has_links = worker.machine, self._random.randrange(4), INSIDE in os.environ
         if kind == "kill":
-            self._note(f"{role} is killed", worker)
+            self.note(f"{role} is killed", worker)
             self.kill(worker, is_silent=has_links and variant < 2)
         elif kind == "freeze" or not has_links:
-            self._note(f"{role} is frozen", worker)
+            self.note(f"{role} is frozen", worker)
             machine.signal(signal.SIGSTOP)
         else:
             lost = ("the database", "the database's answers", "the database", "everything")[variant]
-            self._note(f"{role} is cut off from {lost}", worker)
+            self.note(f"{role} is cut off from {lost}", worker)
             machine.cut(BACK, sent=variant != 1)
             if variant == 3:
                 machine.cut(FRONT)
@@ -269,7 +280,7 @@ class Shop:
         standby, began_s = self._standby(holder), time.time()
         self._strike(kind, "the holder", holder)
         self._strike(standby_kind, "a standby", standby)
-        self._await_work(DEATH, began_s, holder.machine.holder)
+        self.await_work(DEATH, began_s, holder.machine.holder)
         for worker in (worker for worker in (holder, standby) if worker in self.workers):
             # These requests find a worker that has not heard of the takeover.
             for _ in range(3):
@@ -286,26 +297,26 @@ class Shop:
 
     def _restart_database(self, outlasts_lease: bool, _: Worker) -> None:
         crashes = self._random.random() < 0.6
-        self._note(
+        self.note(
             f"the database {'crashes' if crashes else 'stops'}{' for longer than the lease' * outlasts_lease}"
         )
-        self._server.stop(crashes=crashes)
+        self.server.stop(crashes=crashes)
         time.sleep(LEASE_S * outlasts_lease + self._random.uniform(0.0, 1.0))
-        self._server.start()
-        self._await_work(RESTART, time.time())
+        self.server.start()
+        self.await_work(RESTART, time.time())
 
     def _roll_out(self, stops_holder_first: bool, holder: Worker) -> None:
         if stops_holder_first:
-            self._note("the holder is stopped", holder)
+            self.note("the holder is stopped", holder)
             began_s = time.time()
             self.stop(holder)
-            self._await_work(SIGTERM, began_s, holder.machine.holder)
+            self.await_work(SIGTERM, began_s, holder.machine.holder)
             [(released_s,)] = self.sql("SELECT coalesce(max(released_s), 0) FROM releases")
             if released_s < began_s:
                 self.people.wrong.append(f"{holder.machine.name} has stopped without releasing its lease")
             else:
-                self._await_work(RELEASE, released_s, holder.machine.holder)
-        self._note("a new release arrives")
+                self.await_work(RELEASE, released_s, holder.machine.holder)
+        self.note("a new release arrives")
         self._write_release()
         older = self._random.sample(self.workers, len(self.workers))
         for batch in [older] if stops_holder_first else [[worker] for worker in older]:
@@ -313,7 +324,7 @@ class Shop:
             self.stop(*batch)
 
     def lose_all(self) -> None:
-        self._note("all workers are killed")
+        self.note("all workers are killed")
         for worker in [*self.workers]:
             self.kill(worker)
         self.fill()

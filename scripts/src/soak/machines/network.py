@@ -16,6 +16,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import tempfile
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -87,10 +88,11 @@ class Machine:
         steps = [*self._mounts(code), ["cp", "-r", code, app]] if self._is_isolated else []
         steps += [["cd", app], ["read", "_"], ["exec", *command]]
         script = " && ".join(shlex.join(map(str, step)) for step in steps)
+        self._environment = {**environment, "AIP_HOME": str(top / "aip"), "HOME": str(top)}
         with self.log.open("w") as log:
             self.process = subprocess.Popen(
                 [*(UNSHARE if self._is_isolated else []), "sh", "-c", script],
-                env={**environment, "AIP_HOME": str(top / "aip"), "HOME": str(top)},
+                env=self._environment,
                 stdin=subprocess.PIPE,
                 stdout=log,
                 stderr=log,
@@ -132,6 +134,32 @@ class Machine:
                 pid, "link set lo up", f"address add {own} peer {other} dev {link}", f"link set dev {link} up"
             )
         return pid
+
+    def run(self, command: Sequence[str], variables: Mapping[str, str], within_s: float) -> tuple[int, str]:
+        """Run a further program on this machine, and return its exit code and output. Raises `subprocess.TimeoutExpired`."""
+        inside = ["nsenter", f"--target={self._pid}", "--net", "--mount", "--uts", "--pid"]
+        # A program may leave a process behind that keeps a pipe open, so the output goes to a file.
+        with (
+            tempfile.TemporaryFile("w+") as output,
+            subprocess.Popen(
+                [*inside * self._is_isolated, *command],
+                env={**self._environment, **variables},
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+            ) as process,
+        ):
+            try:
+                code = process.wait(within_s)
+            except subprocess.TimeoutExpired:
+                # `nsenter` must live to reap its child, or the machine could never end.
+                started = psutil.Process(process.pid)
+                with suppress(psutil.NoSuchProcess):
+                    for program in started.children() if self._is_isolated else [started]:
+                        program.kill()
+                raise
+            output.seek(0)
+            return code, output.read()
 
     def address(self, link: str = FRONT) -> str:
         return str(IPv4Address(_HUBS[link]) + self.number) if self._is_isolated else "127.0.0.1"

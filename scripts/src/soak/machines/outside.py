@@ -43,6 +43,8 @@ class Bank(_Server):
         super().__init__((host, 0), _Payment)
         self.payments = defaultdict[str, list[float]](list)  # The times, by invoice.
         self.is_paying = threading.Event()  # Set by each payment, before its confirmation.
+        self.confirms = threading.Event()  # While this is clear, payments wait for their confirmations.
+        self.confirms.set()
 
 
 class _Payment(StreamRequestHandler):
@@ -53,6 +55,7 @@ class _Payment(StreamRequestHandler):
             if invoice := self.rfile.readline().decode().strip():
                 self.server.payments[invoice].append(time.time())
                 self.server.is_paying.set()
+                self.server.confirms.wait()
                 time.sleep(CONFIRMATION_S)
                 self.wfile.write(b"transferred\n")
 

@@ -146,6 +146,9 @@ class People:
     def ask(self, action: str, worker: Address | None = None, /, **arguments: object) -> Any:
         return self._post(worker or self._shop, f"/{action}", json.dumps(arguments), {})
 
+    def hook(self, key: str, text: str, worker: Address | None = None) -> Any:
+        return self._post(worker or self._shop, "/aip/hooks/shop/invoices", **signed_webhook(key, text))
+
     def _until_answered(self, request: Callable[[], Any]) -> Any:
         while True:
             with suppress(Unanswered):
@@ -192,8 +195,7 @@ class People:
                 order.answers[greeting] = events[-1]["answer"]
             id = self._say(order, order.order)
         else:
-            hook = partial(self._post, self._shop, "/aip/hooks/shop/invoices")
-            id = self._until_answered(lambda: hook(**signed_webhook(order.name, order.order)))["message"]
+            id = self._until_answered(partial(self.hook, order.name, order.order))["message"]
         order.acknowledged_s = time.time()
         while True:
             self._pause(2 * LOOK_EVERY_S)

@@ -1,5 +1,6 @@
 """The shop's agents. Each release replaces the value of `RELEASE`."""
 
+import logging
 import os
 import socket
 from dataclasses import dataclass
@@ -16,7 +17,9 @@ def transfer(ledger: str, invoice: str, usd: int) -> str:
     host, _, port = ledger.partition(":")
     with socket.create_connection((host, int(port)), BANK_ANSWERS_WITHIN_S) as bank:
         bank.sendall(f"{invoice}\n".encode())
-        return bank.recv(100).decode().strip()
+        answer = bank.recv(100).decode().strip()
+    logging.getLogger("shop").warning("the transfer of %s returns", invoice)
+    return answer
 
 
 class Support(aip.LLMAgent):

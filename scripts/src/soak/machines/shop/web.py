@@ -16,7 +16,7 @@ import aip
 
 TIMEOUT_S = 30.0
 
-logging.basicConfig(format="%(asctime)s %(name)s %(message)s")
+logging.basicConfig(format="%(asctime)s %(name)s %(levelname)s %(message)s")
 logging.getLogger("aip").setLevel(logging.INFO)
 embedded = aip.embed("plan.yaml", required=False)
 platform = aip.AsyncPlatform(lazy=True)
