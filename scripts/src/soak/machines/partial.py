@@ -73,6 +73,7 @@ FROM pg_statio_user_tables AS io JOIN pg_stat_user_tables USING (relid) WHERE io
 _PUBLISHED = """
 SELECT count(*) FROM pg_logical_slot_get_binary_changes(
   'subscriber', NULL, NULL, 'proto_version', '1', 'publication_names', 'everything')"""
+_IS_AWAY = r"Connection refused|server closed the connection|terminating connection"
 # A server that makes a statement wait gives no error, so AIP can only say that it waits.
 _WAITS = r"standby|lock timeout|no answer|not answer|timeout expired|query_wait_timeout|max_client_conn"
 
@@ -133,7 +134,7 @@ class PartialFailures:
         }
         for name in (name for name in names if name.startswith("outage:")):
             away = partial(self._outage, int(name.partition(":")[2]))
-            steps[name] = partial(self._stop_work, away, "Connection refused")
+            steps[name] = partial(self._stop_work, away, _IS_AWAY)
         self.steps = {name: partial(self._give, name, step) for name, step in steps.items()}
         if "full-pool" in names and find_pgbouncer() is None:
             self.skipped["full-pool"] = NO_POOLER
@@ -322,7 +323,9 @@ class PartialFailures:
                 return str(self._shop.people.ask("health", worker.address))
             return "no answer to the health check"
 
-        unnamed = {f"`problem` on {worker.machine.name}": partial(problem, worker) for worker in logs}
+        unnamed: dict[str, Callable[[], str]] = {
+            f"`problem` on {worker.machine.name}": partial(problem, worker) for worker in logs
+        }
         unnamed |= {f"the log of {worker.machine.name}": log.warnings for worker, log in logs.items()}
         said = dict.fromkeys(unnamed, "")
         while unnamed and time.time() < began_s + NAMED_WITHIN_S:
