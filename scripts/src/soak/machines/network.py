@@ -135,14 +135,16 @@ class Machine:
             )
         return pid
 
-    def run(self, command: Sequence[str], variables: Mapping[str, str], within_s: float) -> tuple[int, str]:
-        """Run a further program on this machine, and return its exit code and output. Raises `subprocess.TimeoutExpired`."""
+    def run(
+        self, arguments: Sequence[str], variables: Mapping[str, str], within_s: float
+    ) -> tuple[int | None, str]:
+        """Run Python on this machine too, and return its exit code and output. If it hangs, these are None and its stacks."""
         inside = ["nsenter", f"--target={self._pid}", "--net", "--mount", "--uts", "--pid"]
         # A program may leave a process behind that keeps a pipe open, so the output goes to a file.
         with (
             tempfile.TemporaryFile("w+") as output,
             subprocess.Popen(
-                [*inside * self._is_isolated, *command],
+                [*inside * self._is_isolated, sys.executable, "-X", "faulthandler", *arguments],
                 env={**self._environment, **variables},
                 stdin=subprocess.DEVNULL,
                 stdout=output,
@@ -150,14 +152,15 @@ class Machine:
             ) as process,
         ):
             try:
-                code = process.wait(within_s)
+                code: int | None = process.wait(within_s)
             except subprocess.TimeoutExpired:
                 # `nsenter` must live to reap its child, or the machine could never end.
                 started = psutil.Process(process.pid)
                 with suppress(psutil.NoSuchProcess):
                     for program in started.children() if self._is_isolated else [started]:
-                        program.kill()
-                raise
+                        program.send_signal(signal.SIGABRT)
+                code = None
+                process.wait()
             output.seek(0)
             return code, output.read()
 

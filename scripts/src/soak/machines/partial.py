@@ -25,8 +25,6 @@ import errno
 import json
 import os
 import re
-import subprocess
-import sys
 import threading
 import time
 from collections import Counter, deque
@@ -50,8 +48,11 @@ PARTIAL = ("full-tablespace", "stalled-commits", "outage:120", "publication", "s
 NO_DISK = "needs a tmpfs of its own, and only root on Linux can mount one in a namespace"
 
 NAMED_WITHIN_S = 30.0
-# Once the cause is named, a request fails well before the shop's own limit of 30 s.
+# While the server answers but commits nothing, a request fails well before the shop's own limit of 30 s.
 REFUSED_WITHIN_S = 20.0
+# While the server gives no answer, a request waits as in a takeover, for 60 s at most.
+GIVEN_UP_WITHIN_S = 70.0
+COMMAND_WITHIN_S = 100.0  # `aip doctor` imports Ray and tries a sandbox, which is slow on a busy computer.
 CONNECTIONS_OF_HOLDER, CONNECTIONS_OF_OTHERS = 3, 2  # These are from docs/reference/limits.md.
 CONNECTIONS_OF_COMMAND = 1 + CONNECTIONS_OF_OTHERS  # A command on a new machine starts a follower.
 COUNT_EVERY_S = 0.5
@@ -126,15 +127,17 @@ class PartialFailures:
         self.passed: dict[str, bool] = {}
         self.skipped: dict[str, str] = {}  # The reasons, by the faults' names.
         steps: dict[str, Callable[[Worker], None]] = {
-            "full-tablespace": partial(self._stop_work, self._full_tablespace, "No space left on device"),
-            "stalled-commits": partial(self._stop_work, self._absent_standby, _WAITS),
+            "full-tablespace": partial(
+                self._stop_work, self._full_tablespace, "No space left on device", REFUSED_WITHIN_S
+            ),
+            "stalled-commits": partial(self._stop_work, self._absent_standby, _WAITS, REFUSED_WITHIN_S),
             "publication": self._publish,
             "snapshot": self._keep_snapshot,
             "full-pool": self._exhaust_pool,
         }
         for name in (name for name in names if name.startswith("outage:")):
             away = partial(self._outage, int(name.partition(":")[2]))
-            steps[name] = partial(self._stop_work, away, _IS_AWAY)
+            steps[name] = partial(self._stop_work, away, _IS_AWAY, GIVEN_UP_WITHIN_S)
         self.steps = {name: partial(self._give, name, step) for name, step in steps.items()}
         if "full-pool" in names and find_pgbouncer() is None:
             self.skipped["full-pool"] = NO_POOLER
@@ -271,17 +274,21 @@ class PartialFailures:
             return shop.await_service()
 
         with pooling(str(find_pgbouncer()), shop.server, POOL_SIZE) as port:
-            self._stop_work(self._open_transactions, _WAITS, move(port))
+            self._stop_work(self._open_transactions, _WAITS, GIVEN_UP_WITHIN_S, move(port))
             shop.stop(*shop.workers)
         shop.port = shop.server.port
 
     def _stop_work(
-        self, fault: Callable[[], AbstractContextManager[None]], cause: str, holder: Worker
+        self,
+        fault: Callable[[], AbstractContextManager[None]],
+        cause: str,
+        refused_within_s: float,
+        holder: Worker,
     ) -> None:
         """Give a fault, and check each worker while it lasts. `cause` is a pattern for the words that name it."""
         shop, bank = self._shop, self._shop.bank
         logs = {worker: _Log(worker.machine) for worker in shop.workers}
-        with ThreadPoolExecutor(32) as threads, ExitStack() as lasting:
+        with ThreadPoolExecutor(40) as threads, ExitStack() as lasting:
             lasting.callback(bank.confirms.set)
             bank.confirms.clear()
             bank.is_paying.clear()
@@ -292,14 +299,27 @@ class PartialFailures:
             bank.confirms.set()
             early = self._requests(threads)
             self._check_naming(logs, cause, began_s)
-            late = self._requests(threads)
-            wait(late.values(), REFUSED_WITHIN_S)
+            late, late_until_s = self._requests(threads), time.time() + refused_within_s
+            ages = {
+                one.machine.name: threads.submit(shop.people.ask, "uncommitted_s", one.address)
+                for one in logs
+            }
+            commands = threads.submit(self._check_commands, threads, cause, holder)
+            wait(late.values(), late_until_s - time.time())
+            self._check(
+                f"further requests fail with the cause within {refused_within_s:.0f} s",
+                _wrong_refusals(late, cause),
+            )
+            wait([*early.values(), *ages.values()], late_until_s - time.time())
             self._check(
                 "no request from its beginning hangs",
                 [f"{name} has no answer" for name, answer in early.items() if not answer.done()],
             )
-            self._check("further requests fail with the cause", _wrong_refusals(late, cause))
-            self._check_commands(threads, cause)
+            self._check(
+                "each worker's metric has the age",
+                (f"{name} has {age!r}" for name, age in ages.items() if not _has_result(age)),
+            )
+            commands.result()
         shop.await_work(f"the end of {self._fault}", time.time())
         shop.await_service()
         for worker in shop.workers:
@@ -338,26 +358,24 @@ class PartialFailures:
             f"after {time.time() - began_s:.0f} s: {next(iter(said.values()))}",
         )
 
-    def _check_commands(self, threads: ThreadPoolExecutor, cause: str) -> None:
-        """Run both commands on each worker's machine, and on a new one."""
+    def _check_commands(self, threads: ThreadPoolExecutor, cause: str, holder: Worker) -> None:
+        """Run both commands on the holder's machine, on another worker's, and on a new one."""
         shop = self._shop
         new = shop.machine(["-c", "import signal; signal.pause()"])
 
         def faults_of(machine: Machine, command: str) -> list[str]:
             name = f"`aip {command}` on {machine.name}"
             variables = {"AIP_DATABASE_URL": shop.url(f"{command}-on-{machine.name}")}
-            try:
-                code, output = machine.run(
-                    [sys.executable, "-m", "aip", command, "-o", "json"], variables, 2 * NAMED_WITHIN_S
-                )
-            except subprocess.TimeoutExpired:
-                return [f"{name} hangs"]
+            code, output = machine.run(["-m", "aip", command, "-o", "json"], variables, COMMAND_WITHIN_S)
             machine.log.with_name(f"{command}-{self._fault}").write_text(output, "utf-8")
+            if code is None:
+                return [f"{name} hangs"]
             if re.search(cause, problem := stated_problem(command, code, output)):
                 return []
             return [f"{name} exits with {code}, and says {problem[-300:] or 'nothing of it'!r}"]
 
-        began_s, machines = time.monotonic(), [*(worker.machine for worker in shop.workers), new]
+        other = next(worker for worker in shop.workers if worker != holder)
+        began_s, machines = time.monotonic(), [holder.machine, other.machine, new]
         runs = [
             threads.submit(faults_of, one, command) for one in machines for command in ("status", "doctor")
         ]
@@ -477,10 +495,14 @@ class _Log:
 def _wrong_refusals(answers: Mapping[str, Future[Any]], cause: str) -> Iterator[str]:
     for name, answer in answers.items():
         if not answer.done():
-            yield f"{name} has no answer after {REFUSED_WITHIN_S:.0f} s"
+            yield f"{name} has no answer"
         elif (error := answer.exception()) is None:
             yield f"{name} was acknowledged"
         elif "webhook" not in name and not re.search(
             cause, str(error)
         ):  # A stranger need not learn the cause.
             yield f"{name} fails with {str(error)[:300]}"
+
+
+def _has_result(answer: Future[Any]) -> bool:
+    return answer.done() and answer.exception() is None and bool(answer.result())

@@ -20,6 +20,7 @@ logging.basicConfig(format="%(asctime)s %(name)s %(levelname)s %(message)s")
 logging.getLogger("aip").setLevel(logging.INFO)
 embedded = aip.embed("plan.yaml", required=False)
 platform = aip.AsyncPlatform(lazy=True)
+monitor = aip.connect(lazy=True)  # Only this client has the metrics.
 
 if "SOAK_MUTANT" in os.environ:
     from aip.actors.database.holder import Holder
@@ -39,6 +40,13 @@ async def health() -> str:
     return str(embedded.problem or "ok")
 
 
+async def uncommitted_s() -> float:
+    measures = (measure for node in (await asyncio.to_thread(monitor.metrics)).values() for measure in node)
+    return max(
+        (value for name, value, _ in measures if name == "aip_database_uncommitted_seconds"), default=0.0
+    )
+
+
 async def say(user: int, text: str, conversation: str, key: str, attachment: str) -> object:
     files = [aip.File("note.txt", attachment)] if attachment else []
     return await customer(user).send(
@@ -56,6 +64,7 @@ async def download(user: int, link: str) -> object:
 
 ACTIONS: dict[str, Callable[..., Awaitable[object]]] = {
     "health": health,
+    "uncommitted_s": uncommitted_s,
     "say": say,
     "listen": listen,
     "download": download,
