@@ -27,7 +27,7 @@ from aip.actors.records.running import FRESH_UNTIL, find, head_is_alive, sockets
 from ..base.system import database_health
 from ..base.system.ownership import OWNER
 from ..errors import PlatformUnavailable
-from ..storage.settings import Home
+from ..storage.settings import DatabaseSettings, Home
 from .lifetime import remaining_s, survive_forks, timed_out
 
 if TYPE_CHECKING:
@@ -45,13 +45,13 @@ TAKEOVER_LOOK_S = 0.05
 RESTART = "restart this program with the platform's version of AIP"
 
 _record_path = lru_cache(record_path)
-_unawaited: set[asyncio.Task[Any]] = set()  # An event loop keeps only weak references to its tasks.
+_requests: set[asyncio.Task[Any]] = set()  # An event loop keeps only weak references to its tasks.
 
 
 class DatabaseTie(Protocol):
     """The methods of `database.DatabaseClient` that connections use."""
 
-    url: str
+    settings: DatabaseSettings
 
     def follow(self) -> None: ...
 
@@ -162,6 +162,7 @@ class LocalConnection:
     _databases: ClassVar[dict[Home, DatabaseTie]] = {}
     _is_of_default_home = False
     _is_tunnelled = False  # Whether the platform runs on another machine.
+    _named = DatabaseSettings()  # The arguments of `connect` that name a database.
 
     def __init__(self, home: Home, record: PlatformRecord | None) -> None:
         self._home = home
@@ -189,7 +190,14 @@ class LocalConnection:
 
     @property
     def _unloaded_home(self) -> Home:
-        return self.test_home or (Home.embedded if self._is_of_default_home else None) or self._home
+        embedded = Home.embedded_with(self._named.schema) if self._is_of_default_home else None
+        return self.test_home or embedded or self._home
+
+    @property
+    def _database_settings(self) -> DatabaseSettings:
+        if (home := self._unloaded_home) == Home.embedded:
+            return self._named.over(Home.embedded_database)
+        return self._named.over(tie.settings) if (tie := self._databases.get(home)) else self._named
 
     def _forget_connections(self) -> None:
         # An ordinary request makes no system call under this lock. Such a call gives up the interpreter, and in a busy process
@@ -275,11 +283,12 @@ class LocalConnection:
         self._await_takeover()
         try:
             return repeatable()
-        except PlatformUnavailable:
-            if not self._follows_takeovers:
+        except PlatformUnavailable as problem:
+            if not self._follows_takeovers or isinstance(problem, database_health.DatabaseStalled):
                 raise
-        self._await_takeover()
-        return repeatable()
+        with database_health.after_sending():
+            self._await_takeover()
+            return repeatable()
 
     def _follow(self, record: PlatformRecord) -> None:
         earlier = self._start
@@ -379,18 +388,22 @@ class LocalConnection:
 
 async def _unless_stalled(request: Coroutine[Any, Any, T], home: Home) -> T:
     """Await a request, but raise `DatabaseStalled` if it waits during a stall. It then goes on, since it may be half done."""
-    task = asyncio.ensure_future(request)
+    _requests.add(task := asyncio.ensure_future(request))
+    task.add_done_callback(_forget)
     try:
         while not (await asyncio.wait([task], timeout=database_health.LOOK_EVERY_S))[0]:
-            database_health.refuse_if_stalled(home.root, was_sent=True)
+            with database_health.after_sending():
+                database_health.refuse_if_stalled(home.root)
     except asyncio.CancelledError:
         task.cancel()
         raise
-    except PlatformUnavailable:
-        _unawaited.add(task)
-        task.add_done_callback(lambda _: (_unawaited.discard(task), task.cancelled() or task.exception()))
-        raise
     return task.result()
+
+
+def _forget(request: asyncio.Task[Any]) -> None:
+    _requests.discard(request)
+    if not request.cancelled():
+        request.exception()  # Its caller may be gone, and asyncio would log an error that is never read.
 
 
 async def next_part(parts: AsyncGenerator[T, None]) -> list[T]:
