@@ -48,6 +48,9 @@ PARTIAL = ("full-tablespace", "stalled-commits", "outage:120", "publication", "s
 NO_DISK = "needs a tmpfs of its own, and only root on Linux can mount one in a namespace"
 
 NAMED_WITHIN_S = 30.0
+REFUSED_AFTER_S = (
+    15.0  # An earlier request may reach a holder that still runs, and then has an unknown outcome.
+)
 # While the server answers but commits nothing, a request fails well before the shop's own limit of 30 s.
 REFUSED_WITHIN_S = 20.0
 # While the server gives no answer, a request waits as in a takeover, for 60 s at most.
@@ -299,6 +302,7 @@ class PartialFailures:
             bank.confirms.set()
             early = self._requests(threads)
             self._check_naming(logs, cause, began_s)
+            time.sleep(max(0.0, began_s + REFUSED_AFTER_S - time.time()))
             late, late_until_s = self._requests(threads), time.time() + refused_within_s
             ages = {
                 one.machine.name: threads.submit(shop.people.ask, "uncommitted_s", one.address)
@@ -317,7 +321,11 @@ class PartialFailures:
             )
             self._check(
                 "each worker's metric has the age",
-                (f"{name} has {age!r}" for name, age in ages.items() if not _has_result(age)),
+                (
+                    f"{name} gives {(age.done() and (age.exception() or age.result())) or 'none'}"
+                    for name, age in ages.items()
+                    if not _has_result(age)
+                ),
             )
             commands.result()
         shop.await_work(f"the end of {self._fault}", time.time())
