@@ -208,7 +208,7 @@ class Process:
 
     async def _listen(self, name: str, methods: dict[str, Handler]) -> Endpoint:
         """Open an endpoint under the name of this process, or of a run that it hosts."""
-        # A request that waits for a database needs no limit, since the holder stops when its lease ends.
+        # A request that waits for a database needs no limit here: its client gives up (`database_health.py`).
         if self.replicas is not None and self.waits_for_replicas and not self.site.has_database:
             methods.update({method: partial(_limit_waiting, handler) for method, handler in methods.items()})
         endpoint = owned(Endpoint(methods, PeerVerifier(name, self._link_key), self._refuse), Endpoint.abort)

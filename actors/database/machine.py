@@ -104,7 +104,7 @@ class Health:
 
     def __init__(self, root: Path) -> None:
         self._root = root
-        self._logged = ""  # The code of the problem that was logged last.
+        self._logged: set[str] = set()  # The causes that were logged since the database has last worked.
 
     def report(self, problem: DatabaseUnavailable | None) -> None:
         """Record the present problem, or that there is none. One problem after another counts as one that lasts."""
@@ -115,10 +115,12 @@ class Health:
                 age_s = max(age_of(problem), age_of(problem_of(self._root)))
                 content = msgspec.json.encode((time.time(), age_s, to_record(problem)))
                 write_private(self._root / HEALTH_FILE, content, replace=True, sync=False)
-        if (code := "" if problem is None else problem.code) != self._logged:
-            text = "the database commits again" if problem is None else f"{problem}; work waits meanwhile"
-            log.warning("%s", text)
-            self._logged = code
+        if problem is None and self._logged:
+            self._logged.clear()
+            log.warning("the database commits again")
+        elif problem is not None and problem.message not in self._logged:
+            self._logged.add(problem.message)
+            log.warning("%s; work waits meanwhile", problem)
 
 
 class Machine:
@@ -129,13 +131,15 @@ class Machine:
 
     def __init__(self, home: Home, database: Database, workers: Workers | None) -> None:
         self.home, self.database, self.workers = home, database, workers
-        self.connection = Connection(database)
+        self.health = Health(home.root)
+        self.connection = Connection(
+            database, lambda problem: None if self.is_command else self.health.report(problem)
+        )
         self._announced: tuple[list[str], float] = [], 0.0
         self._learned: list[str] | None = None
         self._saved: tuple[int, int] | None = (
             None  # The inode and time of the list of files that this process has saved.
         )
-        self.health = Health(home.root)
         self.back_at_s = 0.0  # The event loop's time at which the database has last recovered.
         self.gives_up = (
             False  # Whether a holder ends its term during a stall, since its process is about to end.
@@ -360,7 +364,7 @@ class Machine:
 
     async def renew(self, token: str) -> None:
         """Extend the lease, and with it this machine's last announcement."""
-        await renew(self.connection, token, self.tie.machine)
+        await renew(self.connection, token, "" if self.workers is None else self.tie.machine)
         self._announced = self._announced[0], asyncio.get_running_loop().time()
 
     async def probe(self, lease: Lease) -> None:

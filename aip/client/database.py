@@ -33,7 +33,14 @@ from aip.actors.launch.ray_head import temp_root
 from aip.actors.records.platform import OutOfReach, PlatformRecord, read_record
 from aip.actors.records.running import find, is_running
 
-from ..base.system.database_health import DatabaseStalled, DatabaseUnavailable, age_of, lasting, problem_of
+from ..base.system.database_health import (
+    CACHES,
+    DatabaseStalled,
+    DatabaseUnavailable,
+    age_of,
+    lasting,
+    problem_of,
+)
 from ..base.system.private_file import try_lock
 from ..consensus.postgres import lease
 from ..consensus.postgres.database import Connection, Database
@@ -68,6 +75,7 @@ class DatabaseClient:
         self._forget_connections()
         survive_forks(self)
         atexit.register(self.close)
+        CACHES.add(home.root)
 
     @classmethod
     def of(cls, home: Home, settings: DatabaseSettings | None = None) -> DatabaseClient | None:
@@ -281,6 +289,7 @@ class DatabaseClient:
         self._attached = self._commands = None
         if LocalConnection._databases.get(self.home) is self:
             del LocalConnection._databases[self.home]
+            CACHES.discard(self.home.root)
 
 
 def main() -> None:

@@ -18,6 +18,7 @@ from contextvars import ContextVar
 from typing import Protocol
 from weakref import WeakSet
 
+from ..base.system.database_health import CACHES, problem_of
 from ..errors import DeadlineExceeded
 
 # The client waits this long past a deadline, because the platform's own report of the missed deadline has more detail.
@@ -44,8 +45,9 @@ def remaining_s() -> float | None:
 
 
 def timed_out() -> DeadlineExceeded:
+    causes = "".join(f"; {problem}" for problem in map(problem_of, [*CACHES]) if problem)
     return DeadlineExceeded(
-        "the platform did not answer within `timeout_s`, and may still carry out the request",
+        f"the platform did not answer within `timeout_s`, and may still carry out the request{causes}",
         hint="see `aip status`; repeat the request only under the same idempotency key",
     )
 

@@ -321,10 +321,11 @@ class Platform(LocalConnection, PlatformAPI):
 
     def metrics(self) -> dict[str, list[Measure]]:
         """Return each node's metric series as (name, value, label value) (docs/reference/metrics.md)."""
+        from ..base.system.forwarding import is_mirror
         from ..telemetry.metrics import Measure
         from .monitoring import database_metrics
 
-        if (problem := problem_of(self.home.root)) and (self._is_tunnelled or find(self.home) is None):
+        if (problem := problem_of(self.home.root)) and (is_mirror(self.home.root) or find(self.home) is None):
             return database_metrics(problem)
         reports = self._monitor.node_reports()
         return {node: [Measure(*series) for series in report["series"]] for node, report in reports}

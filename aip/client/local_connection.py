@@ -45,7 +45,6 @@ TAKEOVER_LOOK_S = 0.05
 RESTART = "restart this program with the platform's version of AIP"
 
 _record_path = lru_cache(record_path)
-_requests: set[asyncio.Task[Any]] = set()  # An event loop keeps only weak references to its tasks.
 
 
 class DatabaseTie(Protocol):
@@ -364,7 +363,11 @@ class LocalConnection:
         # give the request's sockets no owner.
         context.run(OWNER.set, None)
         if loop is not None:
-            watched = _unless_stalled(request, self._unloaded_home) if self._databases else request
+            watched = (
+                database_health.unless_stalled(request, self._unloaded_home.root)
+                if self._databases
+                else request
+            )
             with contextlib.suppress(
                 RuntimeError
             ):  # Another thread has just closed this client, and its loop.
@@ -384,26 +387,6 @@ class LocalConnection:
         finally:
             if not self._is_closed:
                 self.get(close_parts(parts))
-
-
-async def _unless_stalled(request: Coroutine[Any, Any, T], home: Home) -> T:
-    """Await a request, but raise `DatabaseStalled` if it waits during a stall. It then goes on, since it may be half done."""
-    _requests.add(task := asyncio.ensure_future(request))
-    task.add_done_callback(_forget)
-    try:
-        while not (await asyncio.wait([task], timeout=database_health.LOOK_EVERY_S))[0]:
-            with database_health.after_sending():
-                database_health.refuse_if_stalled(home.root)
-    except asyncio.CancelledError:
-        task.cancel()
-        raise
-    return task.result()
-
-
-def _forget(request: asyncio.Task[Any]) -> None:
-    _requests.discard(request)
-    if not request.cancelled():
-        request.exception()  # Its caller may be gone, and asyncio would log an error that is never read.
 
 
 async def next_part(parts: AsyncGenerator[T, None]) -> list[T]:

@@ -46,6 +46,7 @@ from .transport.listen import Endpoint, listening
 from .transport.openapi import PAGE_HEADERS, document, page
 from .transport.overload import OverloadMiddleware, capacity
 from .transport.problem import WrongMethod, problem_response, shown_error, unhandled
+from .transport.stall import StallMiddleware
 
 V1_ROUTES = [
     *ROUTES,
@@ -167,6 +168,7 @@ def application(
                 is_for_sale=partial(is_for_sale, service),
                 respond=respond,
             ),
+            *([Middleware(StallMiddleware, root=home.root, respond=respond)] if home.has_database else []),
         ],
         exception_handlers={
             AIPError: error_response,

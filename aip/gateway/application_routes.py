@@ -12,6 +12,7 @@ from aip.actors.base.host import EMBEDDED
 from aip.actors.records.platform import PlatformRecord
 from aip.actors.records.running import find
 
+from ..base.system.database_health import refuse_if_stalled, unless_stalled
 from ..base.system.extras import require
 from ..base.system.forwarding import catch_up, is_mirror
 from ..client.local import connect
@@ -62,7 +63,8 @@ class _Routes:
             gateway = await self._current_gateway()
             # Keys and members are read from files, and a key that was revoked on another machine must not pass here.
             if is_mirror(self._platform.home.root):
-                await self._catching_up.submit(None)
+                refuse_if_stalled(root := self._platform.home.root)
+                await unless_stalled(self._catching_up.submit(None), root)
                 await self._await_platform()
         except AIPError as error:
             await problem_response(error)(scope, receive, send)

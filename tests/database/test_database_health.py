@@ -176,6 +176,5 @@ def test_requests_fail_only_for_a_stall_that_lasts_and_that_a_living_process_rep
     assert [message.partition(";")[0] for message in caplog.messages] == [
         "no room",
         "refused",
-        "no room",
         "the database commits again",
     ]

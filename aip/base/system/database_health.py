@@ -12,24 +12,31 @@ In both cases stored work waits, and goes on by itself.
 
 from __future__ import annotations
 
+import asyncio
 import time
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import cast
+from typing import Any, TypeVar, cast
 
 import msgspec
 
 from ...errors import ErrorRecord, PlatformUnavailable, from_record
 
+T = TypeVar("T")
+
 HEALTH_FILE = "platform/outage"
 SHOWN_AFTER_S = 3.0  # A write that has waited this long counts as stalled.
 FAIL_AFTER_S = 15.0
+GIVEN_UP_AFTER_S = 60.0  # A request in flight fails once the database has been away this long.
 FORGOTTEN_AFTER_S = (
     30.0  # A file that is not written again for this long was left by a process that has ended.
 )
 LOOK_EVERY_S = 1.0  # A waiting request reads the file this often.
 _MAY_HAPPEN = "this request may still be carried out, so repeat it only under the same idempotency key"
+
+CACHES: set[Path] = set()  # The caches whose clients this process has.
+_requests: set[asyncio.Future[Any]] = set()  # An event loop keeps only weak references to its tasks.
 
 
 class DatabaseUnavailable(PlatformUnavailable):
@@ -86,3 +93,27 @@ def after_sending() -> Iterator[None]:
     except DatabaseUnavailable as problem:
         problem.hint = f"{_MAY_HAPPEN}; {problem.hint.removeprefix(f'{_MAY_HAPPEN}; ')}"
         raise
+
+
+async def unless_stalled(request: Awaitable[T], root: Path, is_exempt: Callable[[], bool] = bool) -> T:
+    """Await a request, but raise the database's problem once that has lasted. The request goes on, since it may be half done."""
+    _requests.add(task := asyncio.ensure_future(request))
+    task.add_done_callback(_forget)
+    try:
+        while not (await asyncio.wait([task], timeout=LOOK_EVERY_S))[0]:
+            problem = None if is_exempt() else problem_of(root)
+            if problem and age_of(problem) >= (
+                FAIL_AFTER_S if isinstance(problem, DatabaseStalled) else GIVEN_UP_AFTER_S
+            ):
+                with after_sending():
+                    raise problem
+    except asyncio.CancelledError:
+        task.cancel()
+        raise
+    return task.result()
+
+
+def _forget(request: asyncio.Future[Any]) -> None:
+    _requests.discard(request)
+    if not request.cancelled():
+        request.exception()  # Its caller may be gone, and asyncio would log an error that is never read.

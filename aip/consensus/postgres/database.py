@@ -35,6 +35,7 @@ ANSWER_WITHIN_S = 30.0  # The default time limit of a statement, after which its
 AGAIN_S = 0.25  # The pause before a statement that has failed is repeated.
 AGAIN_S_MAX = 1.0  # The pause grows to this for a write that keeps failing.
 EXPLAINED_WITHIN_S = 2.0
+SILENT_AFTER_S = 12.0  # A statement with the default time limit is reported after this time, and goes on.
 # libpq's settings that notice a dead peer, unless the URL has its own.
 _DEFAULTS = {
     "connect_timeout": CONNECT_WITHIN_S,
@@ -127,8 +128,11 @@ class Connection:
     In a statement, `{schema}` stands for the schema's name.
     """
 
-    def __init__(self, database: Database) -> None:
-        self.database = database
+    def __init__(
+        self, database: Database, on_silence: Callable[[DatabaseUnavailable], None] = lambda _: None
+    ) -> None:
+        self.database, self._on_silence = database, on_silence
+        self._is_severed = False
         self.is_pooled = False  # Whether a pooler such as PgBouncer stands before the server.
         self.opened_at_s = 0.0  # The time of the event loop at which the connection was last opened.
         self._connection: AsyncConnection[Any] | None = None
@@ -144,7 +148,10 @@ class Connection:
         import psycopg
 
         async with self._turn:
-            is_sent = False
+            is_sent, silence = (
+                False,
+                asyncio.get_running_loop().call_later(SILENT_AFTER_S, self._report_silence, within_s),
+            )
             try:
                 await self._open(within_s)
                 is_sent = True
@@ -153,13 +160,23 @@ class Connection:
                 await self.close()
                 cause = await self._end_overdue() if is_sent else ""
                 kind, hint = (DatabaseStalled, "") if cause else (DatabaseUnavailable, _SILENT)
-                cause = cause or f"it has not answered within {within_s:g} s"
+                cause = cause or "it does not answer"
             except psycopg.Error as error:
                 has_answered = is_sent and self._connection is not None and not self._connection.closed
                 await self.close()
                 kind = DatabaseStalled if has_answered else DatabaseUnavailable
                 cause, hint = " ".join(str(error).partition("\n")[0].split()), _HINTS.get(error.sqlstate, "")
+            finally:
+                silence.cancel()
             raise kind(f"cannot use {self.database}: {cause}", hint=hint)
+
+    def _report_silence(self, within_s: float) -> None:
+        if within_s <= ANSWER_WITHIN_S:
+            self._on_silence(
+                DatabaseUnavailable(
+                    f"cannot use {self.database}: it does not answer", hint=_SILENT, age_s=SILENT_AFTER_S
+                )
+            )
 
     async def persist(self, write: Callable[[], Awaitable[T]]) -> T:
         """Repeat `write` for as long as it raises `DatabaseUnavailable`. Meanwhile `stall` tells of it."""
@@ -215,6 +232,8 @@ class Connection:
     async def _open(self, within_s: float) -> None:
         from psycopg import AsyncConnection
 
+        if self._is_severed:
+            await self.close()
         if self._connection is not None:
             return
         # In a database whose encoding is SQL_ASCII, the driver would otherwise return texts as bytes.
@@ -266,11 +285,12 @@ class Connection:
     def sever(self) -> None:
         """Make the running statement fail at once."""
         if (connection := self._connection) is not None and not connection.closed:
+            self._is_severed = True
             with suppress(OSError), socket.socket(fileno=os.dup(connection.pgconn.socket)) as copy:
                 copy.shutdown(socket.SHUT_RDWR)
 
     async def close(self) -> None:
-        connection, self._connection = self._connection, None
+        connection, self._connection, self._is_severed = self._connection, None, False
         if connection is not None:
             await connection.close()
 

@@ -3,6 +3,7 @@
 import logging
 import os
 import socket
+import struct
 from dataclasses import dataclass
 
 import aip
@@ -16,6 +17,8 @@ def transfer(ledger: str, invoice: str, usd: int) -> str:
     """Pay an invoice back."""
     host, _, port = ledger.partition(":")
     with socket.create_connection((host, int(port)), BANK_ANSWERS_WITHIN_S) as bank:
+        # Otherwise the kernel of a machine that was cut off could deliver the line after the manager has looked for it.
+        bank.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         bank.sendall(f"{invoice}\n".encode())
         answer = bank.recv(100).decode().strip()
     logging.getLogger("shop").warning("the transfer of %s returns", invoice)

@@ -1,0 +1,46 @@
+"""Ends requests that would hang while the database does not commit (`aip/base/system/database_health.py`)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from pathlib import Path
+
+from starlette.responses import Response
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
+
+from ...base.system.database_health import DatabaseUnavailable, refuse_if_stalled, unless_stalled
+from ...errors import AIPError
+from .overload import is_urgent
+
+
+class StallMiddleware:
+    """Answers in the place of a request that waits during a stall. A response that has begun is left alone."""
+
+    def __init__(self, app: ASGIApp, root: Path, respond: Callable[[Scope, AIPError], Response]) -> None:
+        self._app, self._root, self._respond = app, root, respond
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        if scope["type"] != "http":
+            return await self._app(scope, receive, send)
+        has_begun, is_given_up = asyncio.Event(), False
+
+        async def pass_on(message: Message) -> None:
+            if not is_given_up:
+                has_begun.set()
+                await send(message)
+
+        try:
+            if scope["method"] != "GET" and not is_urgent(scope):
+                refuse_if_stalled(self._root)
+            await unless_stalled(self._app(scope, receive, pass_on), self._root, has_begun.is_set)
+        except DatabaseUnavailable as problem:
+            if is_given_up := not has_begun.is_set():
+                # The server's address and error are not for strangers.
+                told = (
+                    problem
+                    if "caller" in scope.get("state", {})
+                    else type(problem)("the platform's database fails")
+                )
+                return await self._respond(scope, told)(scope, receive, send)
+            raise
