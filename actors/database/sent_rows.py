@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import os
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -74,11 +75,14 @@ class SentRows:
             async with self._cell as cell:
                 types = await cell.registry.types()
                 refused = await self._submit(cell, {row.id: self._message(cell, types, row) for row in rows})
-                await inbox.delete(self._connection, {row.id for row in rows} - {*refused}, self._token)
+                done = {row.id for row in rows} - {*refused}
+                await self._connection.persist(partial(inbox.delete, self._connection, done, self._token))
                 for code in {why.code for why in refused.values()}:
                     ids = [id for id, why in refused.items() if why.code == code]
                     pause_s_max = (KILLED_PAUSE_S_MAX,) if code == Killed.code else ()
-                    for id in await inbox.postpone(self._connection, ids, code, *pause_s_max):
+                    for id in await self._connection.persist(
+                        partial(inbox.postpone, self._connection, ids, code, *pause_s_max)
+                    ):
                         log.error(
                             "a message that was sent in a transaction waits as row %d of `aip database inbox`: %s",
                             id,

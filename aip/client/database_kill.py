@@ -20,6 +20,7 @@ from aip.actors.database.orders import put_order, waiting_orders
 from aip.actors.kill.service import KillService
 from aip.actors.records.platform import OutOfReach
 
+from ..base.system.database_health import after_sending
 from ..consensus.postgres.lease import HELD, RELEASED
 from ..errors import AIPError
 from ..governance.kill import KillOrder, Level, operations
@@ -68,7 +69,9 @@ class DatabaseKillService(KillService):
             order = new_order(
                 operations.meant(home, target), self._by, reason, self._clock(), Level(level), rate
             )
-            client.run(lambda connection: put_order(connection, order))
+            client.attachment  # noqa: B018 - without a connection, the order is certainly not stored
+            with after_sending():
+                client.run(lambda connection: put_order(connection, order))
         return order, self._confirmation(order)
 
     def _confirmation(self, order: KillOrder) -> Enforced:

@@ -88,7 +88,7 @@ def test_workers_neither_start_nor_stop_without_end_on_a_full_database(machines)
     first = machines.start("a", program=IMPATIENT)
     machines.sql(NO_ROOM)
     assert "may still be carried out" in first.ask(send(1))
-    assert machines.aip("a", "kill", "agent/shop.till/9", "--reason", "a test").returncode == 0
+    assert machines.aip("a", "kill", "shop.till/9", "--reason", "a test").returncode == 0
     first.stop()
     refused = machines.begin("a", program=IMPATIENT)
     assert refused.process.wait() != 0

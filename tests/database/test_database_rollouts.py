@@ -172,7 +172,7 @@ def test_a_fork_is_a_client_and_shares_no_connection(machines, role):
         machines.start("other")
     parent = machines.start("a")
     # A connection that is just being opened is not known yet.
-    listeners = "SELECT pid FROM pg_stat_activity WHERE query ~ '\\*/ LISTEN .{schema}'"
+    listeners = "SELECT pid FROM pg_stat_activity WHERE query LIKE '/* AIP%LISTEN%{schema}%'"
     until(lambda: len(machines.sql(listeners)) == 1 + (role == "follower"))
     child = int(
         parent.ask("os.fork() or print(call('add'), file=sys.stderr) or __import__('time').sleep(300)")

@@ -33,7 +33,8 @@ FORGOTTEN_AFTER_S = (
     30.0  # A file that is not written again for this long was left by a process that has ended.
 )
 LOOK_EVERY_S = 1.0  # A waiting request reads the file this often.
-_MAY_HAPPEN = "this request may still be carried out, so repeat it only under the same idempotency key"
+_MAY_HAPPEN = "; this request may still be carried out"
+_REPEAT = "repeat a message only under the same idempotency key"
 
 CACHES: set[Path] = set()  # The caches whose clients this process has.
 _requests: set[asyncio.Future[Any]] = set()  # An event loop keeps only weak references to its tasks.
@@ -91,8 +92,11 @@ def after_sending() -> Iterator[None]:
     try:
         yield
     except DatabaseUnavailable as problem:
-        problem.hint = f"{_MAY_HAPPEN}; {problem.hint.removeprefix(f'{_MAY_HAPPEN}; ')}"
-        raise
+        if not problem.message.endswith(_MAY_HAPPEN):
+            problem = type(problem)(
+                f"{problem}{_MAY_HAPPEN}", hint=f"{_REPEAT}; {problem.hint}", **problem.details
+            )
+        raise problem from None
 
 
 async def unless_stalled(request: Awaitable[T], root: Path, is_exempt: Callable[[], bool] = bool) -> T:
