@@ -29,6 +29,7 @@ from typing import Literal
 import msgspec
 
 from aip import secret
+from aip.base.system.database_health import problem_of
 from aip.errors import AIPError, NotFound, PlatformUnavailable
 from aip.governance.audit.feed import RECORD_TIMEOUT_S
 from aip.governance.effects.proxy import NAME as PROXY, Proxy, ProxySettings
@@ -393,10 +394,10 @@ class KillSwitch(Process):
         return {f"{cell}:{breaker['name']}" for breaker in breakers if breaker["state"] == "open"}
 
     async def _feed(self, event: triggers.Event) -> None:
-        if isinstance(event, triggers.AuditAnswered) and not event.confirmed and self._reserve.is_low():
-            # The audit write failed while the disk is full. Tell the detectors that it succeeded, or they might issue a kill
-            # order. That order would remain after space is freed. It is also unnecessary, since a full disk already stops new
-            # work.
+        is_failure = isinstance(event, triggers.AuditAnswered) and not event.confirmed
+        if is_failure and (self._reserve.is_low() or problem_of(self.site.home.root)):
+            # A full disk or a failing database already stops new work. A kill order for that would remain after the cure, so the
+            # detectors are told that the write has succeeded.
             event = triggers.AuditAnswered(confirmed=True)
         if isinstance(event, triggers.QuorumSeen):
             self._has_quorum = event.held

@@ -4,6 +4,7 @@ import asyncio
 import json
 from contextlib import contextmanager
 
+import httpx2
 import psycopg
 import pytest
 from database_machines import EMBED, until
@@ -15,6 +16,8 @@ from aip.base.system.database_health import DatabaseStalled, DatabaseUnavailable
 from aip.consensus.postgres import lease
 from aip.consensus.postgres.database import Connection
 from aip.consensus.postgres.tables import open_tables
+from aip.gateway.transport.problem import problem_response
+from aip.gateway.transport.stall import StallMiddleware
 
 IMPATIENT = f"""
 from aip.actors.database import holder
@@ -100,6 +103,33 @@ def test_workers_neither_start_nor_stop_without_end_on_a_full_database(machines)
 
 
 @pytest.mark.nightly
+def test_an_order_that_a_full_database_keeps_from_the_audit_log_quarantines_nothing(machines):
+    (machines.folder / "a").mkdir(mode=0o700)
+    (machines.folder / "a/aip.yaml").write_text("kill: {triggers: {audit_failure: {after_s: 6}}}")
+    holder = machines.start(
+        "a", program=f"from aip.actors.kill import process\nprocess.RECORD_TIMEOUT_S = 1{IMPATIENT}"
+    )
+    machines.sql(NO_ROOM)
+    assert "DatabaseStalled" in holder.ask(send(1))
+    holder.ask("platform.kill('shop.till/9', 'a test', level='pause')")
+    until(lambda: json.loads(holder.ask(AGE))[0] > 20)
+    machines.sql(ROOM)
+    assert holder.ask("[order['target'] for order in platform.orders()]") == "['shop.till/9']"
+    until(lambda: machines.paid == [1])
+
+
+def test_an_inbox_that_cannot_be_emptied_is_named(machines):
+    holder = machines.start("a")
+    machines.sql("REVOKE DELETE ON {schema}.inbox FROM tenant")
+    connection = "__import__('psycopg').connect(os.environ['AIP_DATABASE_URL'], autocommit=True)"
+    holder.ask(f"platform.in_transaction({connection}).send('shop.till/a', {{'invoice': 1}}, 'refund_now')")
+    until(lambda: "permission denied for table inbox" in holder.ask("embedded.problem"))
+    machines.sql("GRANT DELETE ON {schema}.inbox TO tenant")
+    until(lambda: holder.ask("embedded.problem") == "None")
+    assert (machines.sql("SELECT FROM {schema}.inbox"), until(lambda: machines.paid)) == ([], [1])
+
+
+@pytest.mark.nightly
 def test_a_standby_that_stalls_commits_is_named_and_the_same_holder_goes_on(machines, server):
     holder, follower = machines.start("a", program=IMPATIENT), machines.start("b", program=IMPATIENT)
     assert follower.ask("call('pay', invoice=1)") == "paid 1"
@@ -156,6 +186,41 @@ async def test_a_commit_that_no_standby_has_is_not_taken_for_stored(database, se
         assert not touching.done()
     await asyncio.wait([touching])
     await connection.close()
+
+
+async def test_the_gateway_answers_for_requests_that_wait_in_a_stall_and_lets_streams_go_on(
+    tmp_path, monkeypatch
+):
+    monkeypatch.setattr(database_health, "LOOK_EVERY_S", 0.01)
+    (tmp_path / "platform").mkdir()
+    is_cured, entered, ended = asyncio.Event(), [], []
+
+    async def app(scope, receive, send):
+        entered.append(path := scope["path"])
+        scope["state"] = {"caller": "ada"} if path == "/known" else {}
+        begin = {"type": "http.response.start", "status": 200}
+        await (send(begin) if path == "/stream" else is_cured.wait())
+        await (is_cured.wait() if path == "/stream" else send(begin))
+        await send({"type": "http.response.body", "body": b"done"})
+        ended.append(path)
+
+    transport = httpx2.ASGITransport(StallMiddleware(app, tmp_path, lambda _, error: problem_response(error)))
+    async with httpx2.AsyncClient(transport=transport, base_url="http://gateway") as client:
+        known, stranger, stream = (
+            asyncio.create_task(client.post(path)) for path in ("/known", "/hook", "/stream")
+        )
+        while len(entered) < 3:
+            await asyncio.sleep(0.01)
+        Health(tmp_path).report(DatabaseStalled("no room", age_s=20))
+        answers = [await known, await stranger, await client.post("/late")]
+        assert [(one.status_code, "no room" in one.text, "may still" in one.text) for one in answers] == [
+            (503, True, True),
+            (503, False, False),
+            (503, False, False),
+        ]
+        is_cured.set()
+        assert (await stream).text == "done"
+    assert sorted(ended) == ["/hook", "/known", "/stream"]
 
 
 def test_requests_fail_only_for_a_stall_that_lasts_and_that_a_living_process_reports(
