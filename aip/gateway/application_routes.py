@@ -49,6 +49,7 @@ class _Routes:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         from .transport.problem import problem_response
+        from .transport.stall import for_strangers
 
         if scope["type"] != "http":
             return
@@ -67,7 +68,7 @@ class _Routes:
                 await unless_stalled(self._catching_up.submit(None), root)
                 await self._await_platform()
         except AIPError as error:
-            await problem_response(error)(scope, receive, send)
+            await problem_response(for_strangers(error))(scope, receive, send)
             return
         # Drop the host application's routing data and state from the ASGI scope, so that the gateway routes the request afresh.
         inner = {

@@ -25,6 +25,7 @@ from ..storage.settings import Home
 from .app import application
 from .console import FILES
 from .transport.problem import problem_response
+from .transport.stall import for_strangers
 
 IDLE_S = 30.0
 LOOK_EVERY_S = 1.0
@@ -96,7 +97,7 @@ class OnDemand:
         try:
             joined = await self._join_across_takeover()
         except AIPError as error:
-            await problem_response(error)(scope, receive, send)
+            await problem_response(for_strangers(error))(scope, receive, send)
             return
         joined.requests += 1
         try:

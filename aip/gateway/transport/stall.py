@@ -14,6 +14,11 @@ from ...errors import AIPError
 from .overload import is_urgent
 
 
+def for_strangers(error: AIPError) -> AIPError:
+    """Return an error for a client that has not been authenticated, without the database's address and words."""
+    return type(error)("the platform's database fails") if isinstance(error, DatabaseUnavailable) else error
+
+
 class StallMiddleware:
     """Answers in the place of a request that waits during a stall. A response that has begun is left alone."""
 
@@ -36,11 +41,6 @@ class StallMiddleware:
             await unless_stalled(self._app(scope, receive, pass_on), self._root, has_begun.is_set)
         except DatabaseUnavailable as problem:
             if is_given_up := not has_begun.is_set():
-                # The server's address and error are not for strangers.
-                told = (
-                    problem
-                    if "caller" in scope.get("state", {})
-                    else type(problem)("the platform's database fails")
-                )
+                told = problem if "caller" in scope.get("state", {}) else for_strangers(problem)
                 return await self._respond(scope, told)(scope, receive, send)
             raise
