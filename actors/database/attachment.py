@@ -120,6 +120,7 @@ class Attachment:
         news = await Frames(machine.connection, machine.tie.machine, "", is_holder=False).poll()
         await machine.exchange_workers(news.workers)
         await machine.check(news.lease)
+        machine.adopt(news.lease)
         has_held = machine.has_held(news.lease)
         is_stale = machine.mirror.position != news.lease.visible or machine.tie.token != news.lease.token
         if is_stale and not (has_held and machine.tie.is_ahead):
@@ -243,6 +244,7 @@ class Attachment:
         machine.attach(found, takes_files=self._role == IMPORT)
         self._refuse_ray(found)
         await machine.check(found)
+        machine.adopt(found)
         has_held, asked_at_s = machine.has_held(found), lease_clock()
         name = f"{self._role and f'{self._role}, '}process {os.getpid()} on {socket.gethostname()}"
         machine.note(asked=(machine.place, token := uuid.uuid4().hex))
@@ -264,7 +266,9 @@ class Attachment:
                 if machine.tie.token != taken.token:  # This process was frozen, and has seen a later term.
                     raise lease.taken_over(connection)
                 files = dict(machine.mirror.files)
-            machine.note(term=taken.term, token=taken.token, held_in=machine.place, is_ahead=False)
+            machine.note(
+                term=taken.term, token=taken.token, held_in=machine.place, is_ahead=False, asked=None
+            )
             await asyncio.to_thread(machine.recount)
             news = await Frames(connection, machine.tie.machine, "", is_holder=False).poll()
             await machine.exchange_workers(news.workers)

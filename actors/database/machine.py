@@ -76,7 +76,7 @@ class Tie(msgspec.Struct, frozen=True):
     # Whether an import of this folder has not ended. The folder is then still the only whole copy of its state.
     is_moving: bool = False
     # The place and the token of a takeover that has not ended. The database may have committed it without an answer.
-    asked: tuple[str, str] = ("", "")
+    asked: tuple[str, str] | None = None
     # Whether only commands have used this folder. It then has no evidence that a worker could need.
     is_of_commands: bool = False
 
@@ -141,9 +141,8 @@ class Machine:
             None  # The inode and time of the list of files that this process has saved.
         )
         self.back_at_s = 0.0  # The event loop's time at which the database has last recovered.
-        self.gives_up = (
-            False  # Whether a holder ends its term during a stall, since its process is about to end.
-        )
+        # Whether a holder ends its term during a stall, since its process is about to end.
+        self.gives_up = False
         self.is_command = False
         self._seen = 0, 0.0  # The last position in `SEEN`, and when it was written.
 
@@ -281,10 +280,6 @@ class Machine:
         """
         tie = msgspec.structs.replace(self.tie, position=max(self.tie.position, self.mirror.position))
         if not await self._has_seen_more(tie, lease):
-            if lease.token != tie.token and tie.asked[1] == lease.token and tie.asked[0] == self.place:
-                # This term has committed nothing, so the folder's records that are ahead still fit.
-                self.mirror.position, is_ahead = -1, tie.is_ahead and lease.previous == tie.token
-                self.note(term=lease.term, token=lease.token, held_in=self.place, is_ahead=is_ahead)
             return
         if not self.is_command:
             await notices.put(self.connection, self.notice(notices.RESTORE))
@@ -302,6 +297,12 @@ class Machine:
         self.mirror.position = -1
         held_in = self.tie.held_in if lease.token == self.tie.token else ""
         self.note(term=lease.term, token=lease.token, position=0, held_in=held_in, is_ahead=False)
+
+    def adopt(self, lease: Lease) -> None:
+        """Take a term as this folder's if its takeover has broken off. It has no commit, so records that are ahead still fit."""
+        if self.tie.asked == (self.place, lease.token):
+            self.mirror.position, is_ahead = -1, self.tie.is_ahead and lease.previous == self.tie.token
+            self.note(term=lease.term, token=lease.token, held_in=self.place, is_ahead=is_ahead, asked=None)
 
     async def follow(self, lease: Lease, *, repairs: bool = False) -> None:
         """Bring the folder to the state of `lease`, or to a later one. With `repairs`, also look for changes made here."""

@@ -148,10 +148,8 @@ class Connection:
         import psycopg
 
         async with self._turn:
-            is_sent, silence = (
-                False,
-                asyncio.get_running_loop().call_later(SILENT_AFTER_S, self._report_silence, within_s),
-            )
+            is_sent, loop = False, asyncio.get_running_loop()
+            silence = loop.call_later(SILENT_AFTER_S, self._report_silence, within_s)
             try:
                 await self._open(within_s)
                 is_sent = True
@@ -172,11 +170,8 @@ class Connection:
 
     def _report_silence(self, within_s: float) -> None:
         if within_s <= ANSWER_WITHIN_S:
-            self._on_silence(
-                DatabaseUnavailable(
-                    f"cannot use {self.database}: it does not answer", hint=_SILENT, age_s=SILENT_AFTER_S
-                )
-            )
+            text = f"cannot use {self.database}: it does not answer"
+            self._on_silence(DatabaseUnavailable(text, hint=_SILENT, age_s=SILENT_AFTER_S))
 
     async def persist(self, write: Callable[[], Awaitable[T]]) -> T:
         """Repeat `write` for as long as it raises `DatabaseUnavailable`. Meanwhile `stall` tells of it."""
@@ -211,9 +206,8 @@ class Connection:
 
         connection, loop = self._connection, asyncio.get_running_loop()
         assert connection is not None
-        text = f"/* AIP {{schema}}, {within_s:g} s */ {statement}".replace(
-            "{schema}", f'"{self.database.schema}"'
-        )
+        text = f"/* AIP {{schema}}, {within_s:g} s */ {statement}"
+        text = text.replace("{schema}", f'"{self.database.schema}"')
         # Cancelling a statement takes another connection and an answer, so a timeout closes the socket instead.
         until_s, timer = loop.time() + within_s - 0.01, loop.call_later(within_s, self.sever)
         try:

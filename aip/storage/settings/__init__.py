@@ -152,9 +152,8 @@ class Home:
 
     root: Path
     embedded: ClassVar[Home | None] = None
-    embedded_database: ClassVar[DatabaseSettings] = (
-        DatabaseSettings()
-    )  # This counts only while `embedded` is set.
+    # This counts only while `embedded` is set.
+    embedded_database: ClassVar[DatabaseSettings] = DatabaseSettings()
 
     @classmethod
     def embedded_with(cls, schema: str) -> Home | None:
