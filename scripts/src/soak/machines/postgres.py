@@ -67,7 +67,8 @@ class Postgres:
         log = self._server.stderr
         assert log is not None
         assert any(b"ready to accept connections" in line for line in log)
-        threading.Thread(target=self.log.extend, args=[log], daemon=True).start()
+        self._reader = threading.Thread(target=self.log.extend, args=[log], daemon=True)
+        self._reader.start()
 
     def stop(self, *, crashes: bool = False) -> None:
         """Stop the server. If it `crashes`, it writes nothing more, and its next start recovers from the write-ahead log."""
@@ -76,6 +77,7 @@ class Postgres:
             with server:
                 server.send_signal(signal.SIGQUIT if crashes else signal.SIGINT)
                 server.wait()
+                self._reader.join()  # The end of the block closes its pipe.
 
     def restart(self) -> None:
         self.stop()
