@@ -39,7 +39,7 @@ USERS = {
     "openai": ("aip/adapters/vendors/chat_completions.py", "aip/adapters/vendors/vendor_embeddings.py"),
     "openai-agents": ("aip/adapters/openai_agents",),
     "otel": ("aip/telemetry/otel.py", "aip/adapters/calls/application_spans.py"),
-    "postgres": ("aip/consensus/postgres/database.py",),
+    "postgres": ("aip/consensus/postgres/database.py", "aip/base/formats/postgres_url.py"),
     "pydantic-ai": ("aip/adapters/pydantic_ai",),
     "releases": ("aip/client/deployment/releases/", "aip/cli/release.py"),
     "tee": ("aip/compute/attestation/tdx.py",),
