@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import click
 
-from .audit.log import vault_of
 from .audit.retention import confirm
 from .framework import text
 from .framework.command import Command
@@ -66,16 +65,13 @@ def erase(
         if mentions:
             scope += ", and the records of others that name them"
         if erasure.namesakes:
-            shared = f"the transcripts, memories and audit content of {', '.join(erasure.namesakes)}"
-            scope += f", and {text.line(shared)}"
+            scope += f", and {text.line(erasure.shared)}"
             if not (namesakes or dry_run):
-                raise refusal(shared, whom)
-        if dry_run:
-            erasure.look_for_mentions(vault_of(session))
-        else:
+                raise refusal(erasure.shared, whom)
+        if not dry_run:
             confirm(session, yes, f"Erase {scope}?")
-            erasure.perform(vault_of(session), reason, with_mentions=mentions)
-    erased = dict(+erasure.erased)
+        report = erasure.report(reason, with_mentions=mentions, dry_run=dry_run)
+    erased = report["erased"]
 
     def render() -> None:
         counts = ", ".join(text.count(count, kind[:-1].replace("_", " ")) for kind, count in erased.items())
@@ -88,7 +84,6 @@ def erase(
             session.write(f"kept         {text.line(item['what'])}\n  next       {text.line(item['remedy'])}")
         session.write("not reached  " + "\n             ".join(NOT_REACHED))
 
-    result = {"runs": [*erasure.runs], "erased": erased, "kept": erasure.kept, "not_reached": [*NOT_REACHED]}
-    show_value(session, {"person": whom, "dry_run": dry_run, **result}, render)
+    show_value(session, report, render)
     if erasure.kept and not dry_run:
         click.get_current_context().exit(ExitCode.DENIED_OR_HELD)

@@ -133,7 +133,8 @@ class AsyncPlatform:
         if isinstance(self._place, Place):
             return Remote(self._place)
         with connect(self._place, start=self._start, lazy=self._is_lazy, **self._database) as platform:
-            local = Local(platform._unloaded_home, None if self._is_lazy else platform.record)
+            is_lazy = self._is_lazy or platform._is_between_tests()
+            local = Local(platform._unloaded_home, None if is_lazy else platform.record)
             local._is_of_default_home, local._named = platform._is_of_default_home, platform._named
             return local
 
@@ -163,7 +164,7 @@ class AsyncPlatform:
 
     def in_transaction(self, connection: Any) -> AsyncTransaction:
         """Return a sender for the transaction of an asynchronous connection or session, like `Platform.in_transaction`."""
-        if self._client._is_in_test:
+        if self._client._sends_at_once:
             return cast(AsyncTransaction, self)
         return AsyncTransaction(connection, whoami(), self._client._database_settings)
 
@@ -259,6 +260,9 @@ class AsyncPlatform:
     council_vote = _awaited(PlatformAPI.council_vote)
     council_decision = _awaited(PlatformAPI.council_decision)
     statement = _awaited(PlatformAPI.statement)
+    erase = _awaited(Platform.erase)
+    metrics = _awaited(Platform.metrics)
+    prometheus_text = _awaited(Platform.prometheus_text)
     transcripts = _awaited(TranscriptSource.transcripts)
     transcript = _awaited(TranscriptSource.transcript)
 

@@ -7,6 +7,7 @@ others; repeating the erasure completes it.
 
 from __future__ import annotations
 
+import os
 import re
 import shlex
 import time
@@ -26,7 +27,7 @@ from ..base.system.extras import lacks
 from ..errors import AIPError, UsageError
 from ..governance.audit.content import has_plain_content
 from ..governance.audit.entry import batch_by
-from ..governance.audit.erasure import Vault
+from ..governance.audit.erasure import PersonKeyFolder, Vault
 from ..governance.audit.feed import FLUSH_EVERY_S
 from ..governance.audit.segments import entries, lines, log_path
 from ..governance.projects import ProjectStore
@@ -47,6 +48,7 @@ from .mentions import Mentioned, in_audit_log
 from .namesakes import known_people, namesakes_of
 
 if TYPE_CHECKING:
+    from ..results.platform import ErasureReport, KeptData
     from .local import Platform
 
 NOT_REACHED = (
@@ -72,7 +74,7 @@ class Erasure:
         self._page = ProjectStore(platform.home).page()
         self._spellings = spellings_of(platform, person)
         self.erased = Counter[str]()
-        self.kept: list[dict[str, str]] = []
+        self.kept: list[KeptData] = []
         self.runs: dict[str, float] = {}  # The person's finished workflow runs, with their finish times.
         self._services: list[str] = []
         # Maps the id of each of the platform's runs to the person who submitted it.
@@ -135,6 +137,27 @@ class Erasure:
                 f"if that is the same person: aip erase {shlex.quote(name)}"
                 + " --namesakes" * bool(self.namesakes),
             )
+
+    @property
+    def shared(self) -> str:
+        """The data of namesakes that would be erased too."""
+        return f"the transcripts, memories and audit content of {', '.join(self.namesakes)}"
+
+    def report(self, reason: str, *, with_mentions: bool, dry_run: bool) -> ErasureReport:
+        """Erase the data, or with `dry_run` only search it, and return the outcome."""
+        vault = Vault(PersonKeyFolder(self._platform.home), os.urandom)
+        if dry_run:
+            self.look_for_mentions(vault)
+        else:
+            self.perform(vault, reason, with_mentions=with_mentions)
+        return {
+            "person": self._person,
+            "dry_run": dry_run,
+            "runs": [*self.runs],
+            "erased": dict(+self.erased),
+            "kept": self.kept,
+            "not_reached": [*NOT_REACHED],
+        }
 
     def look_for_mentions(self, vault: Vault) -> None:
         """Add to `kept` the data that belongs to other people and mentions this person."""

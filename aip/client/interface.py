@@ -699,15 +699,15 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
     def in_transaction(self, connection: Any) -> Transaction:
         """Return a sender whose messages start once if the application's transaction commits, and never if it rolls back.
 
-        This needs the platform's state in the same PostgreSQL database (docs/operate/postgres.md). Under `aip.testing`, which has
-        no database, the messages are sent at once.
+        This needs the platform's state in the same PostgreSQL database (docs/operate/postgres.md). Under
+        `aip.testing.application` without a `database`, the messages are sent at once.
 
         Args:
             connection: A connection of psycopg or Django, or a session or connection of SQLAlchemy.
         """
         from .transactions import Transaction
 
-        if self._is_in_test:
+        if self._sends_at_once:
             return cast(Transaction, self)
         return Transaction(connection, whoami(), self._database_settings)
 
@@ -716,8 +716,8 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         return DatabaseSettings()
 
     @property
-    def _is_in_test(self) -> bool:
-        return bool(getattr(self, "test_home", None))
+    def _sends_at_once(self) -> bool:
+        return False
 
     def _send(self, sent: Sent) -> str: ...
 

@@ -90,7 +90,7 @@ if TYPE_CHECKING:
         WaitingMessage,
     )
     from ..results.nodes import ProcessRow
-    from ..results.platform import CouncilView, DecisionView, QuestionRow, ScheduleView
+    from ..results.platform import CouncilView, DecisionView, ErasureReport, QuestionRow, ScheduleView
     from ..results.registry import Announced, FoundAgent, ReputationRow, ReputationView, TrialView, TypeRow
     from ..results.rehearsals import RehearsalCase
     from ..results.runs import RetryEffects, RunRow, RunView
@@ -104,7 +104,7 @@ if TYPE_CHECKING:
     from .local_runs import LiveRuns
     from .local_user import LocalUser
     from .monitoring import Monitor
-    from .users import NamedUser
+    from .users import NamedUser, UserId
 
 
 def connect(
@@ -153,8 +153,8 @@ def connect(
         from .database import DatabaseClient
 
         DatabaseClient.of(home, tied)
-    if lazy:
-        if start or options is not None or idle_stop_s is not None:
+    if lazy or LocalConnection._is_between_tests():
+        if lazy and (start or options is not None or idle_stop_s is not None):
             raise UsageError(
                 "conflicting arguments: a lazy client starts no platform",
                 hint="omit `lazy=True`, or omit `start`, `options` and `idle_stop_s`",
@@ -330,6 +330,19 @@ class Platform(LocalConnection, PlatformAPI):
         reports = self._monitor.node_reports()
         return {node: [Measure(*series) for series in report["series"]] for node, report in reports}
 
+    def prometheus_text(self) -> str:
+        """Return the metrics in Prometheus' text format, as `aip metrics` prints them. Serve them as `text/plain`."""
+        from ..telemetry.metrics import prometheus_text
+        from .monitoring import database_metrics
+
+        try:
+            nodes = self.metrics()
+        except PlatformUnavailable as problem:
+            if "age_s" not in problem.details:
+                raise
+            nodes = database_metrics(problem)
+        return "".join(f"{line}\n" for line in prometheus_text(nodes))
+
     def processes(self) -> list[ProcessRow]:
         """List every node's actors with their memory and CPU time. `status` shows Ray's own processes, on this machine only."""
         reports = self._monitor.node_reports()
@@ -338,6 +351,51 @@ class Platform(LocalConnection, PlatformAPI):
     def exporters(self) -> dict[str, str]:
         """Return the `host:port` at which Prometheus scrapes each node."""
         return {node: report["exporter"] for node, report in self._monitor.node_reports()}
+
+    # People ---------------------------------------------------------------------------------------------------------
+
+    def erase(
+        self,
+        id: UserId,
+        *,
+        app: str | None = None,
+        reason: str = "",
+        mentions: bool = False,
+        namesakes: bool = False,
+        dry_run: bool = False,
+    ) -> ErasureReport:
+        """Erase a person's data in all projects, as `aip erase` does (docs/operate/backup.md).
+
+        This cannot be undone, and is safe to repeat. It is complete only if the report's `kept` is empty.
+
+        Args:
+            id: The user's id as for `as_user`, or without `app` a whole name such as `user:ada`.
+            app: The application that has this user.
+            reason: This stays in the audit log, so it should not name the person.
+            mentions: Also erase the ended events, messages, conversations and transcripts of others that name the person.
+            namesakes: Go on although people whose ids differ only in capitals lose data too.
+            dry_run: Change nothing, and report the runs that would go and what would stay.
+
+        Raises:
+            Denied: A namesake would lose data. Nothing was erased.
+        """
+        from ..governance.projects.project import check_member
+        from .erasure import Erasure
+        from .namesakes import refusal
+        from .users import person_of
+
+        # An application's id without its `app` would name nobody, and the erasure would look complete.
+        if app is None and not str(id).startswith("user:"):
+            raise UsageError(
+                f"nothing was erased: {id!r:.80} is not the whole name of a person",
+                hint='pass `app` as for `as_user`, or write "user:NAME"',
+            )
+        person = check_member(str(id)) if app is None else person_of(id, app)
+        self._across_takeover(lambda: self.get(self.orchestrator.status()))
+        erasure = Erasure(self, person, whoami())
+        if erasure.namesakes and not (namesakes or dry_run):
+            raise refusal(erasure.shared, person, "namesakes=True")
+        return erasure.report(reason, with_mentions=mentions, dry_run=dry_run)
 
     # The registry ---------------------------------------------------------------------------------------------------
 

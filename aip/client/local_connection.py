@@ -153,6 +153,9 @@ class LocalConnection:
 
     # `aip.testing.application` sets this to redirect all clients to its platform.
     test_home: ClassVar[Home | None] = None
+    _test_database: ClassVar[DatabaseSettings] = DatabaseSettings()
+    # The pytest plugin's empty folder, which is the `test_home` outside of `aip.testing.application`.
+    _idle_home: ClassVar[Home | None] = None
     # A worker of an embedding application sets this. It tells whether a platform may take this process's requests yet.
     _is_served: ClassVar[Callable[[PlatformRecord | None], bool] | None] = None
     # Such a worker also sets this, for a send in a transaction. It keeps an older release from taking the message.
@@ -192,8 +195,18 @@ class LocalConnection:
         embedded = Home.embedded_with(self._named.schema) if self._is_of_default_home else None
         return self.test_home or embedded or self._home
 
+    @classmethod
+    def _is_between_tests(cls) -> bool:
+        return cls.test_home is not None and cls.test_home == cls._idle_home
+
+    @property
+    def _sends_at_once(self) -> bool:
+        return bool(self.test_home and not self._test_database.url and not self._is_between_tests())
+
     @property
     def _database_settings(self) -> DatabaseSettings:
+        if self.test_home:
+            return self._test_database
         if (home := self._unloaded_home) == Home.embedded:
             return self._named.over(Home.embedded_database)
         return self._named.over(tie.settings) if (tie := self._databases.get(home)) else self._named
@@ -234,6 +247,11 @@ class LocalConnection:
 
     def _await_takeover(self, *, of_draining: bool = False) -> None:
         """Wait while an embedded platform is handed over to another worker. Fail at once if no worker will take it."""
+        if self._is_between_tests():
+            raise PlatformUnavailable(
+                "no platform runs in this test, since aip.testing.plugin keeps `aip.embed` from starting one",
+                hint="put the request inside `with aip.testing.application(plan=…)`, or use a fixture that does",
+            )
         if not self._follows_takeovers:
             return
         limit_s = remaining_s()

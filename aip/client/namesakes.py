@@ -55,14 +55,14 @@ def namesakes_of(home: Home, person: str, known: Iterable[str]) -> list[str]:
     return sorted(alike - {_id(person)}) if len(alike) > 1 else []
 
 
-def refusal(shared: str, person: str) -> Denied:
+def refusal(shared: str, person: str, option: str = "--namesakes") -> Denied:
     """Return the error for an erasure of `person` that would also remove the data of other people with the same name.
 
     `shared` describes that data, such as "the transcripts of X".
     """
     return Denied(
         f"nothing was erased: {shared} are stored under one name with those of {person}, and would go too",
-        hint="add --namesakes if that is acceptable, or if it is the same person",
+        hint=f"add {option} if that is acceptable, or if it is the same person",
     )
 
 

@@ -453,6 +453,12 @@ class RemotePlatform(PlatformAPI):
     def metrics(self) -> NoReturn:
         raise _works_locally("metrics")
 
+    def prometheus_text(self) -> NoReturn:
+        raise _works_locally("metrics")
+
+    def erase(self, id: object, **options: Any) -> NoReturn:
+        raise _works_locally("an erasure in all projects")
+
     def processes(self) -> NoReturn:
         raise _works_locally("the list of processes")
 

@@ -103,6 +103,12 @@ class _Row:
         return self.id
 
 
+def _dropped(message: str | Mapping[str, Any], key: str) -> str | None:
+    """Accept a message in a test without a platform. As in production, a send in a transaction needs no holder."""
+    check_sent(message)
+    return None if key else new_id("m", time.time(), random.SystemRandom())
+
+
 @contextmanager
 def _explained() -> Iterator[None]:
     """Pass on the driver's errors, which the application may handle, with a note on the likely cause."""
@@ -165,6 +171,8 @@ class Transaction:
             idempotency_key: A repeated send with this key starts nothing. Since that is known only after the commit, a send
                 with a key returns None.
         """
+        if LocalConnection._is_between_tests():
+            return _dropped(message, idempotency_key)
         row = _Row(self._settings, self._by, target, message, capability, idempotency_key)
         with _explained():
             if self._is_of_sqlalchemy:
@@ -196,6 +204,8 @@ class AsyncTransaction:
         idempotency_key: str = "",
     ) -> str | None:
         """Send a message as `Transaction.send` does."""
+        if LocalConnection._is_between_tests():
+            return _dropped(message, idempotency_key)
         row = _Row(self._settings, self._by, target, message, capability, idempotency_key)
         with _explained():
             if self._is_of_sqlalchemy:

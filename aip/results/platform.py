@@ -1,4 +1,4 @@
-"""Result types for the platform's status, its consensus group, schedules, and councils (groups that vote on questions)."""
+"""Result types for the platform's status, its consensus group, schedules, erasures, and councils (groups that vote)."""
 
 from __future__ import annotations
 
@@ -144,3 +144,24 @@ class DecisionView(TypedDict):
     council: str
     outcome: dict[str, Any]
     signatures: dict[str, str]
+
+
+class KeptData(TypedDict):
+    """A person's data that an erasure has left. `remedy` says what to do before the erasure is repeated."""
+
+    what: str
+    remedy: str
+
+
+class ErasureReport(TypedDict):
+    """The outcome of an erasure, which is complete only if `kept` is empty.
+
+    `erased` has counts by the kind of data, `runs` the person's ended runs, and `not_reached` the places that no erasure reaches.
+    """
+
+    person: str
+    dry_run: bool
+    runs: list[str]
+    erased: dict[str, int]
+    kept: list[KeptData]
+    not_reached: list[str]

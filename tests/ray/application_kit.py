@@ -5,13 +5,10 @@ from __future__ import annotations
 import asyncio
 import inspect
 import os
-import runpy
-import shutil
 import signal
 import socket
 import subprocess
 import sys
-import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -19,6 +16,7 @@ from typing import Any
 
 from anyio.from_thread import start_blocking_portal
 from ray_kit import CommandLine, until
+from tutorial_model import EXAMPLES, MODEL_URL, copy_example, stand_in  # noqa: F401
 
 from aip.actors.launch.ray_head import free_port
 from aip.client import Platform
@@ -26,32 +24,6 @@ from aip.client.async_platform import AsyncChat, AsyncUserClient
 from aip.gateway.app import application
 from aip.gateway.transport.listen import Endpoint
 from aip.storage.settings import Home
-
-EXAMPLES = Path(__file__).parents[2] / "examples"
-MODEL_URL = "http://127.0.0.1:8765/v1"
-
-
-@contextmanager
-def stand_in() -> Iterator[str]:
-    """Serve the tutorial's model, and yield its address."""
-    model = runpy.run_path(str(EXAMPLES / "tutorial" / "model.py"))
-    with model["server"](0, model["reply"]) as server:
-        server.RequestHandlerClass.log_message = server.handle_error = lambda *_: None
-        threading.Thread(target=server.serve_forever, daemon=True).start()
-        try:
-            yield f"http://127.0.0.1:{server.server_port}/v1"
-        finally:
-            server.shutdown()
-
-
-def copy_example(name: str, parent: Path, model_url: str) -> Path:
-    folder = shutil.copytree(
-        EXAMPLES / name, parent / name, ignore=shutil.ignore_patterns("*.db", "*.sqlite3")
-    )
-    shutil.copy(folder / ".env.example", folder / ".env")
-    plan = folder / "plan.yaml"
-    plan.write_text(plan.read_text().replace(MODEL_URL, model_url))
-    return folder
 
 
 @contextmanager
