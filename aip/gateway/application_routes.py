@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from aip.actors.base.host import EMBEDDED
 from aip.actors.records.platform import PlatformRecord
@@ -16,7 +16,7 @@ from ..base.system.database_health import refuse_if_stalled, unless_stalled
 from ..base.system.extras import require
 from ..base.system.forwarding import catch_up, is_mirror
 from ..client.local import connect
-from ..errors import AIPError, NotFound
+from ..errors import AIPError, NotFound, UsageError
 from ..runtime.batcher import Batcher
 from ..storage.settings import Home
 
@@ -25,19 +25,42 @@ if TYPE_CHECKING:
 
 # Only these paths are served. The routes for operators are left out, since the host application is usually public.
 PATHS = ("/hooks/", "/v1/chat/", "/v1/approvals/", "/v1/effects/", "/v1/inbox/", "/openai/", "/ag-ui/")
+# The application's own login is asked on these paths.
+USER_PATHS = ("/v1/chat/", "/v1/approvals/", "/v1/inbox/", "/openai/", "/ag-ui/")
 
 
-def routes(home: Home | Path | str | None = None) -> ASGIApp:
+def routes(
+    home: Home | Path | str | None = None,
+    *,
+    app: str | None = None,
+    user: Callable[..., Any] | None = None,
+    agents: Sequence[str] | None = None,
+    origins: Sequence[str] = (),
+) -> ASGIApp:
     """Return the gateway's routes for chat, approvals and webhooks: `app.mount("/aip", aip.routes())`.
 
-    The routes check keys and signatures as a gateway does. They use the platform on this machine, whether or not it runs on
-    Ray.
+    The routes check keys and signatures as a gateway does. With `user`, they also serve your application's signed-in users.
+    They use the platform on this machine, whether or not it runs on Ray.
 
     Args:
         home: The data directory; by default the one that this process embeds, or else `AIP_HOME`.
+        app: The name of your application, as in `as_user`.
+        user: A FastAPI dependency that returns the id of the signed-in user. For anybody else it raises, or returns None.
+        agents: The agents with which those users may chat, each as `SERVICE.AGENT`.
+        origins: The origins of your pages, if they differ from that of the routes and the login uses cookies.
     """
     require("web", "`aip.routes`")
-    return _Routes(home)
+    mounted = _Routes(home)
+    if user is not None:
+        from .access.application_login import ApplicationLogin
+
+        mounted.for_users = ApplicationLogin(mounted.serve, app, user, agents, origins)
+    elif agents is not None or origins:
+        raise UsageError(
+            "`agents` and `origins` apply only to signed-in users, and `user` is missing",
+            hint="pass the dependency that returns your user's id as `user`",
+        )
+    return mounted
 
 
 class _Routes:
@@ -46,8 +69,14 @@ class _Routes:
         self._gateway: asyncio.Future[ASGIApp] | None = None
         self._made_for: tuple[object, ...] = ()
         self._found: tuple[Home, PlatformRecord] | None = None
+        self.for_users: ASGIApp = self.serve
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        path = scope.get("path", "").removeprefix(scope.get("root_path", ""))
+        is_for_users = scope["type"] == "http" and f"{path}/".startswith(USER_PATHS)
+        await (self.for_users if is_for_users else self.serve)(scope, receive, send)
+
+    async def serve(self, scope: Scope, receive: Receive, send: Send) -> None:
         from .transport.problem import problem_response
         from .transport.stall import for_strangers
 

@@ -4,6 +4,7 @@
     Authorization: Bearer aip_…   The holder of this access key, with the key's project, role and scopes.
     Authorization: Bearer eyJ…    The person named in this JSON Web Token from a trusted issuer.
     a client certificate only     The person named in the certificate (`--client-ca`).
+    an application's own login    The end user whom the host of `aip.routes` has named (`application_login.py`).
 
 A member of several projects selects one with the header `AIP-Project: NAME`. An application acts for one of its users by
 sending its key with `AIP-User: NAME`. The header `AIP-Role` selects that user's role, among the roles that the key allows. With
@@ -97,6 +98,8 @@ OTHERS = "others"
 # Refusals beyond `NAMED_MAX` share one audit entry. It names at most this many people, since entries have a size limit.
 PERSONS_MAX = 100
 
+SIGNED_IN = "aip.signed_in"  # The key of a `SignedIn` in the ASGI scope.
+
 Note = Callable[[str, str, Mapping[str, Any]], None]
 
 
@@ -176,6 +179,17 @@ class Stranger:
     paid: Callable[[], None]
 
 
+@dataclass(frozen=True, slots=True)
+class SignedIn:
+    """An end user whom the host application has authenticated. `uses` replaces the project's grants, such as `chat:AGENT`."""
+
+    person: str
+    uses: tuple[str, ...]
+
+    def caller(self, project: Project) -> Caller:
+        return Caller(self.person, msgspec.structs.replace(project, uses=self.uses), Role.USER)
+
+
 def _named_user(caller: Caller, headers: Headers) -> Caller:
     """Return the user whom a request names, or else its caller. Raises `NotAllowed` or `UsageError`."""
     if "aip-user" in headers:
@@ -236,9 +250,7 @@ class AuthMiddleware:
                 elif not bearer_of(headers) and not certified_person(scope) and self._is_for_sale(scope):
                     state["stranger"] = self._stranger(client_address(scope))
                 else:
-                    state["caller"] = await self._admit(
-                        headers, client_address(scope), certified_person(scope), is_urgent(scope)
-                    )
+                    state["caller"] = await self._admit(scope, headers)
                     self._check_path(scope, state["caller"])
             except AIPError as error:
                 if scope["type"] == "websocket":
@@ -273,23 +285,27 @@ class AuthMiddleware:
         self._unauthenticated.failed(address, "", time.monotonic())
         return Stranger(address, lambda: self._unauthenticated.paid(address, time.monotonic()))
 
-    async def _admit(self, headers: Headers, address: str, certified: str, is_urgent: bool) -> Caller:
+    async def _admit(self, scope: Scope, headers: Headers) -> Caller:
         """Authenticate and rate-limit the caller, and audit any refusal. Urgent requests have a separate rate limit."""
         name = project = person = ""
+        address, certified, signed_in = client_address(scope), certified_person(scope), scope.get(SIGNED_IN)
         try:
             credential = bearer_of(headers)
             name = id_of(credential) if is_key(credential) else ""
             if name not in self._projects.page().keys:
                 name = ""
             identity = name or (self._accepted_before(credential) if credential else certified)
-            self._unauthenticated.check(address, identity, time.monotonic())
             try:
-                caller = await self.authenticate(headers, certified)
+                if signed_in:
+                    caller: Caller = signed_in.caller(self._projects.page().project(DEFAULT))
+                else:
+                    self._unauthenticated.check(address, identity, time.monotonic())
+                    caller = await self.authenticate(headers, certified)
             except KeyRefused:
                 self._unauthenticated.failed(address, identity, time.monotonic())
                 raise
             name, project, person = caller.name, caller.project.name, caller.person
-            self._callers.count(f"{name} urgent" if is_urgent else name, time.monotonic())
+            self._callers.count(f"{name} urgent" if is_urgent(scope) else name, time.monotonic())
             caller = _named_user(caller, headers)
         except AIPError as error:
             self._refusals.add(

@@ -13,7 +13,8 @@ Every refusal uses the protocol's own error format (`Mount.problem`).
 **Host and Origin.** Any web page can point its own host name at the gateway's address, and make a browser send requests there
 (DNS rebinding). So the Host of a plain HTTP request must be an IP address, this machine, or the host of `url` in gateway.yaml.
 With TLS, the certificate has already proven the name. An `Origin` must be the same host, or local. A `cross_origin` mount also
-accepts the `origins` of gateway.yaml (`cors.py`).
+accepts the `origins` of gateway.yaml (`cors.py`). An application's signed-in user has passed a stricter check of the origin
+instead (`application_login.py`), and the host's name is that application's concern.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from ...errors import AIPError, PlatformUnavailable
 from ...storage.settings import DEFAULT_LIMITS
-from ..access.auth import Caller, NotAllowed, refusal_of
+from ..access.auth import SIGNED_IN, Caller, NotAllowed, refusal_of
 from ..transport.body import BODY_S, check_nesting, read_bytes
 from ..transport.event_stream import escape_separators, is_event_stream
 from ..transport.problem import ForeignHost, problem_response, shown_error
@@ -167,7 +168,8 @@ class Mounted:
 
         request = Request(scope, receive)
         try:
-            check_host(request, self._own_host, self._origins)
+            if SIGNED_IN not in scope:
+                check_host(request, self._own_host, self._origins)
             self._check_scope(scope)
             body = await read_bytes(request, self.mount.size_bytes_max, self.mount.body_s_max)
             check_nesting(body, self.mount.nesting_max)
