@@ -24,9 +24,18 @@ if TYPE_CHECKING:
     from starlette.types import ASGIApp, Receive, Scope, Send
 
 # Only these paths are served. The routes for operators are left out, since the host application is usually public.
-PATHS = ("/hooks/", "/v1/chat/", "/v1/approvals/", "/v1/effects/", "/v1/inbox/", "/openai/", "/ag-ui/")
+PATHS = (
+    "/hooks/",
+    "/v1/chat/",
+    "/v1/approvals/",
+    "/v1/effects/",
+    "/v1/inbox/",
+    "/openai/",
+    "/ag-ui/",
+    "/ai-sdk/",
+)
 # The application's own login is asked on these paths.
-USER_PATHS = ("/v1/chat/", "/v1/approvals/", "/v1/inbox/", "/openai/", "/ag-ui/")
+USER_PATHS = ("/v1/chat/", "/v1/approvals/", "/v1/inbox/", "/openai/", "/ag-ui/", "/ai-sdk/")
 
 
 def routes(

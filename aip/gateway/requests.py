@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import re
 from base64 import b64encode
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import aclosing, suppress
 from typing import Any, TypeVar
 
@@ -223,6 +223,7 @@ class PartStream(Response):
         problem: Callable[[AIPError], bytes] = _problem_event,
         id_key: str = "",
         on_hang_up: Callable[[], Awaitable[None]] | None = None,
+        headers: Sequence[tuple[bytes, bytes]] = (),
     ) -> None:
         """Stream each item of `parts` as an event.
 
@@ -232,6 +233,7 @@ class PartStream(Response):
         self._parts = parts
         self._id_key = id_key
         self._on_hang_up = on_hang_up
+        self._headers = [*HEADERS, *headers]
         self._end = end
         self._problem = problem
         self._has_begun = False
@@ -273,7 +275,7 @@ class PartStream(Response):
         event = escape_separators(event)
         async with self._writing:
             if not self._has_begun:
-                await send({"type": "http.response.start", "status": 200, "headers": HEADERS})
+                await send({"type": "http.response.start", "status": 200, "headers": self._headers})
                 self._has_begun = True
             await send({"type": "http.response.body", "body": event, "more_body": more})
 

@@ -59,6 +59,9 @@ ALLOWED = (
     ("GET", "/openai/v1/models/{agent}"),
     ("POST", "/openai/v1/chat/completions"),
     ("POST", "/ag-ui/{rest:path}"),
+    ("POST", "/ai-sdk/{agent}"),
+    ("GET", "/ai-sdk/{agent}/{chat:path}/messages"),
+    ("GET", "/ai-sdk/{agent}/{chat:path}/stream"),
 )
 _PATTERNS = {
     role: [(method, compile_path(path)[0]) for method, path in allowed]

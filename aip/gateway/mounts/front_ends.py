@@ -1,4 +1,4 @@
-"""The mounts for chat front ends: OpenAI's API at `/openai/v1`, and AG-UI at `/ag-ui/AGENT`.
+"""The mounts for chat front ends: OpenAI's API at `/openai/v1`, AG-UI at `/ag-ui/AGENT`, and `useChat` at `/ai-sdk/AGENT`.
 
 `aip.protocols.front_ends` has the protocols; this module connects them to the caller's conversations (`chat.py`).
 """
@@ -16,8 +16,8 @@ from starlette.responses import Response
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from ...errors import AIPError, NotFound, from_record, to_record
-from ...protocols.front_ends import ag_ui, completion_turns, completions
-from ...protocols.front_ends.host import Json
+from ...protocols.front_ends import ag_ui, ai_sdk, completion_turns, completions
+from ...protocols.front_ends.host import Json, in_words
 from ..chat import CallersChat
 from ..requests import PartStream, idempotency_key, json_response
 from ..service import Service
@@ -25,10 +25,11 @@ from ..transport.disconnect import while_connected
 from ..transport.problem import WrongMethod, headers_of, problem_response
 from .mount import Mount
 
-OPENAI_PATH, AG_UI_PATH = "/openai", "/ag-ui"
+OPENAI_PATH, AG_UI_PATH, AI_SDK_PATH = "/openai", "/ag-ui", "/ai-sdk"
 BASE = f"{OPENAI_PATH}/v1"
 BODY_BYTES_MAX = 64 * 2**20  # A request repeats all files of its conversation, in base64.
 FAILED_TURN = 424  # Not a 5xx, which clients retry automatically. A retry would repeat the turn's effects.
+DONE = b"data: [DONE]\n\n"
 
 Handler = Callable[[CallersChat, Request], Awaitable[ASGIApp]]
 
@@ -98,9 +99,7 @@ async def _complete(chat: CallersChat, request: Request) -> ASGIApp:
     async def answer(scope: Scope, receive: Receive, send: Send) -> None:
         try:
             if params.stream:
-                stream = PartStream(
-                    _chunks(params, reply), end=b"data: [DONE]\n\n", problem=_error_chunk, on_hang_up=leave
-                )
+                stream = PartStream(_chunks(params, reply), end=DONE, problem=_error_chunk, on_hang_up=leave)
                 await stream(scope, receive, send)
             else:
                 text = await while_connected(request, reply.whole())
@@ -153,6 +152,34 @@ async def _ag_ui(chat: CallersChat, request: Request) -> ASGIApp:
     )
 
 
+# Vercel's AI SDK -----------------------------------------------------------------------------------------------------------
+
+
+async def _ai_sdk(chat: CallersChat, request: Request) -> ASGIApp:
+    agent, _, rest = request.scope["path"].removeprefix(AI_SDK_PATH).strip("/").partition("/")
+    id, _, wanted = rest.rpartition("/")
+    if not agent or (rest and not (id and wanted in ("messages", "stream"))):
+        raise NotFound(
+            f"unknown path {request.scope['path'][:200]}",
+            hint=f"post to {AI_SDK_PATH}/AGENT, or get {AI_SDK_PATH}/AGENT/CHAT/messages",
+        )
+    _only("GET" if rest else "POST", request)
+    if wanted == "messages":
+        return json_response(await ai_sdk.messages(chat, agent, id))
+    reply = await (
+        ai_sdk.open_reply(chat, agent, id) if rest else ai_sdk.begin(chat, agent, await request.body())
+    )
+    if reply is None:
+        return Response(status_code=204)
+    return PartStream(
+        ai_sdk.chunks(chat, reply),
+        end=DONE,
+        problem=lambda error: _event({"type": "error", "errorText": in_words(error)}) + DONE,
+        on_hang_up=partial(chat.leave, reply.turn["conversation"], reply.turn["turn"], stops=False),
+        headers=ai_sdk.HEADERS,
+    )
+
+
 OPENAI = Mount(
     OPENAI_PATH,
     partial(_serving, _openai),
@@ -163,4 +190,7 @@ OPENAI = Mount(
 )
 AG_UI = Mount(
     AG_UI_PATH, partial(_serving, _ag_ui), ("ag-ui",), cross_origin=True, size_bytes_max=BODY_BYTES_MAX
+)
+AI_SDK = Mount(
+    AI_SDK_PATH, partial(_serving, _ai_sdk), ("ai-sdk",), cross_origin=True, size_bytes_max=BODY_BYTES_MAX
 )

@@ -4,9 +4,9 @@ from ..access.auth import REST_SCOPES
 from .a2a import A2A
 from .acp import ACP
 from .anp import ANP
-from .front_ends import AG_UI, OPENAI
+from .front_ends import AG_UI, AI_SDK, OPENAI
 from .mcp import MCP
 from .model_proxy import PROXY
 
-MOUNTS = (MCP, A2A, ACP, ANP, OPENAI, AG_UI, PROXY)
+MOUNTS = (MCP, A2A, ACP, ANP, OPENAI, AG_UI, AI_SDK, PROXY)
 SCOPES = (*REST_SCOPES, *(scope for mount in MOUNTS for scope in mount.scopes))

@@ -38,6 +38,7 @@ from .host import (
     Json,
     Part,
     approval_in_words,
+    conversation_id,
     digest,
     error_in,
     history_of,
@@ -61,8 +62,6 @@ DECISION = {
     },
     "required": ["approved"],
 }
-
-_CONVERSATION = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.:-]{0,127}")
 
 Id = Annotated[str, Field(min_length=1, max_length=1_000)]
 
@@ -222,13 +221,12 @@ async def _send(
     text: str,
     tool_choice: str = "",
 ) -> Json:
-    thread = given.thread_id if _CONVERSATION.fullmatch(given.thread_id) else digest(given.thread_id)
     place = next(filter(None, (turn_named(msg.id) for msg in reversed(said))), None)
     context = [msg.text for msg in given.messages if msg.role in INSTRUCTING]
     context += [f"{item.description}: {item.value}" for item in given.context or ()]
     options: dict[str, Any] = {
         "agent": agent,
-        "conversation": place[0] if place else thread,
+        "conversation": place[0] if place else conversation_id(given.thread_id),
         "branch": True,
         "history": history,
         "context": "\n\n".join(context).strip(),

@@ -1,4 +1,4 @@
-"""Uploads the pictures and files attached to OpenAI API and AG-UI messages. Each becomes a link in its message's text.
+"""Uploads the pictures and files attached to the messages of front ends. Each becomes a link in its message's text.
 
 Clients resend all earlier attachments with every request. So an invalid attachment fails the request only if it is in the
 newest message. In older messages it is replaced by a placeholder.
@@ -78,8 +78,8 @@ def _file_in(part: Part) -> File:
             pass
         case {"type": "image" | "document", "source": {"value": str(data)}}:  # AG-UI's format.
             named = fields["metadata"] if isinstance(fields.get("metadata"), dict) else {}
-        # AG-UI before 1.0.
-        case {"type": "binary", "data": str(data)} | {"type": "binary", "url": str(data)}:
+        # AG-UI before 1.0, and the AI SDK.
+        case {"type": "binary", "data": str(data)} | {"type": "binary" | "file", "url": str(data)}:
             named = fields
         case _:
             raise InvalidPayload(

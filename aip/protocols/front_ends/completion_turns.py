@@ -22,31 +22,31 @@ client has received that turn's outcome.
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import AsyncGenerator, Mapping, Sequence
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from dataclasses import dataclass, field
 from typing import Any
 
 from ...errors import NotFound
-from ...message import text_message
 from ...models.input.chat_history import CUT_MARK
-from ..questions import answers_in
 from .attachments import note_of, texts_with_files, without_note
 from .completions import Request, unknown_model
 from .host import (
     IN_DOUBT,
     OPEN,
     RECENT_TURNS,
+    REPEATED,
     Host,
     Json,
+    answer_question,
     approval_in_words,
-    as_text,
     digest,
     error_in,
     history_of,
     in_words,
+    question_in_words,
+    repeated_in_words,
     text_in,
     turns_by_answer,
     turns_from,
@@ -56,7 +56,6 @@ from .host import (
 RETRY_WITHIN_S = 3_600.0
 BREAK = "\n\n"
 ANEW = f"{BREAK}[The answer was interrupted, and begins again.]{BREAK}"
-REPEATED = "[Done once more: an earlier answer to the same message had already called "
 
 _REPEATED = re.compile(rf"(?:{BREAK})?{re.escape(REPEATED)}[^\]\n]{{1,2000}}\]")
 _BOOKMARK = re.compile(
@@ -154,7 +153,7 @@ class Reply:
                 self.finish_reason = "length"
             yield note_of(event)
             yield None
-            note = f"{REPEATED}{', '.join(event['repeated'])}.]" if event.get("repeated") else ""
+            note = repeated_in_words(event)
             if note:
                 yield note
                 yield None
@@ -296,13 +295,7 @@ async def _answer(host: Host, turn: Json, question: str, text: str) -> bool:
     """Answer a question, and return whether it was still open."""
     for wait in turn["interrupts"]:
         if wait["kind"] == "question" and _short(wait) == question:
-            reply = text_message(text)
-            if (wait["schema"] or {}).get("type") in ("object", "array"):
-                with suppress(ValueError, RecursionError):
-                    if isinstance(data := json.loads(text), dict | list):
-                        reply = {**reply, "parts": [{"type": "data", "data": data}]}
-            answer = answers_in([{**wait, "name": ""}], reply)[wait["id"]]
-            await host.resume(turn["conversation"], [{"id": wait["id"], "approve": True, "answer": answer}])
+            await answer_question(host, turn, wait, text)
             return True
     return False
 
@@ -319,9 +312,7 @@ def _waiting(end: Json) -> tuple[str, str]:
     elif first is None:
         words = "This work waits, and continues by itself. Write again later for the outcome."
     elif first["kind"] == "question":
-        words, question = first["question"], _short(first)
-        if first["schema"] and first["schema"].get("type") != "string":
-            words += f"{BREAK}The answer has to fit this JSON Schema: {as_text(first['schema'])}"
+        words, question = question_in_words(first), _short(first)
     else:
         held = (_held(wait) for wait in end["interrupts"] if wait["kind"] != "question")
         words = f"{BREAK.join(held)} Write again afterwards for the outcome."

@@ -1,4 +1,4 @@
-"""The interface to one client's conversations, and helpers that the OpenAI and AG-UI endpoints share.
+"""The interface to one client's conversations, and helpers that the protocols of front ends share.
 
 Conversations, turns, events and interrupts are the dicts described in docs/guides/chat.md.
 """
@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import re
 from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
 from contextlib import suppress
 from itertools import dropwhile
@@ -17,6 +18,8 @@ from pydantic import BaseModel, ValidationError
 
 from ...errors import AIPError, Cancelled, ErrorRecord, NotFound, UsageError, from_record
 from ...file import File
+from ...message import text_message
+from ..questions import answers_in
 
 Json = Mapping[str, Any]
 M = TypeVar("M", bound=BaseModel)
@@ -28,6 +31,9 @@ RECENT_TURNS = 50
 INSTRUCTING = ("system", "developer")
 IN_DOUBT = "This is being checked, since it may already have been carried out. Do not repeat the request."
 OPEN = ("accepted", "working", "asking", "held", "scheduled")
+REPEATED = "[Done once more: an earlier answer to the same message had already called "
+
+_CONVERSATION = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.:-]{0,127}")
 
 
 class Host(Protocol):
@@ -56,6 +62,7 @@ class Host(Protocol):
     async def conversation(self, conversation: str, last: int) -> Json: ...
     async def resume(self, conversation: str, answers: Sequence[Json]) -> Json: ...
     async def stop(self, conversation: str, turn: str) -> Json: ...
+    async def leave(self, conversation: str, turn: str, *, stops: bool) -> None: ...
 
 
 class Part(BaseModel, extra="allow"):
@@ -104,9 +111,15 @@ def digest(*values: Any) -> str:
     return hashlib.sha256(msgspec.json.encode(values)).hexdigest()[:32]
 
 
-async def _recent(host: Host, agent: str, conversation: str, user: str) -> Json:
+def conversation_id(thread: str) -> str:
+    """Return the id of the conversation for a client's own id of a chat."""
+    return thread if _CONVERSATION.fullmatch(thread) else digest(thread)
+
+
+async def recent(host: Host, agent: str, conversation: str, user: str = "", last: int = RECENT_TURNS) -> Json:
+    """Return the client's conversation with this agent, or an empty one."""
     with suppress(NotFound):
-        view = await host.conversation(conversation, RECENT_TURNS)
+        view = await host.conversation(conversation, last)
         if view["agent"] == agent and view["user"] in ("", user):
             return view
     return {"turns": [], "messages": []}
@@ -114,13 +127,13 @@ async def _recent(host: Host, agent: str, conversation: str, user: str) -> Json:
 
 async def turns_from(host: Host, agent: str, conversation: str, turn: str, user: str = "") -> Sequence[Json]:
     """Return one of the client's recent turns with this agent and all later turns, or nothing if the turn is unknown."""
-    turns = (await _recent(host, agent, conversation, user))["turns"]
+    turns = (await recent(host, agent, conversation, user))["turns"]
     return list(dropwhile(lambda earlier: earlier["turn"] != turn, turns))
 
 
 async def turns_by_answer(host: Host, agent: str, conversation: str, user: str = "") -> Sequence[Json]:
     """Return the client's recent turns with this agent, ordered as their answers appear in the conversation."""
-    view = await _recent(host, agent, conversation, user)
+    view = await recent(host, agent, conversation, user)
     turns = {turn["turn"]: turn for turn in view["turns"]}
     return [turns[message["turn"]] for message in view["messages"] if message["role"] == "assistant"]
 
@@ -145,3 +158,24 @@ def in_words(error: AIPError) -> str:
 def approval_in_words(asked: Json) -> str:
     call = f" {asked['capability']} {as_text(asked['arguments'])}" if asked["capability"] else ""
     return f"This waits for the approval of {' or '.join(asked['approvers'])}. {asked['question']}{call}"
+
+
+def question_in_words(asked: Json) -> str:
+    if asked["schema"] and asked["schema"].get("type") != "string":
+        return f"{asked['question']}\n\nThe answer has to fit this JSON Schema: {as_text(asked['schema'])}"
+    return str(asked["question"])
+
+
+def repeated_in_words(end: Json) -> str:
+    return f"{REPEATED}{', '.join(end['repeated'])}.]" if end.get("repeated") else ""
+
+
+async def answer_question(host: Host, turn: Json, asked: Json, text: str) -> None:
+    """Answer a turn's question with what the user has typed. Raises `InvalidPayload` if that does not fit."""
+    reply = text_message(text)
+    if (asked["schema"] or {}).get("type") in ("object", "array"):
+        with suppress(ValueError, RecursionError):
+            if isinstance(data := json.loads(text), dict | list):
+                reply = {**reply, "parts": [{"type": "data", "data": data}]}
+    answer = answers_in([{**asked, "name": ""}], reply)[asked["id"]]
+    await host.resume(turn["conversation"], [{"id": asked["id"], "approve": True, "answer": answer}])
