@@ -64,6 +64,7 @@ class FileRequests:
         return {
             "person": person,
             "chat": await chat_of(message.tenant, sender, message.conversation, message.session),
+            "conversation": message.conversation,
             "recipient": message.recipient,
             "work": message.work_of,
             "arguments": codec.decode(message.payload),

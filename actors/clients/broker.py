@@ -91,11 +91,12 @@ class ChatCaller(NamedTuple):
 class Origin(TypedDict):
     """A message's context: the `person` it is sent for, the `chat` whose files it may use, its `recipient` and `arguments`.
 
-    `work` is the idempotency key under which the message is handled.
+    `work` is the idempotency key under which the message is handled. `conversation` is the id that its sender has given.
     """
 
     person: str
     chat: str
+    conversation: str
     recipient: str
     work: str
     arguments: Any

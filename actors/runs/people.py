@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping, Sequence
 
 import msgspec
 
-from aip.base.principals import spelled_in
+from aip.base.principals import APP, issuer_of, spelled_in
 from aip.errors import NotFound
 from aip.governance.policy.approval import ROLE
 from aip.governance.projects import DEFAULT, ProjectStore, Role
@@ -137,6 +137,9 @@ def roles_of(
         *_in_project(_members_of(book, project), person, role),
         *members.get(spelled_in(members, person), ()),
     }
+    # An application may name any of its users an approver, so its operators gain no right by accident.
+    if issuer_of(person).startswith(f"{APP}/") and role in (str(Role.OPERATOR), str(Role.ADMIN)):
+        roles.add(str(Role.APPROVER))
     if is_owner:
         roles.add(OWNER_ROLE)
     if is_owner and of_call and role in ("", str(Role.ADMIN)):

@@ -202,6 +202,7 @@ class AsyncPlatform:
     call = _awaited(PlatformAPI.call, _call)
     stream = _iterated(PlatformAPI.stream, _stream)
     result = _awaited(PlatformAPI.result, _result)
+    console_link = _awaited(Platform.console_link)
     run = _awaited(PlatformAPI.run)
     events = _iterated(PlatformAPI.events)
     logs = _iterated(PlatformAPI.logs)

@@ -104,7 +104,7 @@ if TYPE_CHECKING:
     from .local_runs import LiveRuns
     from .local_user import LocalUser
     from .monitoring import Monitor
-    from .users import NamedUser
+    from .users import NamedUser, StaffRole, UserId
 
 
 def connect(
@@ -741,6 +741,25 @@ class Platform(LocalConnection, PlatformAPI):
         from .local_user import LocalUser
 
         return LocalUser(self, user)
+
+    def console_link(
+        self, id: UserId, *, app: str, role: StaffRole, reads_conversations: bool = False, mount: str = "/aip"
+    ) -> str:
+        """Return a link that signs a member of your staff in to the console of `aip.routes(console=True)`.
+
+        The link works once, within a minute, and signs in for an hour. AIP trusts the arguments, so check the login and the
+        permission first (docs/operate/console.md).
+
+        Args:
+            id: The application's id of the person, as in `as_user`.
+            app: The application's name, as in `as_user`.
+            role: `approver`, `viewer`, `operator` or `admin`.
+            reads_conversations: Let the person read the conversations of this application's users. Each reading is audited.
+            mount: The path or the URL at which the browser reaches `aip.routes`.
+        """
+        from .console_link import console_link
+
+        return console_link(self, id, app, role, reads_conversations, mount)
 
     @per_start
     def _projects(self) -> ProjectStore:

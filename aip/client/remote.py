@@ -323,6 +323,9 @@ class RemotePlatform(PlatformAPI):
     def schedules(self) -> list[ScheduleView]:
         return self._get("/schedules")
 
+    def console_link(self, id: object, **options: Any) -> NoReturn:
+        raise _works_locally("a link to an application's console")
+
     def console_code(self) -> str:
         """Return a one-time code with which a browser opens the console as this key's person."""
         return str(self._request("POST", "/console/codes")["code"])

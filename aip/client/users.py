@@ -30,6 +30,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 UserId = str | int | UUID
 UserRole = Literal["user", "approver"]
+StaffRole = Literal["approver", "viewer", "operator", "admin"]
 
 
 def person_of(id: UserId, app: str) -> str:

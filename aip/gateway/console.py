@@ -6,15 +6,18 @@
     POST /v1/console/codes       issues a one-time sign-in code, which the command `aip console` requests
     POST /v1/console/keys        exchanges the code for a key that expires in 12 hours (`aip.governance.projects.sign_in`)
     DELETE /v1/console/session   revokes that key
+    POST /v1/console/names       asks the host of `aip.routes` for its users' display names (`access/staff.py`)
     GET /console/callback        serves the page after an OAuth redirect (`sign_on.py`, `login_routes.py`)
 
 The static files need no key. A browser sends the key in `Authorization`, never as a cookie, because other ports of the same
-host would receive a cookie too. `POLICY` restricts the pages to the gateway's own scripts, styles and endpoints.
+host would receive a cookie too. `POLICY` restricts the pages to the gateway's own scripts, styles and endpoints. The pages
+use only relative paths, so that an application can serve them under a prefix.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
@@ -29,8 +32,9 @@ from starlette.routing import Route
 from ..errors import UsageError
 from ..governance.projects import KeyRefused, Role
 from ..governance.projects.project import origin_of
-from ..governance.projects.sign_in import end, exchange, new_code
+from ..governance.projects.sign_in import STAFF_SCOPE, end, exchange, new_code
 from .access.auth import Refusal
+from .access.staff import MOUNTED
 from .mounts.mount import LOCAL, check_host
 from .requests import RequestBody, json_response, read_body, service_of
 from .transport.openapi import Operation
@@ -67,6 +71,11 @@ CODES_PER_S = 1.0
 PUBLIC = {**dict.fromkeys((*FILES, CALLBACK), FILES_PER_S), KEY_PATH: CODES_PER_S}
 CODE_BYTES_MAX = 1_000
 CALLBACK_BYTES_MAX = 16_000  # Some issuers' authorization codes are kilobytes long.
+NAMES_MAX = 200  # The most people in one request for display names.
+
+
+class NamesBody(RequestBody):
+    people: Annotated[list[Annotated[str, Field(max_length=200)]], Field(max_length=NAMES_MAX)]
 
 
 class CodeBody(RequestBody):
@@ -101,7 +110,8 @@ def guarded(handler: Callable[[Request], Awaitable[Response]]) -> Callable[[Requ
     """Wrap a handler so that it refuses requests with a foreign Host or Origin header (`mount.py`)."""
 
     async def guard(request: Request) -> Response:
-        check_host(request, urlsplit(service_of(request).url).hostname)
+        if MOUNTED not in request.scope:  # An application knows its own host names.
+            check_host(request, urlsplit(service_of(request).url).hostname)
         return await handler(request)
 
     return guard
@@ -112,7 +122,10 @@ async def static(request: Request) -> Response:
     tag = f'"{path.stat().st_mtime_ns:x}"'
     if request.headers.get("if-none-match") == tag:
         return Response(status_code=304, headers=HEADERS)
-    return Response(path.read_bytes(), 200, {**HEADERS, "ETag": tag}, MEDIA_TYPES[path.suffix])
+    content = path.read_bytes()
+    if request.scope["path"] == CALLBACK:  # This page lies one level deeper, and `POLICY` forbids `<base>`.
+        content = content.replace(b'"./', b'"../')
+    return Response(content, 200, {**HEADERS, "ETag": tag}, MEDIA_TYPES[path.suffix])
 
 
 async def code(request: Request) -> Response:
@@ -159,8 +172,21 @@ async def sign_out(request: Request) -> Response:
     return json_response({})
 
 
+async def names(request: Request) -> Response:
+    caller, body, found = request.state.caller, await read_body(request, NamesBody), {}
+    if STAFF_SCOPE in caller.scopes and MOUNTED in request.scope:
+        try:
+            found = await request.scope[MOUNTED].display_names(caller.person, body.people)
+        except Exception:  # Staff can go on working with ids.
+            logging.getLogger("aip.console").exception("the function `names` of `aip.routes` has failed")
+    return json_response(found)
+
+
 PAGES = [Route(path, guarded(static)) for path in (*FILES, CALLBACK)]
 CONSOLE_ROUTES = [
+    Operation(
+        "/console/names", names, "Display names of an application's users, for its staff", body=NamesBody
+    ),
     Operation("/console/session", guarded(sign_out), "Revoke this browser's key", methods=["DELETE"]),
     Operation(
         "/console/codes", guarded(code), "Get a one-time code for a browser", methods=["POST"], status=201

@@ -108,6 +108,13 @@ async def test_cli_sign_in_code_works_at_any_gateway_of_the_data_directory(
         assert answer.status_code == 400
 
 
+async def test_the_page_finds_its_files_from_each_of_its_paths(http: httpx2.AsyncClient) -> None:
+    for path in ("/console", "/console/callback"):
+        page = await http.get(path)
+        linked = {page.url.join(link).path for link in re.findall(r'(?:href|src)="(.*?)"', page.text)}
+        assert linked == FILES.keys() - {"/console"}
+
+
 def test_the_page_names_every_module_and_no_other_host() -> None:
     """A module that the page does not preload costs a round trip, and the policy refuses other hosts anyway."""
     page = (FOLDER / "index.html").read_text()

@@ -7,6 +7,10 @@
 
 The guard refuses calls to other people's conversations, and this module filters reads. `Service` and `CallersMessages` apply
 these filters to everything that they read for a caller.
+
+Reading the conversations of others is a permission of its own, which no role includes. An application gives it to a member of its
+staff, for its own users. It opens transcripts, and the conversation behind a wait. Each route writes `reading` or `search` to
+the audit log before it answers.
 """
 
 from __future__ import annotations
@@ -16,11 +20,32 @@ from typing import Any
 
 import msgspec
 
+from ...base.principals import issuer_of
 from ...governance.projects import Role
+from ...governance.projects.sign_in import CONVERSATIONS_SCOPE
 from ...results.messages import MessageView
 from ...runtime.failure_selection import Selection
 from ...runtime.guard.conversations import conversation_owner, is_of_another, owner_name
 from .auth import Caller
+
+
+def reads_users_of(caller: Caller) -> str:
+    """Return the issuer, such as `app/shop`, whose users' conversations the caller may read, or "" if there is none."""
+    return issuer_of(caller.person) if CONVERSATIONS_SCOPE in caller.scopes else ""
+
+
+def reading(caller: Caller, person: str, **what: str) -> tuple[str, str, dict[str, Any]]:
+    """Return the audit entry for reading a conversation of `person`. `what` has the id of the transcript or message."""
+    return "conversation.read", person, {"by": caller.person, "credential": caller.key, **what}
+
+
+def search(caller: Caller, found: int) -> tuple[str, str, dict[str, Any]]:
+    """Return the audit entry for a search in conversations. It omits the words, which could never be erased from the log."""
+    return (
+        "conversation.searched",
+        reads_users_of(caller),
+        {"by": caller.person, "credential": caller.key, "found": found},
+    )
 
 
 def sees_agent(caller: Caller, address: str) -> bool:

@@ -1,4 +1,4 @@
-"""Routes for an approver's inbox: a pending approval's files and preceding steps, past decisions, and their receipts.
+"""Routes for an approver's inbox: a pending approval's files, steps and conversation, past decisions, and their receipts.
 
 `approval_routes.py` lists and decides the approvals.
 
@@ -16,6 +16,9 @@ import msgspec
 from starlette.requests import Request
 from starlette.responses import Response
 
+from aip.actors.clients.broker import ChatCaller
+
+from ...base.principals import issuer_of
 from ...client import approval_files
 from ...client.approvals import is_of_message, not_waiting
 from ...errors import NotFound, UsageError
@@ -25,7 +28,8 @@ from ...governance.audit_export.receipt import Entry
 from ...messaging.states import Decided
 from ...results.approvals import ApprovalRow
 from ...runtime.guard.waiting import WaitQuery
-from ..access.auth import Caller
+from ..access import privacy
+from ..access.auth import Caller, NotAllowed
 from ..requests import bool_parameter, caller_of, int_parameter, json_response, service_of
 from ..transport.openapi import Operation, Parameter
 from . import approval_context, decided_requests
@@ -34,6 +38,7 @@ from .decisions import LISTED, LISTED_MAX, Decisions
 OCTETS = "application/octet-stream"
 TEXT_CHARS_MAX = 100_000  # The maximum number of characters of a file's text to return for display.
 SEARCHED_MAX = 1_000  # The maximum number of pending approvals to search for a file, if no approval is named.
+TURNS_MAX = 50  # The most turns to show of the conversation behind a wait.
 ID = Parameter("id", "The id of the wait, as `/approvals` lists it")
 
 
@@ -106,6 +111,29 @@ async def context(request: Request) -> Response:
     return json_response(await asyncio.to_thread(approval_context.of_message, *place, origin, runs))
 
 
+async def conversation(request: Request) -> Response:
+    service, caller = service_of(request), _caller(request)
+    if not (issuer := privacy.reads_users_of(caller)):
+        raise NotAllowed(
+            "reading the conversations of others is a permission that this key lacks",
+            hint="the application gives it with `console_link(…, reads_conversations=True)`",
+        )
+    wait, broker, tenant = await _own_wait(request), service.cell.broker, caller.project.tenant
+    origin = await broker.origin(wait["message"], tenant) if wait["message"] else None
+    if origin is None or not origin["conversation"] or issuer_of(origin["person"]) != issuer:
+        raise NotFound("this work is not a turn of a conversation that you may read")
+    view = await broker.chat_show(
+        ChatCaller(tenant, origin["person"], "user"), origin["conversation"], TURNS_MAX
+    )
+    await asyncio.to_thread(
+        service.record, [privacy.reading(caller, origin["person"], message=wait["message"])]
+    )
+    messages = [
+        {"role": said["role"], "text": said["text"], "turn": said["turn"]} for said in view["messages"]
+    ]
+    return json_response({"messages": messages, "is_cut": view["turn_count"] > TURNS_MAX})
+
+
 async def history(request: Request) -> Response:
     decisions, limit = (
         Decisions(service_of(request).home, _caller(request)),
@@ -160,6 +188,13 @@ INBOX_ROUTES = [
         "/inbox/context",
         context,
         "The request and the steps that led to an approval that you may decide, if its plan shows them",
+        parameters=[ID],
+        problems=["user.not_found"],
+    ),
+    Operation(
+        "/inbox/conversation",
+        conversation,
+        "The conversation behind a wait that you may decide, if you may read conversations. The reading is audited",
         parameters=[ID],
         problems=["user.not_found"],
     ),

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from starlette.requests import Request
 from starlette.responses import Response
 
+from ...base.system.extras import lacks
 from ...errors import NotFound, UsageError
 from ...runtime.guard.question import LOGIN_FIELD
 from ...runtime.guard.transitions import Decision
@@ -21,10 +22,12 @@ if TYPE_CHECKING:
 
 
 def _own(request: Request) -> list[PersonalStorage]:
+    caller = caller_of(request, "agents", request.state.caller.role)
+    if lacks("mcp"):  # No agent can have asked for a login.
+        return []
     # This import is deferred because it loads the MCP SDK, which most gateway replicas never need.
     from ...protocols.mcp.personal_login import logins_of
 
-    caller = caller_of(request, "agents", request.state.caller.role)
     return logins_of(service_of(request).home, caller.person, caller.project.name)
 
 

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -23,6 +25,7 @@ from ...orchestration.stored_runs.transcript_reader import (
 from ...orchestration.stored_runs.transcript_tree import tree
 from ...orchestration.stored_runs.transcripts import transcript_reader
 from ...results.rehearsals import RehearsalCase
+from ..access import privacy
 from ..access.auth import Caller
 from ..requests import (
     WORK_PARAMETERS,
@@ -74,24 +77,40 @@ def _counts(caller: Caller, plan: str) -> bool:
 
 
 def _reader(request: Request) -> TranscriptReader:
-    return transcript_reader(service_of(request).home, _viewer(request))
+    viewer = replace(_viewer(request), reads_users_of=privacy.reads_users_of(request.state.caller))
+    return transcript_reader(service_of(request).home, viewer)
+
+
+def _audited(request: Request, read: Callable[[TranscriptReader], object]) -> Response:
+    """Answer with the result of `read`, after the audit log has each conversation of another person that it has opened."""
+    result, caller = read(reader := _reader(request)), request.state.caller
+    if entries := [privacy.reading(caller, work.person, transcript=work.id) for work in reader.opened]:
+        service_of(request).record(entries)
+    return json_response(result)
 
 
 async def transcripts(request: Request) -> Response:
     reader, limit = _reader(request), int_parameter(request, "limit", LISTED)
     names = "run", "task", "message", "search", "rating"
     named = work_parameters(request) | {name: request.query_params.get(name, "") for name in names}
-    return json_response(await asyncio.to_thread(lambda: reader.transcripts(limit=limit, **named)))
+    page, caller = (
+        await asyncio.to_thread(lambda: reader.transcripts(limit=limit, **named)),
+        request.state.caller,
+    )
+    if (named["search"] or named["rating"]) and privacy.reads_users_of(caller):
+        await asyncio.to_thread(
+            service_of(request).record, [privacy.search(caller, len(page["transcripts"]))]
+        )
+    return json_response(page)
 
 
 async def transcript(request: Request) -> Response:
-    reader, id, whole = _reader(request), request.path_params["id"], bool_parameter(request, "whole")
-    return await asyncio.to_thread(lambda: json_response(reader.transcript(id, whole=whole)))
+    id, whole = request.path_params["id"], bool_parameter(request, "whole")
+    return await asyncio.to_thread(_audited, request, lambda reader: reader.transcript(id, whole=whole))
 
 
 async def transcript_tree(request: Request) -> Response:
-    reader, id = _reader(request), request.path_params["id"]
-    return await asyncio.to_thread(lambda: json_response(tree(reader, id)))
+    return await asyncio.to_thread(_audited, request, partial(tree, id=request.path_params["id"]))
 
 
 async def rehearse(request: Request) -> Response:

@@ -1,6 +1,7 @@
 // The console's HTTP client. It calls the gateway's /v1 API like any other client, and adds the API key to its requests explicitly.
 
-const KEY = 'aip.key'
+export const ROOT = new URL('..', import.meta.url).pathname.slice(0, -1) // The prefix under which an application serves the console, or ''.
+export const KEY = `aip.key${ROOT}`
 const SILENCE_MS = 40_000 // The gateway writes to an event stream at least every 15 s. A silence this long means a lost connection.
 const STREAMS_MAX = 4 // Browsers allow six connections per host across all tabs. Two stay free for ordinary requests.
 const AGAIN_MS_MAX = 8_000
@@ -26,7 +27,7 @@ export async function signIn() {
   const code = new URLSearchParams(location.hash.slice(1)).get('code')
   if (!code) return
   history.replaceState(null, '', location.pathname + location.search)
-  const answer = await fetch('/v1/console/keys', {method: 'POST', body: JSON.stringify({code})}).catch(() => null)
+  const answer = await fetch(`${ROOT}/v1/console/keys`, {method: 'POST', body: JSON.stringify({code})}).catch(() => null)
   if (answer?.ok) localStorage.setItem(KEY, (await answer.json()).key)
 }
 
@@ -38,7 +39,7 @@ export async function request(path, {method = 'GET', body, signal, key} = {}) {
   const headers = {Authorization: `Bearer ${localStorage.getItem(KEY) ?? ''}`, ...(key && {'Idempotency-Key': key})}
   let answer
   try {
-    answer = await fetch(`/v1${path}`, {method, headers, signal, body: body instanceof Blob ? body : body && JSON.stringify(body)})
+    answer = await fetch(`${ROOT}/v1${path}`, {method, headers, signal, body: body instanceof Blob ? body : body && JSON.stringify(body)})
   } catch (error) {
     if (!signal?.aborted) connected('away')
     throw error

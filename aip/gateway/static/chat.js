@@ -5,7 +5,7 @@
 import {html, nothing} from './lit-html-3.3.3.js'
 import {exactly, get, keep, post, readOnce, request} from './api.js'
 import {upload} from './files.js'
-import {address, cost, icon, joined, moment, text} from './parts.js'
+import {CONSOLE, address, cost, icon, joined, moment, text} from './parts.js'
 import {apply, isAtWork, isInForeground, isOpen, turnView} from './turn.js'
 
 const LISTED = 50 // The number of conversations listed until the user asks for more.
@@ -235,10 +235,10 @@ export function chatPage(app) {
       <span class="dim line">${ICONS[summary.state] ? html`${icon(ICONS[summary.state])}<span class="sr">${ICONS[summary.state]}, </span>` : nothing}${
         joined([list.agents.length > 1 && summary.agent, moment(summary.changed_at_s)])}</span></a></li>`
     return html`<nav class="conversations" id="conversations" aria-label="Conversations">
-      <a class="button" href=${agent() ? address({chat: agentName()}, '') : '/console?chat'}>New conversation</a>
+      <a class="button" href=${agent() ? address({chat: agentName()}, '') : `${CONSOLE}?chat`}>New conversation</a>
       <ul>${list.rows.map(row)}</ul>
       ${list.rows.length === list.limit && list.limit < MORE_MAX ? html`<button class="quiet" @click=${more}>Older ones</button>` : nothing}
-      <a class="dim" href="/console?memory">What is remembered of you</a></nav>`
+      <a class="dim" href="${CONSOLE}?memory">What is remembered of you</a></nav>`
   }
 
   function welcome() {

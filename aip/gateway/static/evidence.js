@@ -1,7 +1,8 @@
-// Shows an approver the background of a call: the files that its arguments link to, and the steps that led to the call.
+// Shows an approver the background of a call: the files that its arguments link to, its conversation, and the steps that led to the call.
 import {html, nothing} from './lit-html-3.3.3.js'
 import {download, get, request} from './api.js'
-import {count, text} from './parts.js'
+import {withNames} from './files.js'
+import {count, person, text} from './parts.js'
 
 /**
  * @typedef {{name: string, path: string, isOpen?: boolean, shown?: unknown}} LinkedFile
@@ -74,6 +75,33 @@ export function filesOf(app, wait) {
       @click=${() => app.perform(() => download(file.path, text(file.name)))}>Download</button>` : nothing}</div>
     ${file.isOpen ? file.shown : nothing}</li>`
   return () => (files.length ? html`<h3>Files</h3><ul class="linked">${files.map(row)}</ul>` : nothing)
+}
+
+/**
+ * Fetch the conversation behind an inbox item, and return a view function. It is fetched once, since each reading is audited.
+ * @param {any} app
+ * @param {import('./wait.js').Wait} wait
+ */
+export function conversationOf(app, wait) {
+  /** @type {{messages: {role: string, text: string, turn: string}[], is_cut: boolean} | null} */
+  let found = null
+  let problem = ''
+  get(`/inbox/conversation?${new URLSearchParams({id: wait.id})}`)
+    .then(conversation => { found = conversation }, error => { problem = error.status === 404 ? '' : error.message })
+    .then(() => {
+      app.draw()
+      document.querySelector('.spoken')?.scrollTo(0, 1e9)
+    })
+
+  return () => {
+    if (problem) return html`<p class="problem">The conversation cannot be read: ${text(problem)}</p>`
+    if (!found) return nothing
+    return html`<h3>Conversation<span>Your reading is audited</span></h3><ol class="spoken" tabindex="0" aria-label="Conversation">
+      ${found.is_cut ? html`<li class="note">Earlier turns are left out.</li>` : nothing}
+      ${found.messages.filter(said => said.text.trim()).map(said => html`<li class=${said.role}>
+        <small>${said.role === 'user' ? person(wait.requested_by) : 'The agent'}${said.role === 'user' && said.turn === wait.message ? ' · led to this request' : ''}</small>
+        <p dir="auto">${text(withNames(said.text).trim())}</p></li>`)}</ol>`
+  }
 }
 
 /**

@@ -3,7 +3,7 @@ import {html, nothing} from './lit-html-3.3.3.js'
 import {exactly, keep, request} from './api.js'
 import {argumentsView, inBrief} from './arguments.js'
 import {capital, decisionRow} from './decisions.js'
-import {address, count, icon, joined, moment, number, text} from './parts.js'
+import {CONSOLE, address, count, icon, joined, moment, number, text} from './parts.js'
 import {holdButtons} from './restored.js'
 import {agentOf, askerOf, decide, kindOf, titleOf, waitPane} from './wait.js'
 
@@ -194,8 +194,8 @@ export function inboxPage(app) {
       const asked = query()
       const isHistory = asked.has('history')
       return html`<main id="main" class="column inbox ${pane ? 'opened' : ''}"><header class="top"><h1>Inbox</h1>
-          <nav class="tabs" aria-label="Inbox"><a href="/console?inbox" aria-current=${!isHistory}>Waiting${total() ? ` (${number(total())})` : ''}</a>
-            <a href="/console?inbox&history" aria-current=${isHistory}>History</a></nav></header>
+          <nav class="tabs" aria-label="Inbox"><a href="${CONSOLE}?inbox" aria-current=${!isHistory}>Waiting${total() ? ` (${number(total())})` : ''}</a>
+            <a href="${CONSOLE}?inbox&history" aria-current=${isHistory}>History</a></nav></header>
         ${pane ? nothing : severalView()}
         <div class="panes"><section class="card list" aria-label=${isHistory ? 'History' : 'Waiting'}>${filters(asked)}${listView(asked)}</section>
           ${pane ? html`<article class="card item" aria-label="Item"><a class="back" href=${inboxAddress({approval: ''})}>← Back to the list</a>

@@ -1,16 +1,15 @@
 // The OAuth redirect flows for single sign-on and for a user's own logins at tool servers, and the page that lists those logins.
 import {html, nothing} from './lit-html-3.3.3.js'
-import {Problem, get, keep, post, request} from './api.js'
-import {joined, moment, text} from './parts.js'
+import {KEY, Problem, ROOT, get, keep, post, request} from './api.js'
+import {CONSOLE, joined, moment, text} from './parts.js'
 
-const KEY = 'aip.key'
 const VISIT = 'aip.visit' // The pending login is stored under this name in this tab only, so no other browser can complete it.
 const SIGNED_OUT = 'aip.signed-out'
 const EVERY_MS = 5_000
 
 /** Send a request without an API key. Its response does not change the connection state, so a 401 does not mean "signed out". */
 export async function anonymous(path, body) {
-  const answer = await fetch(`/v1/console${path}`, body && {method: 'POST', body: JSON.stringify(body)})
+  const answer = await fetch(`${ROOT}/v1/console${path}`, body && {method: 'POST', body: JSON.stringify(body)})
   if (!answer.ok) throw new Problem(answer.status, await answer.json())
   return answer.json()
 }
@@ -28,7 +27,7 @@ export async function signOut() {
   await request('/console/session', {method: 'DELETE'})
   localStorage.removeItem(KEY)
   localStorage.setItem(SIGNED_OUT, '') // Force a new login, or the issuer's session would sign the next person in as this user.
-  sessionStorage.clear()
+  for (const name of Object.keys(sessionStorage)) if (name.startsWith('aip.')) sessionStorage.removeItem(name) // An application has its own items.
   location.reload()
 }
 
@@ -37,11 +36,11 @@ export async function signOut() {
  * Only that view's query and fragment were stored, so the return can never lead to another site.
  */
 export async function comeBack() {
-  if (location.pathname !== '/console/callback') return
+  if (location.pathname !== `${CONSOLE}/callback`) return
   const told = Object.fromEntries(new URLSearchParams(location.search))
   const {state, back = '', login, ...kept} = JSON.parse(sessionStorage.getItem(VISIT)) ?? {}
   sessionStorage.removeItem(VISIT)
-  history.replaceState(null, '', `/console${back}`)
+  history.replaceState(null, '', CONSOLE + back)
   if (!state || told.state !== state) throw Error('This login did not begin in this tab, so it was ignored.')
   if (!told.code) throw Error(`The login failed: ${told.error_description ?? told.error}`)
   const answer = {code: told.code, state, iss: told.iss}

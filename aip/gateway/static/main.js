@@ -1,16 +1,17 @@
 // The application shell around the pages: routing, rendering, dialogs, and the Stop button that issues kill orders.
 import {html, nothing, render} from './lit-html-3.3.3.js'
-import {connection, get, post, signIn} from './api.js'
+import {KEY, connection, get, post, signIn} from './api.js'
 import {chatPage} from './chat.js'
 import {correcting, field, fieldsOf, typedIn, valueOf} from './form.js'
 import {inboxPage} from './inbox.js'
 import {anonymous, comeBack, logIn, loginsPage, signOn, signOut} from './logins.js'
 import {memoryPage} from './memory.js'
-import {amountOf, command, loginOf, person, text} from './parts.js'
+import {CONSOLE, amountOf, command, loginOf, person, text} from './parts.js'
 import {runPage} from './run.js'
 import {runsPage} from './runs.js'
 import {servicesPage} from './services.js'
 import {spendingPage} from './spending.js'
+import {staff} from './staff.js'
 import {workPage} from './work.js'
 
 const DRAW_MS = 250 // Live updates are rendered at most four times a second. User actions are rendered at once.
@@ -30,6 +31,7 @@ const PAGES = {
 let me = null
 let hasLogins = false // Most users have no logins at tool servers, and get no link to the Logins page.
 let issuers = null // The issuers for single sign-on, fetched when the signed-out page is first shown.
+let isOfApplication = false // An application's console has no sign-on of its own.
 let page = null
 let shown = {} // Identifies the current page: `{name}` for an entry of `PAGES`, or `{run}` for the page of a run.
 let dialog = null
@@ -62,7 +64,7 @@ const app = {
     route()
   },
   may: role => ROLES.indexOf(me?.role) >= ROLES.indexOf(role),
-  has: name => PAGES[name].roles.includes(me.role) && [PAGES[name].scope].flat().some(hasScope),
+  has: name => PAGES[name].roles.includes(me.role) && [PAGES[name].scope].flat().some(hasScope) && !(staff.isSignedIn && name === 'logins'),
   /** Run `work`, and show its error as a notice if it throws. Return whether it succeeded. */
   async perform(work) {
     notice = null
@@ -197,7 +199,13 @@ function noticeView() {
 }
 
 function signedOut() {
-  if (!issuers) anonymous('/sign-on').then(found => { issuers = found; draw() }, () => { issuers = null })
+  if (isOfApplication) return html`<main id="main" class="out"><h1>Signed out</h1><p>To sign in, open the console from your application.</p></main>`
+  const failed = error => {
+    issuers = null
+    isOfApplication = error.status === 404
+    if (isOfApplication) draw()
+  }
+  if (!issuers) anonymous('/sign-on').then(found => { issuers = found; draw() }, failed)
   issuers ??= []
   const button = issuer => html`<button class="main" @click=${() => app.perform(() => signOn(issuer))}>Sign in with ${new URL(issuer).host}</button>`
   return html`<main id="main" class="out"><h1>Signed out</h1>${noticeView()}${issuers.map(button)}
@@ -206,7 +214,7 @@ function signedOut() {
 }
 
 const away = () => html`<main id="main" class="out"><h1>The platform does not answer</h1>
-  <p>This page reconnects automatically. To start the platform:</p>${command('aip up', '')}</main>`
+  <p>This page reconnects automatically.</p>${command('aip up', 'To start the platform:')}</main>`
 
 function view() {
   if (connection.state === 'out') return signedOut()
@@ -214,10 +222,10 @@ function view() {
   const mayStop = me.project === 'default' && app.may('admin') && hasScope('kill')
   const isListed = {logins: hasLogins, memory: false, inbox: me.role !== 'user'} // End users decide in their chats, which link to the memory.
   const names = Object.keys(PAGES).filter(name => app.has(name) && ((isListed[name] ?? true) || shown.name === name))
-  const link = name => html`<a href=${name === 'runs' ? '/console' : `/console?${name}`}
+  const link = name => html`<a href=${name === 'runs' ? CONSOLE : `${CONSOLE}?${name}`}
     aria-current=${name === shown.name ? 'page' : 'false'}>${PAGES[name].label}</a>`
   return html`<a class="skip" href="#main">Skip to content</a>
-    <nav class="main" aria-label="Console"><a class="logo" href="/console">aip</a>
+    <nav class="main" aria-label="Console"><a class="logo" href=${CONSOLE}>aip</a>
       ${names.length > 1 ? html`<span class="links">${names.map(link)}</span>` : nothing}<span class="gap"></span>
       <span class="live ${connection.state}" role="status">${TOLD[connection.state]}</span>
       <span class="dim wide">${person(me.person)}${app.may('viewer') ? ` · ${text(me.project)}` : ''}</span>
@@ -248,11 +256,11 @@ function route() {
 }
 
 addEventListener('popstate', () => me && route())
-addEventListener('storage', () => location.reload()) // The user has signed in or out in another tab.
+addEventListener('storage', ({key}) => (key ?? KEY) === KEY && location.reload()) // The user has signed in or out in another tab.
 addEventListener('click', event => {
   const link = event.composedPath().find(element => element.localName === 'a')
   const to = link?.getAttribute('href')
-  if (!to?.startsWith('/console') || event.button || event.metaKey || event.ctrlKey || event.shiftKey) return
+  if (!to?.startsWith(CONSOLE) || event.button || event.metaKey || event.ctrlKey || event.shiftKey) return
   event.preventDefault()
   app.go(to)
 })
@@ -263,6 +271,7 @@ addEventListener('keydown', event => {
 })
 
 connection.changed = () => app.later()
+staff.changed = () => app.later(0)
 setInterval(() => document.hidden || app.later(), 1_000) // Keep the elapsed times of running work up to date.
 await signIn()
 await app.perform(comeBack)
@@ -273,6 +282,7 @@ for (let wait = 500; !me && connection.state !== 'out'; wait = Math.min(wait * 2
     await new Promise(go => setTimeout(go, wait))
   }
 }
+Object.assign(staff, {isSignedIn: me?.scopes?.includes('staff'), readsConversations: me?.scopes?.includes('conversations')})
 const project = new URLSearchParams(location.search).get('project')
 if (me && project && project !== me.project) {
   notice ??= {words: `This link is for another project than ${me.project}.`, hint: 'If you have a role there, sign out and sign in again.'}

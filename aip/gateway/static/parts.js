@@ -1,5 +1,9 @@
 // Text and number formatting, and small components, that all views share.
 import {html, nothing, svg} from './lit-html-3.3.3.js'
+import {ROOT} from './api.js'
+import {displayName, staff} from './staff.js'
+
+export const CONSOLE = `${ROOT}/console`
 
 // These control characters are replaced, so that an agent's text cannot move, hide or reverse the text around it. The CLI does the same.
 const UNSAFE = /[\0-\x08\x0b-\x1f\x7f-\x9f\u200e\u200f\u202a-\u202e\u2028\u2029\u2066-\u2069]/g
@@ -73,7 +77,7 @@ export function moment(at_s) {
 }
 export const clock = at_s => new Date(at_s * 1000).toLocaleTimeString('en-GB')
 export const now = () => Date.now() / 1000
-export const person = name => text(name).replace(/^user:/, '')
+export const person = name => text(displayName(name) || name).replace(/^user:/, '')
 
 export const joined = parts => text(parts.filter(Boolean).join(' · '))
 export const cost = usage => [usage?.tokens && count(usage.tokens, 'token'), usage?.usd_micro && money(usage.usd_micro),
@@ -84,15 +88,15 @@ export const cost = usage => [usage?.tokens && count(usage.tokens, 'token'), usa
 export const figure = (name, shown, more = '', isBad = false) =>
   html`<div class=${isBad ? 'bad' : ''}><dt>${name}</dt><dd>${shown} <small>${more}</small></dd></div>`
 
-/** Render a CLI command, usually the equivalent of the current view, with a button to copy it. */
-export const command = (words, label = 'Same in a terminal') => html`<p class="same">${label} <code>${text(words)}</code>
+/** Render a CLI command, usually the equivalent of the current view, with a button to copy it. An application's staff have no terminal. */
+export const command = (words, label = 'Same in a terminal') => staff.isSignedIn ? nothing : html`<p class="same">${label} <code>${text(words)}</code>
   ${navigator.clipboard ? html`<button class="quiet" @click=${() => navigator.clipboard.writeText(words)}>Copy</button>` : nothing}</p>`
 
 /** Return the console's URL with `changes` applied to the query `from`. An empty value removes its parameter. */
 export function address(changes, from = location.search) {
   const query = new URLSearchParams(from)
   for (const [name, value] of Object.entries(changes)) value ? query.set(name, value) : query.delete(name)
-  return `/console${query.size ? `?${query}` : ''}`
+  return `${CONSOLE}${query.size ? `?${query}` : ''}`
 }
 
 /** Format a value as JSON, without truncation. Characters that are invisible or that reorder text are escaped. */

@@ -63,8 +63,8 @@ export function runsPage(app) {
     const link = wait.run ? html`<a href=${address({run: wait.run, task: wait.task}, '')}>${text(wait.plan) || 'its run'}</a> · ` : nothing
     if (wait.kind === 'budget') return app.outOfBudget(wait.run, wait.status ?? {spent: wait.usd_micro, limit: wait.usd_micro_max}, html`${link}${text(wait.question)}`, reading.now)
     if (wait.failure) return failure(app, wait.failure, reading.now)
-    if (isStranded(wait)) {
-      return html`<section class="ask" aria-label="Stranded work ${text(wait.id)}"><div><b>${text(wait.question)}</b>
+    if (isStranded(wait) || wait.kind === 'restored') {
+      return html`<section class="ask" aria-label="${isStranded(wait) ? 'Stranded' : 'Restored'} work ${text(wait.id)}"><div><b>${text(wait.question)}</b>
         <span class="dim">${link}since ${moment(wait.since_s)} · <a href=${address({approval: wait.id}, 'inbox')}>Details</a></span></div></section>`
     }
     const facts = [

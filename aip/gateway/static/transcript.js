@@ -3,6 +3,7 @@ import {html, nothing, svg} from './lit-html-3.3.3.js'
 import {download, get, keep} from './api.js'
 import {filterFields, filters, pager, setting} from './filters.js'
 import {address, command, cost, count, duration, icon, joined, moment, money, now, number, person, text, tone} from './parts.js'
+import {staff} from './staff.js'
 
 const LISTED = 50
 const EVERY_MS = 3_000
@@ -47,7 +48,8 @@ export function watchTranscripts(app, wanted) {
     Object.assign(state, {key, rows, next: page.next, open, refusal: page.refusal})
     app.later()
     const isCostly = ['search', 'state', 'person', 'until_s'].some(name => asked.filter[name]) || asked.filter.agent?.includes('/')
-    return !asked.isLive ? Infinity : isCostly ? FILTERED_EVERY_MS : EVERY_MS
+    const isAudited = staff.readsConversations && (asked.filter.search || open?.state === 'running' || (open && !row)) // Each poll would be a reading.
+    return !asked.isLive || isAudited ? Infinity : isCostly ? FILTERED_EVERY_MS : EVERY_MS
   }, EVERY_MS)
   return {...kept, found: () => (wanted() && state.key === keyOf(wanted()) ? state : null)}
 }
@@ -77,7 +79,7 @@ function callRow(row, open) {
   const took_s = row.state === 'running' ? Math.max(0, now() - row.started_at_s) : row.duration_s
   return html`<tr class=${row.id === open?.id ? 'on' : ''}>
     <td>${link(row, open)}
-      <p class="line dim">${failures(row)} ${row.readable ? text(row.preview) : html`<i>private</i>`}</p></td>
+      <p class="line dim">${failures(row)} ${row.readable && (row.preview || !staff.readsConversations) ? text(row.preview) : html`<i>private</i>`}</p></td>
     <td class="dim wide">${person(row.person)}</td><td class="dim">${moment(row.started_at_s)}</td><td class="num">${duration(took_s)}</td>
     <td class="num widest">${number(row.steps_total)}</td><td class="num widest">${number(row.usage.tokens)}</td>
     <td class="num dim wide">${row.usage.usd_micro ? money(row.usage.usd_micro) : nothing}</td></tr>`

@@ -3,9 +3,10 @@ import {html, nothing} from './lit-html-3.3.3.js'
 import {exactly, get, keep, post, request} from './api.js'
 import {argumentsForm, argumentsView, changed, corrected, fieldsIn} from './arguments.js'
 import {USUAL_QUESTION, capital, facts, pastDecision, receiptOf} from './decisions.js'
-import {contextOf, filesOf} from './evidence.js'
+import {contextOf, conversationOf, filesOf} from './evidence.js'
 import {failure} from './failures.js'
 import {holdButtons} from './restored.js'
+import {displayName, staff} from './staff.js'
 import {isStranded, strandedButtons} from './stranded.js'
 import {address, count, icon, loginOf, moment, person, text} from './parts.js'
 
@@ -14,7 +15,7 @@ import {address, count, icon, loginOf, moment, person, text} from './parts.js'
  * @typedef {{id: string, kind: string, question: string, approvers: string[], agent: string, capability: string, arguments: any,
  *   schema: any, run: string, plan: string, task: string, message: string, expires_at_s: number | null, requested_by: string,
  *   since_s: number | null, mine: boolean, totals?: object[], rule: string, condition: string, description: string, takes: any, correctable: boolean, files: string[],
- *   name: string, worker: string, sender: string, key?: string, failure?: any, status?: any, usd_micro?: number, usd_micro_max?: number}} Wait
+ *   name: string, is_private: boolean, worker: string, sender: string, key?: string, failure?: any, status?: any, usd_micro?: number, usd_micro_max?: number}} Wait
  */
 
 const EVERY_MS = 3_000
@@ -77,7 +78,7 @@ export function waitPane(app, id, then, onward) {
   let past = null
   /** @type {import('./arguments.js').Edits} */
   const edits = new Map()
-  /** @type {{files: () => unknown, context: () => unknown} | null} */
+  /** @type {{files: () => unknown, context: () => unknown, conversation: () => unknown} | null} */
   let evidence = null
   const state = {isGone: false, done: '', isBusy: false, comment: '', problem: '', sent: null}
 
@@ -111,7 +112,11 @@ export function waitPane(app, id, then, onward) {
     }
     if (found) {
       const hasSteps = found.mine && found.kind === 'approval'
-      evidence ??= {files: filesOf(app, found), context: hasSteps ? contextOf(app, id) : () => nothing}
+      const hasConversation = found.mine && found.is_private && staff.readsConversations
+      evidence ??= {
+        files: filesOf(app, found), context: hasSteps ? contextOf(app, id) : () => nothing,
+        conversation: hasConversation ? conversationOf(app, found) : () => nothing,
+      }
     }
     app.later(0)
     return EVERY_MS
@@ -169,7 +174,7 @@ export function waitPane(app, id, then, onward) {
     if (wait.kind === 'budget') {
       return app.outOfBudget(wait.run, wait.status ?? {spent: wait.usd_micro, limit: wait.usd_micro_max}, text(wait.plan), () => finish('Budget raised'))
     }
-    if (!wait.mine) return html`<p class="note">You may not decide this.</p>`
+    if (!wait.mine) return html`<p class="note">${wait.kind === 'restored' ? 'An operator releases this work, or ends it.' : 'You may not decide this.'}</p>`
     if (wait.kind === 'approval') return approving(wait)
     if (wait.kind === 'restored') return holdButtons(app, [wait.id], finish)
     if (isStranded(wait)) return strandedButtons(app, wait, finish)
@@ -192,12 +197,12 @@ export function waitPane(app, id, then, onward) {
         ${wait.description ? html`<p class="description">${text(wait.description)}</p>` : nothing}</header>
       ${isTold ? nothing : html`<p class="value">${text(wait.question)}</p>`}
       ${facts([
-    ['Asked by', askerOf(wait)], ['Agent', text(agentOf(wait))],
+    ['Asked by', askerOf(wait)], ['User id', displayName(wait.requested_by) && text(wait.requested_by.split('/').slice(2).join('/'))], ['Agent', text(agentOf(wait))],
     ['Stopped by', stoppedBy(wait)],
     ['Approvers', wait.approvers.map(person).join(', ')], ['Run', wait.plan && runLink(wait.run, wait.plan)], ['Task', text(wait.task)], ['Key', text(wait.key)],
     ['Since', moment(wait.since_s)], ['Expires', moment(wait.expires_at_s)],
   ])}
-      ${evidence?.context()}${evidence?.files()}
+      ${evidence?.conversation()}${evidence?.context()}${evidence?.files()}
       ${wait.arguments === null ? nothing : html`<h3>Arguments${isForm ? html`<span>You can correct them</span>` : nothing}</h3>
         ${isForm ? argumentsForm(fieldsIn(wait.arguments, wait.takes), edits, app.draw) : argumentsView(wait.arguments)}`}
       ${actions(wait)}`

@@ -7,6 +7,8 @@
 
 If a code is presented twice, it must have leaked, so its key is revoked. Each code is requested with an existing access key,
 the `parent`. The new key is valid only as long as its parent is.
+
+An application requests codes for its staff too (`aip/client/console_link.py`). Their keys have the scope `STAFF_SCOPE`.
 """
 
 from __future__ import annotations
@@ -23,8 +25,14 @@ from .project_store import Page
 
 CODE_S = 60.0  # A code is valid long enough for the browser to open the page.
 KEY_S = 12 * 3_600.0  # A console key is valid for one working day.
+STAFF_KEY_S = 3_600.0  # The key of an application's staff is brief, since it outlives their logout from the application.
+STAFF_SCOPE = "staff"  # A key with this scope reaches only the routes of the console's pages.
+CONVERSATIONS_SCOPE = (
+    "conversations"  # Staff with this scope may read the conversations of their application's users.
+)
 CODE_CHARS_MAX = 200
-# The maximum number of console keys per end user, so that no user exhausts the platform's keys. The oldest key is revoked.
+# The maximum number of console keys per end user or member of staff, so that none exhausts the platform's keys. The oldest key is
+# revoked.
 OF_END_USER_MAX = 10
 
 
@@ -41,7 +49,7 @@ def new_code(
     attributes: Mapping[str, Any] = MappingProxyType({}),
 ) -> str:
     _forget_ended(page, now)
-    if role < Role.VIEWER:
+    if role < Role.VIEWER or STAFF_SCOPE in scopes:
         key_ids = [
             key.id
             for key in page.keys.values()
@@ -76,6 +84,7 @@ def exchange(page: Page, code: str, now: float, lasts_s: float = KEY_S) -> str |
         return KeyRefused(
             f"this code has expired: it is valid for {CODE_S:g} s", hint="run `aip console` again"
         )
+    lasts_s = STAFF_KEY_S if STAFF_SCOPE in key.scopes else lasts_s
     fresh, text = mint(key.project, key.role, key.person, now, lasts_s=lasts_s)
     page.keys[key.id] = msgspec.structs.replace(key, digest=fresh.digest, expires_at=fresh.expires_at)
     return text.replace(fresh.id, key.id, 1)

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, get_args
 import msgspec
 
 from ...base.ids import person_name
+from ...base.principals import issuer_of
 from ...errors import Corrupt, InvalidPayload, NotFound, UsageError
 from ...models.input import history_refs
 from ...models.input.chat_history import History
@@ -59,6 +60,9 @@ class Viewer:
     a task of a run         may read                     may read                may read
     a call or a message     may read                     may read                no access
     a conversation's work   may read                     sees it in lists only   no access
+
+    With `reads_users_of`, a member also reads the conversations of that issuer's users. Lists show no preview of those, so that
+    only an opened transcript and a search need an audit entry.
     """
 
     tenant: str
@@ -66,6 +70,7 @@ class Viewer:
     is_admin: bool = False
     has_tasks: bool = True  # Whether the member's API key has a scope for runs.
     has_calls: bool = True  # Whether the member's API key has a scope for calls to agents.
+    reads_users_of: str = ""
 
     def sees(self, work: Work) -> bool:
         return self.reads(work) or (self.is_admin and self._covers(work))
@@ -75,6 +80,11 @@ class Viewer:
         return work.tenant == self.tenant and (self.has_tasks if is_shared else self.has_calls)
 
     def reads(self, work: Work) -> bool:
+        return self.reads_as_member(work) or (
+            work.is_private and self._covers(work) and "" != self.reads_users_of == issuer_of(work.person)
+        )
+
+    def reads_as_member(self, work: Work) -> bool:
         if not self._covers(work):
             return False
         if work.person and work.person == self.person:
@@ -104,6 +114,7 @@ class TranscriptReader:
         self._state = state
         self._files = TranscriptFiles(state)
         self._viewer = viewer
+        self.opened: list[Work] = []  # The work of other people's conversations that `log` has returned.
         self._now = time.time() if now is None else now
 
     @cached_property
@@ -134,6 +145,8 @@ class TranscriptReader:
             return None
         if self._viewer is not None and not self._viewer.reads(log.work):
             return None
+        if self._viewer is not None and not self._viewer.reads_as_member(log.work):
+            self.opened.append(log.work)
         log = self._with_parts(log)
         if (
             history_refs.LABEL in log.work.labels
@@ -281,7 +294,8 @@ class TranscriptReader:
         fields, reads_it = summary(log, transcript), not self._viewer or self._viewer.reads(log.work)
         if state == TOOL_FAILED and not fields["failed_tools"]:
             return None
-        return {**fields, "readable": reads_it, "preview": preview(transcript) if reads_it else ""}
+        has_preview = not self._viewer or self._viewer.reads_as_member(log.work)
+        return {**fields, "readable": reads_it, "preview": preview(transcript) if has_preview else ""}
 
     def _keys(self, run: str, agents: set[str], message: str) -> list[tuple[Key, Callable[[Row], bool]]]:
         """Choose the index lookups that narrow a query the most.
@@ -289,7 +303,7 @@ class TranscriptReader:
         Return (index key, row filter) pairs. Each filter drops rows that the viewer may not see.
         """
         viewer = self._viewer
-        if viewer is not None and (message or not viewer.is_admin):
+        if viewer is not None and (message or not (viewer.is_admin or viewer.reads_users_of)):
             personal: tuple[Key, Callable[[Row], bool]] = person_key(viewer.person), _any
             return [personal, (("run", run), lambda row: row.is_of_task)] if run else [personal]
         if run:

@@ -1,0 +1,54 @@
+"""Creates the link with which an application lets a member of its staff into the console that `aip.routes` serves.
+
+The link holds a one-time code (`aip/governance/projects/sign_in.py`). `aip/gateway/access/staff.py` confines the code's key.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, get_args
+
+from ..errors import UsageError
+from ..governance.audit.entry import batch_by
+from ..governance.projects import DEFAULT, Role
+from ..governance.projects.project_store import ProjectChange
+from ..governance.projects.sign_in import CONVERSATIONS_SCOPE, STAFF_SCOPE, new_code
+from .interface import whoami
+from .users import StaffRole, UserId, person_of
+
+if TYPE_CHECKING:
+    from .local import Platform
+
+ROLES = get_args(StaffRole)
+SCOPES = ("runs", "agents", "status", "kill", STAFF_SCOPE)
+# A browser takes `//HOST` and `/\HOST` for another site, which would get the code.
+_MOUNT = re.compile(r"(https?://[^/\\?#\s]+)?(/[^/\\?#\s]+)*/?")
+
+
+def console_link(
+    platform: Platform, id: UserId, app: str, role: str, reads_conversations: bool, mount: str
+) -> str:
+    """Store a sign-in code, and return its link. `Platform.console_link` describes the arguments."""
+    person = person_of(id, app)
+    if role not in ROLES:
+        raise UsageError(
+            f"a member of staff cannot have the role {role!r:.80}", hint=f"use one of {', '.join(ROLES)}"
+        )
+    if type(reads_conversations) is not bool:  # The string "false" is truthy, and would give the permission.
+        raise UsageError(f"`reads_conversations` must be True or False, not {reads_conversations!r:.80}")
+    if not isinstance(mount, str) or not _MOUNT.fullmatch(mount):
+        raise UsageError(
+            f"`mount` is neither a path nor a URL: {mount!r:.80}", hint='write "/aip" or "https://HOST/aip"'
+        )
+    scopes = (*SCOPES, CONVERSATIONS_SCOPE) if reads_conversations else SCOPES
+
+    def record(changes: Sequence[ProjectChange]) -> None:
+        platform.get(platform.audit.enter(batch_by(whoami(), changes, time.time())))
+
+    def store() -> str:
+        with platform._projects.changed(record) as page:
+            return new_code(page, DEFAULT, Role.named(role), person, time.time(), scopes=scopes)
+
+    return f"{mount.rstrip('/')}/console#code={platform._across_takeover(store)}"
