@@ -23,6 +23,8 @@ from ..storage.settings import Home
 if TYPE_CHECKING:
     from starlette.types import ASGIApp, Receive, Scope, Send
 
+    from .access.staff import MountedConsole, Names
+
 # Only these paths are served. The routes for operators are left out, since the host application is usually public.
 PATHS = ("/hooks/", "/v1/chat/", "/v1/approvals/", "/v1/effects/", "/v1/inbox/", "/openai/", "/ag-ui/")
 # The application's own login is asked on these paths.
@@ -36,6 +38,8 @@ def routes(
     user: Callable[..., Any] | None = None,
     agents: Sequence[str] | None = None,
     origins: Sequence[str] = (),
+    console: bool = False,
+    names: Names | None = None,
 ) -> ASGIApp:
     """Return the gateway's routes for chat, approvals and webhooks: `app.mount("/aip", aip.routes())`.
 
@@ -48,9 +52,15 @@ def routes(
         user: A FastAPI dependency that returns the id of the signed-in user. For anybody else it raises, or returns None.
         agents: The agents with which those users may chat, each as `SERVICE.AGENT`.
         origins: The origins of your pages, if they differ from that of the routes and the login uses cookies.
+        console: Also serve the console, which your staff enter by a link from `Platform.console_link`.
+        names: A function that gets a list of your users' ids, as text, and maps each id to a name for the console.
     """
     require("web", "`aip.routes`")
     mounted = _Routes(home)
+    if console or names is not None:
+        from .access.staff import MountedConsole
+
+        mounted.console = MountedConsole.of(console, app, names)
     if user is not None:
         from .access.application_login import ApplicationLogin
 
@@ -70,6 +80,7 @@ class _Routes:
         self._made_for: tuple[object, ...] = ()
         self._found: tuple[Home, PlatformRecord] | None = None
         self.for_users: ASGIApp = self.serve
+        self.console: MountedConsole | None = None
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         path = scope.get("path", "").removeprefix(scope.get("root_path", ""))
@@ -84,7 +95,9 @@ class _Routes:
             return
         path = scope["path"].removeprefix(scope.get("root_path", ""))
         try:
-            if not f"{path}/".startswith(PATHS):
+            if self.console and self.console.serves(scope["method"], path):
+                scope = self.console.marked(scope)
+            elif not f"{path}/".startswith(PATHS):
                 raise NotFound(
                     f"unknown path: there is no {path[:200]}",
                     hint=f"this application serves {', '.join(PATHS)}",

@@ -61,12 +61,13 @@ from ...errors import AIPError, Denied, PlatformUnavailable, UsageError
 from ...governance.projects import DEFAULT, KeyRefused, Project, ProjectStore, QuotaExceeded, Role
 from ...governance.projects.bindings import Account
 from ...governance.projects.project import MEMBER, id_of, is_key, proven, user_of
+from ...governance.projects.sign_in import STAFF_SCOPE
 from ..settings import SECURE_URL, Issuer, Limits
 from ..transport.http_server import CLIENT_CERTIFICATE
 from ..transport.overload import is_urgent
 from ..transport.problem import problem_response
 from ..transport.rate_limits import CallerLimits, PublicLimits, UnauthenticatedLimits, client_address
-from . import end_users
+from . import end_users, staff
 from .claims import account_in, attributes_in
 from .people import People
 
@@ -262,9 +263,16 @@ class AuthMiddleware:
 
     def _check_path(self, scope: Scope, caller: Caller) -> None:
         """Raise `NotAllowed` if an end user requests a non-chat path, or if an approver requests a non-approval path."""
-        if not end_users.is_allowed(scope.get("method", ""), scope["path"], caller.role):
+        route = scope.get("method", ""), scope["path"]
+        is_beyond_console = STAFF_SCOPE in caller.scopes and not staff.is_allowed(*route)
+        if is_beyond_console or not end_users.is_allowed(*route, caller.role):
             identity = caller.name, caller.project.name, caller.person
             self._refusals.add(Refusal(NotAllowed.code, client_address(scope), *identity))
+            if is_beyond_console:
+                raise NotAllowed(
+                    "the key of an application's console may only do what the console's pages do",
+                    hint="for more, ask the platform's owner for `aip project key`",
+                )
             if caller.role is Role.APPROVER:
                 raise NotAllowed(
                     "the role approver may only list and decide the approvals that wait for it",

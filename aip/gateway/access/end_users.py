@@ -29,6 +29,9 @@ ALLOWED_TO_APPROVERS = (
     ("GET", "/v1/approvals"),
     ("POST", "/v1/approvals/{work}/{approval}"),
     ("POST", "/v1/effects/{doubt}/resolve"),
+    ("POST", "/v1/stranded/{work}"),
+    ("GET", "/v1/inbox/conversation"),
+    ("POST", "/v1/console/names"),
     ("POST", "/v1/console/codes"),
     ("DELETE", "/v1/console/session"),
 )
