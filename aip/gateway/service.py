@@ -444,9 +444,9 @@ class Service:
         """Store `key`, a new access key for an outside agent that has authenticated with a signed request."""
         await self._in_thread(give_once, self.projects, key, self.record, time.time())
 
-    def record(self, changes: Sequence[tuple[str, str, Json]]) -> None:
-        """Write permission changes to the audit log. They are on disk when this returns."""
-        batch = batch_by("aip:gateway", changes, time.time())
+    def record(self, changes: Sequence[tuple[str, str, Json]], by: str = "aip:gateway") -> None:
+        """Write permission changes or readings to the audit log. They are on disk when this returns."""
+        batch = batch_by(by, changes, time.time())
         self.platform.get(AuditClient(self.platform.peers).enter(batch))
 
     # Runs -----------------------------------------------------------------------------------------------------------

@@ -36,7 +36,7 @@ def reads_users_of(caller: Caller) -> str:
 
 def reading(caller: Caller, person: str, **what: str) -> tuple[str, str, dict[str, Any]]:
     """Return the audit entry for reading a conversation of `person`. `what` has the id of the transcript or message."""
-    return "conversation.read", person, {"by": caller.person, "credential": caller.key, **what}
+    return "conversation.read", person, {"credential": caller.key, **what}
 
 
 def search(caller: Caller, found: int) -> tuple[str, str, dict[str, Any]]:
@@ -44,7 +44,7 @@ def search(caller: Caller, found: int) -> tuple[str, str, dict[str, Any]]:
     return (
         "conversation.searched",
         reads_users_of(caller),
-        {"by": caller.person, "credential": caller.key, "found": found},
+        {"credential": caller.key, "found": found},
     )
 
 

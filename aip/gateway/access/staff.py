@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from starlette.routing import compile_path
+from starlette.types import Scope
 
 from ...base.principals import APP, issuer_of, subject_of
 from ...client.users import person_of
@@ -58,19 +59,25 @@ def is_allowed(method: str, path: str) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class MountedConsole:
-    """The arguments of `aip.routes` for its console. Raises `UsageError`."""
+    """The arguments of `aip.routes` for its console."""
 
     app: str | None
     names: Names | None
 
-    def __post_init__(self) -> None:
-        if self.names is not None and (self.app is None or not callable(self.names)):
+    @classmethod
+    def of(cls, console: bool, app: str | None, names: Names | None) -> MountedConsole:
+        """Check the arguments. Raises `UsageError`."""
+        if console is not True or (names is not None and (app is None or not callable(names))):
             raise UsageError(
-                "`names` must be a function, and needs the argument `app`",
+                "`console` must be True or False, and `names` is a function that needs `console=True` and `app`",
                 hint='write aip.routes(app="shop", console=True, names=display_names)',
             )
-        if self.app is not None:
-            person_of(0, self.app)
+        if app is not None:
+            person_of(0, app)
+        return cls(app, names)
+
+    def marked(self, scope: Scope) -> Scope:
+        return {**scope, MOUNTED: self}
 
     def serves(self, method: str, path: str) -> bool:
         is_page = method in ("GET", "HEAD") and f"{path}/".startswith("/console/")

@@ -126,7 +126,7 @@ async def conversation(request: Request) -> Response:
         ChatCaller(tenant, origin["person"], "user"), origin["conversation"], TURNS_MAX
     )
     await asyncio.to_thread(
-        service.record, [privacy.reading(caller, origin["person"], message=wait["message"])]
+        service.record, [privacy.reading(caller, origin["person"], message=wait["message"])], caller.person
     )
     messages = [
         {"role": said["role"], "text": said["text"], "turn": said["turn"]} for said in view["messages"]

@@ -85,7 +85,7 @@ def _audited(request: Request, read: Callable[[TranscriptReader], object]) -> Re
     """Answer with the result of `read`, after the audit log has each conversation of another person that it has opened."""
     result, caller = read(reader := _reader(request)), request.state.caller
     if entries := [privacy.reading(caller, work.person, transcript=work.id) for work in reader.opened]:
-        service_of(request).record(entries)
+        service_of(request).record(entries, caller.person)
     return json_response(result)
 
 
@@ -99,7 +99,7 @@ async def transcripts(request: Request) -> Response:
     )
     if (named["search"] or named["rating"]) and privacy.reads_users_of(caller):
         await asyncio.to_thread(
-            service_of(request).record, [privacy.search(caller, len(page["transcripts"]))]
+            service_of(request).record, [privacy.search(caller, len(page["transcripts"]))], caller.person
         )
     return json_response(page)
 
