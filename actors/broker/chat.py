@@ -336,7 +336,7 @@ class BrokerChat:
                     if notice:
                         events[-1]["notice"] = notice
                 elif doubt:
-                    events.append({"type": "doubt", "cursor": at, "error": doubt})
+                    events.append({"type": "doubt", "cursor": at, "error": doubt, "notice": notice})
                 elif first is turn and progress.state is State.ACCEPTED and progress.error:
                     error = chat_views.error(progress.error)
                     events.append(
@@ -610,12 +610,12 @@ def _doubt_of(project: ProjectMessages, turn: Turn) -> dict[str, Any] | None:
 
 
 def _notice_of(project: ProjectMessages, chat: Chat, turn: Turn) -> str:
-    """Return a text for the user if a restore or a waiting earlier turn blocks `turn`, or else ""."""
+    """Return a text for the user if a restore, an effect in doubt or a waiting earlier turn blocks `turn`, or else ""."""
     earlier = chat_order.blocker(chat, turn) or turn
     if earlier.state == State.HELD and project.messages.get(earlier.id)[1].before:
         return "This conversation was restored from a backup, and goes on when an operator has checked it."
     if earlier is turn or earlier.state not in WAITS:
-        return ""
+        return chat_views.IN_DOUBT if _doubt_of(project, turn) else ""
     return chat_views.notice({wait.kind for wait in waits_of(*project.messages.get(earlier.id))})
 
 

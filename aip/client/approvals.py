@@ -20,6 +20,7 @@ import msgspec
 
 from ..base.principals import APP, is_same, issuer_of
 from ..errors import AIPError, Denied, NotFound, UsageError
+from ..governance.projects.sign_in import STAFF_SCOPE
 from ..runtime.failure_selection import Selection
 from ..runtime.guard.approvers import PENDING_HINT, approving_role
 from ..runtime.guard.restore_record import last_restore
@@ -36,7 +37,7 @@ from ..runtime.guard.waiting import (
     page,
 )
 from ..runtime.state.open_doubts import equal_groups, with_doubts, with_equal_requests
-from ..runtime.waits import DOUBT, RESTORED
+from ..runtime.waits import DOUBT, OPERATORS, RESTORED
 from ..storage import stores
 from ..storage.settings import Home
 
@@ -62,9 +63,11 @@ def waiting(platform: Connection, reader: Reader, query: WaitQuery) -> WaitPage:
     is_member, kinds = reader.sees in ("all", "shared"), set(query.kinds)
     is_approver = _approver_check(platform.home, reader.person, reader.role)
     of_messages, rows, pages = "agents" in reader.scopes, list["ApprovalRow"](), list["WaitPage"]()
-    # An approver must ask for effects in doubt, since released programs put an approve button on each row of the usual list.
-    asks_for_doubts = reader.role == "approver" and (kinds == {"doubt"} or query.id.startswith(DOUBT))
-    has_doubts = of_messages and (is_member or asks_for_doubts) and reader.may_decide and "doubt" in kinds
+    # An approver must ask for effects in doubt and for held work, since released programs put an approve button on each row of
+    # the usual list. An application's console knows all kinds.
+    is_named = len(kinds) == 1 or query.id.startswith(DOUBT) or STAFF_SCOPE in reader.scopes
+    asked_for = kinds if reader.role == "approver" and is_named else set()
+    has_doubts = of_messages and "doubt" in (kinds if is_member else asked_for) and reader.may_decide
     doubts = platform._doubts(reader.project) if has_doubts else []
     resolves = partial(_may_resolve, platform.home, reader.person, reader.role, is_approver)
     doubts = doubts if is_member else list(filter(resolves, doubts))
@@ -92,6 +95,13 @@ def waiting(platform: Connection, reader: Reader, query: WaitQuery) -> WaitPage:
             else Selection(person=reader.person, is_admin=reader.role == "admin")
         )
         rows += map(of_failure, platform._failures(selection, reader.project))
+    is_restored = RESTORED in asked_for and last_restore(platform.home).held_before_s
+    if is_restored and not is_approver(
+        reader.project or "", OPERATORS, False
+    ):  # An operator has these rows already.
+        pages.append(
+            page(msgspec.structs.replace(query, all=True), _held_for_staff(platform, reader, query.id))
+        )
     if kinds & {"failed_run", "abandoned", "dropped"}:
         from . import stranded_work
 
@@ -159,6 +169,21 @@ def _of_runs(
 
         rows += held_rows(platform, runs, reader.project, is_approver)
     return rows
+
+
+def _held_for_staff(platform: Connection, reader: Reader, id: str) -> list[ApprovalRow]:
+    """Return the work that a restore holds, as an application's approver sees it. Only an operator decides such work.
+
+    The rows are those of an operator, which hide what a conversation has said. They omit other applications' users.
+    """
+    if not (issuer := issuer_of(reader.person)).startswith(f"{APP}/"):
+        return []
+    operator = msgspec.structs.replace(reader, role="operator", sees="shared")
+    return [
+        {**row, "mine": False}
+        for row in listed(platform, operator, None, kinds=[RESTORED], id=id)
+        if (of := issuer_of(row["requested_by"])) == issuer or not of.startswith(f"{APP}/")
+    ]
 
 
 def _in_doubt(platform: Connection, project: str | None) -> list[ApprovalRow]:

@@ -285,6 +285,7 @@ class AsyncUserClient:
     effects_in_doubt = _awaited(UserClient.effects_in_doubt)
     resolve_effect = _awaited(UserClient.resolve_effect)
     stranded_work = _awaited(UserClient.stranded_work)
+    restored_work = _awaited(UserClient.restored_work)
     continue_work = _awaited(UserClient.continue_work)
     dismiss_work = _awaited(UserClient.dismiss_work)
     approval_file = _awaited(UserClient.approval_file)

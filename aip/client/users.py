@@ -199,6 +199,16 @@ class UserClient:
             rows: list[StrandedRow] = self._requests.approvals(all=True, kinds=kinds_of(kinds), agent=agent)
         return rows
 
+    def restored_work(self) -> list[ApprovalRow]:
+        """List the work that is on hold after a restore, such as a turn whose approval has left `approvals`.
+
+        The role `approver` sees all but the work of another application's users. An operator releases it, in the console or with
+        `aip restored`. For the role `user`, the list has only what is held in the user's own conversations.
+        """
+        with time_limit(self._timeout_s):
+            rows: list[ApprovalRow] = self._requests.approvals(all=True, kinds=["restored"])
+        return rows
+
     def continue_work(self, id: str) -> StrandedEnded:
         """Continue a row of `stranded_work`, in this user's name. Raises `Denied` for work that was done for this user."""
         with time_limit(self._timeout_s):

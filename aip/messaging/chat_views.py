@@ -30,6 +30,7 @@ AWAITED = {
     "question": "your answer to its question",
     "doubt": "an operator to check whether an action took place",
 }
+IN_DOUBT = "This is being checked, since it may already have been carried out. Do not repeat the request."
 STOPPED_LATE = "This was stopped, but it may already have been carried out. Check that before you repeat it."
 ACTED_HINT = "this turn may have acted, so check what it has done before its message is repeated"
 

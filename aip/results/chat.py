@@ -52,7 +52,8 @@ class TurnOutcome(TypedDict):
     left_out: NotRequired[list[str]]
     in_background: NotRequired[bool]  # The turn awaits approval, and later messages are answered meanwhile.
     overtaken: NotRequired[bool]  # True if another turn continued while this turn awaited approval.
-    # A sentence that explains to the person why an earlier turn is delaying this turn, or that a stopped turn may have acted.
+    # A sentence that explains to the person what delays this turn: an earlier turn, an effect in doubt or a restore. Of a stopped
+    # turn, it says that the turn may have acted.
     notice: NotRequired[str]
     started_work: NotRequired[bool]  # True if the turn has sent a message or set a timer, for example.
     unprompted: NotRequired[bool]  # True if the agent has opened this turn, whose `prompt` is then empty.

@@ -90,6 +90,8 @@ def test_a_doubt_is_being_checked_until_staff_resolve_it(happened, payments, cap
         assert (error["code"], error["retryable"]) == ("effect.in_doubt", False)
         assert "being checked" in error["message"]
         assert "again" not in error["hint"]
+        said = app.platform.as_user(7, app="help").chat.conversation(turn["conversation"])["messages"]
+        assert "being checked" in end_of(app, turn)["notice"] == said[-1]["notice"]
         assert row["arguments"] == {"invoice": 2, "reason": "Ada's rash"}
         assert staff.approvals(all=True) == []
         (warning,) = warnings_in(caplog)
@@ -105,6 +107,7 @@ def test_a_doubt_is_being_checked_until_staff_resolve_it(happened, payments, cap
         app.wait_for(turn["turn"])
         (shown,) = app.platform.as_user(7, app="help").chat.conversation(turn["conversation"])["turns"]
         assert (shown["answer"], shown["error"], staff.effects_in_doubt()) == ("Refunded.", None, [])
+        assert "notice" not in shown
         assert staff.person in typed(
             app.platform, "audit", "query", "--kind", "effect.resolved", "-o", "json"
         )

@@ -62,7 +62,8 @@ async def approvals(request: Request) -> Response:
     """List the approvals, questions and other requests that wait for a person.
 
     The response header `AIP-Total` counts all matches. To get the next page, pass the header `AIP-Next` as the parameter
-    `after`. The role `approver` gets effects in doubt only with `kind=doubt`, or by their id.
+    `after`. The role `approver` gets effects in doubt only with `kind=doubt` or by their id, and held work only with
+    `kind=restored`. In an application's console, it gets both in the usual list.
     """
     params = request.query_params
     query = WaitQuery.of(

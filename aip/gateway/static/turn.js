@@ -14,7 +14,6 @@ const TOLD = {
   held: 'Waits for an approval', asking: 'Waits for an answer',
 }
 const RATINGS = {good: 'Good', bad: 'Bad…'}
-const IN_DOUBT = 'Being checked, since it may already have been carried out. Do not repeat the request'
 
 export const isOpen = turn => !ENDED.includes(turn.state)
 export const isAtWork = turn => ['accepted', 'working'].includes(turn.state) && !turn.notice
@@ -114,7 +113,7 @@ function interrupt(app, wait, resume) {
  */
 export function turnView(app, turn, {resume, withdraw, rate, shown, toggle}) {
   const error = turn.state !== 'cancelled' && !isOpen(turn) && turn.error
-  const status = turn.retry ? `Trying again: ${turn.retry.message}` : turn.state === 'held' && !turn.interrupts.length ? IN_DOUBT : turn.notice ?? TOLD[turn.state]
+  const status = turn.retry ? `Trying again: ${turn.retry.message}` : turn.notice ?? TOLD[turn.state]
   const isShown = shown?.turn === turn.turn
   return html`<li class="turn">${turn.unprompted ? html`<p class="dim">The agent writes by itself</p>` : html`<h2 class="sr">You</h2>`}${prompt(withoutFiles(turn.prompt))}${files(app, turn.prompt, {kind: 'own'})}
     <h2 class="sr">The agent</h2>
