@@ -180,7 +180,9 @@ class Reply:
         `ends` holds the last event of each waiting turn. `unread` holds the turns that are queued behind the waiting turns.
         `shown_chars` maps each turn id to the number of characters that the client has received.
         """
-        paragraphs = [turn["notice"] for turn in (*ends, *unread)[-1:] if "notice" in turn]
+        paragraphs = [
+            turn["notice"] for turn in (*ends, *unread)[-1:] if turn.get("notice", IN_DOUBT) != IN_DOUBT
+        ]
         questions = dict.fromkeys((turn["turn"] for turn in (*ends, *unread)), "")
         for end in ends:
             words, questions[end["turn"]] = _waiting(end)

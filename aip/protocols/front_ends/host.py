@@ -17,6 +17,7 @@ from pydantic import BaseModel, ValidationError
 
 from ...errors import AIPError, Cancelled, ErrorRecord, NotFound, UsageError, from_record
 from ...file import File
+from ...messaging.chat_views import IN_DOUBT as IN_DOUBT
 
 Json = Mapping[str, Any]
 M = TypeVar("M", bound=BaseModel)
@@ -26,7 +27,6 @@ MESSAGES_MAX = 10_000
 # The number of recent turns to fetch. It is larger than a conversation's limit on waiting turns, so none is missed.
 RECENT_TURNS = 50
 INSTRUCTING = ("system", "developer")
-IN_DOUBT = "This is being checked, since it may already have been carried out. Do not repeat the request."
 OPEN = ("accepted", "working", "asking", "held", "scheduled")
 
 
