@@ -30,6 +30,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 UserId = str | int | UUID
 UserRole = Literal["user", "approver"]
+StaffRole = Literal["approver", "viewer", "operator", "admin"]
 
 
 def person_of(id: UserId, app: str) -> str:
@@ -196,6 +197,16 @@ class UserClient:
 
         with time_limit(self._timeout_s):
             rows: list[StrandedRow] = self._requests.approvals(all=True, kinds=kinds_of(kinds), agent=agent)
+        return rows
+
+    def restored_work(self) -> list[ApprovalRow]:
+        """List the work that is on hold after a restore, such as a turn whose approval has left `approvals`.
+
+        The role `approver` sees all but the work of another application's users. An operator releases it, in the console or with
+        `aip restored`. For the role `user`, the list has only what is held in the user's own conversations.
+        """
+        with time_limit(self._timeout_s):
+            rows: list[ApprovalRow] = self._requests.approvals(all=True, kinds=["restored"])
         return rows
 
     def continue_work(self, id: str) -> StrandedEnded:

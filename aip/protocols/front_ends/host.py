@@ -19,6 +19,7 @@ from pydantic import BaseModel, ValidationError
 from ...errors import AIPError, Cancelled, ErrorRecord, NotFound, UsageError, from_record
 from ...file import File
 from ...message import text_message
+from ...messaging.chat_views import IN_DOUBT as IN_DOUBT
 from ..questions import answers_in
 
 Json = Mapping[str, Any]
@@ -29,7 +30,6 @@ MESSAGES_MAX = 10_000
 # The number of recent turns to fetch. It is larger than a conversation's limit on waiting turns, so none is missed.
 RECENT_TURNS = 50
 INSTRUCTING = ("system", "developer")
-IN_DOUBT = "This is being checked, since it may already have been carried out. Do not repeat the request."
 OPEN = ("accepted", "working", "asking", "held", "scheduled")
 REPEATED = "[Done once more: an earlier answer to the same message had already called "
 
