@@ -29,6 +29,9 @@ ALLOWED_TO_APPROVERS = (
     ("GET", "/v1/approvals"),
     ("POST", "/v1/approvals/{work}/{approval}"),
     ("POST", "/v1/effects/{doubt}/resolve"),
+    ("POST", "/v1/stranded/{work}"),
+    ("GET", "/v1/inbox/conversation"),
+    ("POST", "/v1/console/names"),
     ("POST", "/v1/console/codes"),
     ("DELETE", "/v1/console/session"),
 )
@@ -59,6 +62,9 @@ ALLOWED = (
     ("GET", "/openai/v1/models/{agent}"),
     ("POST", "/openai/v1/chat/completions"),
     ("POST", "/ag-ui/{rest:path}"),
+    ("POST", "/ai-sdk/{agent}"),
+    ("GET", "/ai-sdk/{agent}/{chat:path}/messages"),
+    ("GET", "/ai-sdk/{agent}/{chat:path}/stream"),
 )
 _PATTERNS = {
     role: [(method, compile_path(path)[0]) for method, path in allowed]
