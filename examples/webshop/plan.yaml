@@ -1,8 +1,6 @@
-apiVersion: aip/v2
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: webshop}
-env_file: .env  # The agent gets the shop's settings,
-workdir: .      # and relative paths, such as that of shop.db, lead to the shop's own files.
 untrusted: {approvers: [role:approver]}
 limits: {budget: {per_day: {tokens: 2000000}, per_person: {per_day: {tokens: 100000}}}}
 models:

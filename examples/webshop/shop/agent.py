@@ -15,7 +15,7 @@ class Support(aip.LLMAgent):
     def orders(self, ctx: aip.Context) -> list[str]:
         """List the customer's orders."""
         with Session() as session:
-            orders = session.scalars(select(Order).filter_by(user_id=int(ctx.principal.id_in("shop"))))
+            orders = session.scalars(select(Order).filter_by(user_id=ctx.principal.id_in("shop")))
             return [f"{order.id}: a {order.item} for {order.price_usd} USD" for order in orders]
 
     @aip.capability(
@@ -23,10 +23,10 @@ class Support(aip.LLMAgent):
     )
     async def refund(self, order_id: str, ctx: aip.Context) -> str:
         """Pay an order back."""
-        return await ctx.effect("book-refund", self.book_refund, order_id, int(ctx.principal.id_in("shop")))
+        return await ctx.effect("book-refund", self.book_refund, order_id, ctx.principal.id_in("shop"))
 
     @aip.transaction(Session)
-    def book_refund(self, session: orm.Session, order_id: str, user_id: int) -> str:
+    def book_refund(self, session: orm.Session, order_id: str, user_id: str) -> str:
         unrefunded = update(Order).filter_by(id=order_id, user_id=user_id, refunded_usd=0)
         usd = session.scalar(unrefunded.values(refunded_usd=Order.price_usd).returning(Order.price_usd))
         if usd is None:

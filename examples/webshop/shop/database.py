@@ -1,17 +1,28 @@
-"""The shop's tables. `python -m shop.database` creates them, with sample accounts and orders."""
+"""The shop's tables, and a session for each request."""
 
 import hashlib
-import os
-import secrets
+import uuid
+from collections.abc import Iterator
 from datetime import datetime
+from typing import Annotated
 
-from dotenv import load_dotenv
-from sqlalchemy import DateTime, ForeignKey, create_engine
+from fastapi import Depends
+from sqlalchemy import DateTime, ForeignKey, Text, create_engine, orm
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, sessionmaker
 
-load_dotenv()
-engine = create_engine(os.environ["DATABASE_URL"], pool_pre_ping=True)
+from .settings import settings
+
+# Behind PgBouncer, the next transaction may run in a session that lacks a prepared statement.
+engine = create_engine(settings.database_url, pool_pre_ping=True, connect_args={"prepare_threshold": None})
 Session = sessionmaker(engine, expire_on_commit=False)
+
+
+def get_session() -> Iterator[orm.Session]:
+    with Session() as session:
+        yield session
+
+
+SessionDep = Annotated[orm.Session, Depends(get_session)]
 
 
 class Base(DeclarativeBase):
@@ -21,8 +32,9 @@ class Base(DeclarativeBase):
 class User(Base):
     __tablename__ = "users"
 
-    id: Mapped[int] = mapped_column(primary_key=True)
-    name: Mapped[str] = mapped_column(unique=True)
+    id: Mapped[uuid.UUID] = mapped_column(primary_key=True, default=uuid.uuid4)
+    username: Mapped[str] = mapped_column(unique=True)
+    full_name: Mapped[str]
     is_staff: Mapped[bool]
     salt: Mapped[bytes]
     password_hash: Mapped[bytes]
@@ -35,37 +47,19 @@ class Order(Base):
     __tablename__ = "orders"
 
     id: Mapped[str] = mapped_column(primary_key=True)
-    user_id: Mapped[int] = mapped_column(ForeignKey("users.id"))
+    # An order stays in the books after its buyer has deleted the account.
+    user_id: Mapped[uuid.UUID | None] = mapped_column(ForeignKey("users.id", ondelete="SET NULL"), index=True)
     item: Mapped[str]
     price_usd: Mapped[int]
     refunded_usd: Mapped[int] = mapped_column(default=0)
 
 
 class Receipt(Base):
-    """`aip.transaction` commits one of these rows with each write."""
+    """`aip.transaction` commits one of these rows with each write. The model keeps Alembic from dropping the table."""
 
     __tablename__ = "aip_receipts"
 
-    id: Mapped[str] = mapped_column(primary_key=True)
-    arguments: Mapped[str]
+    id: Mapped[str] = mapped_column(Text, primary_key=True)
+    arguments: Mapped[str] = mapped_column(Text)
     result: Mapped[bytes | None]
     created_at: Mapped[datetime] = mapped_column(DateTime(timezone=True))
-
-
-def create_samples() -> None:
-    Base.metadata.create_all(engine)
-    with Session.begin() as session:
-        if session.get(User, 1) is not None:
-            return
-        for name in ("customer", "clerk", "manager"):
-            user = User(name=name, is_staff=name != "customer", salt=secrets.token_bytes(16))
-            user.password_hash = user.hash_of("demo")
-            session.add(user)
-            session.flush()
-        session.add(Order(id="A17", user_id=1, item="lamp", price_usd=80))
-        session.add(Order(id="B4", user_id=2, item="mug", price_usd=12))
-
-
-if __name__ == "__main__":
-    create_samples()
-    print("Sign in as customer, clerk or manager, with the password demo.")

@@ -1,45 +1,64 @@
-"""The shop's own login, with a session cookie."""
+"""The shop's own login, with a bearer token. Nothing here knows of AIP."""
 
 import hmac
+from datetime import UTC, datetime, timedelta
 from typing import Annotated
+from uuid import UUID
 
-from fastapi import APIRouter, Body, Depends, HTTPException, Request
+import jwt
+from fastapi import APIRouter, Depends, HTTPException
+from fastapi.security import OAuth2PasswordBearer, OAuth2PasswordRequestForm
 from sqlalchemy import select
 
-from .database import Session, User
+from .database import Session, SessionDep, User
+from .settings import settings
+
+TOKEN_LIFETIME = timedelta(hours=8)
 
 router = APIRouter()
+Token = Annotated[str, Depends(OAuth2PasswordBearer(tokenUrl="/login"))]
 
 
 @router.post("/login")
-def sign_in(request: Request, name: Annotated[str, Body()], password: Annotated[str, Body()]) -> None:
-    with Session() as session:
-        user = session.scalar(select(User).filter_by(name=name))
-    if user is None or not hmac.compare_digest(user.hash_of(password), user.password_hash):
+def sign_in(session: SessionDep, form: Annotated[OAuth2PasswordRequestForm, Depends()]) -> dict[str, str]:
+    user = session.scalar(select(User).filter_by(username=form.username))
+    if user is None or not hmac.compare_digest(user.hash_of(form.password), user.password_hash):
         raise HTTPException(401, "The name or the password is wrong.")
-    request.session["user_id"] = user.id
+    claims = {"sub": str(user.id), "exp": datetime.now(UTC) + TOKEN_LIFETIME}
+    return {"access_token": jwt.encode(claims, settings.secret_key, "HS256"), "token_type": "bearer"}
 
 
-@router.post("/logout")
-def sign_out(request: Request) -> None:
-    request.session.clear()
-
-
-def signed_in(request: Request) -> User:
-    with Session() as session:
-        user = session.get(User, request.session.get("user_id", 0))
+def current_user(session: SessionDep, token: Token) -> User:
+    try:
+        user = session.get(User, UUID(jwt.decode(token, settings.secret_key, ["HS256"])["sub"]))
+    except jwt.InvalidTokenError:
+        user = None
     if user is None:
-        raise HTTPException(401, "Please sign in.")
+        raise HTTPException(401, "Please sign in.", {"WWW-Authenticate": "Bearer"})
     return user
 
 
-SignedIn = Annotated[User, Depends(signed_in)]
+SignedIn = Annotated[User, Depends(current_user)]
 
 
-def staff(user: SignedIn) -> User:
+def current_user_id(user: SignedIn) -> UUID:
+    return user.id
+
+
+def current_staff(user: SignedIn) -> User:
     if not user.is_staff:
         raise HTTPException(403, "This page is for staff.")
     return user
 
 
-Staff = Annotated[User, Depends(staff)]
+Staff = Annotated[User, Depends(current_staff)]
+
+
+def check_metrics_token(token: Token) -> None:
+    if not settings.metrics_token or not hmac.compare_digest(token.encode(), settings.metrics_token.encode()):
+        raise HTTPException(403, "This page is for the shop's monitoring.")
+
+
+def full_names(ids: list[str]) -> dict[UUID, str]:
+    with Session() as session:
+        return {user.id: user.full_name for user in session.scalars(select(User).where(User.id.in_(ids)))}

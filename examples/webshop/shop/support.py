@@ -1,33 +1,38 @@
-"""The routes that connect the shop to AIP: customers chat, and staff approve."""
+"""The glue between the shop and AIP: customers chat, and staff use the console."""
 
-from typing import Annotated
+from contextlib import asynccontextmanager
 
-from fastapi import APIRouter, Body
+from fastapi import APIRouter, Depends, HTTPException, responses
 
 import aip
 
-from .login import SignedIn, Staff
+from .login import SignedIn, Staff, check_metrics_token, current_user_id, full_names
+from .settings import ROOT, settings
 
+platform = aip.connect(lazy=True)
+routes = aip.routes(
+    app="shop", user=current_user_id, agents=["webshop.support"], console=True, names=full_names
+)
 router = APIRouter()
-platform = aip.AsyncPlatform(lazy=True)
 
 
-@router.post("/chat")
-async def say(user: SignedIn, text: Annotated[str, Body()], conversation: Annotated[str, Body()]) -> object:
-    chat = platform.as_user(user.id, app="shop").chat
-    return await chat.send(text, agent="webshop.support", conversation=conversation)
+@asynccontextmanager
+async def lifespan(app):
+    url, key = settings.database_url, settings.agents_key
+    async with aip.embed(ROOT / "plan.yaml", database=url, database_key=key, required=False):
+        yield
 
 
-@router.get("/chat/{conversation}")
-async def messages(user: SignedIn, conversation: str) -> object:
-    return (await platform.as_user(user.id, app="shop").chat.conversation(conversation))["messages"]
+@router.post("/console-link")
+def console_link(staff: Staff) -> str:
+    return platform.console_link(staff.id, app="shop", role="operator", reads_conversations=True)
 
 
-@router.get("/approvals")
-async def approvals(user: Staff) -> object:
-    return await platform.as_user(user.id, app="shop", role="approver").approvals()
+@router.get("/metrics", dependencies=[Depends(check_metrics_token)])
+def metrics() -> responses.PlainTextResponse:
+    return responses.PlainTextResponse(platform.prometheus_text())
 
 
-@router.post("/approvals")
-async def decide(user: Staff, id: Annotated[str, Body()], approve: Annotated[bool, Body()]) -> object:
-    return await platform.as_user(user.id, app="shop", role="approver").decide_approval(id, approve)
+def erase_chats(user: SignedIn) -> None:
+    if platform.erase(user.id, app="shop", reason="account deleted")["kept"]:
+        raise HTTPException(409, "Some of your data needs a check first. Please ask our staff.")

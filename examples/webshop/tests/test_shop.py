@@ -1,45 +1,43 @@
 """Tests that need no server and no model:  python -m pytest"""
 
-import asyncio
-from pathlib import Path
+from shop.settings import ROOT, settings
 
-import pytest
-from fastapi.testclient import TestClient
-from shop.app import app
-from shop.database import Order, Session
+from aip.testing import ScriptedModel, application, tool_call
 
-from aip.testing import ScriptedModel, application, platform, tool_call
-
-PLAN = Path(__file__).parents[1] / "plan.yaml"
+PLAN = ROOT / "plan.yaml"
+REFUND = {"text": "Refund A17", "agent": "webshop.support"}
 
 
-async def ask_for_a_refund(user_id: int) -> None:
-    model = ScriptedModel("writer", tool_call("refund", order_id="A17"), "Done.")
-    async with platform(model, plan=PLAN, approver=lambda asked: True) as p:
-        await p.as_user(user_id, app="shop").call("support/a", "ask", prompt="Refund A17")
+def test_only_a_signed_in_user_has_an_account_and_only_staff_a_console(client, login):
+    assert client.get("/account").status_code == 401
+    assert client.post("/aip/v1/chat/turns", json=REFUND).status_code == 401
+    assert client.get("/account", headers=login("customer")).json()["name"] == "Ada Lovelace"
+    assert client.post("/console-link", headers=login("customer")).status_code == 403
+    assert client.get("/metrics", headers=login("manager")).status_code == 403
 
 
-@pytest.mark.parametrize(("user_id", "refunded_usd"), [(1, 80), (2, 0)])
-def test_only_the_buyer_gets_a_refund(user_id: int, refunded_usd: int) -> None:
-    asyncio.run(ask_for_a_refund(user_id))
-    with Session() as session:
-        assert session.get_one(Order, "A17").refunded_usd == refunded_usd
-
-
-def signed_in(name: str) -> TestClient:
-    browser = TestClient(app)
-    browser.post("/login", json={"name": name, "password": "demo"})
-    return browser
-
-
-def test_a_manager_approves_a_refund() -> None:
-    model = ScriptedModel("writer", tool_call("refund", order_id="A17"), "Your money is on its way.")
-    customer, manager = signed_in("customer"), signed_in("manager")
+def refund(client, headers):
+    model = ScriptedModel("writer", tool_call("refund", order_id="A17"), "I have looked into it.")
     with application(model, plan=PLAN) as agents:
-        turn = customer.post("/chat", json={"text": "Refund A17", "conversation": ""}).json()["turn"]
+        turn = client.post("/aip/v1/chat/turns", json=REFUND, headers=headers).json()["turn"]
         agents.wait_for(turn, "held")
-        assert customer.get("/approvals").status_code == 403
-        (approval,) = manager.get("/approvals").json()
-        manager.post("/approvals", json={"id": approval["id"], "approve": True})
+        staff = agents.platform.as_user("any", app="shop", role="approver")
+        staff.decide_approval(staff.approvals()[0]["id"])
         agents.wait_for(turn)
-    assert customer.get("/account").json()["orders"] == ["A17: lamp, 80 of 80 USD refunded"]
+
+
+def test_only_the_buyer_gets_a_refund(client, login):
+    customer = login("customer")
+    refund(client, login("clerk"))
+    assert client.get("/account", headers=customer).json()["orders"] == ["A17: lamp, 0 of 80 USD refunded"]
+    refund(client, customer)
+    assert client.get("/account", headers=customer).json()["orders"] == ["A17: lamp, 80 of 80 USD refunded"]
+
+
+def test_a_deleted_account_leaves_no_chat(client, login):
+    clerk = login("clerk")
+    with application(ScriptedModel("writer", "Hello."), plan=PLAN, database=settings.database_url) as agents:
+        agents.wait_for(client.post("/aip/v1/chat/turns", json=REFUND, headers=clerk).json()["turn"])
+        assert client.delete("/account", headers=clerk).is_success
+        assert agents.platform.messages() == []
+        assert client.get("/aip/v1/chat/conversations", headers=clerk).status_code == 401
