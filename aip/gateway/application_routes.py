@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Awaitable, Callable, Sequence
+from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -21,23 +22,15 @@ from ..runtime.batcher import Batcher
 from ..storage.settings import Home
 
 if TYPE_CHECKING:
-    from starlette.types import ASGIApp, Receive, Scope, Send
+    from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
     from .access.staff import MountedConsole, Names
 
-# Only these paths are served. The routes for operators are left out, since the host application is usually public.
-PATHS = (
-    "/hooks/",
-    "/v1/chat/",
-    "/v1/approvals/",
-    "/v1/effects/",
-    "/v1/inbox/",
-    "/openai/",
-    "/ag-ui/",
-    "/ai-sdk/",
-)
 # The application's own login is asked on these paths.
 USER_PATHS = ("/v1/chat/", "/v1/approvals/", "/v1/inbox/", "/openai/", "/ag-ui/", "/ai-sdk/")
+# Only these paths are served. The routes for operators are left out, since the host application is usually public.
+PATHS = ("/hooks/", "/v1/effects/", *USER_PATHS)
+WSGI_SEND_S = 60.0  # The time in which a WSGI server must take each part of a response.
 
 
 def routes(
@@ -88,20 +81,30 @@ class _Routes:
         self._gateway: asyncio.Future[ASGIApp] | None = None
         self._made_for: tuple[object, ...] = ()
         self._found: tuple[Home, PlatformRecord] | None = None
-        self.for_users: ASGIApp = self.serve
+        self.for_users: ASGIApp | None = None
         self.console: MountedConsole | None = None
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        path = scope.get("path", "").removeprefix(scope.get("root_path", ""))
-        is_for_users = scope["type"] == "http" and f"{path}/".startswith(USER_PATHS)
-        await (self.for_users if is_for_users else self.serve)(scope, receive, send)
+        from starlette.responses import JSONResponse
+
+        if scope["type"] != "http":
+            return
+        app: ASGIApp = self.serve
+        path = scope["path"].removeprefix(prefix := scope.get("root_path", ""))
+        if self.for_users and f"{path}/".startswith(USER_PATHS):
+            app = self.for_users
+        elif self.for_users and (scope["method"], path) == ("GET", "/openapi.json"):
+            app = JSONResponse(
+                await asyncio.to_thread(_users_document) | {"servers": [{"url": prefix or "/"}]}
+            )
+        await (
+            _under_wsgi(app, scope, receive, send) if "wsgi_environ" in scope else app(scope, receive, send)
+        )
 
     async def serve(self, scope: Scope, receive: Receive, send: Send) -> None:
         from .transport.problem import problem_response
         from .transport.stall import for_strangers
 
-        if scope["type"] != "http":
-            return
         path = scope["path"].removeprefix(scope.get("root_path", ""))
         try:
             if self.console and self.console.serves(scope["method"], path):
@@ -169,6 +172,18 @@ class _Routes:
         return await asyncio.shield(self._gateway)
 
 
+async def _under_wsgi(app: ASGIApp, scope: Scope, receive: Receive, send: Send) -> None:
+    """Run a request of a2wsgi, which reports no hang-up: its `send` then never returns, and the stream would stay open."""
+    async with asyncio.timeout(None) as limit:
+
+        async def send_in_time(message: Message) -> None:
+            limit.reschedule(asyncio.get_running_loop().time() + WSGI_SEND_S)
+            await send(message)
+            limit.reschedule(None)
+
+        await app(scope, receive, send_in_time)
+
+
 def _gateway_of(
     home: Home,
     find_platform: Callable[[Home], PlatformRecord | None],
@@ -177,3 +192,17 @@ def _gateway_of(
     from .on_demand import OnDemand  # This import takes seconds, and must not stall the application's loop.
 
     return OnDemand(home, find_platform, await_next)
+
+
+@cache
+def _users_document() -> dict[str, Any]:
+    """Return the OpenAPI document of the routes under `/v1` that a signed-in user can reach. It needs no platform."""
+    from .access.end_users import is_allowed
+    from .app import V1_ROUTES
+    from .transport.openapi import document
+
+    mounted = [route for route in V1_ROUTES if f"/v1{route.path}/".startswith(USER_PATHS)]
+    found = document([route for route in mounted if is_allowed(route.method, f"/v1{route.path}")], "/v1")
+    found["info"]["description"] = "Chat, files, memory and approvals of the signed-in user."
+    found["components"]["securitySchemes"]["key"]["description"] = "The application's token, if it uses one"
+    return found | {"security": [{"key": []}, {}]}

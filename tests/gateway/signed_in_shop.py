@@ -80,6 +80,7 @@ def running(**support):
         aip.embed(
             {
                 "metadata": {"name": "shop"},
+                "untrusted": {"approvers": ["role:user"]},
                 "models": {"writer": {"base_url": model.url, "model": "m"}},
                 "agents": {"support": {"use": f"{__name__}:Support", "config": support}, "internal": Support},
             },

@@ -5,12 +5,16 @@ import json
 import threading
 import uuid
 from typing import Annotated
+from wsgiref.util import setup_testing_defaults
 
 import httpx2
+import jsonschema
 import pytest
 import sqlalchemy
+from a2wsgi import ASGIMiddleware
 from click.testing import CliRunner
-from fastapi import Depends, Request, Response
+from fastapi import Depends, FastAPI, Request, Response
+from fastapi.openapi.models import OpenAPI
 from fastapi.responses import RedirectResponse
 from fastapi.testclient import TestClient
 from signed_in_shop import AGENT, current_user_id, events_in, gates, login, running, say, site
@@ -198,3 +202,71 @@ def test_wrong_arguments_are_refused_at_once(changes, told):
     with pytest.raises(UsageError) as raised:
         aip.routes(**{"app": "shop", "user": current_user_id, "agents": [AGENT]} | changes)
     assert told in f"{raised.value.message} {raised.value.hint}"
+
+
+def test_the_document_needs_no_platform_and_has_a_type_for_each_answer(tmp_path):
+    (web := FastAPI()).mount("/aip", aip.routes(tmp_path, app="shop", user=current_user_id, agents=[AGENT]))
+    document = TestClient(web).get("/aip/openapi.json").json()
+    OpenAPI.model_validate(document)
+    assert document["servers"] == [{"url": "/aip"}]
+    assert {path.split("/")[2] for path in document["paths"]} == {"chat", "approvals", "inbox"}
+    for entry in (entry for methods in document["paths"].values() for entry in methods.values()):
+        for kind, content in next(iter(entry["responses"].values())).get("content", {}).items():
+            assert content["schema"] or kind == "application/octet-stream", entry["summary"]
+
+
+def test_the_answers_fit_their_types(browser):
+    document, ada = browser.get("/aip/openapi.json").json(), login()
+    turn = say(browser, ada, "cancel A1")
+    id = turn["interrupts"][0]["id"]
+    names = turn | dict(zip(("work", "approval"), id.split("/"), strict=True))
+    one = "/v1/chat/conversations/{conversation}"
+    for method, path, body in (
+        *(
+            ("get", path, None)
+            for path in ("/v1/chat/agents", "/v1/chat/conversations", one, "/v1/approvals")
+        ),
+        ("get", "/v1/inbox/context", None),
+        ("get", one + "/turns/{turn}/events", None),
+        ("post", "/v1/approvals/{work}/{approval}", {"approve": True}),
+        ("post", one + "/resume", {"answers": [{"id": id, "approve": True}]}),
+        ("get", one + "/turns/{turn}/events", None),
+        ("post", "/v1/chat/turns", {"text": "Hi", "agent": AGENT}),
+        ("post", "/v1/chat/files", "bytes"),
+        ("patch", one, {"title": "Mine"}),
+        ("post", one + "/stop", {}),
+    ):
+        url = f"/aip{path.format(**names)}"
+        answer = browser.request(method, url, json=body, params={"id": id, "name": "a.txt"}, headers=ada)
+        assert answer.is_success, answer.text
+        ((kind, content),) = document["paths"][path][method]["responses"][str(answer.status_code)][
+            "content"
+        ].items()
+        for value in events_in(answer) if kind == "text/event-stream" else [answer.json()]:
+            assert value
+            jsonschema.validate(value, content["schema"] | {"components": document["components"]})
+
+
+async def test_a_stream_under_wsgi_ends_after_a_hang_up(platform, monkeypatch):
+    routes, has_ended = (
+        aip.routes(platform.home, app="shop", user=lambda: 8, agents=[AGENT]),
+        threading.Event(),
+    )
+
+    async def noting(scope, receive, send):
+        try:
+            await routes(scope, receive, send)
+        finally:
+            has_ended.set()
+
+    turn = platform.as_user(8, app="shop").chat.send("stall", agent=AGENT)
+    environ = {
+        "QUERY_STRING": "",
+        "PATH_INFO": "/v1/chat/conversations/{conversation}/turns/{turn}/events".format(**turn),
+    }
+    setup_testing_defaults(environ)
+    monkeypatch.setattr("aip.gateway.application_routes.WSGI_SEND_S", 1.0)
+    stream = ASGIMiddleware(noting, loop=asyncio.get_running_loop())(environ, lambda *_: None)
+    assert b"Once" in await asyncio.to_thread(next, stream)
+    stream.close()
+    assert await asyncio.to_thread(has_ended.wait, 30)

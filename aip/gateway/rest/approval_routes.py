@@ -13,7 +13,7 @@ from ...base.ids import RUN
 from ...client import restored, stranded_work
 from ...client.approvals import is_of_message, not_waiting, resolve
 from ...governance.projects import Role
-from ...results.approvals import ApprovalRow
+from ...results.approvals import ApprovalRow, Decided
 from ...runtime.guard import transitions
 from ...runtime.guard.waiting import WaitQuery
 from ...runtime.waits import RESTORED
@@ -137,6 +137,7 @@ APPROVAL_ROUTES = [
         "/approvals",
         approvals,
         "Approvals, questions and effects in doubt that wait for you, the oldest first",
+        answer=list[ApprovalRow],
         parameters=[
             Parameter(
                 "failed",
@@ -159,6 +160,7 @@ APPROVAL_ROUTES = [
         "/approvals/{work}/{approval}",
         decide,
         "Approve, correct or deny what waits under this id, or answer its question",
+        answer=Decided,
         body=Decision,
         problems=["refused", "refused.turn"],
     ),

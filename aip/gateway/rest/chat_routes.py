@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, TypedDict
 from urllib.parse import quote
 
 from pydantic import Field
@@ -14,6 +14,7 @@ from ...documents import FILE_BYTES_MAX
 from ...errors import NotFound, UsageError
 from ...file import SCHEME, File
 from ...governance.projects import Role
+from ...results.chat import ChatAgent, ConversationRow, ConversationView, MemoryItem, TurnEvent, TurnView
 from ..chat import CallersChat
 from ..requests import (
     EVENTS,
@@ -78,6 +79,14 @@ class RatingBody(RequestBody):
 
 class TitleBody(RequestBody):
     title: str
+
+
+class Uploaded(TypedDict):
+    link: str
+
+
+class Forgotten(TypedDict):
+    forgotten: int
 
 
 def _chat(request: Request) -> CallersChat:
@@ -178,11 +187,12 @@ async def forget(request: Request) -> Response:
 
 
 CHAT_ROUTES = [
-    Operation("/chat/agents", agents, "The agents that you may chat with"),
+    Operation("/chat/agents", agents, "The agents that you may chat with", answer=list[ChatAgent]),
     Operation(
         "/chat/turns",
         send,
         "Add a turn to a conversation of yours, or begin one",
+        answer=TurnView,
         body=TurnBody,
         parameters=[IDEMPOTENCY_KEY],
         problems=[
@@ -199,6 +209,7 @@ CHAT_ROUTES = [
         "/chat/files",
         upload,
         "Store the body as a file of yours; its `link` goes into the text of a turn",
+        answer=Uploaded,
         body={"contentMediaType": OCTETS},
         parameters=[NAME],
         problems=["payload.invalid", "refused.chat_limit", "refused.quota"],
@@ -215,6 +226,7 @@ CHAT_ROUTES = [
         "/chat/conversations",
         conversations,
         "Your conversations, the one that was used last first",
+        answer=list[ConversationRow],
         parameters=[
             Parameter("agent", "Only those with this agent"),
             Parameter("limit", f"The most entries to return; {LISTED} without it", "integer"),
@@ -225,14 +237,23 @@ CHAT_ROUTES = [
         ONE,
         conversation,
         "One conversation, with its turns",
+        answer=ConversationView,
         parameters=[Parameter("last", "Only so many of its last turns", "integer")],
     ),
-    Operation(ONE, rename, "Give a conversation another title", methods=["PATCH"], body=TitleBody),
+    Operation(
+        ONE,
+        rename,
+        "Give a conversation another title",
+        answer=ConversationRow,
+        methods=["PATCH"],
+        body=TitleBody,
+    ),
     Operation(ONE, delete, "Erase a conversation with its transcripts", methods=["DELETE"], status=204),
     Operation(
         f"{ONE}/turns/{{turn}}/events",
         events,
         "The events of a turn, until it has ended or waits for a person",
+        answer=TurnEvent,
         parameters=[
             Parameter("after", "The cursor of the last event that you have"),
             Parameter("Last-Event-ID", "The same", place="header"),
@@ -245,19 +266,23 @@ CHAT_ROUTES = [
         f"{ONE}/resume",
         resume,
         "Decide the approval, or answer the questions, for which a turn waits",
+        answer=TurnView,
         body=ResumeBody,
         problems=["refused"],
     ),
     Operation(f"{ONE}/turns/{{turn}}/rating", rate, "Rate a turn", body=RatingBody, status=204),
-    Operation(f"{ONE}/stop", stop, "Cancel one turn, or all that are open", body=StopBody),
+    Operation(
+        f"{ONE}/stop", stop, "Cancel one turn, or all that are open", answer=ConversationRow, body=StopBody
+    ),
     Operation(
         "/chat/memory",
         memory,
         "The items of your memory, the oldest first",
+        answer=list[MemoryItem],
         parameters=[
             Parameter("after", "The id of the last item of the page before", "integer"),
             Parameter("limit", f"The most entries to return; {LISTED} without it", "integer"),
         ],
     ),
-    Operation("/chat/memory/forget", forget, "Erase items of your memory", body=ForgetBody),
+    Operation("/chat/memory/forget", forget, "Erase items of your memory", answer=Forgotten, body=ForgetBody),
 ]

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from typing import Any
 from urllib.parse import quote
 
 import msgspec
@@ -33,7 +34,7 @@ from ..access.auth import Caller, NotAllowed
 from ..requests import bool_parameter, caller_of, int_parameter, json_response, service_of
 from ..transport.openapi import Operation, Parameter
 from . import approval_context, decided_requests
-from .decisions import LISTED, LISTED_MAX, Decisions
+from .decisions import LISTED, LISTED_MAX, DecisionRow, Decisions, DecisionView
 
 OCTETS = "application/octet-stream"
 TEXT_CHARS_MAX = 100_000  # The maximum number of characters of a file's text to return for display.
@@ -188,6 +189,7 @@ INBOX_ROUTES = [
         "/inbox/context",
         context,
         "The request and the steps that led to an approval that you may decide, if its plan shows them",
+        answer=approval_context.Context,
         parameters=[ID],
         problems=["user.not_found"],
     ),
@@ -202,6 +204,7 @@ INBOX_ROUTES = [
         "/inbox/history",
         history,
         "Your decisions, the newest first",
+        answer=list[DecisionRow],
         parameters=[
             Parameter("all", "`true`: for an admin, all of the project", "boolean"),
             Parameter("limit", f"The most to return, up to {LISTED_MAX}; {LISTED} without it", "integer"),
@@ -212,6 +215,7 @@ INBOX_ROUTES = [
         "/inbox/decision",
         decision,
         "One decision of the history, with its question, arguments and answer while its work has them",
+        answer=DecisionView,
         parameters=[Parameter("id", "The id, as `/inbox/history` lists it")],
         problems=["user.not_found"],
     ),
@@ -219,6 +223,7 @@ INBOX_ROUTES = [
         "/inbox/receipt",
         receipt,
         "What the signed audit log proves about an approval that you have decided",
+        answer=dict[str, Any],
         parameters=[ID, Parameter("file", "`true`: the proofs, for `aip audit verify-export`", "boolean")],
         problems=["user.not_found"],
     ),

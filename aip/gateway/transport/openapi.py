@@ -7,12 +7,13 @@ rendered here from the document. It has no scripts and loads nothing else.
 from __future__ import annotations
 
 import json
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from html import escape
 from http import HTTPStatus
 from typing import Any
 
+import msgspec
 from pydantic import BaseModel
 from pydantic.json_schema import models_json_schema
 from starlette.requests import Request
@@ -69,17 +70,22 @@ class Operation(Route):
         *,
         methods: list[str] | None = None,
         body: type[BaseModel] | Mapping[str, Any] | None = None,
+        answer: Any = Any,
         parameters: Sequence[Parameter] = (),
         problems: Sequence[str] = (),
         status: int = 200,
         media_type: str = "application/json",
         needs_key: bool = True,
     ) -> None:
-        """Describe a route. `methods` defaults to POST if there is a `body`, and to GET otherwise."""
+        """Describe a route. `methods` defaults to POST if there is a `body`, and to GET otherwise.
+
+        `answer` is the type of the JSON answer, or of each event of a stream.
+        """
         super().__init__(path, endpoint, methods=methods or (None if body is None else ["POST"]))
         self.path = self.path_format  # The path as clients see it, without convertors such as `:path`.
         self.summary = summary
         self.body = body
+        self.answer = answer
         self.parameters = parameters
         self.status = status
         self.media_type = media_type
@@ -91,7 +97,16 @@ class Operation(Route):
             *problems,
         )
 
-    def entry(self) -> Json:
+    @property
+    def method(self) -> str:
+        (method,) = (self.methods or set()) - {"HEAD"}  # Starlette adds HEAD to every GET.
+        return method
+
+    def entry(self, answer: Json) -> Json:
+        """Return the operation's entry. `answer` is the JSON Schema of its answer."""
+        success = (
+            {"description": "Done"} if self.status == 204 else _content("The answer", self.media_type, answer)
+        )
         path_parameters = (Parameter(name, "", place="path") for name in self.param_convertors)
         entry: Json = {
             "summary": self.summary,
@@ -99,7 +114,7 @@ class Operation(Route):
                 *({**param.entry, "required": True} for param in path_parameters),
                 *(param.entry for param in self.parameters),
             ],
-            "responses": {str(self.status): _content("The answer", self.media_type, {}), **self._refusals()},
+            "responses": {str(self.status): success, **self._refusals()},
         }
         if not self.needs_key:
             entry["security"] = []
@@ -134,14 +149,27 @@ def _content(description: str, media_type: str, schema: Json) -> Json:
     return {"description": description, "content": {media_type: {"schema": schema}}}
 
 
-def document(operations: Iterable[Operation], prefix: str) -> Json:
+def _opened(value: Any) -> Any:
+    """Return a schema that says so where an object may have any keys. Generators of clients take it for empty otherwise."""
+    if isinstance(value, list):
+        return [*map(_opened, value)]
+    if not isinstance(value, dict):
+        return value
+    is_open = value.get("type") == "object" and "properties" not in value
+    return ({"additionalProperties": True} if is_open else {}) | {k: _opened(v) for k, v in value.items()}
+
+
+def document(operations: Sequence[Operation], prefix: str) -> Json:
     """Return the OpenAPI document for the operations, with `prefix` prepended to their paths."""
     paths: Json = {}
     bodies: list[type[BaseModel]] = []
-    for operation in operations:
-        # Starlette adds HEAD to every GET.
-        (method,) = (operation.methods or set()) - {"HEAD"}
-        paths.setdefault(prefix + operation.path, {})[method.lower()] = operation.entry()
+    answers, types = msgspec.json.schema_components(
+        [operation.answer for operation in operations], ref_template=REFERENCE.format(model="{name}")
+    )
+    for operation, answer in zip(operations, answers, strict=True):
+        paths.setdefault(prefix + operation.path, {})[operation.method.lower()] = operation.entry(
+            _opened(answer)
+        )
         if isinstance(operation.body, type):
             bodies.append(operation.body)
     _, schemas = models_json_schema(
@@ -156,7 +184,7 @@ def document(operations: Iterable[Operation], prefix: str) -> Json:
         },
         "paths": paths,
         "components": {
-            "schemas": {"Problem": PROBLEM, **schemas.get("$defs", {})},
+            "schemas": _opened({"Problem": PROBLEM, **schemas.get("$defs", {}), **types}),
             "securitySchemes": {
                 "key": {"type": "http", "scheme": "bearer", "description": "A key, or a token of an issuer"}
             },
