@@ -192,6 +192,46 @@ def test_the_public_names_load_and_the_routes_name_their_extra(shell: Shell) -> 
     assert command_for("web") in shell.error_of(program)
 
 
+CONSOLE = """
+import aip, time
+from fastapi import FastAPI
+from starlette.testclient import TestClient
+from aip.gateway.access.staff import ALLOWED
+from aip.gateway.on_demand import OnDemand
+
+(web := FastAPI()).mount("/aip", aip.routes(console=True))
+with aip.embed("plan.yaml") as platform, TestClient(web) as browser:
+    platform.as_user(7, app="shop").chat.send("Hello", agent="desk.support")
+    while not (rows := platform.transcripts()["transcripts"]):
+        time.sleep(0.05)
+    link = platform.console_link(1, app="shop", role="admin", reads_conversations=True)
+    key = browser.post("/aip/v1/console/keys", json={"code": link.partition("=")[2]}).json()["key"]
+    browser.headers["Authorization"] = f"Bearer {key}"
+    known = dict(run=platform.runs()[0]["run"], id=rows[0]["id"], task="a", sha256="0" * 64, conversation="a", turn="a")
+    for path in ALLOWED["GET"].replace("runs/{run}/watch", "").split():
+        print(path, browser.get(f"/aip/v1/{path.format(**known)}").status_code)
+    print("page", browser.get(link).status_code)
+    with TestClient(OnDemand(platform.home)) as gateway:
+        print("logins", gateway.get("/v1/logins", headers={"Authorization": f"Bearer {KEY}"}).status_code)
+"""
+
+
+def test_the_console_needs_only_the_extra_web(python: Path, tmp_path: Path) -> None:
+    install(next(python.parents[2].glob("*.whl")), tmp_path / "venv", "web")
+    with tempfile.TemporaryDirectory(prefix="aip-slim-") as place:
+        shell = Shell(tmp_path / "venv" / "bin" / "python", Path(place))
+        shell.write_plan('agents:\n  support: {use: "aip.models:LLMAgent", config: {model: writer}}\n')
+        key = json.loads(shell.aip("project", "key", "default", "-o", "json"))["key"]
+        done = shell.run("-c", f"KEY = {key!r}{CONSOLE}")
+    statuses = dict(line.split() for line in done.stdout.splitlines())
+    assert statuses.pop("chat/memory") == "501"  # The page names the missing extra.
+    assert {path: status for path, status in statuses.items() if status not in ("200", "400", "404")} == {}
+    pages = (
+        "page logins project services spending runs/{run}/activity messages transcripts/{id}/tree approvals"
+    )
+    assert {statuses[path] for path in pages.split()} == {"200"}
+
+
 @pytest.mark.nightly
 def test_a_missing_secret_says_that_the_keyring_was_not_searched(shell: Shell) -> None:
     assert command_for("keys") in shell.error_of("import aip.secret\naip.secret.resolve('secret:ABSENT')")

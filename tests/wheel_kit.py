@@ -47,14 +47,14 @@ def build(place: Path, source: Path | None = None) -> Path:
     return wheel
 
 
-def install(wheel: Path, place: Path) -> None:
-    """Make an environment with the wheel, and with links to the installed packages that it requires without extras."""
+def install(wheel: Path, place: Path, extra: str = "") -> None:
+    """Make an environment with the wheel, and with links to the installed packages that it requires with this extra."""
     venv.create(place, symlinks=True)
     options = ["--no-deps", "--no-index", "--no-compile"]
     subprocess.run([*PIP, "--python", place / "bin" / "python", "install", *options, wheel], check=True)
     (site,) = place.glob("lib/python*/site-packages")
     (ours,) = metadata.distributions(path=[str(site)])
-    for needed in map(metadata.distribution, required_by(ours)):
+    for needed in map(metadata.distribution, required_by(ours, extra)):
         tops = {line.partition(",")[0].partition("/")[0] for line in needed.read_text("RECORD").splitlines()}
         for top in tops - {"..", "__pycache__"}:
             if not (site / top).exists():
@@ -170,9 +170,9 @@ def run_desk(aip: Callable[..., str], python: Path, folder: Path, environment: M
     aip("audit", "verify")
 
 
-def required_by(first: metadata.Distribution) -> set[str]:
+def required_by(first: metadata.Distribution, first_extra: str = "") -> set[str]:
     seen: set[tuple[str, str]] = set()
-    waiting = [(first, "")]
+    waiting = [(first, first_extra)]
     while waiting:
         distribution, extra = waiting.pop()
         for needed in map(Requirement, distribution.requires or ()):

@@ -57,7 +57,7 @@ async def lifespan(app):
         yield
 
 web = FastAPI(lifespan=lifespan)
-web.mount("/aip", aip.routes())
+web.mount("/aip", aip.routes(console=True))
 browser = TestClient(web).__enter__()
 platform = aip.connect(lazy=True)
 

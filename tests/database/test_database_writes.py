@@ -101,6 +101,33 @@ def test_all_that_a_follower_acknowledges_outlasts_the_holders_disk(machines, mo
     assert UNDONE not in web.log
 
 
+def test_staff_use_the_console_on_any_machine_and_across_a_takeover(machines, model):
+    open_shop(machines, model)
+    holder, second, third = (
+        machines.start(name, program=WRITER.replace(EMBED, shop.PROGRAM)) for name in "abc"
+    )
+    second.ask("platform.as_user(7, app='shop').chat.send('Please refund 1', agent='shop.support')")
+    link = second.ask("platform.console_link(8, app='shop', role='operator', reads_conversations=True)")
+    exchange = f"http('POST', '/console/keys', '', json={{'code': {link.partition('=')[2]!r}}})"
+    key = third.ask(f"{exchange}.json()['key']")
+    until(lambda: holder.ask(f"len(http('GET', '/approvals', {key!r}).json())") == "1")
+    id = holder.ask(f"http('GET', '/approvals', {key!r}).json()[0]['id']")
+    reading = f"http('GET', '/inbox/conversation?id={id}', {key!r}).text"
+    transcript = f"'/transcripts/' + http('GET', '/transcripts', {key!r}).json()['transcripts'][0]['id']"
+    for worker in (holder, second, third):
+        assert "Please refund 1" in worker.ask(reading)
+        assert "Please refund 1" in worker.ask(f"http('GET', {transcript}, {key!r}).text")
+    holder.stop()
+    assert "approved" in third.ask(f"http('POST', '/approvals/{id}', {key!r}, json={{'approve': True}}).text")
+    until(lambda: machines.paid == [1])
+    assert len(json.loads(typed(machines, "b", "audit query --kind conversation.read -o json"))) == 6
+    assert (
+        second.ask(f"{exchange}.status_code")
+        == third.ask(f"http('GET', '/about', {key!r}).status_code")
+        == "401"
+    )
+
+
 @pytest.mark.nightly
 def test_a_follower_has_workspaces_erasure_and_policies_with_encryption_at_rest(machines, model):
     """C11, C12."""

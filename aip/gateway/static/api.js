@@ -49,7 +49,7 @@ export async function request(path, {method = 'GET', body, signal, key} = {}) {
     return answer
   }
   const told = await answer.json().catch(() => ({detail: `the gateway answered ${answer.status}`}))
-  connected(answer.status === 401 ? 'out' : answer.status >= 500 ? 'away' : 'live')
+  connected(answer.status === 401 ? 'out' : answer.status >= 500 && answer.status !== 501 ? 'away' : 'live') // 501 names a missing extra.
   throw new Problem(answer.status, told)
 }
 
@@ -73,7 +73,7 @@ export function save(blob, name) {
 /**
  * Call `work` repeatedly while the tab is visible. Hiding the tab aborts the current call, so a hidden tab holds no connection.
  * The pause between calls is the milliseconds that `work` returns, or else `pauseMs`. The result's `now()` skips the pause.
- * An error with status 401 or 404 ends the loop and is passed to `refused`. Other errors are retried with backoff.
+ * An error with status 401, 404 or 501 ends the loop and is passed to `refused`. Other errors are retried with backoff.
  */
 export function keep(work, pauseMs, refused = () => {}) {
   let over = false
@@ -97,7 +97,7 @@ export function keep(work, pauseMs, refused = () => {}) {
         failures = 0
       } catch (error) {
         if (!current.signal.aborted) failures++
-        if (error.status === 401 || error.status === 404) return refused(error)
+        if ([401, 404, 501].includes(error.status)) return refused(error)
       }
       if (!over && !asked) await rest(failures ? Math.min(500 * 2 ** failures, AGAIN_MS_MAX) : pause)
     }

@@ -228,7 +228,7 @@ function view() {
     <nav class="main" aria-label="Console"><a class="logo" href=${CONSOLE}>aip</a>
       ${names.length > 1 ? html`<span class="links">${names.map(link)}</span>` : nothing}<span class="gap"></span>
       <span class="live ${connection.state}" role="status">${TOLD[connection.state]}</span>
-      <span class="dim wide">${person(me.person)}${app.may('viewer') ? ` · ${text(me.project)}` : ''}</span>
+      <span class="dim wide">${person(me.person)}${app.may('viewer') && !staff.isSignedIn ? ` · ${text(me.project)}` : ''}</span>
       <button class="quiet" @click=${() => app.perform(signOut)}>Sign out</button>
       ${mayStop ? html`<button class="stop" @click=${stop}>Stop…</button>` : nothing}</nav>
     ${dialog ? nothing : noticeView()}${page?.view() ?? nothing}${dialogView()}`

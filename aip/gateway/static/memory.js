@@ -12,6 +12,7 @@ const TAKES = {fact: ' The messages that it was made of are forgotten too, with 
 export function memoryPage(app) {
   let items = null
   let shown = SHOWN
+  let problem = ''
   const reading = keep(async signal => {
     const found = []
     for (let count = -1; count < found.length;) {
@@ -21,7 +22,10 @@ export function memoryPage(app) {
     const rank = item => Number(item.kind !== 'fact' || item.is_replaced)
     items = found.sort((a, b) => rank(a) - rank(b) || b.id - a.id) // Current notes come first, and then the newest.
     app.later(0)
-  }, EVERY_MS)
+  }, EVERY_MS, error => {
+    problem = error.message
+    app.later(0)
+  })
 
   const forget = item => app.ask({
     title: 'Forget this?', told: `It is removed from your memory for good.${TAKES[item.kind] ?? ''} Your conversations stay as they are.`,
@@ -43,6 +47,7 @@ export function memoryPage(app) {
     title: () => 'Memory',
     view: () => html`<main id="main" class="column"><header class="top"><h1>Memory</h1></header>
       <p class="dim">This project's agents remember this from your conversations.</p>
+      ${problem ? html`<section class="card"><p class="empty">${text(problem)}</p></section>` : nothing}
       ${items?.length === 0 ? html`<section class="card"><p class="empty">Nothing is remembered of you.</p></section>` : items?.slice(0, shown).map(row)}
       ${items?.length > shown ? html`<button class="quiet" @click=${more}>Older ones</button>` : nothing}</main>`,
     moved: reading.now,

@@ -4,7 +4,7 @@ import {failures, fares, watchHealth} from './activity.js'
 import {exactly, get, keep, request} from './api.js'
 import {failure} from './failures.js'
 import {isStranded} from './stranded.js'
-import {address, bar, command, count, duration, figure, icon, moment, money, now, number, person, question, text, tone} from './parts.js'
+import {address, bar, command, count, duration, figure, icon, joined, moment, money, now, number, person, question, text, tone} from './parts.js'
 import {quotaFigures} from './spending.js'
 
 const PAGE = 50
@@ -65,7 +65,8 @@ export function runsPage(app) {
     if (wait.failure) return failure(app, wait.failure, reading.now)
     if (isStranded(wait) || wait.kind === 'restored') {
       return html`<section class="ask" aria-label="${isStranded(wait) ? 'Stranded' : 'Restored'} work ${text(wait.id)}"><div><b>${text(wait.question)}</b>
-        <span class="dim">${link}since ${moment(wait.since_s)} · <a href=${address({approval: wait.id}, 'inbox')}>Details</a></span></div></section>`
+        <span class="dim">${link}${joined([wait.capability, wait.requested_by && `from ${person(wait.requested_by)}`, `since ${moment(wait.since_s)}`])} ·
+          <a href=${address({approval: wait.id}, 'inbox')}>Details</a></span></div></section>`
     }
     const facts = [
       text(wait.task), wait.key && `${text(wait.agent)}, key ${text(wait.key)}`, wait.requested_by && `from ${person(wait.requested_by)}`, `since ${moment(wait.since_s)}`,

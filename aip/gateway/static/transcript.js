@@ -75,12 +75,19 @@ function link(row, open) {
     ? html`<a href=${address({transcript: row.id})} aria-current=${row.id === open?.id}>${name}</a>` : name}`
 }
 
+/** Render the beginning of a call. Staff must open a user's conversation to read it, since each reading is audited. */
+function previewOf(row) {
+  if (!row.readable) return html`<i>private</i>`
+  return row.preview || !staff.readsConversations ? text(row.preview) : html`<i>with ${person(row.person)}</i>`
+}
+
 function callRow(row, open) {
   const took_s = row.state === 'running' ? Math.max(0, now() - row.started_at_s) : row.duration_s
   return html`<tr class=${row.id === open?.id ? 'on' : ''}>
     <td>${link(row, open)}
-      <p class="line dim">${failures(row)} ${row.readable && (row.preview || !staff.readsConversations) ? text(row.preview) : html`<i>private</i>`}</p></td>
-    <td class="dim wide">${person(row.person)}</td><td class="dim">${moment(row.started_at_s)}</td><td class="num">${duration(took_s)}</td>
+      <p class="line dim">${failures(row)} ${previewOf(row)}</p></td>
+    <td class="dim wide">${staff.isSignedIn && row.person ? html`<a href=${address({person: row.person, before: ''})}>${person(row.person)}</a>` : person(row.person)}</td>
+    <td class="dim">${moment(row.started_at_s)}</td><td class="num">${duration(took_s)}</td>
     <td class="num widest">${number(row.steps_total)}</td><td class="num widest">${number(row.usage.tokens)}</td>
     <td class="num dim wide">${row.usage.usd_micro ? money(row.usage.usd_micro) : nothing}</td></tr>`
 }
@@ -117,6 +124,7 @@ function given(all) {
 /** Render the detail panel of one call to a service, which appears beside the list of calls. */
 export const callView = (app, open) => html`<aside class="card" aria-label="Transcript">
   <header>${picture(open.state)}<h2>${text(open.agent)}.${text(open.capability)}</h2><span class="dim">${open.state}</span></header>
+  ${staff.readsConversations && open.person ? html`<p class="dim">For ${person(open.person)}. Your reading of a user's conversation is audited.</p>` : nothing}
   ${given(open.arguments)}${steps(app, open)}${outcome(open, 'Result')}
   ${command(`aip transcript show ${open.id}`)}</aside>`
 

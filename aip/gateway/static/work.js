@@ -2,7 +2,7 @@
 import {html, nothing} from './lit-html-3.3.3.js'
 import {get, keep} from './api.js'
 import {filterFields, filters, pager} from './filters.js'
-import {address, command, icon, moment, text} from './parts.js'
+import {address, command, icon, moment, person, text} from './parts.js'
 import {callsView, callView, watchTranscripts} from './transcript.js'
 
 const LISTED = 50
@@ -17,6 +17,14 @@ const ICONS = {done: 'succeeded', working: 'running', asking: 'waiting', schedul
 function short(whole) {
   const [, kind, name, key] = whole.match(/^([^@/]*)[^/]*\/(?:r-\w{18}\.([^:]+):)?(.*)$/s) ?? []
   return kind ? `${name ?? kind}/${key.replaceAll('=2E', '.').replaceAll('=40', '@')}` : whole
+}
+
+/** Return a short address as it is shown. An application's user is named, as a sender and as the owner of a conversation. */
+function label(name) {
+  const [, agent, key] = name.match(/^([^/]*)\/(user:app=2F.*?)(?:\+[0-9a-f]{32})?$/) ?? []
+  if (!key) return text(name)
+  const user = person(key.replace(/=([0-7][0-9A-F])/g, (_, code) => String.fromCharCode(Number.parseInt(code, 16))))
+  return agent === 'client' ? user : `${text(agent)} of ${user}`
 }
 
 /** Return the command that lists the same rows. */
@@ -42,7 +50,7 @@ export function workPage(app) {
   }, EVERY_MS)
   const transcripts = watchTranscripts(app, () => (isMessages() ? null : {filter: filters(), isLive: true}))
 
-  const party = whole => html`<a href=${address({agent: short(whole), before: ''})}>${text(short(whole))}</a>`
+  const party = whole => html`<a href=${address({agent: short(whole), before: ''})}>${label(short(whole))}</a>`
   const messageRow = row => html`<tr>
     <td>${icon(ICONS[row.state] ?? row.state)}${party(row.recipient)} ${text(row.capability)}
       <p class="line dim">${row.message}${row.due_at ? ` · due ${new Date(row.due_at * 1000).toLocaleString('en-GB')}` : ''}</p></td>
