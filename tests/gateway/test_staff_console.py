@@ -196,6 +196,18 @@ def test_staff_decide_what_waits_for_an_approver(platform, enter, role):
     assert paid.count(row["arguments"]["id"]) == 1
 
 
+def test_only_an_admin_issues_a_kill_order(enter):
+    order = {"target": "shop.internal/a", "reason": "a test"}
+    assert (enter()("kill", order).status_code, enter("admin")("kill", order).is_success) == (403, True)
+
+
+def test_an_approver_reaches_the_buttons_of_stranded_work(enter):
+    assert (
+        enter("approver")("stranded/c-0123456789abcdef", {"action": "dismiss"}).json()["code"]
+        == "user.not_found"
+    )
+
+
 def test_the_application_names_its_own_users_to_its_own_staff(enter, caplog):
     people = {"people": [ADA, "user:app/shop/8", "user:app/bank/7", "user:7"]}
     assert enter("approver")("console/names", people).json() == {ADA: "Ada Lovelace"}

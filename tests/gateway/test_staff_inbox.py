@@ -16,6 +16,15 @@ from aip.actors.records.restored import write_restore
 from aip.storage.settings import Home
 
 NAMES = {"7": "Ada Lovelace", "8": "Grace Hopper", "9": "<b>Mallory</b>", "1": "Sam Staff"}
+# Each page has this text once it has loaded.
+LOADED = {
+    "Services": "serving",
+    "Chat": "Chat with",
+    "Work": "No messages",
+    "Spending": "UTC",
+    "Runs": "from Ada",
+    "Inbox": "from Ada",
+}
 
 
 class Unanswered(Support):
@@ -110,10 +119,10 @@ def test_staff_read_and_approve_in_a_browser(browser, axe, size):  # noqa: F811
                 1, app="shop", role="operator", reads_conversations=True, mount=f"{url}/aip"
             )
         )
-        for name in ("Services", "Chat", "Work", "Spending", "Runs", "Inbox"):
+        for name in LOADED:
             page.get_by_label("Console").get_by_role("link", name=name).click()
             expect(page).to_have_url(re.compile(f"{url}/aip/console"))
-            page.wait_for_load_state("networkidle")
+            page.locator("main").get_by_text(re.compile(LOADED[name])).first.wait_for()
             check_rules(page, axe, name)
         expect(page.locator(".items")).to_contain_text("from <b>Mallory</b>")
         page.get_by_role("link", name="from Ada Lovelace").click()
@@ -126,6 +135,11 @@ def test_staff_read_and_approve_in_a_browser(browser, axe, size):  # noqa: F811
         page.get_by_role("link", name="ask_stream").last.click()
         expect(page.get_by_role("complementary")).to_contain_text("a dent in its shade")
         check_rules(page, axe, "transcript")
+
+        page.goto(f"{url}/aip/console?chat")
+        page.locator("#message").fill("order B2")
+        page.get_by_role("button", name="Send").click()
+        expect(page.locator(".turn")).to_contain_text("B2 has left")
         assert [problem for problem in failed if "/inbox/receipt" not in str(problem)] == []
 
         page.evaluate("sessionStorage.cart = 'lamp'")
