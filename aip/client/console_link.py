@@ -8,18 +8,18 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, get_args
+from typing import get_args
+
+from aip.actors.clients.audit import AuditClient
 
 from ..errors import UsageError
 from ..governance.audit.entry import batch_by
-from ..governance.projects import DEFAULT, Role
+from ..governance.projects import DEFAULT, ProjectStore, Role
 from ..governance.projects.project_store import ProjectChange
 from ..governance.projects.sign_in import CONVERSATIONS_SCOPE, STAFF_SCOPE, new_code
+from .connection import Connection
 from .interface import whoami
 from .users import StaffRole, UserId, person_of
-
-if TYPE_CHECKING:
-    from .local import Platform
 
 ROLES = get_args(StaffRole)
 SCOPES = ("runs", "agents", "status", "kill", STAFF_SCOPE)
@@ -28,7 +28,7 @@ _MOUNT = re.compile(r"(https?://[^/\\?#\s]+)?(/[^/\\?#\s]+)*/?")
 
 
 def console_link(
-    platform: Platform, id: UserId, app: str, role: str, reads_conversations: bool, mount: str
+    platform: Connection, id: UserId, app: str, role: str, reads_conversations: bool, mount: str
 ) -> str:
     """Store a sign-in code, and return its link. `Platform.console_link` describes the arguments."""
     person = person_of(id, app)
@@ -45,10 +45,10 @@ def console_link(
     scopes = (*SCOPES, CONVERSATIONS_SCOPE) if reads_conversations else SCOPES
 
     def record(changes: Sequence[ProjectChange]) -> None:
-        platform.get(platform.audit.enter(batch_by(whoami(), changes, time.time())))
+        platform.get(AuditClient(platform.peers).enter(batch_by(whoami(), changes, time.time())))
 
     def store() -> str:
-        with platform._projects.changed(record) as page:
-            return new_code(page, DEFAULT, Role.named(role), person, time.time(), scopes=scopes)
+        with ProjectStore(platform.home).changed(record) as page:
+            return new_code(page, DEFAULT, ProjectStore, Role.named(role), person, time.time(), scopes=scopes)
 
     return f"{mount.rstrip('/')}/console#code={platform._across_takeover(store)}"
