@@ -13,7 +13,7 @@ import pytest
 
 RAY = Path(__file__).parent / "ray"
 HOSTS = "it needs root, and changes the machine's network"
-BROWSER = "CI has no Chromium; the same requests are made without one in "
+BROWSER = "CI opens the console only in test_ray_webshop.py; the same requests are made without a browser in "
 EXCEPTIONS = {
     "test_ray_faults.py": HOSTS,
     "test_ray_up.py": HOSTS,
@@ -35,8 +35,7 @@ class Lister:
 
     def pytest_collection_finish(self, session: pytest.Session) -> None:
         for item in session.items:
-            needs_browser = any("Chromium" in mark.kwargs["reason"] for mark in item.iter_markers("skipif"))
-            if not needs_browser and not item.get_closest_marker("skip"):
+            if not item.get_closest_marker("skip"):
                 print(f"\n{PREFIX}{item.path.name}")
 
 

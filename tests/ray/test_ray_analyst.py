@@ -95,6 +95,7 @@ def test_any_workbook_gets_its_total_and_a_chart_through_the_gateway(
 
 
 @needs_chromium
+@pytest.mark.nightly
 def test_the_chat_takes_a_workbook_and_shows_the_chart_once(
     stand_in: dict[str, Any], page: Any, link: str, sales: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

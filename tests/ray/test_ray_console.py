@@ -24,7 +24,7 @@ sync_api = pytest.importorskip("playwright.sync_api")
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
 
 needs_chromium = pytest.mark.skipif(CHROMIUM is None, reason="there is no Chromium on this machine")
-pytestmark = [pytest.mark.ray, needs_chromium]
+pytestmark = [pytest.mark.ray, pytest.mark.nightly, needs_chromium]
 
 # Nothing of an agent may become more than text.
 HOSTILE = "<img src=x onerror=alert(1)> javascript:alert(1) \u202eedoc\x1b[2J"

@@ -251,7 +251,6 @@ STREAMED = """async said => {
 }"""
 
 
-@pytest.mark.nightly
 def test_answers_are_markdown_without_html_pictures_or_unsafe_links(
     page: Any, link: str, lamps: str, home: Home
 ) -> None:
@@ -275,7 +274,6 @@ def test_answers_are_markdown_without_html_pictures_or_unsafe_links(
     page.close()
 
 
-@pytest.mark.nightly
 def test_a_failed_tool_is_found_with_its_line(page: Any, link: str, lamps: str, home: Home) -> None:
     page = page_of(page, link, home, Role.OPERATOR, "user:finn", "chat=lamps.clerk")
     for prompt in ("weigh chandelier", "thank you"):
@@ -294,7 +292,6 @@ def test_a_failed_tool_is_found_with_its_line(page: Any, link: str, lamps: str, 
     page.close()
 
 
-@pytest.mark.nightly
 @pytest.mark.timeout(600)
 def test_chat_pages_have_no_accessibility_violations(
     page: Any, link: str, lamps: str, home: Home, axe: str
@@ -377,7 +374,6 @@ def test_pictures_are_shown_by_their_content_once_each_and_after_a_reload(
     page.close()
 
 
-@pytest.mark.nightly
 def test_a_call_is_corrected_in_the_chat_and_from_the_link_of_a_notification(
     page: Any, link: str, lamps: str, running: Platform
 ) -> None:

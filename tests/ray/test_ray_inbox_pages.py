@@ -250,7 +250,6 @@ def office(payables: Payables, people: Any, tmp_path_factory: pytest.TempPathFac
     outside(clear)
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize("scheme", ["dark", "light"])
 @pytest.mark.parametrize("size", [WIDE, PHONE], ids=["wide", "phone"])
 def test_inbox_pages_have_no_accessibility_violations(

@@ -66,6 +66,7 @@ def plan(tmp_path, typed, platform):
 
 
 @needs_chromium
+@pytest.mark.nightly
 def test_payables_takes_a_pdf_and_cites_its_handbook(page, platform, tmp_path):
     def clerk(request):
         if (last := request["messages"][-1])["role"] == "tool":

@@ -38,6 +38,7 @@ def opened(page: Any, link: str, query: str) -> None:
 
 
 @needs_chromium
+@pytest.mark.nightly
 def test_a_task_has_its_steps_in_spans_and_in_its_panel(platform, home, tmp_path, page, link) -> None:
     aip = CommandLine(home)
     with scripted(obeying) as server:
@@ -78,6 +79,7 @@ def test_a_task_has_its_steps_in_spans_and_in_its_panel(platform, home, tmp_path
 
 
 @needs_chromium
+@pytest.mark.nightly
 def test_a_service_shows_its_calls_until_their_person_is_erased(platform, home, tmp_path, page, link) -> None:
     record, key = mint(DEFAULT, Role.OPERATOR, "user:tess", time.time())
     with ProjectStore(home).changed(lambda changes: None) as book:
