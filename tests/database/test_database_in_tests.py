@@ -1,6 +1,11 @@
 """`aip.testing.application(database=URL)`, and erasure and metrics in the Python clients of a database."""
 
 import asyncio
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
 
 import psycopg
 import pytest
@@ -99,3 +104,13 @@ def test_a_worker_on_another_machine_erases_a_person_and_has_the_metrics(machine
     assert other.ask("report['erased']['messages'] > 0") == "True"
     assert holder.ask("[len(chat(id).conversations()) for id in (7, 8)]") == "[0, 1]"
     assert "# TYPE aip_" in other.ask("platform.prometheus_text()")
+
+
+@pytest.mark.nightly
+def test_the_guides_test_of_a_transaction_passes(database, tmp_path):
+    guide = (Path(__file__).parents[2] / "docs/guides/testing.md").read_text()
+    (tmp_path / "test_orders.py").write_text(
+        re.search(r"(?s)`test_orders.py`:\s+```python\n(.*?)```", guide)[1]
+    )
+    command = [sys.executable, "-m", "pytest", "-q", "test_orders.py"]
+    subprocess.run(command, cwd=tmp_path, env=os.environ | {"TEST_DATABASE_URL": database.url}, check=True)

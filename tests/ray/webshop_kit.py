@@ -7,6 +7,7 @@ import os
 import runpy
 import subprocess
 import sys
+import tempfile
 import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -98,7 +99,8 @@ class Shop:
             settings.writelines(f"{name}={value}\n" for name, value in self.settings.items())
         self.run("alembic", "upgrade", "head")
         self.run("shop.samples")
-        self.home, self._port = Home(parent / "home"), free_port()
+        self.home = Home(Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="aip-test-"))))
+        self._port = free_port()
         self.url = f"http://127.0.0.1:{self._port}"
         self.http = stack.enter_context(
             httpx2.Client(base_url=self.url, timeout=120, headers={"Connection": "close"})
@@ -120,7 +122,7 @@ class Shop:
         )
 
     def wait_for_agents(self) -> None:
-        headers = self.login("customer")
+        headers = self.login("manager")
         until(lambda: self.http.get(f"{CHAT}/conversations", headers=headers).is_success)
 
     def kill(self) -> None:

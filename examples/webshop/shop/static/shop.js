@@ -80,7 +80,7 @@ function show(error) {
 }
 
 function signOut() {
-  delete localStorage.token;
+  localStorage.clear(); // The console keeps its key there too.
   location.reload();
 }
 

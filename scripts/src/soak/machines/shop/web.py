@@ -1,4 +1,4 @@
-"""The web application of one worker, with the routes of `examples/webshop`. A request names its user, in place of a login."""
+"""The web application of one worker, with routes for chat and approvals. A request names its user, in place of a login."""
 
 import asyncio
 import logging
