@@ -31,6 +31,7 @@ for name in (
     "AIP_DATABASE_URL",
     "AIP_DATABASE_KEY",
     "AIP_DATABASE_SCHEMA",
+    "AIP_ENVIRONMENT",
 ):  # Nor do they go to that person's database.
     os.environ.pop(name, None)
 

@@ -135,7 +135,7 @@ class Broker(Process):
             self._failed_work,
             self._backlog,
             self._stranded,
-            BrokerTriggers(store, self._failed_work),
+            BrokerTriggers(store, self._failed_work, self.site.home),
             EndedServices(store, self.site.home),
             RestoredMessages(self, store),
             self._opened_turns,

@@ -21,10 +21,10 @@ from aip.messaging.wait_index import WaitIndex
 from aip.messaging.webhooks import Webhooks
 from aip.orchestration.stored_runs import last_view
 from aip.runtime.addresses import AddressBook
-from aip.runtime.guard.restore_record import last_restore
+from aip.runtime.guard.restore_record import is_paused_copy, last_restore
 from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.state_journal import StateJournal
-from aip.runtime.notifications import Delivery as Notifications, NotDelivered, Notification, Send
+from aip.runtime.notifications import LOOK_S, Delivery as Notifications, NotDelivered, Notification, Send
 from aip.storage import stores
 from aip.storage.settings import Home
 
@@ -82,8 +82,13 @@ class ProjectMessages:
             kinds=("webhook.told", "webhook.failed", "webhook.given_up"),
         )
         restore = last_restore(home)
-        # A restore drill must not call webhooks.
-        self.notifying = broker.task(asyncio.Event().wait() if restore.is_drill else self.notifications.run())
+
+        async def notify() -> None:
+            while restore.is_drill or is_paused_copy(home):  # noqa: ASYNC110 - neither may call webhooks
+                await asyncio.sleep(LOOK_S)
+            await self.notifications.run()
+
+        self.notifying = broker.task(notify())
         self.admission = Admission(
             self.messages, self.journal.append, addresses, clock=broker.clock, start_task=broker.task
         )

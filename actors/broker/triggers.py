@@ -9,10 +9,12 @@ import msgspec
 
 from aip.base.ids import escaped, event_queue
 from aip.base.principals import trigger_id
-from aip.errors import AIPError, NotFound
+from aip.errors import AIPError, NotFound, PlatformUnavailable
 from aip.governance.projects import Role
 from aip.runtime.delivery.peer_identity import PEER
 from aip.runtime.guard.credential import Claims
+from aip.runtime.guard.restore_record import COPY_CURE, is_paused_copy
+from aip.storage.settings import Home
 
 from ..base.process import only_clients
 from ..clients.broker import BrokerClient
@@ -24,7 +26,8 @@ from .store import MessageStore
 
 
 class BrokerTriggers:
-    def __init__(self, store: MessageStore, failed_work: FailedWork) -> None:
+    def __init__(self, store: MessageStore, failed_work: FailedWork, home: Home) -> None:
+        self._home = home
         self._failed_work = failed_work
         self._store = store
 
@@ -34,6 +37,8 @@ class BrokerTriggers:
     ) -> str:
         if (peer := PEER.get()) is not None and peer.name != OrchestratorClient.process:
             only_clients("send the events of triggers")
+        if is_paused_copy(self._home):
+            raise PlatformUnavailable("triggers are paused, since the database is a copy", hint=COPY_CURE)
         store = self._store
         try:
             record, trigger = find(await store.types.records(), tenant, service, name)

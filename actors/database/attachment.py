@@ -25,11 +25,13 @@ from functools import cache
 from aip.base.system.record_locks import exclusive
 from aip.consensus.postgres import chunks, inbox, lease
 from aip.consensus.postgres.database import AGAIN_S, Database, DatabaseUnavailable
+from aip.consensus.postgres.deployment import Deployment, read_site
 from aip.consensus.postgres.frames import Frames
 from aip.consensus.postgres.lease import HELD, LEASE_S, RELEASED, Lease, LeaseLost, lease_clock
-from aip.consensus.postgres.tables import open_tables
+from aip.consensus.postgres.tables import migrate, open_tables
 from aip.consensus.postgres.target import WentBack
 from aip.errors import Unavailable, UsageError
+from aip.storage.environment_name import TEST_ENVIRONMENT
 from aip.storage.settings import Home
 
 from ..records.earlier_holders import note_earlier_holder
@@ -37,6 +39,7 @@ from ..records.platform import holder_lock_path, is_held, lease_lock_path, locke
 from ..records.processes import end
 from ..records.running import is_running
 from . import notices
+from .copies import Copies
 from .follower import Follower, is_vacant
 from .holder import Holder
 from .loop_thread import LoopThread
@@ -66,7 +69,7 @@ class Attachment:
     ) -> None:
         self.home, self.machine = home, Machine(home, database, workers)
         self._temp_root, self._on_change = temp_root, on_change
-        self.thread = LoopThread("aip-database")
+        self.thread, self._copies = LoopThread("aip-database"), Copies(self.machine)
         self._following: Future[None] | None = None
         self._holder: Holder | None = None  # The last one.
         self._role = ""  # A command's reason to hold: `RAY_HEAD`, `IMPORT` or `EXPORT`.
@@ -77,6 +80,22 @@ class Attachment:
         self.home.make()
         with locked(self.home):
             self.thread.run(self.machine.check_running() if is_running(self.home) else self._catch_up())
+        if may_create:
+            self.thread.run(self._copies.look(found := self.thread.run(lease.read(self.machine.connection))))
+            if self.machine.database.environment not in (found.deployment.environment, "", TEST_ENVIRONMENT):
+                log.warning(
+                    "%s has no name, so any process with its URL and key can run it; name it with `aip database environment %s`",
+                    self.machine.database,
+                    self.machine.database.environment,
+                )
+
+    def deployment(self) -> Deployment:
+        return self.thread.run(lease.read(self.machine.connection)).deployment
+
+    def note_fallback(self, fallback: tuple[str, float] | None) -> None:
+        """Store the field `Deployment.fallback`, unless the tables still wait for their migration."""
+        if self.thread.run(migrate(self.machine.connection)):
+            self.thread.run(lease.change(self.machine.connection, fallback=fallback))
 
     def ticket(self) -> int:
         """Return a number that is higher than those of all workers which have started before."""
@@ -125,6 +144,7 @@ class Attachment:
         is_stale = machine.mirror.position != news.lease.visible or machine.tie.token != news.lease.token
         if is_stale and not (has_held and machine.tie.is_ahead):
             await machine.follow(news.lease)
+            machine.note(site=await read_site(machine.connection))
             machine.save()
         return news.lease, has_held or is_vacant(machine, news.lease)
 
@@ -241,6 +261,7 @@ class Attachment:
         machine, connection = self.machine, self.machine.connection
         await self.read_notices()
         found = await lease.read(connection)
+        found.deployment.admit(machine.database, runs=self._role != EXPORT)
         machine.attach(found, takes_files=self._role == IMPORT)
         self._refuse_ray(found)
         await machine.check(found)
@@ -267,21 +288,32 @@ class Attachment:
                     raise lease.taken_over(connection)
                 files = dict(machine.mirror.files)
             machine.note(
-                term=taken.term, token=taken.token, held_in=machine.place, is_ahead=False, asked=None
+                term=taken.term,
+                token=taken.token,
+                held_in=machine.place,
+                is_ahead=False,
+                asked=None,
+                site=await read_site(connection),
             )
             await asyncio.to_thread(machine.recount)
             news = await Frames(connection, machine.tie.machine, "", is_holder=False).poll()
             await machine.exchange_workers(news.workers)
             if losses := [notice for notice in waiting.values() if notice.is_new_loss(self.home)]:
-                [(written_at_s,)] = await connection.execute(_LAST_WRITE)
-                await asyncio.to_thread(notices.hold_work, self.home, losses, written_at_s)
                 log.warning(
                     "%s has gone back in time, so work is held: see `aip restored list`", machine.database
                 )
+            if is_new_copy := await self._copies.take(taken):
+                losses.append(Notice(RESTORE, "a copy of the database"))
+            if losses:
+                [(written_at_s,)] = await connection.execute(_LAST_WRITE)
+                await asyncio.to_thread(notices.hold_work, self.home, losses, written_at_s)
             for earlier in taken.unsettled:
                 if earlier.partition(",")[0] not in (IMPORT, EXPORT):  # These two run no agents.
                     note_earlier_holder(self.home, earlier)
             holder.replicate(files)
+            if is_new_copy:
+                await holder.commit()
+                await lease.change(connection, taken.token, held_at=self._copies.site)
             if taken.unsettled:
                 await holder.commit()
                 await lease.settle(connection, taken.token)
@@ -301,6 +333,7 @@ class Attachment:
         if found.visible < machine.tie.position:
             raise WentBack(f"{machine.database} has lost commits that it had acknowledged")
         machine.saw(found.visible)
+        await self._copies.watch(found)
         for id, notice in (await self.read_notices() if has_inbox else {}).items():
             if notice.is_new_loss(self.home):
                 raise WentBack(f"{machine.database} has gone back in time, as {notice.by} reports")

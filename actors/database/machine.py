@@ -21,6 +21,7 @@ from aip.base.system.private_file import write_private
 from aip.consensus.file_table import File
 from aip.consensus.postgres import frames
 from aip.consensus.postgres.database import Connection, Database
+from aip.consensus.postgres.deployment import Site, read_site
 from aip.consensus.postgres.lease import EXPIRED, LEASE_S, Lease, read, renew, touch
 from aip.consensus.postgres.mirror import Mirror, stored_paths
 from aip.errors import Corrupt, UsageError, to_record
@@ -55,7 +56,7 @@ class Workers(Protocol):
 
     def learn(self, elsewhere: list[str]) -> None: ...
 
-    def is_asked(self) -> bool: ...
+    def is_awaited(self) -> bool: ...
 
 
 class Tie(msgspec.Struct, frozen=True):
@@ -79,6 +80,7 @@ class Tie(msgspec.Struct, frozen=True):
     asked: tuple[str, str] | None = None
     # Whether only commands have used this folder. It then has no evidence that a worker could need.
     is_of_commands: bool = False
+    site: Site | None = None  # The database from which the folder was last filled.
 
 
 def tie_of(home: Home) -> Tie:
@@ -265,7 +267,9 @@ class Machine:
         """Return the lease. Raises `UsageError` unless the process that keeps the folder has this database's state."""
         home, lease = self.home, await read(self.connection)
         tie = _with_seen(home, tie_of(home)) if home.has_database else None
-        if tie is None or tie.home != lease.home or await self._has_seen_more(tie, lease):
+        site = await read_site(self.connection)
+        is_copy = site.is_copy_of(lease.deployment.site) and site.is_copy_of(tie and tie.site)
+        if tie is None or is_copy or tie.home != lease.home or await self._has_seen_more(tie, lease):
             raise UsageError(
                 f"a platform runs in {home.root} whose state is not in {self.database}",
                 hint=f"check {DATABASE_URL} and {DATABASE_SCHEMA}, or set AIP_HOME to another folder",
@@ -348,12 +352,12 @@ class Machine:
         await self.announce()
 
     async def is_asked(self) -> bool:
-        """Return whether a worker of a newer release has asked this holder for the platform before this call."""
+        """Return whether a worker of a newer release has asked for the platform before this call, or is being checked."""
         if self.workers is None:
             return False
         news = await frames.Frames(self.connection, self.tie.machine, "", is_holder=False).poll()
         await self.exchange_workers(news.workers)
-        return self.workers.is_asked()
+        return self.workers.is_awaited()
 
     async def announce(self, *, at_once: bool = False) -> None:
         now_s, (announced, at_s) = asyncio.get_running_loop().time(), self._announced

@@ -37,7 +37,7 @@ from aip.orchestration.stored_runs import VIEW_FILE, last_view
 from aip.results.messages import MessageView
 from aip.results.platform import ScheduleView
 from aip.runtime.guard.approval import COMMENT_CHARS_MAX
-from aip.runtime.guard.restore_record import Action, last_restore
+from aip.runtime.guard.restore_record import Action, is_paused_copy, last_restore
 from aip.runtime.outages import outside_cause
 from aip.runtime.stranded import Stranded, announce
 from aip.storage import stores
@@ -109,6 +109,8 @@ class Schedules:
     async def keep(self) -> None:
         """Start due runs, for as long as the orchestrator runs."""
         while True:
+            while is_paused_copy(self._home):  # noqa: ASYNC110 - another process ends the pause
+                await asyncio.sleep(LOOK_S)
             self._changed.clear()
             for entry in list(self._entries.values()):
                 if entry.look_at <= time.time():

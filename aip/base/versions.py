@@ -117,6 +117,16 @@ class Behaviours:
         "An update plays waiting work back first, and is refused if it would break any."
     )
 
+    # Deployments
+    holds_unfit_releases: bool = _row(
+        "An application's release that would stop waiting work fails `aip plan check`, and does not take over "
+        "while the running release has workers; aip/v2 warns."
+    )
+    holds_copies: bool = _row(
+        "A copy of the service's database starts with its work held and its schedules and triggers paused, "
+        "also if the state has no name; older versions warn."
+    )
+
 
 _V1 = Behaviours("aip/v1")
 _V2 = replace(
@@ -150,7 +160,7 @@ _V2 = replace(
     retries_keep_effects=True,
     checks_updates=True,
 )
-_V3 = replace(_V2, version="aip/v3", keys_bind_arguments=True)
+_V3 = replace(_V2, version="aip/v3", keys_bind_arguments=True, holds_unfit_releases=True, holds_copies=True)
 
 VERSIONS: dict[str, Behaviours] = {behaviours.version: behaviours for behaviours in (_V1, _V2, _V3)}
 UNSTATED = _V1  # Code and records that name no version have the oldest one.

@@ -1,4 +1,4 @@
-"""`aip database`: moves the state into PostgreSQL or out of it, and declares that the database was restored."""
+"""`aip database`: moves the state into PostgreSQL or out of it, names it, and declares that it was restored or has moved."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from aip.actors.database.notices import RESTORE, Notice, put
 
 from ..consensus.postgres import inbox
 from ..operations.database_moves import attached, move_in, move_out
+from ..operations.deployments import declare_move, name_environment
 from ..runtime import codec
 from ..storage.settings import Home
 from .framework import text
@@ -20,7 +21,7 @@ from .framework.session import Json, Session, person
 
 _STATUS = """
 SELECT json_build_object(
-  'holder', holder, 'term', term,
+  'environment', coalesce(to_jsonb(lease) -> 'deployment' ->> 'environment', ''), 'holder', holder, 'term', term,
   'lease', CASE WHEN expires IS NULL THEN 'released' WHEN expires > now() THEN 'held' ELSE 'expired' END,
   'machines', (SELECT count(*) FROM {schema}.machines WHERE expires > now() AND workers <> '{}'),
   'inbox_rows', (SELECT count(*) FROM {schema}.inbox),
@@ -47,11 +48,12 @@ _INBOX_COLUMNS = (
     examples="""
     aip database import ~/.aip
     aip database export /srv/aip
+    aip database environment production
     aip database restored
     """,
 )
 def database() -> None:
-    """Move the state into PostgreSQL or out of it, and declare a restore: import, export, restored, status, inbox."""
+    """Manage the state in PostgreSQL: import, export, environment, restored, moved, status, inbox."""
 
 
 def _show_move(session: Session, moved: Json, target: str) -> None:
@@ -109,6 +111,43 @@ def restored(session: Session) -> None:
     show_value(session, {"database": str(attachment.machine.database)}, lambda: session.write(line))
 
 
+@database.command("moved", examples="aip database moved")
+def moved(session: Session) -> None:
+    """Declare that this copy of the database is the state's home from now on, and that the original no longer runs.
+
+    Run this after a move by pg_dump or logical replication, before the workers start. If they have started already, their
+    schedules and triggers go on, and the work that they have put on hold waits for `aip restored release`.
+    """
+    with attached(session.home) as attachment:
+        was_held = attachment.thread.run(declare_move(attachment.machine.connection))
+    line = f"the state now belongs in {attachment.machine.database}"
+    line += "; its held work goes on with `aip restored release --all`" * was_held
+    result = {"database": str(attachment.machine.database), "was_held": was_held}
+    show_value(session, result, lambda: session.write(text.line(line)))
+
+
+@database.command(
+    "environment",
+    examples="""
+    aip database environment
+    aip database environment production
+    """,
+)
+@click.argument("name", required=False)
+def environment(session: Session, name: str | None) -> None:
+    """Show the name of the state's environment, or set it. Only workers whose AIP_ENVIRONMENT is NAME can then run the state.
+
+    Deploy that variable first, since the command refuses while a living worker lacks it. A state that gets another name than it
+    had counts as a copy: its work is held, and its schedules and triggers are paused until `aip database moved`.
+    """
+    with attached(session.home, of_any_environment=True) as attachment:
+        if name is not None:
+            attachment.thread.run(name_environment(session.home, attachment.machine.connection, name))
+        name = attachment.deployment().environment
+    line = f"the environment is {name}" if name else "the state has no name"
+    show_value(session, {"environment": name}, lambda: session.write(line))
+
+
 @database.command(
     "status",
     examples="""
@@ -117,7 +156,7 @@ def restored(session: Session) -> None:
     """,
 )
 def status(session: Session) -> None:
-    """Show the last holder and its lease, the number of machines with workers, and the sizes of the tables."""
+    """Show the environment, the last holder and its lease, the number of machines with workers, and the sizes of the tables."""
     with attached(session.home) as attachment:
         [(facts,)] = attachment.thread.run(attachment.machine.connection.execute(_STATUS))
     lines = (text.line(f"{name:<13} {value}") for name, value in facts.items())

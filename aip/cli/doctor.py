@@ -50,6 +50,7 @@ from aip.base.system import (
 from aip.client.approvals import how_to_raise
 from aip.client.database import DatabaseClient, holds
 from aip.compute.sandbox import DEFAULT, Demand, HostFeature, HostFeatures, Podman, podman_here, probe
+from aip.consensus.postgres.deployment import read_site
 from aip.consensus.postgres.tables import is_migrated
 from aip.governance.audit import log_path
 from aip.governance.audit.entry_fields import text_of
@@ -61,6 +62,7 @@ from aip.governance.policy import opa_client
 from aip.governance.projects import names
 from aip.memory import settings as memory_settings
 from aip.results.approvals import BudgetStatus
+from aip.runtime.guard.restore_record import COPY_CURE
 from aip.runtime.guard.waiting import budget_warning
 from aip.runtime.journal.disk import open_journals
 from aip.runtime.transcripts.index import agent_name
@@ -200,6 +202,7 @@ def _database(home: Home) -> list[Finding]:
         client.follow()
         client.await_follower()
         found, has_keys = client.status(), client.run(is_migrated)
+        facts, site = client.lease().deployment, client.run(read_site)
         [(refused,)] = client.run(
             lambda connection: connection.execute("SELECT count(refusal) FROM {schema}.inbox")
         )
@@ -210,7 +213,9 @@ def _database(home: Home) -> list[Finding]:
     )
     if problem := found.get("problem"):
         return [Finding("database", Status.FAIL, problem["message"], problem["hint"])]
-    unmigrated = "the table `lease` has no primary key, which logical replication needs"
+    unmigrated = (
+        "the table `lease` lacks its primary key, which logical replication needs, or its newer columns"
+    )
     cure = (
         "a worker of this version adds it if its role owns the table, and no other session has a lock on it"
     )
@@ -219,6 +224,23 @@ def _database(home: Home) -> list[Finding]:
         _finding(
             "database", text, found["lease"] == "held", "start a worker of the application, or `aip up`"
         ),
+        _finding(
+            "environment",
+            facts.environment or "the state has no name, so any process with its URL and key can run it",
+            bool(facts.environment),
+            "set AIP_ENVIRONMENT in the deployment's manifest, and then run `aip database environment NAME`",
+        ),
+        *[Finding("copy", Status.WARN, "this database is a copy of another", COPY_CURE)]
+        * site.is_copy_of(facts.site),
+        *[
+            Finding(
+                "pin",
+                Status.WARN,
+                "a release is pinned, so no deployment takes over",
+                "`aip deployment unpin` ends that",
+            )
+        ]
+        * bool(facts.pins),
         _finding(
             "inbox",
             f"messages from transactions that wait as refused: {refused}",

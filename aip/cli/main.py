@@ -155,7 +155,11 @@ SECTIONS = {
         ),
         "database": Listed(
             "database:database",
-            "Move the state into PostgreSQL or out of it, and declare a restore: import, export, restored, status, inbox.",
+            "Manage the state in PostgreSQL: import, export, environment, restored, moved, status, inbox.",
+        ),
+        "deployment": Listed(
+            "deployment:deployment",
+            "See and choose which release of an application runs its agents: list, pin, unpin.",
         ),
         "erase": Listed("erase:erase", "Erase a person's data in all projects, and list what remains."),
         "gc": Listed(

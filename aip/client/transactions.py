@@ -27,8 +27,11 @@ from ..storage.settings import DATABASE_KEY, DATABASE_SCHEMA, DEFAULT_LIMITS, Da
 from .local_connection import LocalConnection
 from .typed_results import check_sent
 
-# The condition keeps a message out of another installation's schema, whose holder could not decrypt it.
-_ROW = """SELECT '{kind}', {data} WHERE EXISTS (SELECT FROM "{schema}".lease WHERE key_id = '{key_id}')"""
+# The condition keeps a message out of another installation's schema, whose holder could not decrypt it, and out of another
+# environment's state.
+_ROW = """SELECT '{kind}', {data} WHERE EXISTS (
+  SELECT FROM "{schema}".lease WHERE key_id = '{key_id}'
+  AND ('{environment}' = '' OR coalesce(to_jsonb(lease) -> 'deployment' ->> 'environment', '') IN ('', '{environment}')))"""
 _WRONG_PLACE = (
     "the connection must lead to AIP's own database, in which a platform has started once; "
     f"check {DATABASE_SCHEMA} and {DATABASE_KEY}"
@@ -73,7 +76,13 @@ class _Row:
     def statement(self, *, of_sqlalchemy: bool) -> Any:
         database, data = self._database, "CAST(:sealed AS bytea)" if of_sqlalchemy else "%(data)s"
         key_id = database.seal.key_id.hex()
-        row = _ROW.format(schema=database.schema, kind=inbox.MESSAGE, data=data, key_id=key_id)
+        row = _ROW.format(
+            schema=database.schema,
+            kind=inbox.MESSAGE,
+            data=data,
+            key_id=key_id,
+            environment=database.environment,
+        )
         if not of_sqlalchemy:
             return f'INSERT INTO "{database.schema}".inbox (kind, data) {row}'
         # A session must see an insert of its ORM, or zope.sqlalchemy rolls it back as one that has only read.
@@ -98,7 +107,10 @@ class _Row:
     def stored(self, row_count: int) -> str | None:
         if row_count != 1:
             raise UsageError(
-                "the message was not sent: this database is encrypted under another key", hint=_WRONG_PLACE
+                "the message was not sent: this database is encrypted under another key"
+                + f", or belongs to another environment than {self._database.environment}"
+                * bool(self._database.environment),
+                hint=_WRONG_PLACE,
             )
         return self.id
 

@@ -15,6 +15,10 @@ With a database, the process that keeps the folder lists the entries of the othe
 have been its release's last worker. So the database also keeps the marks of earlier releases, and a worker of one of them is
 the ambiguous case while a newer release has workers on other machines.
 
+Some workers are *bystanders*, which neither hold nor outrank: those whose release is being checked or has failed the check, and
+tests beside real workers. An operator's *pin* is one more entry without a lock. While it exists, only its release may hold. An
+earlier AIP skips all these names, and the lines that describe workers (`About`).
+
 A machine that is frozen or cut off drops out of that list, so such a restart can pass for a rollback. A worker that outlives
 the rollback proves it false, and its release takes the next rank (`Roster.reclaim`). Its entry and its mark get the false
 rollback's rank as their ticket. The workers of that rollback have therefore started no earlier: they cannot reclaim in turn,
@@ -27,9 +31,13 @@ import fcntl
 import hashlib
 import os
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
+from itertools import filterfalse
 from typing import IO, NamedTuple
+
+import msgspec
+from msgspec.structs import replace
 
 from ..base.system.private_file import write_private
 from ..errors import PlatformUnavailable
@@ -39,11 +47,16 @@ from ..storage.settings import Home
 WAITS = "waits"  # The worker takes the platform when it is free.
 ASKS = "asks"  # The worker also asks a holder of an older release to hand over.
 FAILED = "failed"  # The worker could not start the platform.
+CHECKS = "checks"  # The worker replays the waiting work with its release, before it may ask.
+UNFIT = "unfit"  # That replay has shown that its release would stop work.
+VISITS = "visits"  # The worker is a test, and has met workers that are none.
 DEPLOYED = "deployed"  # The entry is no worker: its release has run last.
+PINNED = "pinned"  # The entry is no worker: an operator has chosen its release.
+BYSTANDERS, MARKS = (CHECKS, UNFIT, VISITS), (DEPLOYED, PINNED)
 ELSEWHERE = "elsewhere"
 EARLIER_MAX = 20  # A database keeps the marks of this many replaced releases. An older one counts as new.
 
-_NAME = re.compile(rf"(\d+)-(\d+)-(\w+)-(\w+)-(\w+)-({WAITS}|{ASKS}|{FAILED}|{DEPLOYED})")
+_NAME = re.compile(rf"(\d+)-(\d+)-(\w+)-(\w+)-(\w+)-({'|'.join([WAITS, ASKS, FAILED, *BYSTANDERS, *MARKS])})")
 
 
 class Entry(NamedTuple):
@@ -63,6 +76,23 @@ class Entry(NamedTuple):
         return "-".join(map(str, self))
 
 
+class About(msgspec.Struct, frozen=True):
+    """The content of a worker's file, for people and for tests. `entry` is set only in the lists that machines exchange."""
+
+    plan: str = ""
+    folder: str = ""
+    host: str = ""
+    pid: int = 0
+    started_at_s: float = 0.0
+    environment: str = ""
+    entry: str = ""
+
+
+def _entries_in(lines: Iterable[str]) -> list[Entry]:
+    matches = filter(None, map(_NAME.fullmatch, dict.fromkeys(lines)))
+    return [Entry(int(name[1]), int(name[2]), *name.groups()[2:]) for name in matches]
+
+
 def short_hash(*parts: object) -> str:
     return hashlib.sha256(repr(parts).encode()).hexdigest()[:16]
 
@@ -72,8 +102,22 @@ def rank_of(worker: Entry, entries: Sequence[Entry]) -> int:
     return max((entry.rank for entry in entries if entry.release == worker.release), default=0)
 
 
+def mark_of(worker: Entry, entries: Sequence[Entry], state: str) -> Entry | None:
+    """Return the pin of a worker's plan, or the mark of its deployed release."""
+    return next((entry for entry in entries if (entry.plan, entry.state) == (worker.plan, state)), None)
+
+
+def replaces_workers(worker: Entry, entries: Sequence[Entry]) -> bool:
+    """Return whether another release than this worker's is deployed, and has workers that can run it."""
+    mark = mark_of(worker, entries, DEPLOYED)
+    running = {entry.release for entry in entries if entry.state in (WAITS, ASKS)} - {worker.release}
+    return mark is not None and mark.release in running
+
+
 def newer_than(worker: Entry, entries: Sequence[Entry]) -> list[Entry]:
-    """Return the entries that outrank a worker's release."""
+    """Return the entries that outrank a worker's release. A pin outranks all other releases, and only they are outranked then."""
+    if pin := mark_of(worker, entries, PINNED):
+        return [] if pin.release == worker.release else [pin]
     failed = {entry.release for entry in entries if entry.state == FAILED}
     failed -= {entry.release for entry in entries if entry.state == DEPLOYED}
     rank = rank_of(worker, entries)
@@ -115,24 +159,33 @@ def arrival_rank(worker: Entry, entries: Sequence[Entry], is_replacement: bool) 
 
 
 class Roster:
-    """The workers of a data directory. `own` is this process's entry, after `enter`."""
+    """The workers of a data directory. `own` is this process's entry, after `enter`.
+
+    With `lines` from a database, the roster has only these, and is for reading.
+    """
 
     own: Entry
+    about = About()
 
-    def __init__(self, home: Home) -> None:
-        self._home = home
+    def __init__(self, home: Home, lines: list[str] | None = None) -> None:
+        self._home, self._given = home, lines
         self._folder = home.platform / "workers"
         self._lock: IO[bytes] | None = None
 
+    def _elsewhere(self) -> list[str]:
+        with suppress(OSError):
+            return (
+                (self._folder / ELSEWHERE).read_text("utf-8").split("\n")
+                if self._given is None
+                else self._given
+            )
+        return []
+
     def _named(self, *, elsewhere_too: bool = True) -> list[Entry]:
-        try:
-            names = os.listdir(self._folder)
-            if elsewhere_too and ELSEWHERE in names:
-                names += (self._folder / ELSEWHERE).read_text().split()
-        except OSError:
-            return []
-        matches = filter(None, map(_NAME.fullmatch, dict.fromkeys(names)))
-        return [Entry(int(name[1]), int(name[2]), *name.groups()[2:]) for name in matches]
+        names = self._elsewhere() if elsewhere_too else []
+        with suppress(OSError):
+            names = [*(os.listdir(self._folder) if self._given is None else ()), *names]
+        return _entries_in(names)
 
     def _listed(self, *, elsewhere_too: bool = True) -> list[Entry]:
         """Return all entries but the marks of replaced releases."""
@@ -141,9 +194,25 @@ class Roster:
         return [entry for entry in entries if entry.state != DEPLOYED or entry.rank == last[entry.plan]]
 
     def here(self) -> list[str]:
-        """Return the names of this machine's living workers."""
-        entries = filter(self._is_alive, self._listed(elsewhere_too=False))
-        return sorted(entry.name for entry in entries if entry.state != DEPLOYED)
+        """Return the names of this machine's living workers, and a line about each."""
+        while True:
+            with suppress(FileNotFoundError):  # A worker has just renamed its file.
+                entries = filter(self._is_alive, self._listed(elsewhere_too=False))
+                names = sorted(entry.name for entry in entries if entry.state not in MARKS)
+                # A worker of an earlier AIP leaves its file empty.
+                texts = {name: text for name in names if (text := (self._folder / name).read_bytes())}
+                abouts = (
+                    replace(msgspec.json.decode(text, type=About), entry=name) for name, text in texts.items()
+                )
+                return names + [msgspec.json.encode(about).decode() for about in abouts]
+
+    def workers(self) -> dict[Entry, About]:
+        """Return the living workers of all machines. Those of an earlier AIP have an empty `About`."""
+        lines = [*self.here(), *self._elsewhere()]
+        abouts = (msgspec.json.decode(line, type=About) for line in lines if line.startswith("{"))
+        by_name = {about.entry: about for about in abouts}
+        entries = (entry for entry in sorted(_entries_in(lines)) if entry.state not in MARKS)
+        return {entry: by_name.get(entry.name, About()) for entry in entries}
 
     def deployed(self) -> list[str]:
         """Return the names of the marks that the database keeps."""
@@ -166,36 +235,54 @@ class Roster:
                 fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
         except OSError:  # The file is locked, or its worker has just renamed it, or runs on another machine.
             return True
-        return entry.state == DEPLOYED
+        return entry.state in MARKS
 
     def entries(self) -> list[Entry]:
-        """Return the living workers and the deployed releases."""
-        return [*filter(self._is_alive, self._listed())]
+        """Return the marks and the living workers, but no other bystander than this process."""
+        own = getattr(self, "own", None)
+        listed = (entry for entry in self._listed() if entry.state not in BYSTANDERS or entry == own)
+        return [*filter(self._is_alive, listed)]
 
     def rivals(self) -> list[Entry]:
         """Return `entries`, or an empty list without testing any lock if all have this worker's release."""
         return self.entries() if any(entry.release != self.own.release for entry in self._listed()) else []
 
     def is_asked(self) -> bool:
-        """Return whether a worker of a newer release asks for the platform."""
-        return any(entry.state == ASKS for entry in newer_than(self.own, self.rivals()))
+        """Return whether a worker of a newer release asks for the platform, or another release is pinned."""
+        return any(entry.state in (ASKS, PINNED) for entry in newer_than(self.own, self.rivals()))
+
+    def is_awaited(self) -> bool:
+        """Return whether this holder is asked for the platform, or may be asked when a check has ended."""
+        checked = (entry for entry in self._listed() if (entry.plan, entry.state) == (self.own.plan, CHECKS))
+        return self.is_asked() or any(map(self._is_alive, checked))
 
     def enter(
-        self, plan: str, release: str, folder: str, *, is_replacement: bool = False, ticket: int = 0
+        self,
+        plan: str,
+        release: str,
+        folder: str,
+        *,
+        is_replacement: bool = False,
+        ticket: int = 0,
+        state: str = WAITS,
     ) -> None:
-        """Add this process as a worker that has just started, in place of its earlier entry, and remove dead workers."""
+        """Add this process as a worker that has just started, in place of its earlier entry, and remove dead workers.
+
+        The state `CHECKS` applies only if the worker's release has just arrived, and would take the platform from living workers.
+        """
         self._home.platform.mkdir(mode=0o700, exist_ok=True)
         self._folder.mkdir(mode=0o700, exist_ok=True)
         with held(self._folder):
             self.leave()
-            listed = self._listed()
-            entries = [*filter(self._is_alive, listed)]
-            for dead in {*listed} - {*entries}:
+            for dead in filterfalse(self._is_alive, listed := self._listed()):
                 (self._folder / dead.name).unlink(missing_ok=True)
             ticket = max(ticket, 1 + max((max(entry.ticket, entry.rank) for entry in listed), default=0))
-            own = Entry(ticket, 0, plan, release, folder, WAITS)
-            self.own = own._replace(rank=arrival_rank(own, entries + self._earlier(), is_replacement))
-            self._lock = (self._folder / self.own.name).open("ab")
+            own, entries = Entry(ticket, 0, plan, release, folder, state), self.entries()
+            own = own._replace(rank=arrival_rank(own, entries + self._earlier(), is_replacement))
+            is_unchecked = state == CHECKS and not (own.rank == ticket and replaces_workers(own, entries))
+            self.own = own._replace(state=WAITS) if is_unchecked else own
+            self._lock = (self._folder / self.own.name).open("wb", buffering=0)
+            self._lock.write(msgspec.json.encode(self.about))
             fcntl.flock(self._lock, fcntl.LOCK_EX)
 
     def renew(self) -> None:
@@ -210,6 +297,35 @@ class Roster:
             self._rename(self.own._replace(ticket=rank, rank=rank + 1))
         return is_false
 
+    def outrank(self, ticket: int) -> None:
+        """Give this worker's pinned release a rank above all present ones, so that it stays after the pin.
+
+        No worker can have started before the ticket 0, so none takes this for a false rollback.
+        """
+        rank = max(ticket, *(1 + max(entry.ticket, entry.rank) for entry in self._listed()))
+        self._rename(self.own._replace(ticket=0, rank=rank))
+
+    def precedes(self, worker: Entry, entries: Sequence[Entry]) -> bool:
+        """Return whether the release that outranks a worker has no workers, and has replaced this worker's own release."""
+        newer = newer_than(worker, entries)
+        earlier = [
+            mark.release
+            for mark in sorted(self._earlier(), key=lambda mark: mark.rank)
+            if mark.plan == worker.plan
+        ]
+        is_deserted = bool(newer) and all(entry.state == DEPLOYED for entry in newer)
+        return is_deserted and [release for release in earlier if release != newer[0].release][-1:] == [
+            worker.release
+        ]
+
+    def set_pins(self, pins: Sequence[str]) -> None:
+        """Replace the pins of a data directory without a database."""
+        for name in pins:
+            (self._folder / name).touch(0o600)
+        for entry in self._named(elsewhere_too=False):
+            if entry.state == PINNED and entry.name not in pins:
+                (self._folder / entry.name).unlink(missing_ok=True)
+
     def set_state(self, state: str) -> None:
         self._rename(self.own._replace(state=state))
 
@@ -220,7 +336,7 @@ class Roster:
                 self.own = own
 
     def mark_deployed(self) -> None:
-        """Record that this worker's release runs, so that workers of older releases never hold again."""
+        """Record that this worker's release runs, so that workers of older releases do not hold after it."""
         with held(self._folder):
             entries = self.entries()
             rank = rank_of(self.own, entries)
@@ -241,18 +357,30 @@ class Roster:
     def require_successor(self) -> None:
         """Raise `PlatformUnavailable` unless a living worker may take over the platform."""
         entries = self.entries()
-        workers = [entry for entry in entries if entry.state != DEPLOYED]
-        able = [entry for entry in workers if not newer_than(entry, entries) or is_returning(entry, entries)]
+        workers = [entry for entry in self.workers() if entry.state != VISITS]
+        able = [
+            entry
+            for entry in workers
+            if not newer_than(entry, [entry, *entries])
+            or is_returning(entry, entries)
+            or self.precedes(entry, entries)
+        ]
         root = self._home.root
         if not workers:
             raise PlatformUnavailable(
                 f"no platform runs in {root}: no worker of the application that embeds it is running",
                 hint="start the application; if it runs, see its log, under the logger aip.embedded",
             )
+        if not able and mark_of(workers[0], entries, PINNED):
+            raise PlatformUnavailable(
+                f"no platform runs in {root}: the pinned release has no worker",
+                hint="start a worker of that release, or run `aip deployment unpin`",
+            )
         if not able:
             raise PlatformUnavailable(
                 f"no platform runs in {root}: the newest release has no worker, and those of an older release do not take over",
-                hint="start a worker of the newest release; to roll back, restart a worker of the older one",
+                hint="start a worker of the newest release; to roll back, restart a worker of the older one, "
+                "or use `aip deployment pin`",
             )
         if all(entry.state == FAILED for entry in able):
             raise PlatformUnavailable(

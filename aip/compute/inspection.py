@@ -55,6 +55,9 @@ class Setup(NamedTuple):
     workdir: str = ""
     scratch_files: Sequence[str] = ()
     is_clean: bool = False  # If true, the code inherits only `CLEAN_VARIABLES` from this process.
+    is_embedded: bool = (
+        False  # If true, the code is imported where it lies, as by its application in `workdir`.
+    )
 
 
 def inspect_code(
@@ -121,7 +124,11 @@ def _inspected(
 
         with working_copy(folder) as complete:
             results = _run(complete, entries, setup)
-    elif setup is not None and not is_in_place and not all(entry.startswith(OWN_CODE) for entry in entries):
+    elif (
+        setup
+        and not (is_in_place or setup.is_embedded)
+        and not all(entry.startswith(OWN_CODE) for entry in entries)
+    ):
         from .bundle import temporary_copy
 
         with temporary_copy(folder) as copy:
@@ -210,7 +217,11 @@ def _manifest(folder: Path, entry: str, setup: Setup) -> Mapping[str, Any]:
             f"invalid `use`: {entry!r} is not module:Class", hint="for example `use: agents:Greeter`"
         )
     option = "--clean-env " if setup.is_clean else ""
-    command = f"aip plan check {option}{shlex.quote(setup.plan_file)}" if setup.plan_file else ""
+    command = (
+        f"aip plan check {option}{shlex.quote(setup.plan_file)}"
+        if setup.plan_file and not setup.is_embedded
+        else ""
+    )
     kind = AgentType(entry, entry, str(folder), reproduction=command).load()
     # Check an agent of another framework here instead of at import, so that a failing check cannot break a deployed agent.
     if (check := getattr(kind, "check_framework_agent", None)) is not None:
@@ -238,6 +249,7 @@ def main() -> None:
     if (file := Path(answer).with_name(_SETUP)).exists():
         setup = Setup(*json.loads(file.read_text()))
         os.chdir(setup.workdir or folder)
+        sys.path += [setup.workdir] * setup.is_embedded
     if Path(folder, ORIGIN_FILE).exists() and file.exists():
         from .copy_guard import CopyGuard
 

@@ -128,6 +128,28 @@ def kept_copy(bundle: Path, documents: Mapping[str, bytes] | None = None) -> Pat
     return _kept[bundle]
 
 
+def keep_linked(bundle: Path, folder: Path) -> Path:
+    """Make the `kept_copy` of an application's partial bundle, with links to all other files of `folder`, such as `.env`."""
+    source = kept_copy(bundle)
+    copy = _kept[bundle] = Path(_until_exit.enter_context(tempfile.TemporaryDirectory())) / bundle.name
+    for root, _, _ in os.walk(source):
+        (place := copy / (inside := Path(root).relative_to(source))).mkdir()
+        for path in [*Path(root).iterdir(), *(folder / inside).glob("*")]:
+            if path.suffix == ".py" and path.is_relative_to(source):
+                shutil.copyfile(path, place / path.name)
+            elif not (
+                os.path.lexists(place / path.name)
+                or (source / inside / path.name).is_dir()
+                or path.name == "__pycache__"
+            ):
+                (place / path.name).symlink_to(path)
+    return copy
+
+
+def is_kept(bundle: Path) -> bool:
+    return bundle in _kept
+
+
 def remove_unused_copies() -> None:
     for root in _roots():
         if root.exists() and is_own(root):

@@ -40,12 +40,18 @@ _OPEN_INBOX = "ALTER TABLE {schema}.inbox DROP CONSTRAINT IF EXISTS aip_state_wa
 
 
 @contextmanager
-def attached(home: Home, *, may_create: bool = False) -> Iterator[Attachment]:
+def attached(
+    home: Home, *, may_create: bool = False, of_any_environment: bool = False
+) -> Iterator[Attachment]:
     """Open the database that the environment names. This does not change the folder."""
     if (database := Database.find()) is None:
         raise UsageError("no database is named", hint=f"set {DATABASE_URL} and {DATABASE_KEY}")
     with closing(Attachment(home, database, temp_root())) as attachment:
-        attachment.thread.run(open_tables(attachment.machine.connection, may_create=may_create))
+        attachment.thread.run(
+            open_tables(
+                attachment.machine.connection, may_create=may_create, of_any_environment=of_any_environment
+            )
+        )
         yield attachment
 
 

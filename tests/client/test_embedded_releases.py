@@ -21,6 +21,7 @@ from aip.client.worker_roster import (
 # ruff: noqa: F811 - the tests' parameter `start` is the imported fixture
 
 SETTING = "import aip.client.embedded.worker as worker; worker.{}"
+IMPATIENT = "import aip.client.embedded.succession as succession; succession.VACANT_AFTER_S = 0.5"
 TASKS = "tasks: {ask: {agent: desk, capability: edition}}"
 
 
@@ -63,7 +64,7 @@ def test_only_a_working_release_of_the_same_plan_outranks_a_worker(others, is_ou
 def test_a_new_release_takes_over_and_an_old_standby_never_brings_old_code_back(tmp_path, start):
     web, jobs = (
         start(folder := release(tmp_path / "app", "one")),
-        start(folder, before=SETTING.format("VACANT_AFTER_S = 0.5")),
+        start(folder, before=IMPATIENT),
     )
     assert (web.ask(), jobs.ask()) == ("one", "one")
     new = start(release(folder, "two"))
@@ -86,7 +87,7 @@ def test_a_recycled_old_worker_waits_until_the_new_release_has_gone(tmp_path, st
     one, two = release(tmp_path / "1", "one"), release(tmp_path / "2", "two")
     old, new = start(one), start(two, before=SETTING.format("ASK_AFTER_S = 0"))
     until(lambda: old.ask() == "two")  # The new worker has made no request.
-    recycled = start(one, before=SETTING.format("VACANT_AFTER_S = 0.5"))
+    recycled = start(one, before=IMPATIENT)
     assert recycled.ask() == "two"
     assert new.holds
     new.kill()
@@ -155,8 +156,8 @@ def test_a_lazy_client_follows_takeovers_and_forks_and_never_holds(tmp_path, sta
 
 PRELOADED = """
 import desk
-import aip.client.embedded.worker as worker
-worker.VACANT_AFTER_S = 0.5
+import aip.client.embedded.succession as succession
+succession.VACANT_AFTER_S = 0.5
 print("ready", flush=True)
 while sys.stdin.readline():
     if not os.fork():

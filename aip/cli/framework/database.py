@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from ...errors import UsageError
+from ...errors import NotFound, UsageError
 from ...storage.settings import DATABASE_KEY, DATABASE_URL
 from . import text
 from .platforms import is_among
@@ -35,7 +35,9 @@ UNATTACHED = frozenset(
     }
 )
 # These use the database only when they need it: an order must not wait for a large state, and a check reports a failure.
-LATE = frozenset({"kill raise", "kill status", "doctor"})
+LATE = frozenset({"kill raise", "kill status", "doctor", "deployment"})
+# These also work before the database has a state.
+BEFORE_STATE = frozenset({"plan check", "plan graph", "plan make"})
 _UNSET = f"to use a data directory instead, unset {DATABASE_URL}"
 REFUSED = {
     "dev": _UNSET,
@@ -81,8 +83,14 @@ def attach(session: Session, words: Sequence[str]) -> None:
     click.get_current_context().call_on_close(ended.set)
     threading.Thread(target=_report_loading, args=(session, client, ended), daemon=True).start()
     if not is_among(words, LATE):
-        client.follow()
-        client.await_follower()
+        try:
+            client.follow()
+        except NotFound:
+            if not is_among(words, BEFORE_STATE):
+                raise
+            client.close()
+        else:
+            client.await_follower()
 
 
 def _has_ray(session: Session) -> bool:

@@ -6,6 +6,7 @@ A plan's code never runs in this process. Its agents' capabilities are read in a
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict
@@ -14,9 +15,9 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from ...errors import AIPError, NotFound, PlanInvalid, UsageError
+from ...errors import AIPError, NotFound, PlanInvalid, UsageError, from_record
 from ...storage import stores
-from ...storage.settings import DEFAULT_LIMITS
+from ...storage.settings import DATABASE_URL, DEFAULT_LIMITS
 from ..framework import text
 from ..framework.command import Command, chosen_output
 from ..framework.output import DrawnPlanInvalid, show_value
@@ -128,7 +129,7 @@ def _setup(plan: Plan, path: Path, outer: Setup | None = None) -> Setup:
 
     return setup._replace(
         variables=known_values(declared, path.parent, current_session().home),
-        workdir=workdir_of(declared, path.parent),
+        workdir=setup.workdir if setup.is_embedded else workdir_of(declared, path.parent),
         scratch_files=declared.scratch_files,
     )
 
@@ -184,7 +185,7 @@ def rules_in_force(session: Session) -> RuleBook | None:
     return None if bundle is None else RuleBook(bundle.data)
 
 
-def rule_warnings(session: Session, plan: Plan, path: Path) -> list[Problem]:
+def rule_warnings(session: Session, plan: Plan, path: Path, outer: Setup | None = None) -> list[Problem]:
     """Return warnings for rules of the active policy that look like misspellings of this plan's capabilities."""
     if (book := rules_in_force(session)) is None or book.is_empty:
         return []
@@ -193,7 +194,7 @@ def rule_warnings(session: Session, plan: Plan, path: Path) -> list[Problem]:
 
     agents = [
         KnownAgent((name, manifest["type"]), [*manifest["capabilities"], *_listed_tools(plan, name)])
-        for name, manifest in manifests(plan, path, session.client).items()
+        for name, manifest in manifests(plan, path, session.client, _setup(plan, path, outer)).items()
     ]
     return [
         Problem.at("plan.rule", plan.agents[typo.agent].position, typo.message, typo.suggestion)
@@ -201,12 +202,12 @@ def rule_warnings(session: Session, plan: Plan, path: Path) -> list[Problem]:
     ]
 
 
-def effect_warnings(session: Session, plan: Plan, path: Path) -> list[Problem]:
+def effect_warnings(session: Session, plan: Plan, path: Path, outer: Setup | None = None) -> list[Problem]:
     """Return warnings for the plan's rules that seem to read an effect's arguments, and read those of its call."""
     from ...client.deployment.plan_rules import misread_effects
 
     def plans() -> Iterator[tuple[Plan, Manifests]]:
-        setup = _setup(plan, path)
+        setup = _setup(plan, path, outer)
         yield plan, manifests(plan, path, session.client, setup)
         if plan.behaviours.rules_bind_child_runs:
             yield from _inner_plans(plan, path, path, session.client, setup, {path.resolve()})
@@ -214,7 +215,7 @@ def effect_warnings(session: Session, plan: Plan, path: Path) -> list[Problem]:
     return misread_effects(plan, path.parent, plans)
 
 
-def budget_warnings(session: Session, plan: Plan, path: Path) -> list[Problem]:
+def budget_warnings(session: Session, plan: Plan, path: Path, outer: Setup | None = None) -> list[Problem]:
     """Return a warning if the plan limits `tool_calls`, which none of its agents is known to spend."""
     from ...orchestration.parse import Problem
     from ...orchestration.parse.agents import REMOTE_AGENT, TOOL_SERVER
@@ -226,7 +227,7 @@ def budget_warnings(session: Session, plan: Plan, path: Path) -> list[Problem]:
         return []
     if any(agent.use in (TOOL_SERVER, REMOTE_AGENT) for agent in plan.agents.values()) or any(
         "tool_calls" in (capability.get("cost") or ())
-        for manifest in manifests(plan, path, session.client).values()
+        for manifest in manifests(plan, path, session.client, _setup(plan, path, outer)).values()
         for capability in manifest["capabilities"].values()
     ):
         return []
@@ -270,21 +271,63 @@ def _check_extras(plan: Plan, path: Path, known: Manifests) -> None:
         raise refusal(path, "cannot run in this installation", problems)
 
 
+def _is_embedded(session: Session, plan: Plan) -> bool:
+    """Return whether an application has run this plan on the state, or the state is a database without a run of it."""
+    if session.is_remote:
+        return False
+    if any(session.home.code.glob(f"*.embedded-{plan.name}")):
+        from ...compute.application_files import PARTIAL_FILE
+
+        return any(session.home.code.glob(f"*/{PARTIAL_FILE}"))  # A move to Ray removes these files.
+    return bool(os.environ.get(DATABASE_URL, "").strip()) and not _has_run(session, plan)
+
+
+def _has_run(session: Session, plan: Plan) -> bool:
+    from aip.actors.records.unfinished import unfinished_runs
+
+    return any(run.plan == plan.name for run in unfinished_runs(session.home))
+
+
+def _replay(session: Session, plan: Plan, path: Path) -> tuple[int, list[Problem]]:
+    """Return how much waiting work was replayed, and warnings. Raises `StepsDiverged` under `holds_unfit_releases`."""
+    from ...client.embedded.release_check import check_in_process
+    from ...orchestration.parse import Problem
+
+    outcome = check_in_process(session.home, path)
+    warnings = [Problem("check.replay", str(path), 1, 1, warning, "") for warning in outcome.warnings]
+    if (error := outcome.error) is not None:
+        if plan.behaviours.holds_unfit_releases:
+            raise from_record(error)
+        warnings.append(Problem(error.code, str(path), 1, 1, f"{error.message}  [{error.code}]", error.hint))
+    return outcome.replayed, warnings
+
+
 @click.command(
     "check",
     cls=Command,
     examples="""
     aip plan check plan.yaml
     aip plan check plan.yaml -o json
+    aip plan check plan.yaml --embedded --home .aip
     """,
 )
 @click.argument("path", metavar="PLAN", type=PLAN)
+@click.option(
+    "--embedded/--no-embedded",
+    default=None,
+    help="Import the code as its application does: in place, from this folder, with files such as .env "
+    "(default: if an application has run the plan on this state, or a database is named that has no run of it).",
+)
 @click.option("--no-code", is_flag=True, help="Check only the file, not the capabilities of its agents.")
 @click.option(
     "--clean-env", is_flag=True, help="Import the code without the variables that this shell exports."
 )
-def check(session: Session, path: Path, no_code: bool, clean_env: bool = False) -> None:
+def check(
+    session: Session, path: Path, no_code: bool, clean_env: bool = False, embedded: bool | None = None
+) -> None:
     """Check a plan and every call in it, and show its models with their prices.
+
+    For an application that embeds AIP, this also replays the work that waits in its state with the new code.
 
     Warnings do not change the exit code. Examples are a task that may receive null, a model whose key is not set, and a trigger
     that gets the operator role by default.
@@ -294,19 +337,24 @@ def check(session: Session, path: Path, no_code: bool, clean_env: bool = False) 
     from ...orchestration.parse import render
     from ...orchestration.parse.check import cautions, unknown_connectors, unused_keys
 
+    plan, setup, replayed = parse_file(path), None, 0
     if no_code:
-        plan = parse_file(path)
         _check_extras(plan, path, {})
         check_rules(plan, path, None)
     else:
         from ...compute.inspection import Setup
 
-        plan = check_file(path, session.client, Setup("", is_clean=clean_env))
+        embedded = _is_embedded(session, plan) if embedded is None else embedded
+        setup = Setup("", workdir=os.getcwd() * embedded, is_clean=clean_env, is_embedded=embedded)
+        check_file(path, session.client, setup)
     warnings = [*unused_keys(plan), *cautions(plan), *model_warnings(session, plan)]
     warnings += [*unused_rules(plan, str(path), path.parent), *uninherited_rules(plan)]
     warnings += unbound_schedules(plan, str(path), path.parent)
     for find in () if no_code else (rule_warnings, effect_warnings, budget_warnings):
-        warnings += find(session, plan, path)
+        warnings += find(session, plan, path, setup if embedded else None)
+    if replays := embedded and not no_code and plan.serves and plan.behaviours.checks_updates:
+        replayed, found = _replay(session, plan, path) if _has_run(session, plan) else (0, [])
+        warnings += found
     if plan.triggers:
         from ...orchestration.parse.triggers import trigger_warnings
 
@@ -334,6 +382,9 @@ def check(session: Session, path: Path, no_code: bool, clean_env: bool = False) 
         "models": models,
         "warnings": [asdict(warning) for warning in warnings],
     }
+    if replays:
+        result["replayed"] = replayed
+        session.say(f"replayed {text.count(replayed, 'piece')} of waiting work")
     if warnings and not session.machine:
         session.say(render(warnings, read_file(path)))
     tasks, agents = text.count(len(plan.tasks), "task"), text.count(len(plan.agents), "agent")

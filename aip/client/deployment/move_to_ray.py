@@ -4,30 +4,19 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
-from contextlib import suppress
 from importlib.machinery import PathFinder
 from pathlib import Path
 
 from aip.actors.records.run_spec import RunSpec, read_spec
+from aip.actors.records.unfinished import unfinished_runs
 
 from ...base.system.listing import run_ids
 from ...compute.application_files import PARTIAL_FILE, complete, selection_of
 from ...compute.bundle import IGNORE_FILE
-from ...errors import NotFound, UsageError
+from ...errors import UsageError
 from ...orchestration.parse import parse
-from ...orchestration.stored_runs.index import RunIndex
 from ...storage import stores
 from ...storage.settings import Home
-
-
-def unfinished_runs(home: Home) -> list[RunSpec]:
-    specs: list[RunSpec] = []
-    for row in RunIndex(home).rows():
-        if row["finished_at_s"] is None:
-            # A crash during a submission leaves a folder without a specification. That run was never accepted.
-            with suppress(NotFound):
-                specs.append(read_spec(home, row["run"]))
-    return specs
 
 
 def templates(home: Home) -> list[RunSpec]:

@@ -13,16 +13,18 @@ from __future__ import annotations
 
 import subprocess
 import sys
+import tempfile
+import threading
 import time
 from collections.abc import Sequence
 
 import msgspec
 
-from aip.actors.records.run_spec import RunSpec, read_spec
+from aip.actors.records.run_spec import RunSpec
+from aip.actors.records.unfinished import unfinished_runs
 
 from ...compute.inspection import environment
 from ...orchestration.parse import parse
-from ...orchestration.stored_runs.index import RunIndex
 from ...orchestration.stored_runs.transcript_reader import LISTED_MAX
 from ...orchestration.stored_runs.transcripts import transcript_reader
 from ...runtime.transcripts.transcript import StepsDiverged
@@ -33,6 +35,7 @@ PROGRAM = "aip.cli.run.replay.waiting"
 # The time limit for replaying with one version. Work not replayed by then is reported in a warning.
 PLAYBACK_S_MAX = 120.0
 SEARCH_S_MAX = 30.0
+LOOK_EVERY_S = 0.05
 NAMED_MAX = 5
 
 
@@ -41,6 +44,7 @@ class Request(msgspec.Struct, frozen=True):
     run: str
     version: RunSpec
     works: list[str]
+    folder: str  # The folder of the new code.
 
 
 class Verdict(msgspec.Struct, frozen=True):
@@ -57,39 +61,52 @@ class Verdict(msgspec.Struct, frozen=True):
 
 def check_update(home: Home, update: RunSpec) -> list[str]:
     """Check an update and return warnings. Raises `StepsDiverged` if an update with `checks_updates` would break waiting work."""
-    if not parse(update.plan_source, update.plan_file).behaviours.checks_updates or not (
-        run := _service(home, update)
-    ):
-        return []
-    works, is_complete = _waiting(home, run)
+    running = service_of(home, update)
+    _, warnings = replay_waiting(home, update, running, "the update is refused, since it")
+    return [*warnings, *kind_warnings(running, update)] if running else []
+
+
+def replay_waiting(
+    home: Home, update: RunSpec, running: RunSpec | None, subject: str, stop: threading.Event | None = None
+) -> tuple[int, list[str]]:
+    """Replay the waiting work of the service `running`, until `stop` is set. Return how much work there is, and warnings.
+
+    Raises `StepsDiverged`, whose message begins with `subject`.
+    """
+    if running is None:
+        return 0, []
+    works, is_complete = _waiting(home, running.run)
     warnings = (
         []
         if is_complete
         else [f"only the latest transcripts of {update.plan} were searched for work that waits"]
     )
-    new = _played(home, run, update, list(works)) if works else {}
+    new = _played(Request(str(home.root), running.run, update, list(works), update.code_from), stop)
     failed = [verdict for verdict in new.values() if verdict.code]
-    old = _played(home, run, read_spec(home, run), [verdict.work for verdict in failed]) if failed else {}
+    ids = [verdict.work for verdict in failed]
+    old = _played(Request(str(home.root), running.run, running, ids, update.code_from), stop)
     if stopped := [verdict for verdict in failed if verdict.work in old and not old[verdict.work].code]:
         raise StepsDiverged(
-            f"the update is refused, since it would stop work that waits ({len(stopped)} of {len(works)}):"
+            f"{subject} would stop work that waits ({len(stopped)} of {len(works)}):"
             + _listed(stopped, works),
             hint='keep the old code for that work in the `else` of `if await ctx.patched("NAME")`; '
             "or let this work end first, or cancel it: `aip transcript list --state waiting`",
             works=[verdict.work for verdict in stopped[:1_000]],
+            replayed=len(works),
         )
     verdicts = (new.get(id) or Verdict(id, message="it was not played") for id in works)
     if unknown := [verdict for verdict in verdicts if verdict.message]:
         count = f"{len(unknown)} of {len(works)}"
         warnings.append(f"work that waits could not be played back ({count}):{_listed(unknown, works)}")
-    return [*warnings, *kind_warnings(read_spec(home, run), update)]
+    return len(works), warnings
 
 
-def _service(home: Home, update: RunSpec) -> str:
-    """Return the id of the running service that this update is for, or "" if there is none."""
-    rows = (row for row in RunIndex(home).rows() if row["finished_at_s"] is None)
-    runs = (row["run"] for row in rows if (row["project"], row["plan"]) == (update.project, update.plan))
-    return next((run for run in runs if read_spec(home, run).serves), "")
+def service_of(home: Home, update: RunSpec) -> RunSpec | None:
+    """Return the running service that this update is for, if there is one and the update's version checks updates."""
+    if not parse(update.plan_source, update.plan_file).behaviours.checks_updates:
+        return None
+    runs = (run for run in unfinished_runs(home) if (run.project, run.plan) == (update.project, update.plan))
+    return next((run for run in runs if run.serves), None)
 
 
 def _waiting(home: Home, run: str) -> tuple[dict[str, str], bool]:
@@ -105,20 +122,30 @@ def _waiting(home: Home, run: str) -> tuple[dict[str, str], bool]:
     return works, before is None
 
 
-def _played(home: Home, run: str, version: RunSpec, works: list[str]) -> dict[str, Verdict]:
-    command, request = [sys.executable, "-P", "-m", PROGRAM], Request(str(home.root), run, version, works)
-    try:
-        output = subprocess.run(  # noqa: S603 - the command is fixed
+def _played(request: Request, stop: threading.Event | None) -> dict[str, Verdict]:
+    if not request.works:
+        return {}
+    command, until_s = [sys.executable, "-P", "-m", PROGRAM], time.monotonic() + PLAYBACK_S_MAX
+    with (
+        tempfile.TemporaryFile() as given,
+        tempfile.TemporaryFile() as output,
+        tempfile.TemporaryDirectory() as scratch,
+    ):
+        given.write(msgspec.msgpack.encode(request))
+        given.seek(0)
+        with subprocess.Popen(  # noqa: S603 - the command is fixed
             command,
-            input=msgspec.msgpack.encode(request),
-            capture_output=True,
-            env=environment(),
-            timeout=PLAYBACK_S_MAX,
-            check=False,
-        ).stdout
-    except subprocess.TimeoutExpired as expired:
-        output = expired.stdout or b""
-    verdicts = (msgspec.json.decode(line, type=Verdict) for line in output.split(b"\n")[:-1])
+            stdin=given,
+            stdout=output,
+            stderr=subprocess.DEVNULL,
+            env=environment() | {"TMPDIR": scratch},
+        ) as replay:
+            stop = stop or threading.Event()
+            while replay.poll() is None and time.monotonic() < until_s and not stop.wait(LOOK_EVERY_S):
+                pass
+            replay.kill()
+        output.seek(0)
+        verdicts = [msgspec.json.decode(line, type=Verdict) for line in output.read().split(b"\n")[:-1]]
     return {verdict.work: verdict for verdict in verdicts}
 
 

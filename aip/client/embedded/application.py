@@ -24,6 +24,7 @@ from ...agent import Agent
 from ...compute.bundle import some_names
 from ...compute.imported_code import ImportedCode
 from ...errors import AIPError, Killed, Unavailable, UsageError, UserError
+from ...governance.audit.entry import batch_by
 from ...orchestration.machine.run_lifecycle import ENDED, RunState
 from ...orchestration.parse import parse
 from ...orchestration.stored_runs import last_view
@@ -74,6 +75,20 @@ class Application:
             density=density,
             bundled=self.code.stored,
         )
+
+    @property
+    def holds_unfit_releases(self) -> bool:
+        return (plan := parse(self.source, self.file)).behaviours.holds_unfit_releases and bool(plan.serves)
+
+    def audit(self, record: PlatformRecord, change: dict[str, str]) -> None:
+        """Record that this release replaces another."""
+        with Platform(self.home, record) as platform:
+            platform.get(platform.orchestrator.audited())
+            platform.get(
+                platform.audit.enter(
+                    batch_by(whoami(), [("deployment.changed", self.name, change)], time.time())
+                )
+            )
 
     def _mark(self, digest: str) -> Path:
         """Return the file that marks a bundle as a version of this application. It is removed with the bundle."""
@@ -131,8 +146,7 @@ class Application:
     def deploy(self, record: PlatformRecord) -> None:
         """Start or update the application's plan, if that plan is a service.
 
-        This process has imported only the new code. An update therefore skips the usual test replay of waiting work, and is
-        never rolled back automatically.
+        This process has imported only the new code, so the update is not watched. `release_check.py` replays the waiting work.
 
         A service that is being cancelled is started anew after its end, in the background. Its clean-ups need the agents,
         which work only after this method has returned.

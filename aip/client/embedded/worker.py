@@ -3,7 +3,7 @@
 One worker, the *holder*, has the data directory's lock and runs the platform. The other workers are its clients.
 
 Each worker has a thread that watches the holder. When the holder exits, the first worker of the newest release to get the lock
-takes over (`worker_roster.py`). That worker starts the platform from the journals, and deploys its own imported code. A
+takes over (`succession.py`). That worker starts the platform from the journals, and deploys its own imported code. A
 holder of an older release hands over when it is asked to. A forked child of a worker is only a client.
 
 With a database, the holder may run on another machine. One worker of this machine then stands in for it (`actors/database`), so
@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import logging
 import os
+import socket
 import threading
 import time
 from collections.abc import Sequence
@@ -36,12 +37,32 @@ from ...base.system import database_health
 from ...compute.bundle import renewed
 from ...compute.imported_code import HeldCode, ImportedCode
 from ...errors import AIPError, PlatformUnavailable, Unavailable, UsageError
+from ...runtime.waits import DIVERGED
+from ...storage import environment_name
 from ...storage.settings import DatabaseSettings, Home
 from ..green_threads import patching_library, refuse_embedding
+from ..local import Platform
 from ..local_connection import LocalConnection
-from ..worker_roster import ASKS, FAILED, WAITS, Roster, is_returning, newer_than, short_hash
+from ..worker_roster import (
+    ASKS,
+    BYSTANDERS,
+    CHECKS,
+    DEPLOYED,
+    FAILED,
+    PINNED,
+    UNFIT,
+    VISITS,
+    WAITS,
+    About,
+    Entry,
+    Roster,
+    mark_of,
+    short_hash,
+)
 from .application import Application, PlanSource, imported
 from .release import imported_files
+from .release_check import ReleaseCheck
+from .succession import Succession
 
 if TYPE_CHECKING:
     from aip.actors.database.attachment import Attachment
@@ -55,8 +76,8 @@ BOOT_WAIT_S = 10.0
 # A worker of a new release asks for the platform with its first request, or after this time. A command that only passes
 # through the application's startup code therefore leaves the running release alone.
 ASK_AFTER_S = 5.0
-# How long the newest release may be without workers, as during recycling, before the workers of older releases stop waiting.
-VACANT_AFTER_S = 10.0
+# A worker's requests wait this long for the check of its release. After that, the running release serves them meanwhile.
+CHECK_WAIT_S = 30.0
 # How often a worker marks its packed code as in use. A standby worker's code may not be deployed yet, so garbage collection
 # would otherwise delete that code.
 RENEW_EVERY_S = 60.0
@@ -82,6 +103,7 @@ class Worker:
     _inherited: ClassVar[list[Worker]] = []
     _opening = threading.Lock()
     _application: Application
+    _succession: Succession
 
     def __init__(
         self,
@@ -102,6 +124,8 @@ class Worker:
         self.problem: PlatformUnavailable | None = None  # Why this worker's release does not run.
         self._roster = Roster(home)
         self._has_entered = False
+        self._check: ReleaseCheck | None = None
+        self._checked_against: Entry | None = None
         self._served_by = ""  # The id of the platform that may take this process's requests.
         self._ask_at_s = time.monotonic() + ASK_AFTER_S
         self._renewed_at_s = time.monotonic()
@@ -165,6 +189,8 @@ class Worker:
             if self._thread.ident is not None:
                 self._thread.join()
             self._roster.leave()
+            if self._check is not None:
+                self._check.close()
             if self._attachment is not None:
                 self._attachment.close()
             self._opened.close()
@@ -190,7 +216,7 @@ class Worker:
             self._attachment
             and self._has_entered
             and not self._served_by
-            and self._roster.own.state != FAILED
+            and self._roster.own.state not in (FAILED, *BYSTANDERS)
         ):
             # A message must be sent even if the folder or AIP's own connection fails.
             with suppress(OSError, PlatformUnavailable):
@@ -205,7 +231,8 @@ class Worker:
             raise Unavailable(
                 f"{changed[0]} has changed since this worker imported it", hint="restart this worker"
             )
-        ticket = self._attach()
+        declared = environment_name.declared()
+        self._attach()
         with ExitStack() as opened:
             try:
                 application = opened.enter_context(imported(self.home, self._plan, self._files))
@@ -215,19 +242,40 @@ class Worker:
                 raise Unavailable(f"a module of its agents has called sys.exit({error.code!r})") from error
             self._application = application
             # Containers have all releases in the same folder, so with a database each machine's counts as another one.
-            folder = short_hash(application.code.folder, *([self._machine_id()] if ticket else []))
-            self._roster.enter(
+            folder = short_hash(application.code.folder, *([self._machine_id()] if self._attachment else []))
+            self._roster.about = About(
+                application.name,
+                str(application.code.folder),
+                socket.gethostname(),
+                os.getpid(),
+                time.time(),
+                declared,
+            )
+            self._succession = Succession(self._roster, self._attachment, self._warn)
+            self._succession.enter(
                 short_hash(application.name),
                 application.release.id,
                 folder,
                 is_replacement=application.release.is_inherited,
-                ticket=ticket,
+                checks=application.holds_unfit_releases,
             )
+            if self._roster.own.state == CHECKS:
+                self._begin_check()
             self._opened.push(opened.pop_all())
-        self._has_entered, self._ask_at_s = True, time.monotonic() + ASK_AFTER_S
+        self._entered_at_s = time.monotonic()
+        self._has_entered, self._ask_at_s = True, self._entered_at_s + ASK_AFTER_S
 
-    def _attach(self) -> int:
-        """Fill the folder from the database, and return this worker's ticket. Return 0 without a database."""
+    def _begin_check(self) -> None:
+        """Replay the waiting work of the deployed release with this worker's code."""
+        if self._check is not None:
+            self._check.close()
+        self._checked_against = mark_of(self._roster.own, self._roster.entries(), DEPLOYED)
+        self._check = ReleaseCheck(
+            self.home, self._application.spec(), lambda: self._roster.own.state == UNFIT
+        )
+
+    def _attach(self) -> None:
+        """Fill the folder from the database, if there is one."""
         if self._attachment is None and self._database.url:
             from aip.actors.database.attachment import Attachment
             from aip.actors.launch.ray_head import temp_root
@@ -240,10 +288,13 @@ class Worker:
                 )
         if self._attachment is None:
             refuse_cache(self.home, is_attached=False)
-            return 0
+            if os.environ.get(environment_name.ENVIRONMENT):
+                self._warn(
+                    f"{environment_name.ENVIRONMENT} protects only a state in a database, and this one has none"
+                )
+            return
         import_platform()
         self._attachment.load(may_create=True)
-        return self._attachment.ticket()
 
     def _machine_id(self) -> str:
         from aip.actors.database.machine import tie_of
@@ -302,18 +353,13 @@ class Worker:
 
     def _await_turn(self) -> None:
         """Stand by until the platform is free and no newer release claims it, or until this worker closes."""
-        roster, vacant_at_s = self._roster, time.monotonic() + VACANT_AFTER_S
-        frozen = None
+        succession, frozen = self._succession, None
+        succession.occupied(time.monotonic())
         while True:
             is_free = self._attachment is None or self._attachment.look()
-            newer = newer_than(roster.own, rivals := roster.rivals())
-            if newer and roster.reclaim(newer):
-                self._warn(
-                    "an older release has come back while this worker was out of reach; this worker takes over again"
-                )
-                self._served_by = ""
-                continue
-            is_outranked = bool(newer)
+            if self._roster.own.state in (CHECKS, UNFIT) and self._check and (outcome := self._check.outcome):
+                self._roster.set_state(UNFIT if outcome.error else WAITS)
+            is_outranked = not succession.may_hold()
             try:
                 record = find(self.home)
             except OutOfReach:
@@ -325,17 +371,11 @@ class Worker:
                 _log.error("%s\n  %s", frozen, frozen.hint)
             if record is not None:
                 self._stand_by(record, is_outranked)
-                vacant_at_s = time.monotonic() + VACANT_AFTER_S
-            elif not is_free:
-                vacant_at_s = time.monotonic() + VACANT_AFTER_S
+            if record is not None or not is_free:
+                succession.occupied(time.monotonic())
             elif not is_outranked:
                 return
-            elif time.monotonic() > vacant_at_s and is_returning(roster.own, rivals):
-                self._warn("the newer release has no workers left, so this worker rolls the platform back")
-                # The database's ticket is also higher than those of workers that are out of reach.
-                ticket = 0 if self._attachment is None else self._attachment.ticket()
-                roster.enter(roster.own.plan, roster.own.release, roster.own.folder, ticket=ticket)
-            elif time.monotonic() > vacant_at_s:
+            elif succession.vacant(time.monotonic()):
                 self._watch_vacancy()
             if not self._pause(is_served=record is not None and record.platform_id == self._served_by):
                 return
@@ -359,7 +399,11 @@ class Worker:
         roster, code = self._roster, HeldCode.of(self.home, record.platform_id)
         # With a database, the record may name the process that stands in for the holder.
         holder = f"the platform runs in {f'process {record.pid}' if self._attachment is None else 'another worker'}"
-        if code is None:
+        if roster.own.state == VISITS:
+            self._warn(
+                f"{holder}, which is no test; this test is only its client, so its requests are real work"
+            )
+        elif code is None:
             self._warn(f"{holder}, which does not name its release; that process's code serves until it ends")
         elif code.release == roster.own.release:
             if code.instructions != self._application.instructions:
@@ -371,6 +415,20 @@ class Worker:
                 roster.set_state(WAITS)
         elif code.plan != self._application.name:
             self._warn(f"{holder}, with the plan {code.plan}; this worker is only its client")
+        elif mark_of(roster.own, roster.entries(), PINNED) and is_outranked:
+            self._warn(
+                f"{holder}; this worker is only its client until `aip deployment unpin`, since another release is pinned"
+            )
+        elif roster.own.state == CHECKS:
+            return self._settle(
+                record.platform_id if time.monotonic() - self._entered_at_s > CHECK_WAIT_S else ""
+            )
+        elif roster.own.state == UNFIT and (error := self._check and self._check.refusal):
+            text = f"{holder}, and keeps its release while that has workers, since "
+            self._warn(f"{text}this one would stop work; `aip deployment pin` overrides that")
+            return self._settle(
+                record.platform_id, PlatformUnavailable(text + error.message, hint=error.hint)
+            )
         elif is_outranked:
             self._warn(
                 f"{holder}, with the release from {code.folder}; this worker is only its client, "
@@ -390,7 +448,6 @@ class Worker:
     def _hold(self) -> None:
         """Run the platform until it fails, a newer release asks for it, or this worker closes."""
         refuse_embedding()
-        roster = self._roster
         with self._holding:
             try:
                 host = self._holding.enter_context(
@@ -406,27 +463,53 @@ class Worker:
                     self._stopping.wait(SERVED_LOOK_EVERY_S)
                     return
                 with suppress(OSError):
-                    roster.set_state(FAILED)
+                    self._roster.set_state(FAILED)
                 raise
             if host is None:
                 return
             _log.info("this worker holds the platform in %s", self.home.root)
             self._settle(self._served_by)
+            self._retry_after_fallback()
             while not host.has_failed and self._pause(is_served=True):
                 host.check_files()
-                if roster.is_asked():
+                if self._succession.must_hand_over():
                     _log.info("this worker hands the platform over to a newer release")
                     return
 
+    def _fallback(self) -> tuple[str, float] | None:
+        return None if self._attachment is None else self._attachment.deployment().fallback
+
+    def _retry_after_fallback(self) -> None:
+        """Retry the work that has stopped under a release which had resumed, once another release runs.
+
+        After a failure, the next holder does that.
+        """
+        with suppress(AIPError):
+            if (
+                self._attachment
+                and (fallback := self._fallback())
+                and fallback[0] != self._roster.own.release
+            ):
+                with Platform(self.home, read_record(self.home)) as platform:
+                    if not platform.retry_messages(cause=DIVERGED, since_s=fallback[1])["left"]:
+                        self._attachment.note_fallback(None)
+
     def _host(self, site: NodePaths, code: ImportedCode) -> EmbeddedHost:
         self._roster.renew()
-        if newer_than(self._roster.own, self._roster.rivals()):
+        if not self._succession.may_hold():
             raise _Outranked
         return self._application.host(self._host_type, site, code)
 
     def _deploy(self, record: PlatformRecord) -> None:
         """Deploy this worker's release, and record that before any agent works."""
         application, code = self._application, self._application.code
+        own, entries = self._roster.own, self._roster.entries()
+        if (mark := mark_of(own, entries, DEPLOYED)) and mark.release != own.release:
+            is_fallback = (self._fallback() or ("",))[0] == own.release
+            cause = "pin" if mark_of(own, entries, PINNED) else "fallback" if is_fallback else "start"
+            application.audit(record, {"release": own.release, "replaced": mark.release, "cause": cause})
+            if self._checked_against != mark:
+                self._begin_check()
         application.deploy(record)
         held = HeldCode(
             record.platform_id,

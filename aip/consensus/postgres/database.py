@@ -22,6 +22,7 @@ from ...base.system.database_health import (
 )
 from ...base.system.extras import install_command
 from ...errors import Unavailable, UsageError
+from ...storage import environment_name
 from ...storage.at_rest.sealing import OWNER_KEY_CHARS_MIN, Seal
 from ...storage.settings import DATABASE_KEY, DATABASE_SCHEMA, DATABASE_URL, DatabaseSettings
 
@@ -56,6 +57,9 @@ class Database:
     url: str = field(repr=False)
     key: str = field(repr=False)
     schema: str = "aip"
+    environment: str = field(
+        default_factory=environment_name.declared, compare=False
+    )  # That of this process.
 
     @classmethod
     def find(cls, url: str | None = None, key: str = "", schema: str = "") -> Database | None:

@@ -41,7 +41,7 @@ class News(NamedTuple):
     """The result of a poll, from one snapshot of the database."""
 
     lease: Lease
-    workers: list[str]  # The workers of the other machines, and the deployed releases.
+    workers: list[str]  # The workers of the other machines, the deployed releases and the pins.
     has_inbox: bool
     frames: list[tuple[str, bytes]]  # Each has its sender and its content.
 
@@ -73,7 +73,8 @@ class Frames:
             self._woken.set()
         seal = self._connection.database.seal
         frames = [(sender, seal.open(f"frames/{sender}", self.own, data)) for _, sender, data in arrived]
-        return News(Lease.of(rows[0]), sorted(workers), has_inbox, frames)
+        found = Lease.of(rows[0])
+        return News(found, sorted([*workers, *found.deployment.pins]), has_inbox, frames)
 
     async def send(self, recipient: str, frame: bytes) -> None:
         """Store a frame, waiting as long as the database is away."""

@@ -14,6 +14,7 @@ import msgspec
 
 from ...errors import ErrorRecord, PlatformUnavailable, from_record, to_record
 from .database import Connection, DatabaseUnavailable
+from .deployment import COLUMN, GUARDED_FORMAT, PLAIN_FORMAT, Deployment, decode
 
 LEASE_S = 10.0
 MARGIN_S = 2.0
@@ -27,10 +28,10 @@ EVERYBODY = "all"  # The channel of notifications for all machines but the holde
 # hundreds of pages, which the table keeps.
 THE_ROW = "home > ''"
 IN_TERM = f"{THE_ROW} AND token = %(token)s"
-# The column `stall` is read by its name, since the tables may still wait for their migration.
+# The last two columns are read by their names, since the tables may still wait for their migration.
 COLUMNS = f"""home, term, token, previous, holder, began, visible, horizon, unsettled,
   CASE WHEN expires IS NULL THEN '{RELEASED}' WHEN expires > clock_timestamp() THEN '{HELD}' ELSE '{EXPIRED}' END,
-  (to_jsonb(lease) -> 'stall' -> token)::text"""
+  (to_jsonb(lease) -> 'stall' -> token)::text, {COLUMN}"""
 # A database may be set to acknowledge commits before they are on its disk. This overrides that for one transaction.
 DURABLY = "CASE current_setting('synchronous_commit') WHEN 'off' THEN set_config('synchronous_commit', 'on', true) END"
 _EXPIRY = f"clock_timestamp() + interval '{LEASE_S} s'"
@@ -57,6 +58,11 @@ class Lease(NamedTuple):
     unsettled: list[str]
     state: str
     stall: str | None = None  # The holder's `ErrorRecord` as JSON, while it cannot commit.
+    facts: str | None = None  # The `Deployment` as JSON, or None before the migration.
+
+    @property
+    def deployment(self) -> Deployment:
+        return decode(self.facts)
 
     @property
     def problem(self) -> DatabaseUnavailable | None:
@@ -131,6 +137,18 @@ async def publish(connection: Connection, token: str, problem: DatabaseUnavailab
     stall = problem and msgspec.json.encode({token: to_record(problem)}).decode()
     statement = f"UPDATE {{schema}}.lease SET stall = %(stall)s::jsonb WHERE {IN_TERM}"  # noqa: S608
     await connection.execute(statement, {"token": token, "stall": stall}, RENEWED_WITHIN_S)
+
+
+async def change(connection: Connection, token: str | None = None, **facts: Any) -> None:
+    """Store these fields of `Deployment`, in migrated tables. With `token`, raise `LeaseLost` instead if that term has ended."""
+    statement = f"""
+        UPDATE {{schema}}.lease SET deployment = deployment || %(facts)s::jsonb, format = CASE
+          WHEN deployment || %(facts)s::jsonb @? '$ ? (@.environment != "" || exists(@.pins[*]))'
+          THEN {GUARDED_FORMAT} ELSE {PLAIN_FORMAT} END
+        WHERE {THE_ROW} AND token = coalesce(%(token)s, token) AND format <= {GUARDED_FORMAT} RETURNING {DURABLY}"""  # noqa: S608
+    arguments = {"facts": msgspec.json.encode(facts).decode(), "token": token}
+    if not await connection.execute(statement, arguments, RENEWED_WITHIN_S):
+        raise taken_over(connection)
 
 
 async def settle(connection: Connection, token: str) -> None:

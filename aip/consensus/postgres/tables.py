@@ -6,10 +6,14 @@ import uuid
 from contextlib import suppress
 
 from ...errors import FromLater, NotFound, UsageError
+from ...storage.environment_name import TEST_ENVIRONMENT
 from ...storage.settings import DATABASE_KEY, DATABASE_SCHEMA, DATABASE_URL
 from .database import Connection, DatabaseUnavailable
+from .deployment import COLUMN, GUARDED_FORMAT, PLAIN_FORMAT, decode
 
-FORMAT = 1  # Increment this whenever an earlier AIP would misread the tables.
+FORMAT = (
+    GUARDED_FORMAT  # The latest. A state gets a later one only once an earlier AIP would misread its tables.
+)
 
 _CREATE = """
 SELECT pg_advisory_xact_lock(hashtext('{schema}'));
@@ -31,7 +35,8 @@ DO $$ BEGIN
     stored bigint NOT NULL DEFAULT 0,       -- The last chunk.
     visible bigint NOT NULL DEFAULT 0,      -- The last chunk of a whole round.
     horizon bigint NOT NULL DEFAULT 0,      -- The removals of files up to this chunk are forgotten.
-    deployed text[] NOT NULL DEFAULT '{}'   -- The releases that have run last.
+    deployed text[] NOT NULL DEFAULT '{}',  -- The releases that have run last.
+    deployment jsonb NOT NULL DEFAULT '{}'  -- See `deployment.py`.
   ) WITH (fillfactor = 10, autovacuum_vacuum_scale_factor = 0);
   CREATE TABLE {schema}.chunks (
     number bigint PRIMARY KEY,
@@ -66,12 +71,13 @@ DO $$ BEGIN
   ALTER TABLE {schema}.frames ALTER data SET STORAGE EXTERNAL;
   CREATE TABLE {schema}.machines (id text PRIMARY KEY, workers text[] NOT NULL, expires timestamptz NOT NULL);
   CREATE SEQUENCE {schema}.tickets;
-  INSERT INTO {schema}.lease (format, home, key_id) VALUES (%d, '%s', '%s');
+  INSERT INTO {schema}.lease (format, home, key_id, deployment)
+  VALUES (%d, '%s', '%s', jsonb_build_object('environment', '%s'));
 END $$
 """
-_IS_MIGRATED = (
-    "EXISTS (SELECT FROM pg_attribute WHERE attrelid = '{schema}.lease'::regclass AND attname = 'stall')"
-)
+_IS_MIGRATED = """(
+  SELECT count(*) = 2 FROM pg_attribute WHERE attrelid = '{schema}.lease'::regclass AND attname IN ('stall', 'deployment')
+)"""
 # An earlier AIP works on with the migrated tables, and this one without the migration. While ALTER TABLE waits for its lock, as
 # behind pg_dump, no renewal passes. So it gives up soon.
 _MIGRATE = f"""
@@ -79,7 +85,8 @@ DO $$ BEGIN
   SET LOCAL lock_timeout = '300 ms';
   LOCK {{schema}}.lease;
   IF {_IS_MIGRATED} THEN RETURN; END IF;
-  ALTER TABLE {{schema}}.lease ADD stall jsonb;  -- Why the holder cannot commit, under its token.
+  ALTER TABLE {{schema}}.lease ADD IF NOT EXISTS stall jsonb;  -- Why the holder cannot commit, under its token.
+  ALTER TABLE {{schema}}.lease ADD IF NOT EXISTS deployment jsonb NOT NULL DEFAULT '{{}}';
   -- An administrator may have added a key for logical replication.
   IF NOT EXISTS (SELECT FROM pg_index WHERE indrelid = '{{schema}}.lease'::regclass AND indisprimary) THEN
     ALTER TABLE {{schema}}.lease ADD PRIMARY KEY (home);
@@ -106,8 +113,11 @@ async def migrate(connection: Connection) -> bool:
     return False
 
 
-async def open_tables(connection: Connection, *, may_create: bool) -> None:
-    """Check that the database has AIP's tables, in a known format and under this key. With `may_create`, make or migrate them."""
+async def open_tables(connection: Connection, *, may_create: bool, of_any_environment: bool = False) -> None:
+    """Check that the database has AIP's tables, in a known format, under this key and for this process's environment.
+
+    `may_create` is for a process that runs the state. It makes or migrates the tables.
+    """
     database = connection.database
     key_id = database.seal.key_id.hex()
     if await connection.execute("SELECT to_regclass('{schema}.lease') IS NULL") == [(True,)]:
@@ -116,8 +126,13 @@ async def open_tables(connection: Connection, *, may_create: bool) -> None:
                 f"{database} has no state of AIP",
                 hint=f"check {DATABASE_URL} and {DATABASE_SCHEMA}, or start the application first",
             )
-        await connection.execute(_CREATE % (FORMAT, uuid.uuid4().hex, key_id))
-    [(version, stored_key_id)] = await connection.execute("SELECT format, key_id FROM {schema}.lease")
+        name = "" if database.environment == TEST_ENVIRONMENT else database.environment
+        await connection.execute(
+            _CREATE % (GUARDED_FORMAT if name else PLAIN_FORMAT, uuid.uuid4().hex, key_id, name)
+        )
+    [(version, stored_key_id, facts)] = await connection.execute(
+        f"SELECT format, key_id, {COLUMN} FROM {{schema}}.lease"  # noqa: S608 - only constants
+    )
     if version > FORMAT:
         raise FromLater(
             f"a later version of AIP has used {database}: its tables have format {version}, and this AIP knows {FORMAT}",
@@ -128,5 +143,7 @@ async def open_tables(connection: Connection, *, may_create: bool) -> None:
             f"{database} is encrypted under another key than the present value of {DATABASE_KEY}",
             hint=f"provide the key with which it was made; another application needs its own {DATABASE_SCHEMA}",
         )
+    if not of_any_environment:
+        decode(facts).admit(database, runs=may_create)
     if may_create:
         await migrate(connection)

@@ -27,6 +27,10 @@ WARNING = "Restored from a backup of"
 # A release from hold is dated at least this long after the restore, so that it takes effect even if the clock is behind.
 AFTER_S = 0.001
 
+COPY_CURE = (
+    "if the state has moved here and the original no longer runs, declare that with `aip database moved`"
+)
+
 Action = Literal["release", "cancel", "resolve"]
 ACTIONS: tuple[Action, ...] = ("release", "cancel", "resolve")
 
@@ -86,6 +90,16 @@ NO_RESTORE = Restore()
 
 def record_path(home: Home) -> Path:
     return stores.RESTORED.at(home)
+
+
+def copy_mark(home: Home) -> Path:
+    """Return the file by which a database's holder tells its platform that the database is a copy."""
+    return home.platform / "copy"
+
+
+def is_paused_copy(home: Home) -> bool:
+    """Return whether schedules, triggers and outgoing webhooks wait, since the platform runs on a copy of its database."""
+    return copy_mark(home).exists() and home.has_database
 
 
 def last_restore(home: Home) -> Restore:

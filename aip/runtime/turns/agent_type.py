@@ -107,7 +107,8 @@ class AgentType:
         if self.reproduction:
             return (
                 f"{place}run `{self.reproduction}` to see it again. Agents run from a copy of the folder, "
-                "without hidden files or your shell's variables: declare settings with env_file or env in the plan"
+                "without hidden files or your shell's variables: declare settings with env_file or env in the plan; "
+                "for an application with aip.embed, check the plan with --embedded instead"
             )
         path = "PYTHONPATH=src " if str(Path(self.code_root, "src")) in sys.path else ""
         return f"{place}run `{path}python -c 'import {module}'` beside the plan"

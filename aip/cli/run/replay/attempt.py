@@ -38,7 +38,7 @@ from ....agent import Agent, Context
 from ....base.ids import SERVED_BY, WORKSPACE_CLASS, project_of, type_of
 from ....base.system.log_taps import without_log_files
 from ....compute.environment import Environment
-from ....compute.working_copy import kept_copy
+from ....compute.working_copy import is_kept, kept_copy
 from ....errors import AIPError, Corrupt, ErrorRecord, NotFound, Refused, UsageError, to_record
 from ....orchestration.machine import run_events as ev
 from ....orchestration.machine.decision import answers_for
@@ -229,7 +229,7 @@ def entries(stored: StoredRun) -> dict[str, tuple[str, Path]]:
     """
     from ....compute.application_files import complete, selection_of
 
-    if selection := selection_of(bundle := stored.home.code / stored.spec.bundle):
+    if (selection := selection_of(bundle := stored.home.code / stored.spec.bundle)) and not is_kept(bundle):
         # An embedding application has stored only its code. A file that cannot be added now is named by the error of its reader.
         with contextlib.suppress(OSError, UsageError):
             complete(bundle, Path(selection.folder))

@@ -32,6 +32,8 @@ from .... import testing
 from ....base.ids import name_in_plan, plain_type, type_of
 from ....client.deployment.build import LLM_AGENTS
 from ....client.deployment.update_check import Request, Verdict
+from ....compute.application_files import selection_of
+from ....compute.working_copy import keep_linked
 from ....errors import AIPError, Sleeping
 from ....orchestration.parse import parse
 from ....orchestration.stored_runs.transcripts import transcript_reader
@@ -189,6 +191,12 @@ def main() -> None:
     running = StoredRun.read(home, request.run)
     plan = parse(request.version.plan_source, request.version.plan_file)
     version = replace(running, spec=request.version, plan=plan)
+    if selection := selection_of(bundle := home.code / version.spec.bundle):
+        # The folder of an earlier release may be gone. The new release's folder then stands in for it.
+        copy = keep_linked(
+            bundle, Path(selection.folder if os.path.isdir(selection.folder) else request.folder)
+        )
+        sys.path[:0] = [str(copy / root) for root in selection.roots if root not in (".", "src")]
     playback = _Playback(running, version)
     reader, checkpoints = transcript_reader(home), recorded_effects(home)
     logs = [log for id in request.works if (log := reader.log(id)) is not None]
