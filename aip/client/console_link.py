@@ -49,6 +49,6 @@ def console_link(
 
     def store() -> str:
         with ProjectStore(platform.home).changed(record) as page:
-            return new_code(page, DEFAULT, ProjectStore, Role.named(role), person, time.time(), scopes=scopes)
+            return new_code(page, DEFAULT, Role.named(role), person, time.time(), scopes=scopes)
 
     return f"{mount.rstrip('/')}/console#code={platform._across_takeover(store)}"
