@@ -233,7 +233,7 @@ class PartStream(Response):
         self._parts = parts
         self._id_key = id_key
         self._on_hang_up = on_hang_up
-        self._headers = [*HEADERS, *headers]
+        self._start_headers = [*HEADERS, *headers]
         self._end = end
         self._problem = problem
         self._has_begun = False
@@ -275,7 +275,7 @@ class PartStream(Response):
         event = escape_separators(event)
         async with self._writing:
             if not self._has_begun:
-                await send({"type": "http.response.start", "status": 200, "headers": self._headers})
+                await send({"type": "http.response.start", "status": 200, "headers": self._start_headers})
                 self._has_begun = True
             await send({"type": "http.response.body", "body": event, "more_body": more})
 

@@ -15,7 +15,7 @@ from a page of another origin. The first row that fits decides:
     an `Origin`                                       accepted if its host and port are those of `Host`
     neither header                                    accepted, since it is not from a browser
 
-Browsers send `Sec-Fetch-Site` only to https and to localhost (W3C, Fetch Metadata Request Headers, 3).
+Browsers send `Sec-Fetch-Site` only to https and to localhost.
 """
 
 from __future__ import annotations
@@ -113,7 +113,7 @@ class ApplicationLogin:
         async def send_privately(message: Message) -> None:
             if message["type"] == "http.response.start":
                 message = {**message, "headers": [*message["headers"], *added]}
-                # A shared cache takes a response for public unless its request has `Authorization` (RFC 9111, 3.5).
+                # A shared cache takes a response for public unless its request has `Authorization`.
                 MutableHeaders(scope=message).setdefault("Cache-Control", "no-store")
             await send(message)
 
