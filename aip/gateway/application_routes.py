@@ -67,9 +67,9 @@ def routes(
         from .access.application_login import ApplicationLogin
 
         mounted.for_users = ApplicationLogin(mounted.serve, app, user, agents, origins)
-    elif agents is not None or origins:
+    elif agents is not None or origins or (app is not None and not console):
         raise UsageError(
-            "`agents` and `origins` apply only to signed-in users, and `user` is missing",
+            "`app`, `agents` and `origins` describe signed-in users, and `user` is missing",
             hint="pass the dependency that returns your user's id as `user`",
         )
     return mounted

@@ -94,6 +94,8 @@ test("the user approves, denies, and approves after a reload", async () => {
   assert.equal(page.shown()[1], "tool-cancel output-denied");
   await page.say("cancel yes3");
   const next = await reload(page);
+  await next.settle(next.chat.resumeStream());
+  assert.deepEqual([next.chat.messages.length, next.shown()], [6, page.shown()]);
   await next.respond(true);
   assert.deepEqual(next.shown(), ["One moment.", "tool-cancel output-available", "Done: yes3 is cancelled"]);
 });
@@ -102,6 +104,8 @@ test("the user talks on, and approves later", async () => {
   const page = await open();
   await page.say("cancel yes4");
   await page.say("Hi");
+  await page.settle(page.chat.resumeStream());
+  assert.equal(page.chat.messages.length, 4);
   await page.respond(true, 1);
   assert.equal(page.shown(1).at(-1), "Done: yes4 is cancelled");
   assert.equal(page.chat.messages.length, 4);
