@@ -62,6 +62,7 @@ OTHER_PROGRAMS = {
     "less",
     "ls",
     "mkdir",
+    "npx",
     "openssl",
     "pip",
     "ps",
