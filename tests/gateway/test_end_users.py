@@ -90,7 +90,7 @@ async def test_every_route_and_mount_refuses_a_confined_role_unless_it_is_listed
     for template in {*paths(app.routes), "/v1/a-later-route", "/a-later-mount"}:
         path = re.sub(r"\{[^}]*\}", "x", template)
         for method in METHODS:
-            if (method, template) in allowed:
+            if any((method, path) == (verb, re.sub(r"\{[^}]*\}", "x", listed)) for verb, listed in allowed):
                 continue
             answer = await http.request(method, path, headers=headers)
             if answer.status_code == 403:
