@@ -96,6 +96,9 @@ class TestApplication:
         """Wait until the platform has taken the messages of all committed transactions, so that `platform.messages` lists them.
 
         Raises `UsageError` if it has refused one, as for a misspelt agent. Without a `database`, this returns at once.
+
+        Args:
+            timeout_s: The maximum time to wait, in seconds. After that, `DeadlineExceeded` is raised.
         """
         if not self.platform.home.has_database:
             return

@@ -47,6 +47,7 @@ OTHER_PROGRAMS = {
     "cat",
     "cd",
     "cp",
+    "createdb",
     "curl",
     "docker",
     "sleep",
