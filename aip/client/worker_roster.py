@@ -88,6 +88,10 @@ class About(msgspec.Struct, frozen=True):
     entry: str = ""
 
 
+def _by_rank(entry: Entry) -> tuple[int, Entry]:
+    return entry.rank, entry
+
+
 def _entries_in(lines: Iterable[str]) -> list[Entry]:
     matches = filter(None, map(_NAME.fullmatch, dict.fromkeys(lines)))
     return [Entry(int(name[1]), int(name[2]), *name.groups()[2:]) for name in matches]
@@ -105,13 +109,6 @@ def rank_of(worker: Entry, entries: Sequence[Entry]) -> int:
 def mark_of(worker: Entry, entries: Sequence[Entry], state: str) -> Entry | None:
     """Return the pin of a worker's plan, or the mark of its deployed release."""
     return next((entry for entry in entries if (entry.plan, entry.state) == (worker.plan, state)), None)
-
-
-def replaces_workers(worker: Entry, entries: Sequence[Entry]) -> bool:
-    """Return whether another release than this worker's is deployed, and has workers that can run it."""
-    mark = mark_of(worker, entries, DEPLOYED)
-    running = {entry.release for entry in entries if entry.state in (WAITS, ASKS)} - {worker.release}
-    return mark is not None and mark.release in running
 
 
 def newer_than(worker: Entry, entries: Sequence[Entry]) -> list[Entry]:
@@ -139,7 +136,7 @@ def has_outlived_rollback(worker: Entry, newer: Sequence[Entry], earlier: Sequen
 
     `earlier` has the marks of replaced releases. See `arrival_rank` for the exception of the worker's own folder.
     """
-    ranks = {mark.release: mark.rank for mark in sorted(earlier)}
+    ranks = {mark.release: mark.rank for mark in sorted(earlier, key=_by_rank)}
     return bool(newer) and all(
         ranks.get(entry.release, worker.rank) < worker.rank
         and worker.ticket < min(entry.ticket, entry.rank)
@@ -190,7 +187,7 @@ class Roster:
     def _listed(self, *, elsewhere_too: bool = True) -> list[Entry]:
         """Return all entries but the marks of replaced releases."""
         entries = self._named(elsewhere_too=elsewhere_too)
-        last = {entry.plan: entry.rank for entry in sorted(entries) if entry.state == DEPLOYED}
+        last = {entry.plan: entry.rank for entry in sorted(entries, key=_by_rank) if entry.state == DEPLOYED}
         return [entry for entry in entries if entry.state != DEPLOYED or entry.rank == last[entry.plan]]
 
     def here(self) -> list[str]:
@@ -219,11 +216,15 @@ class Roster:
         # Each machine that has held a release has made a mark of its own.
         last = {entry.plan: entry for entry in self._listed() if entry.state == DEPLOYED}
         earlier = {entry.release: entry for entry in self._earlier()}
-        return [entry.name for entry in [*last.values(), *sorted(earlier.values())[-EARLIER_MAX:]]]
+        return [
+            entry.name for entry in [*last.values(), *sorted(earlier.values(), key=_by_rank)[-EARLIER_MAX:]]
+        ]
 
     def _earlier(self) -> list[Entry]:
         """Return the marks of replaced releases, the oldest first."""
-        return sorted({entry for entry in self._named() if entry.state == DEPLOYED} - {*self._listed()})
+        return sorted(
+            {entry for entry in self._named() if entry.state == DEPLOYED} - {*self._listed()}, key=_by_rank
+        )
 
     def learn(self, elsewhere: list[str]) -> None:
         self._folder.mkdir(mode=0o700, exist_ok=True)
@@ -279,7 +280,7 @@ class Roster:
             ticket = max(ticket, 1 + max((max(entry.ticket, entry.rank) for entry in listed), default=0))
             own, entries = Entry(ticket, 0, plan, release, folder, state), self.entries()
             own = own._replace(rank=arrival_rank(own, entries + self._earlier(), is_replacement))
-            is_unchecked = state == CHECKS and not (own.rank == ticket and replaces_workers(own, entries))
+            is_unchecked = state == CHECKS and not (own.rank == ticket and self.has_alternative(own))
             self.own = own._replace(state=WAITS) if is_unchecked else own
             self._lock = (self._folder / self.own.name).open("wb", buffering=0)
             self._lock.write(msgspec.json.encode(self.about))
@@ -306,17 +307,32 @@ class Roster:
         self._rename(self.own._replace(ticket=0, rank=rank))
 
     def precedes(self, worker: Entry, entries: Sequence[Entry]) -> bool:
-        """Return whether the release that outranks a worker has no workers, and has replaced this worker's own release."""
+        """Return whether a worker of a database is next, since the deployed release that outranks it has no workers.
+
+        Its release has run just before that one, or has arrived since.
+        """
         newer = newer_than(worker, entries)
-        earlier = [
-            mark.release
-            for mark in sorted(self._earlier(), key=lambda mark: mark.rank)
-            if mark.plan == worker.plan
+        if (
+            worker.state not in (WAITS, ASKS)
+            or {entry.state for entry in newer} != {DEPLOYED}
+            or not self._elsewhere()
+        ):
+            return False
+        earlier = (
+            mark for mark in self._earlier() if mark.plan == worker.plan and mark.release != newer[0].release
+        )
+        return all(mark.rank <= rank_of(worker, entries) for mark in earlier)
+
+    def has_alternative(self, worker: Entry) -> bool:
+        """Return whether a worker of another release than this worker's runs the platform, or is going to."""
+        others = [
+            entry for entry in self.entries() if entry.plan == worker.plan and entry.release != worker.release
         ]
-        is_deserted = bool(newer) and all(entry.state == DEPLOYED for entry in newer)
-        return is_deserted and [release for release in earlier if release != newer[0].release][-1:] == [
-            worker.release
-        ]
+        mark = mark_of(worker, others, DEPLOYED)
+        return mark is not None and any(
+            (entry.release == mark.release and entry.state in (WAITS, ASKS)) or self.precedes(entry, others)
+            for entry in others
+        )
 
     def set_pins(self, pins: Sequence[str]) -> None:
         """Replace the pins of a data directory without a database."""

@@ -11,6 +11,7 @@ services:
     environment:
       AIP_DATABASE_URL: postgresql://postgres:${POSTGRES_PASSWORD}@database/postgres
       AIP_DATABASE_KEY: ${AIP_DATABASE_KEY:?}
+      AIP_ENVIRONMENT: production  # Keep this out of .env, which people copy.
     depends_on:
       database: {condition: service_healthy}
     deploy: {replicas: 3}

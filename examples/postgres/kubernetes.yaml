@@ -12,6 +12,7 @@ spec:
       containers:
         - name: shop
           image: shop:1
+          env: [{name: AIP_ENVIRONMENT, value: production}]  # Keep this out of the Secret, which people copy.
           envFrom: [{secretRef: {name: shop}}]
           ports: [{containerPort: 8000}]
           readinessProbe: {httpGet: {path: /ready, port: 8000}}

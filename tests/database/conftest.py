@@ -2,6 +2,7 @@
 
 import os
 import uuid
+from dataclasses import replace
 
 import psycopg
 import pytest
@@ -33,3 +34,20 @@ def machines(database, tmp_path):
     machines = Machines(database, tmp_path)
     yield machines
     machines.close()
+
+
+@pytest.fixture
+def administrator(server):
+    with psycopg.connect(address(server.port), autocommit=True) as administrator:
+        yield administrator
+
+
+@pytest.fixture
+def own_database(administrator, database):
+    """Return a function that makes a database with these options of CREATE DATABASE."""
+
+    def make(options=""):
+        administrator.execute(f"CREATE DATABASE {(name := f'd{uuid.uuid4().hex}')} OWNER tenant {options}")
+        return replace(database, url=database.url.replace("/shop", f"/{name}"))
+
+    return make

@@ -148,7 +148,8 @@ class Machines:
     def environment(self, machine: str, **more: str) -> dict[str, str]:
         database = self.database
         return {
-            **os.environ,
+            # These are a deployment's workers, and no tests.
+            **{name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")},
             "AIP_HOME": str(self.folder / machine),
             "AIP_DATABASE_URL": database.url,
             "AIP_DATABASE_KEY": database.key,

@@ -1,13 +1,11 @@
 """AIP's tables suit a database that people administer: replicated, dumped, shared, copied, and with any settings."""
 
 import time
-import uuid
 from dataclasses import replace
 
 import psycopg
 import pytest
 from database_machines import EMBED, until
-from postgres_server import address
 from simulation.programs import releases
 
 from aip.actors.database.notices import EXPORT, Notice
@@ -15,7 +13,7 @@ from aip.consensus.postgres import frames, lease
 from aip.consensus.postgres.database import Connection, DatabaseStalled
 from aip.consensus.postgres.tables import is_migrated, migrate, open_tables
 
-EARLIER = "ALTER TABLE {schema}.lease DROP stall, DROP CONSTRAINT lease_pkey"
+EARLIER = "ALTER TABLE {schema}.lease DROP stall, DROP deployment, DROP CONSTRAINT lease_pkey"
 WITHOUT_KEY = """SELECT relname FROM pg_class WHERE relnamespace = '{schema}'::regnamespace AND relkind = 'r'
                  AND NOT EXISTS (SELECT FROM pg_index WHERE indrelid = pg_class.oid AND indisprimary)"""
 COUNTED = f"""
@@ -36,23 +34,6 @@ async def unanswered(*arguments):
 lease.take = unanswered
 {EMBED}
 """
-
-
-@pytest.fixture
-def administrator(server):
-    with psycopg.connect(address(server.port), autocommit=True) as administrator:
-        yield administrator
-
-
-@pytest.fixture
-def own_database(administrator, database):
-    """Return a function that makes a database with these options of CREATE DATABASE."""
-
-    def make(options=""):
-        administrator.execute(f"CREATE DATABASE {(name := f'd{uuid.uuid4().hex}')} OWNER tenant {options}")
-        return replace(database, url=database.url.replace("/shop", f"/{name}"))
-
-    return make
 
 
 @pytest.fixture

@@ -4,7 +4,7 @@
     is a test, and a living worker is none                        never holds
     has the pinned release                                        holds, and outranks the releases that are there
     has another release than the pinned one                       does not hold
-    is being checked, or is unfit                                 holds only once the deployed release has no workers
+    is being checked, or is unfit                                 holds only once no other release can
     has the newest release                                        holds
     has outlived a rollback                                       takes the platform back
     has started after the newest release, which has no workers    rolls back after `VACANT_AFTER_S`
@@ -35,7 +35,6 @@ from ..worker_roster import (
     mark_of,
     newer_than,
     rank_of,
-    replaces_workers,
 )
 
 # How long the newest release may be without workers, as during recycling, before the workers of older releases stop waiting.
@@ -116,7 +115,7 @@ class Succession:
             self._deserted_at_s = now_s
         if own.state in BYSTANDERS:
             may_start = own.state == CHECKS or (own.state == UNFIT and has_lasted)
-            if may_start and not replaces_workers(own, rivals):
+            if may_start and not roster.has_alternative(own):
                 roster.set_state(WAITS)
         elif has_lasted and is_returning(own, rivals):
             self._warn("the newer release has no workers left, so this worker rolls the platform back")

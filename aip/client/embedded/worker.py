@@ -271,7 +271,7 @@ class Worker:
             self._check.close()
         self._checked_against = mark_of(self._roster.own, self._roster.entries(), DEPLOYED)
         self._check = ReleaseCheck(
-            self.home, self._application.spec(), lambda: self._roster.own.state == UNFIT
+            self.home, self._application.spec(), lambda: self._roster.own.state in (CHECKS, UNFIT)
         )
 
     def _attach(self) -> None:

@@ -19,7 +19,7 @@ import click
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[3]))
 
-from simulation import consensus, council, replication, simulate
+from simulation import consensus, council, replication, rollouts, simulate
 from simulation.plans import generate, hosts
 from simulation.plans.lives import batches
 from simulation.plans.lives.generate import pieces_of
@@ -53,6 +53,7 @@ SIMULATIONS: dict[str, Callable[..., simulate.Result]] = {
     "tools": tools.simulate,
     "consensus": raft,
     "council": council.simulate,
+    "rollouts": rollouts.simulate,
 }
 """`road` is the former name of `platform`."""
 
@@ -62,7 +63,7 @@ LISTINGS_MAX = 3  # The files of so many failed jobs are printed. The others get
 @click.command(
     help="The runtime under faults, bursts or acts of users, a model's loop under crashes, acts over every road, "
     "generated programs, plans or tool calls against an outside ledger, "
-    "a group that agrees by Raft, or a council with liars: "
+    "a group that agrees by Raft, a council with liars, or an application's rollouts: "
     "on a virtual clock, with events drawn from seeds."
 )
 @click.argument("name", type=click.Choice([*SIMULATIONS, "plans"]))

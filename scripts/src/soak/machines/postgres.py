@@ -10,7 +10,7 @@ import subprocess
 import tempfile
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -43,18 +43,23 @@ def find_pgbouncer() -> str | None:
 
 
 @contextmanager
-def _folder() -> Iterator[str]:
+def own_folder() -> Iterator[str]:
     with tempfile.TemporaryDirectory(dir="/tmp") as folder:
         if _USER:
             shutil.chown(folder, _USER)
         yield folder
 
 
+def as_owner(command: Sequence[str | Path], folder: str) -> None:
+    """Run one of the server's programs in `folder`, as the user that owns the data."""
+    subprocess.run(command, user=_USER, cwd=folder, check=True, stdout=subprocess.DEVNULL)
+
+
 class Postgres:
     """A server on a data folder, which can be stopped and started again on the same port."""
 
     def __init__(self, program: Path, folder: str, host: str, syncs: bool) -> None:
-        self.host, self.port, self._folder = host, free_port(), folder
+        self.host, self.port, self.folder = host, free_port(), folder
         self.log: list[bytes] = []  # The lines since the first start.
         self._command = [str(program), "-D", folder, "-h", host, "-p", str(self.port), "-k", ""]
         self._command += [] if syncs else ["-F"]
@@ -62,11 +67,11 @@ class Postgres:
 
     def start(self) -> None:
         self._server = subprocess.Popen(
-            self._command, user=_USER, cwd=self._folder, env={"LC_ALL": "C"}, stderr=subprocess.PIPE
+            self._command, user=_USER, cwd=self.folder, env={"LC_ALL": "C"}, stderr=subprocess.PIPE
         )
         log = self._server.stderr
         assert log is not None
-        assert any(b"ready to accept connections" in line for line in log)
+        assert any(b"ready to accept" in line for line in log)
         self._reader = threading.Thread(target=self.log.extend, args=[log], daemon=True)
         self._reader.start()
 
@@ -87,11 +92,9 @@ class Postgres:
 @contextmanager
 def serving(initdb: Path, host: str = "127.0.0.1", *, syncs: bool = False) -> Iterator[Postgres]:
     """Yield a new server, which trusts the clients in the /16 network of `host`. Only one that `syncs` waits for its disk."""
-    with _folder() as folder:
+    with own_folder() as folder:
         settings = ["-U", "postgres", "-A", "trust", "-E", "UTF8", "--no-locale", "--no-sync"]
-        subprocess.run(
-            [initdb, "-D", folder, *settings], user=_USER, cwd=folder, check=True, stdout=subprocess.DEVNULL
-        )
+        as_owner([initdb, "-D", folder, *settings], folder)
         with Path(folder, "pg_hba.conf").open("a", encoding="utf-8") as rules:
             print(f"host all all {host}/16 trust", file=rules)
         server = Postgres(initdb.with_name("postgres"), folder, host, syncs)
@@ -105,7 +108,7 @@ def serving(initdb: Path, host: str = "127.0.0.1", *, syncs: bool = False) -> It
 @contextmanager
 def small_disk(size_mib: int) -> Iterator[Path]:
     """Yield a new tmpfs for a tablespace. The caller is root, and has a mount namespace of its own."""
-    with _folder() as folder:
+    with own_folder() as folder:
         options = f"size={size_mib}m,mode=0700,uid={Path(folder).stat().st_uid}"
         subprocess.run(["mount", "-t", "tmpfs", "-o", options, "tablespace", folder], check=True)
         try:
@@ -117,7 +120,7 @@ def small_disk(size_mib: int) -> Iterator[Path]:
 @contextmanager
 def pooling(program: str, server: Postgres, size: int) -> Iterator[int]:
     """Yield the port of a PgBouncer in transaction mode, which has `size` connections to the server as the role `tenant`."""
-    with _folder() as folder:
+    with own_folder() as folder:
         port = free_port()
         Path(folder, "settings.ini").write_text(_POOLER.format(server=server, port=port, size=size), "utf-8")
         with subprocess.Popen([program, "-q", "settings.ini"], cwd=folder, user=_USER) as pooler:
