@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Mapping
 from typing import Any, Protocol, TypeVar
 
+from aip.actors.clients.audit import AuditClient
 from aip.actors.clients.broker import BrokerClient
 from aip.actors.clients.orchestrator import OrchestratorClient
 from aip.actors.clients.registry import RegistryClient
@@ -15,7 +16,8 @@ from aip.actors.records.platform import PlatformRecord
 
 from ..orchestration.stored_runs.listing import RunList
 from ..results.approvals import BudgetStatus, WaitPage
-from ..results.messages import FailureRow
+from ..results.messages import FailureRow, MessageView
+from ..results.platform import ScheduleView
 from ..results.runs import RetryEffects, RunRow
 from ..runtime.failure_selection import Selection
 from ..runtime.guard.waiting import Reader, WaitQuery
@@ -36,6 +38,9 @@ class Connection(Protocol):
     def peers(self) -> Peers: ...
 
     @property
+    def audit(self) -> AuditClient: ...
+
+    @property
     def broker(self) -> BrokerClient: ...
 
     @property
@@ -54,6 +59,12 @@ class Connection(Protocol):
     def _run_list(self) -> RunList: ...
 
     def get(self, request: Coroutine[Any, Any, T]) -> T: ...
+
+    def call(self, target: str, capability: str, arguments: dict[str, Any] | None = None) -> Any: ...
+
+    def message(self, id: str) -> MessageView: ...
+
+    def schedules(self) -> list[ScheduleView]: ...
 
     def runs(self) -> list[RunRow]: ...
 

@@ -13,8 +13,8 @@ from ..storage import stores
 from ..storage.settings import Home
 
 if TYPE_CHECKING:
+    from .connection import Connection
     from .interface import Json
-    from .local import Platform
 
 
 def tenants_with_messages(home: Home) -> list[str]:
@@ -29,7 +29,7 @@ def tenants_with_messages(home: Home) -> list[str]:
     ]
 
 
-def spellings_of(platform: Platform, person: str) -> list[str]:
+def spellings_of(platform: Connection, person: str) -> list[str]:
     """Return the spellings of a person's name under which they may have data.
 
     Older versions of AIP stored e-mail addresses without converting them to lower case.
@@ -45,7 +45,7 @@ def spellings_of(platform: Platform, person: str) -> list[str]:
     return sorted(name for name in names if is_same(name, person))
 
 
-def erase_conversations(platform: Platform, person: str, tenant: str, by: str) -> Json:
+def erase_conversations(platform: Connection, person: str, tenant: str, by: str) -> Json:
     """Erase a person's conversations in a project: messages, states and transcripts. A retry completes a partial erasure."""
     done = [erase_under(platform, name, tenant, by) for name in spellings_of(platform, person)]
     return {"person": person} | {
@@ -53,7 +53,7 @@ def erase_conversations(platform: Platform, person: str, tenant: str, by: str) -
     }
 
 
-def erase_under(platform: Platform, person: str, tenant: str, by: str) -> Json:
+def erase_under(platform: Connection, person: str, tenant: str, by: str) -> Json:
     """Erase the conversations stored under exactly the name `person`. Names that differ in letter case are left alone.
 
     Messages are erased first, because delivering a leftover message would recreate an agent's state.

@@ -49,7 +49,7 @@ from .namesakes import known_people, namesakes_of
 
 if TYPE_CHECKING:
     from ..results.platform import ErasureReport, KeptData
-    from .local import Platform
+    from .connection import Connection
 
 NOT_REACHED = (
     *not_reached(),
@@ -69,7 +69,7 @@ class Erasure:
     `kept` lists the person's data that cannot be erased, each item with a remedy.
     """
 
-    def __init__(self, platform: Platform, person: str, by: str) -> None:
+    def __init__(self, platform: Connection, person: str, by: str) -> None:
         self._platform, self._person, self._by = platform, person, by
         self._page = ProjectStore(platform.home).page()
         self._spellings = spellings_of(platform, person)
@@ -239,7 +239,7 @@ class Erasure:
                 if count := erase_folders(home, name):
                     self.erased["folders"] += count
         with self._trying("effects in doubt"):
-            for doubt in platform._doubts():
+            for doubt in platform._doubts(None):
                 if is_same(doubt.person, person):
                     self._keep(f"the effect in doubt {doubt.id}", f"aip effects resolve {doubt.id}")
         # Wait until the stopped work has flushed its last log lines and audit entries.

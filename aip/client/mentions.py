@@ -38,7 +38,7 @@ from ..storage import stores
 from .conversations import tenants_with_messages
 
 if TYPE_CHECKING:
-    from .local import Platform
+    from .connection import Connection
 
 NAMED_MAX = 5  # The maximum number of ids in one line of a report.
 # Matches the key of the agent that a trigger creates for one event.
@@ -54,7 +54,7 @@ class Mentioned:
     """
 
     def __init__(
-        self, platform: Platform, person: str, runs: Collection[str], services: Collection[str]
+        self, platform: Connection, person: str, runs: Collection[str], services: Collection[str]
     ) -> None:
         self._platform, self._person, self._mentions = platform, person, Mentions(person)
         self._services = services
@@ -168,7 +168,7 @@ def _is_event(message: Naming) -> bool:
 
 
 def in_audit_log(
-    platform: Platform, vault: Vault, person: str, submitters: Mapping[str, str]
+    platform: Connection, vault: Vault, person: str, submitters: Mapping[str, str]
 ) -> Iterator[Kept]:
     """Yield the audit content that mentions a person but is encrypted with other people's keys.
 

@@ -25,10 +25,10 @@ from ..storage.settings import Home
 from .conversations import tenants_with_messages
 
 if TYPE_CHECKING:
-    from .local import Platform
+    from .connection import Connection
 
 
-def known_people(home: Home, platform: Platform | None) -> Iterator[str]:
+def known_people(home: Home, platform: Connection | None) -> Iterator[str]:
     """Yield the people with a valid key, a role, a run or a conversation. Without a platform, read the broker's journals."""
     page = ProjectStore(home).page()
     yield from (key.person for key in page.keys.values() if key.state(time.time()) == "good")
