@@ -75,7 +75,7 @@ export function save(blob, name) {
  * The pause between calls is the milliseconds that `work` returns, or else `pauseMs`. The result's `now()` skips the pause.
  * An error with status 401, 404 or 501 ends the loop and is passed to `refused`. Other errors are retried with backoff.
  */
-export function keep(work, pauseMs, refused = () => {}) {
+export function keep(work, pauseMs, refused = _error => {}) {
   let over = false
   let current
   let asked = false
