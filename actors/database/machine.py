@@ -268,7 +268,7 @@ class Machine:
         home, lease = self.home, await read(self.connection)
         tie = _with_seen(home, tie_of(home)) if home.has_database else None
         site = await read_site(self.connection)
-        is_copy = site.is_copy_of(lease.deployment.site) and site.is_copy_of(tie and tie.site)
+        is_copy = site.is_copy_of(lease.deployment.site) and site.is_copy_of(tie.site if tie else None)
         if tie is None or is_copy or tie.home != lease.home or await self._has_seen_more(tie, lease):
             raise UsageError(
                 f"a platform runs in {home.root} whose state is not in {self.database}",

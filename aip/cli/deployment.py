@@ -121,7 +121,7 @@ def _set_pins(session: Session, pins: Sequence[Entry]) -> None:
 def _audit(session: Session, kind: str, releases: Sequence[Entry]) -> None:
     """Enter the decision into the audit log. It is in force also if no holder can be reached."""
     try:
-        with connect(session.home) as platform:
+        with connect(session.home, lazy=True) as platform:
             changes = [(kind, entry.release, dict[str, object]()) for entry in releases]
             platform.get(platform.audit.enter(batch_by(person(), changes, time.time())))
     except AIPError as error:

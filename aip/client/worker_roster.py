@@ -328,11 +328,15 @@ class Roster:
         others = [
             entry for entry in self.entries() if entry.plan == worker.plan and entry.release != worker.release
         ]
-        mark = mark_of(worker, others, DEPLOYED)
-        return mark is not None and any(
-            (entry.release == mark.release and entry.state in (WAITS, ASKS)) or self.precedes(entry, others)
-            for entry in others
+        workers = (entry for entry in others if entry.state in (WAITS, ASKS))
+        return mark_of(worker, others, DEPLOYED) is not None and any(
+            self._is_able(entry, others) for entry in workers
         )
+
+    def _is_able(self, worker: Entry, entries: Sequence[Entry]) -> bool:
+        """Return whether a worker takes a free platform, at once or after a wait."""
+        is_newest = not newer_than(worker, [worker, *entries])
+        return is_newest or is_returning(worker, entries) or self.precedes(worker, entries)
 
     def set_pins(self, pins: Sequence[str]) -> None:
         """Replace the pins of a data directory without a database."""
@@ -374,13 +378,7 @@ class Roster:
         """Raise `PlatformUnavailable` unless a living worker may take over the platform."""
         entries = self.entries()
         workers = [entry for entry in self.workers() if entry.state != VISITS]
-        able = [
-            entry
-            for entry in workers
-            if not newer_than(entry, [entry, *entries])
-            or is_returning(entry, entries)
-            or self.precedes(entry, entries)
-        ]
+        able = [entry for entry in workers if self._is_able(entry, entries)]
         root = self._home.root
         if not workers:
             raise PlatformUnavailable(

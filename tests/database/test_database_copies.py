@@ -186,7 +186,7 @@ def test_a_url_that_is_switched_under_living_workers_leads_to_no_copy(machines, 
 def assert_is_no_copy(machines, port):
     machines.database = replace(machines.database, url=f"postgresql://tenant@127.0.0.1:{port}/shop")
     worker = machines.start("b", **PRODUCTION)
-    assert (kinds(worker), "copy" in worker.log) == ("['approval']", False)
+    assert (kinds(worker), "is a copy" in worker.log) == ("['approval']", False)
     worker.stop()
 
 

@@ -19,6 +19,7 @@ from aip.actors.launch.embedded import HostType
 from aip.actors.launch.embedded_host import TO_RAY, EmbeddedHost, check_settings, pools_of
 from aip.actors.records.platform import PlatformRecord, read_record
 from aip.actors.records.run_spec import RunSpec
+from aip.actors.records.unfinished import unfinished_runs
 
 from ...agent import Agent
 from ...compute.bundle import some_names
@@ -32,7 +33,7 @@ from ...runtime.transcripts.typed_values import RECORDED_MODULES
 from ...runtime.turns.frameworks import EARLIER_TOOLS, watch_imports
 from ...storage.settings import DATABASE_SCHEMA, DEFAULT_LIMITS, Home
 from ..deployment import build, plan_code
-from ..deployment.move_to_ray import templates, unfinished_runs
+from ..deployment.move_to_ray import templates
 from ..deployment.plan_rules import checked_rules
 from ..deployment.update_warnings import kind_warnings
 from ..interface import whoami

@@ -13,6 +13,8 @@ from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
+from aip.actors.records.unfinished import unfinished_runs
+
 from ...agent.base import IMPORTED_BY
 from ...agent.folders import folders_of
 from ...base.ids import SERVED_BY
@@ -25,7 +27,6 @@ from ...orchestration.parse import parse
 from ...orchestration.plan import Plan
 from ...storage.settings import VERSION, Home
 from ..deployment import build
-from ..deployment.move_to_ray import unfinished_runs
 from ..deployment.plan_extras import missing_extras
 from ..deployment.plan_rules import BESIDE, inner_files
 from ..worker_roster import short_hash
