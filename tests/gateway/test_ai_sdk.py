@@ -1,10 +1,12 @@
 """The route for `useChat`: its wire format, and what a client's history cannot do. `test_npm_clients.py` has the real client."""
 
+import time
 import uuid
 
+import httpx2
 import pytest
 from fastapi.testclient import TestClient
-from signed_in_shop import AGENT, events_in, login, paid, running, site
+from signed_in_shop import AGENT, events_in, login, paid, running, served, site
 
 from aip.protocols.front_ends.ai_sdk_parts import Answer, approval_id
 
@@ -161,6 +163,31 @@ def test_an_approval_of_staff_is_only_a_notice(page, platform):
 )
 def test_a_wrong_request_is_refused(page, method, path, body, status):
     assert page.browser.request(method, path, json=body, headers=page.headers).status_code == status
+
+
+@pytest.mark.parametrize("is_noticed_late", [False, True])
+def test_a_hang_up_ends_a_turn_only_with_the_next_message(platform, monkeypatch, is_noticed_late):
+    monkeypatch.setattr("aip.actors.broker.live_turns.RECONNECT_S", 0.2)
+    name = uuid.uuid4().hex
+    chat = platform.as_user(name, app="shop").chat
+    with (
+        served(site(platform)) as url,
+        httpx2.Client(base_url=url, headers=login(name), timeout=60) as client,
+    ):
+
+        def stream(text):
+            request = client.build_request("POST", URL, json={"id": "c1", "messages": [prompt(text)]})
+            return client.send(request, stream=True)
+
+        first = stream("stall")
+        if not is_noticed_late:
+            first.close()
+        time.sleep(0.5)
+        assert chat.conversation("c1")["turns"][0]["state"] in ("accepted", "working")
+        second = stream("Hi")
+        first.close()
+        second.read()
+    assert [turn["state"] for turn in chat.conversation("c1")["turns"]] == ["cancelled", "done"]
 
 
 def call(name="order"):

@@ -20,7 +20,9 @@ def run(tmp_path_factory):
     shutil.copytree(Path(__file__).with_name("npm_clients"), folder, dirs_exist_ok=True)
 
     def run(command):
-        done = subprocess.run(command.split(), cwd=folder, capture_output=True, text=True, check=False)
+        done = subprocess.run(
+            command.split(), cwd=folder, capture_output=True, text=True, check=False, timeout=300
+        )
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout
 

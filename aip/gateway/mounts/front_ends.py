@@ -175,7 +175,7 @@ async def _ai_sdk(chat: CallersChat, request: Request) -> ASGIApp:
         ai_sdk.chunks(chat, reply),
         end=DONE,
         problem=lambda error: _event({"type": "error", "errorText": in_words(error)}) + DONE,
-        on_hang_up=partial(chat.leave, reply.turn["conversation"], reply.turn["turn"], stops=False),
+        on_hang_up=partial(ai_sdk.hang_up, chat, agent, reply.turn),
         headers=ai_sdk.HEADERS,
     )
 

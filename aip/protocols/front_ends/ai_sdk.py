@@ -41,6 +41,7 @@ from .host import (
     history_of,
     parsed,
     recent,
+    turns_from,
 )
 
 HEADERS = [(b"x-vercel-ai-ui-message-stream", b"v1")]
@@ -127,11 +128,23 @@ async def begin(host: Host, agent: str, body: bytes) -> Reply:
         key=f"ai-sdk/{digest(agent, conversation, last.id, text)}",
         run=secrets.token_hex(16) if is_branch else "",
     )
-    for turn in turns:
-        is_abandoned = _is_at_work(turn) and not (turn["decisions"] or turn.get("unprompted"))
-        if is_abandoned and turn["turn"] != sent["turn"]:
-            await host.leave(conversation, turn["turn"], stops=True)
+    await _give_way(host, [turn for turn in turns if turn["turn"] != sent["turn"]])
     return Reply(sent, Answer(sent, sent["turn"]))
+
+
+async def hang_up(host: Host, agent: str, turn: Json) -> None:
+    """Note that a turn's reader is gone. The server may learn that only after the user's next message, which ends the turn."""
+    await host.leave(turn["conversation"], turn["turn"], stops=False)
+    turns = await turns_from(host, agent, turn["conversation"], turn["turn"])
+    if any(later["prompt"] for later in turns[1:]):
+        await _give_way(host, turns[:1])
+
+
+async def _give_way(host: Host, earlier: Sequence[Json]) -> None:
+    """Stop the turns that are still answering an earlier message, unless they have a reader. Approved work goes on."""
+    for turn in earlier:
+        if _is_at_work(turn) and turn["prompt"] and not turn["decisions"]:
+            await host.leave(turn["conversation"], turn["turn"], stops=True)
 
 
 def _is_at_work(turn: Json) -> bool:
