@@ -53,6 +53,10 @@ def no_artifacts(ref: ArtifactRef) -> Any:
     raise LookupError("answers of a scene are short")
 
 
+async def no_work(*query: object) -> list[Any]:
+    return []
+
+
 class Scene:
     """Also stands for the platform that the gateway asks."""
 
@@ -62,7 +66,9 @@ class Scene:
         self.live: dict[str, RunMachine] = {}  # Runs at work, by id.
         self.version = 0
         self.record = SimpleNamespace(platform_id="scene")
+        self.shard = self.broker = SimpleNamespace(stranded=no_work)
         self.orchestrator = SimpleNamespace(
+            stranded=no_work,
             project_use=lambda tenant: {"usd_a_day": SPENT_USD_MICRO},
             money_today=lambda tenant: {"spent": SPENT_USD_MICRO, "reserved": 0},
         )
@@ -178,8 +184,8 @@ class Scene:
         return []
 
     def get(self, answer: Any) -> Any:
-        """The answers of `orchestrator` are ready at once."""
-        return answer
+        """Return the answer to a request, which is either ready or a coroutine."""
+        return asyncio.run(answer) if asyncio.iscoroutine(answer) else answer
 
     # The gateway
 
