@@ -122,7 +122,7 @@ class _Routes:
                 await unless_stalled(self._catching_up.submit(None), root)
                 await self._await_platform()
         except AIPError as error:
-            await problem_response(for_strangers(error))(scope, receive, send)
+            await problem_response(for_strangers(error, is_public=True))(scope, receive, send)
             return
         # Drop the host application's routing data and state from the ASGI scope, so that the gateway routes the request afresh.
         inner = {

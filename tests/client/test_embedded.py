@@ -367,7 +367,8 @@ def test_mounted_routes_look_for_the_applications_own_platform_once(tmp_path, mo
                 for _ in range(3):
                     assert browser.get("/v1/chat/conversations", headers=bearer).status_code == 200
             assert find.call_count == 1
-        assert browser.get("/v1/chat/conversations", headers=bearer).status_code == 503
+        away = browser.get("/v1/chat/conversations", headers=bearer)
+        assert (away.status_code, away.json()["detail"]) == (503, "the agents are not available")
 
 
 def test_a_test_skips_time_and_takes_over_the_applications_clients(tmp_path):

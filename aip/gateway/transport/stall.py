@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Callable
 from pathlib import Path
 
@@ -10,13 +11,24 @@ from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from ...base.system.database_health import DatabaseUnavailable, refuse_if_stalled, unless_stalled
-from ...errors import AIPError
+from ...errors import AIPError, PlatformUnavailable
+from ..access.auth import SIGNED_IN
 from .overload import is_urgent
 
 
-def for_strangers(error: AIPError) -> AIPError:
-    """Return an error for a client that has not been authenticated, without the database's address and words."""
-    return type(error)("the platform's database fails") if isinstance(error, DatabaseUnavailable) else error
+def for_strangers(error: AIPError, *, is_public: bool = False) -> AIPError:
+    """Return an error for a client that has not been authenticated, without the database's address and words.
+
+    If the routes are an application's, and so `is_public`, no other cause of an outage is told either.
+    """
+    if isinstance(error, DatabaseUnavailable):
+        return type(error)("the platform's database fails")
+    if is_public and isinstance(error, PlatformUnavailable):
+        logging.getLogger("aip.routes").warning("a request gets status 503: %s", error)
+        return PlatformUnavailable(
+            "the agents are not available", hint="try again later; the application's log has the cause"
+        )
+    return error
 
 
 class StallMiddleware:
@@ -41,6 +53,7 @@ class StallMiddleware:
             await unless_stalled(self._app(scope, receive, pass_on), self._root, has_begun.is_set)
         except DatabaseUnavailable as problem:
             if is_given_up := not has_begun.is_set():
-                told = problem if "caller" in scope.get("state", {}) else for_strangers(problem)
+                has_key = "caller" in scope.get("state", {}) and SIGNED_IN not in scope
+                told = problem if has_key else for_strangers(problem)
                 return await self._respond(scope, told)(scope, receive, send)
             raise
