@@ -171,7 +171,7 @@ class Scene:
     def task(self, run: str, task: str, unit: int | None = None) -> TaskDetail:
         return self._stored.task(run, task, unit)
 
-    def _doubts(self, project: str | None = None) -> list[Any]:
+    def _doubts(self, project: str | None = None, with_closed: bool = False) -> list[Any]:
         return []
 
     def _waits(self, reader: Any, query: Any) -> Json:
