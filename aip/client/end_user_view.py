@@ -37,6 +37,10 @@ def for_end_user(value: Shown) -> Shown:
         value = cast(Shown, {**value, "events": [for_end_user(event) for event in value["events"]]})
     if value.get("result", "").startswith(_FAILED):
         return cast(Shown, {**value, "result": "error: the tool failed"})
+    if value.get("result", "").startswith(
+        "refused: "
+    ):  # The reason may name staff, rules or another person's request.
+        return cast(Shown, {**value, "result": "refused: this was not carried out"})
     if not (error := value.get("error")):
         return value
     # The events `retry` and `doubt` have no state, and belong to a turn that has not ended.

@@ -12,7 +12,7 @@ import re
 import shlex
 import time
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from itertools import product
 from typing import TYPE_CHECKING, Any
@@ -49,6 +49,7 @@ from .namesakes import known_people, namesakes_of
 
 if TYPE_CHECKING:
     from ..results.platform import ErasureReport, KeptData
+    from ..runtime.state.checkpoint import Doubt
     from .connection import Connection
 
 NOT_REACHED = (
@@ -81,6 +82,7 @@ class Erasure:
         self._submitters: dict[str, str] = {}
         # Other people whose ids differ only in case. Transcripts, memories and audit keys cannot distinguish them.
         self.namesakes: list[str] = []
+        self._seen_doubts: set[str] = set()
         self._look()
 
     def _keep(self, what: str, remedy: str) -> None:
@@ -94,6 +96,16 @@ class Erasure:
             self._keep(f"{what}: {error.message}", error.hint or "repeat this command")
         except (OSError, ValueError) as error:
             self._keep(f"{what}: {error}", "see `aip doctor`")
+
+    def _keep_doubts(self, is_meant: Callable[[Doubt], bool]) -> bool:
+        """Add the new effects in doubt that satisfy `is_meant` to `kept`, and return whether there are any."""
+        count = len(self.kept)
+        with self._trying("effects in doubt"):
+            new = [doubt for doubt in self._platform._doubts(None) if doubt.id not in self._seen_doubts]
+            self._seen_doubts.update(doubt.id for doubt in new)
+            for doubt in filter(is_meant, new):
+                self._keep(f"the effect in doubt {doubt.id}", f"aip effects resolve {doubt.id}")
+        return len(self.kept) > count
 
     def _look(self) -> None:
         platform, person, page = self._platform, self._person, self._page
@@ -123,6 +135,7 @@ class Erasure:
         for key in page.keys.values():
             if is_same(key.person, person) and key.state(time.time()) == "good" and not key.code:
                 self._keep(f"their key {key.id}", f"aip project key {key.project} --revoke {key.id}")
+        self.has_doubts = self._keep_doubts(lambda doubt: is_same(doubt.person, person))
         names = set[str]()
         with self._trying("the search for namesakes"):
             names.update(known_people(platform.home, platform))
@@ -238,10 +251,8 @@ class Erasure:
             with self._trying("their folders"):
                 if count := erase_folders(home, name):
                     self.erased["folders"] += count
-        with self._trying("effects in doubt"):
-            for doubt in platform._doubts(None):
-                if is_same(doubt.person, person):
-                    self._keep(f"the effect in doubt {doubt.id}", f"aip effects resolve {doubt.id}")
+        # The erasure has cut off running effects, and has blanked their doubts.
+        self._keep_doubts(lambda doubt: is_same(doubt.person, person) or not (doubt.person or doubt.says))
         # Wait until the stopped work has flushed its last log lines and audit entries.
         time.sleep(3 * FLUSH_EVERY_S)
         for run, name in product(self._services, self._spellings):

@@ -366,7 +366,8 @@ class Platform(LocalConnection, PlatformAPI):
     ) -> ErasureReport:
         """Erase a person's data in all projects, as `aip erase` does (docs/operate/backup.md).
 
-        This cannot be undone, and is safe to repeat. It is complete only if the report's `kept` is empty.
+        This cannot be undone, and is safe to repeat. It is complete only if the report's `kept` is empty. While an
+        effect of the person is in doubt, it is only a dry run.
 
         Args:
             id: The user's id as for `as_user`, or without `app` a whole name such as `user:ada`.
@@ -395,7 +396,8 @@ class Platform(LocalConnection, PlatformAPI):
         erasure = Erasure(self, person, whoami())
         if erasure.namesakes and not (namesakes or dry_run):
             raise refusal(erasure.shared, person, "namesakes=True")
-        return erasure.report(reason, with_mentions=mentions, dry_run=dry_run)
+        # An erasure would also remove the details by which a person decides whether such an effect has happened.
+        return erasure.report(reason, with_mentions=mentions, dry_run=dry_run or erasure.has_doubts)
 
     # The registry ---------------------------------------------------------------------------------------------------
 

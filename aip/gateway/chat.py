@@ -10,11 +10,13 @@ from collections.abc import AsyncGenerator, Mapping
 from contextlib import aclosing, suppress
 from typing import TYPE_CHECKING, Unpack
 
+from msgspec.structs import replace
+
 from aip.actors.records.deployed_types import TypeRecord
 
 from ..client.chat import LISTED, TURNS, Maps
 from ..client.chat_client import ChatClient, ChatSendOptions, chat_agents
-from ..errors import NotFound, Undelivered
+from ..errors import NotFound, Undelivered, from_record, to_record
 from ..file import File
 from ..governance.projects import Role
 from ..messaging.chats import is_for_chat, parameters
@@ -111,6 +113,10 @@ class CallersChat:
                         yield shown(self._caller, event)
         except Undelivered as error:
             error.hint = IS_TAKEN  # A front end shows this error in place of the answer.
+            if self._caller.role is Role.USER:
+                raise from_record(
+                    replace(to_record(error), message="the answer was interrupted", details={})
+                ) from error
             raise
 
     async def resume(self, conversation: str, answers: Maps) -> TurnView:

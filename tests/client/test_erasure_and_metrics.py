@@ -3,10 +3,12 @@
 import uuid
 
 import pytest
+from embedded_workers import until
 from prometheus_client.parser import text_string_to_metric_families
 
 import aip
 from aip.client import Place
+from aip.client.end_user_view import for_end_user
 from aip.errors import Denied, PlatformUnavailable, Unavailable, UsageError
 from aip.testing import ScriptedModel, application
 
@@ -15,10 +17,16 @@ class Support(aip.LLMAgent):
     model = "writer"
 
 
+class Till(aip.Agent):
+    @aip.capability(effect=True)
+    def pay(self, item: str) -> None:
+        raise TimeoutError
+
+
 PLAN = {
     "metadata": {"name": "shop"},
     "models": {"writer": {"base_url": "http://127.0.0.1:1/v1", "model": "none"}},
-    "agents": {"support": Support},
+    "agents": {"support": Support, "till": Till},
 }
 
 
@@ -38,6 +46,11 @@ async def test_a_client_of_a_gateway_says_where_these_work():
         for request in platform.erase(7, app="shop"), platform.prometheus_text():
             with pytest.raises(Unavailable, match="only on the platform's own machine"):
                 await request
+
+
+def test_an_end_user_is_not_told_who_has_refused_a_tool_or_why():
+    event = {"type": "tool_result", "result": "refused: user:app/shop/1 denied this: a fraud"}
+    assert for_end_user(event)["result"] == "refused: this was not carried out"
 
 
 class TestWithAPlatform:
@@ -61,6 +74,15 @@ class TestWithAPlatform:
         assert (report["person"], report["kept"]) == (f"user:app/shop/{id}", [])
         assert report["erased"].keys() >= {"messages", "transcripts"}
         assert (len(ada.conversations()), len(bob.conversations())) == (0, 1)
+
+    def test_a_persons_effect_in_doubt_keeps_its_details_and_is_reported(self, agents):
+        platform = agents.platform
+        platform.send("shop.till/a", {"item": "lamp"}, "pay")
+        [doubt] = until(lambda: platform.approvals(all=True, kinds=["doubt"]))
+        report = platform.erase(doubt["requested_by"])
+        assert report["dry_run"]
+        assert f"aip effects resolve {doubt['id']}" in [kept["remedy"] for kept in report["kept"]]
+        assert platform.approvals(all=True, kinds=["doubt"])[0]["arguments"] == {"item": "lamp"}
 
     def test_a_namesake_stops_an_erasure_and_is_reported_as_kept(self, agents):
         lower, _ = self.talk(agents, "ab"), self.talk(agents, "aB")

@@ -31,6 +31,7 @@ CONVERSATIONS_SCOPE = (
     "conversations"  # Staff with this scope may read the conversations of their application's users.
 )
 CODE_CHARS_MAX = 200
+_AGAIN = "run `aip console` again, or get a new link from your application"
 # The maximum number of console keys per end user or member of staff, so that none exhausts the platform's keys. The oldest key is
 # revoked.
 OF_END_USER_MAX = 10
@@ -73,17 +74,13 @@ def exchange(page: Page, code: str, now: float, lasts_s: float = KEY_S) -> str |
     """
     key = page.keys.get(code[:CODE_CHARS_MAX].partition("_")[0])
     if key is None or not key.code or not hmac.compare_digest(key.code, digest_of(code)):
-        return KeyRefused("this code is not known here", hint="run `aip console` again")
+        return KeyRefused("this code is not known here", hint=_AGAIN)
     if key.digest and not key.revoked_at:
         page.keys[key.id] = msgspec.structs.replace(key, revoked_at=now)
     if key.digest:
-        return KeyRefused(
-            "this code was used before, so the key that it gave is revoked", hint="run `aip console` again"
-        )
+        return KeyRefused("this code was used before, so the key that it gave is revoked", hint=_AGAIN)
     if key.state(now) != "good":
-        return KeyRefused(
-            f"this code has expired: it is valid for {CODE_S:g} s", hint="run `aip console` again"
-        )
+        return KeyRefused(f"this code has expired: it is valid for {CODE_S:g} s", hint=_AGAIN)
     lasts_s = STAFF_KEY_S if STAFF_SCOPE in key.scopes else lasts_s
     fresh, text = mint(key.project, key.role, key.person, now, lasts_s=lasts_s)
     page.keys[key.id] = msgspec.structs.replace(key, digest=fresh.digest, expires_at=fresh.expires_at)
