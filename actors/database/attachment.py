@@ -31,7 +31,6 @@ from aip.consensus.postgres.lease import HELD, LEASE_S, RELEASED, Lease, LeaseLo
 from aip.consensus.postgres.tables import migrate, open_tables
 from aip.consensus.postgres.target import WentBack
 from aip.errors import Unavailable, UsageError
-from aip.storage.environment_name import TEST_ENVIRONMENT
 from aip.storage.settings import Home
 
 from ..records.earlier_holders import note_earlier_holder
@@ -82,12 +81,7 @@ class Attachment:
             self.thread.run(self.machine.check_running() if is_running(self.home) else self._catch_up())
         if may_create:
             self.thread.run(self._copies.look(found := self.thread.run(lease.read(self.machine.connection))))
-            if self.machine.database.environment not in (found.deployment.environment, "", TEST_ENVIRONMENT):
-                log.warning(
-                    "%s has no name, so any process with its URL and key can run it; name it with `aip database environment %s`",
-                    self.machine.database,
-                    self.machine.database.environment,
-                )
+            self.machine.copy_name(found)
 
     def deployment(self) -> Deployment:
         return self.thread.run(lease.read(self.machine.connection)).deployment
@@ -302,6 +296,7 @@ class Attachment:
                 log.warning(
                     "%s has gone back in time, so work is held: see `aip restored list`", machine.database
                 )
+            machine.copy_name(taken)
             if is_new_copy := await self._copies.take(taken):
                 losses.append(Notice(RESTORE, "a copy of the database"))
             if losses:
@@ -333,6 +328,7 @@ class Attachment:
         if found.visible < machine.tie.position:
             raise WentBack(f"{machine.database} has lost commits that it had acknowledged")
         machine.saw(found.visible)
+        machine.copy_name(found)
         await self._copies.watch(found)
         for id, notice in (await self.read_notices() if has_inbox else {}).items():
             if notice.is_new_loss(self.home):

@@ -29,6 +29,7 @@ from aip.governance.kill import Fence
 from aip.governance.session_labels import SessionLabels
 from aip.runtime.guard.restore_record import last_restore
 from aip.storage import stores
+from aip.storage.environment_name import set_name
 from aip.storage.settings import DATABASE_RECORD, DATABASE_SCHEMA, DATABASE_URL, Home
 
 from ..records.restored import SET_ASIDE
@@ -250,6 +251,12 @@ class Machine:
                 seen = msgspec.json.encode((self.tie.token, self.tie.position))
                 write_private(self.home.platform / SEEN, seen, replace=True, sync=False)
 
+    def copy_name(self, lease: Lease) -> None:
+        """Show the state's name to the programs that know only this folder."""
+        with suppress(OSError):
+            if self.home.has_database:  # A folder that is being deleted must not come back.
+                set_name(self.home, lease.deployment.environment)
+
     async def _has_seen_more(self, tie: Tie, lease: Lease) -> bool:
         """Return whether the database lacks what the folder has seen in it."""
 
@@ -311,6 +318,7 @@ class Machine:
     async def follow(self, lease: Lease, *, repairs: bool = False) -> None:
         """Bring the folder to the state of `lease`, or to a later one. With `repairs`, also look for changes made here."""
         await self.check(lease)
+        self.copy_name(lease)
         self.saw(self.mirror.position)
         if lease.token != self.tie.token or self.tie.is_ahead:
             if lease.previous != self.tie.token:

@@ -51,6 +51,7 @@ from aip.base.system.private_file import write_private
 from aip.errors import AIPError, PlatformUnavailable, Unavailable, UsageError
 from aip.governance.kill.nodes import NodeReports
 from aip.storage import stores
+from aip.storage.environment_name import admit_to
 from aip.storage.settings import DATABASE_URL, RECOVERY_RECORD, Home
 
 from ..records.platform import (
@@ -199,6 +200,7 @@ def refuse_cache(home: Home, *, is_attached: bool) -> None:
 def clear_for_start(home: Home, on_progress: Progress) -> dict[str, float]:
     """Check a data directory before a start, and clean up after its previous platform. Return the `limits` of aip.yaml."""
     _refuse_held(home)
+    admit_to(home, runs=True)
     refuse_half_restored(home)
     _require_extras(home)
     _make_room(home)

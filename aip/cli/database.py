@@ -1,4 +1,4 @@
-"""`aip database`: moves the state into PostgreSQL or out of it, names it, and declares that it was restored or has moved."""
+"""`aip database`: moves the state into PostgreSQL or out of it, and declares that it was restored or has moved."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from aip.actors.database.notices import RESTORE, Notice, put
 
 from ..consensus.postgres import inbox
 from ..operations.database_moves import attached, move_in, move_out
-from ..operations.deployments import declare_move, name_environment
+from ..operations.deployments import declare_move
 from ..runtime import codec
 from ..storage.settings import Home
 from .framework import text
@@ -48,12 +48,11 @@ _INBOX_COLUMNS = (
     examples="""
     aip database import ~/.aip
     aip database export /srv/aip
-    aip database environment production
     aip database restored
     """,
 )
 def database() -> None:
-    """Manage the state in PostgreSQL: import, export, environment, restored, moved, status, inbox."""
+    """Manage the state in PostgreSQL: import, export, restored, moved, status, inbox."""
 
 
 def _show_move(session: Session, moved: Json, target: str) -> None:
@@ -116,36 +115,18 @@ def moved(session: Session) -> None:
     """Declare that this copy of the database is the state's home from now on, and that the original no longer runs.
 
     Run this after a move by pg_dump or logical replication, before the workers start. If they have started already, their
-    schedules and triggers go on, and the work that they have put on hold waits for `aip restored release`.
+    schedules and triggers go on, and the work that they have put on hold waits for `aip restored release`. So does the work
+    of a state that has got another name, as for staging.
     """
     with attached(session.home) as attachment:
-        was_held = attachment.thread.run(declare_move(attachment.machine.connection))
+        was_held = attachment.thread.run(declare_move(attachment.machine.connection, person()))
     line = f"the state now belongs in {attachment.machine.database}"
-    line += "; its held work goes on with `aip restored release --all`" * was_held
+    line += (
+        "; its work is held, so if no other database does that work, run `aip restored release --all`"
+        * was_held
+    )
     result = {"database": str(attachment.machine.database), "was_held": was_held}
     show_value(session, result, lambda: session.write(text.line(line)))
-
-
-@database.command(
-    "environment",
-    examples="""
-    aip database environment
-    aip database environment production
-    """,
-)
-@click.argument("name", required=False)
-def environment(session: Session, name: str | None) -> None:
-    """Show the name of the state's environment, or set it. Only workers whose AIP_ENVIRONMENT is NAME can then run the state.
-
-    Deploy that variable first, since the command refuses while a living worker lacks it. A state that gets another name than it
-    had counts as a copy: its work is held, and its schedules and triggers are paused until `aip database moved`.
-    """
-    with attached(session.home, of_any_environment=True) as attachment:
-        if name is not None:
-            attachment.thread.run(name_environment(session.home, attachment.machine.connection, name))
-        name = attachment.deployment().environment
-    line = f"the environment is {name}" if name else "the state has no name"
-    show_value(session, {"environment": name}, lambda: session.write(line))
 
 
 @database.command(

@@ -1,4 +1,4 @@
-"""`aip deployment`: shows the releases of an application that embeds the platform, and chooses which one runs the agents."""
+"""`aip deployment`: names a state's environment, and shows and chooses the release of an application that runs the agents."""
 
 from __future__ import annotations
 
@@ -30,7 +30,9 @@ from ..client.worker_roster import (
 from ..consensus.postgres.lease import HELD
 from ..errors import AIPError, NotFound, PlatformUnavailable, UsageError
 from ..governance.audit.entry import batch_by
-from ..operations.deployments import change, read_roster
+from ..operations.database_moves import attached
+from ..operations.deployments import change, name_database, name_folder, read_roster
+from ..storage.environment_name import name_of
 from .framework import text
 from .framework.command import CommandGroup
 from .framework.output import Column, show_rows, show_value
@@ -68,7 +70,7 @@ class _Seen(NamedTuple):
             lease, roster = client.run(lambda connection: read_roster(home, connection))
             return cls(roster.workers(), roster.entries(), lease.holder * (lease.state == HELD))
         workers, record = (roster := Roster(home)).workers(), find(home)
-        holders = (_name(about) for about in workers.values() if record and about.pid == record.pid)
+        holders = (about.name for about in workers.values() if record and about.pid == record.pid)
         return cls(workers, roster.entries(), next(holders, ""))
 
     @property
@@ -93,7 +95,7 @@ class _Seen(NamedTuple):
             state = "deployed"
         else:
             state = "client" if newer_than(entry, [entry, *self.entries]) else "waiting"
-        worker = _name(about) if entry in self.workers else ""
+        worker = about.name if entry in self.workers else ""
         return {
             "release": entry.release,
             "plan": about.plan,
@@ -105,10 +107,6 @@ class _Seen(NamedTuple):
             "folder": about.folder,
             "environment": about.environment,
         }
-
-
-def _name(about: About) -> str:
-    return f"process {about.pid} on {about.host}" if about.pid else "a worker of an earlier AIP"
 
 
 def _set_pins(session: Session, pins: Sequence[Entry]) -> None:
@@ -132,13 +130,41 @@ def _audit(session: Session, kind: str, releases: Sequence[Entry]) -> None:
     "deployment",
     cls=CommandGroup,
     examples="""
+    aip deployment environment production
     aip deployment list
     aip deployment pin 3f9a1c07
     aip deployment unpin
     """,
 )
 def deployment() -> None:
-    """See and choose which release of an application runs its agents: list, pin, unpin."""
+    """Name the environment, and choose which release of an application runs: environment, list, pin, unpin."""
+
+
+@deployment.command(
+    "environment",
+    examples="""
+    aip deployment environment
+    aip deployment environment production
+    """,
+)
+@click.argument("name", required=False)
+def environment(session: Session, name: str | None) -> None:
+    """Show the name of the state's environment, or set it. Only processes whose AIP_ENVIRONMENT is NAME can then run the state.
+
+    Deploy that variable first, since the command refuses while a living worker lacks it. A database that gets another name than it
+    had counts as a copy: its work is held, and its schedules and triggers are paused until `aip database moved`.
+    """
+    if DatabaseClient.of(home := session.home) is None:
+        if name is not None:
+            name_folder(home, name)
+        name = name_of(home)
+    else:
+        with attached(home, of_any_environment=True) as attachment:
+            if name is not None:
+                attachment.thread.run(name_database(home, attachment.machine.connection, name))
+            name = attachment.deployment().environment
+    line = f"the environment is {name}" if name else "the state has no name"
+    show_value(session, {"environment": name}, lambda: session.write(line))
 
 
 @deployment.command(
@@ -209,8 +235,17 @@ def _rows(session: Session) -> list[Json]:
 
 @deployment.command("unpin", examples="aip deployment unpin")
 def unpin(session: Session) -> None:
-    """End the pin. The pinned release stays, unless another one has arrived since it took over."""
-    if pins := _Seen.now(session).pins:
+    """End the pin. The pinned release stays while it has workers, unless another one has arrived since it took over.
+
+    Without its workers, the newest release that has some takes over, even one that you have pinned away. Stop those first.
+    """
+    if pins := (seen := _Seen.now(session)).pins:
+        if (others := {entry.release for entry in seen.workers}) and others.isdisjoint(
+            pin.release for pin in pins
+        ):
+            session.say(
+                "the pinned release has no worker, so another one takes over: see `aip deployment list`"
+            )
         _set_pins(session, [])
         _audit(session, "deployment.unpinned", pins)
     line = "no release is pinned any more" if pins else "no release was pinned"

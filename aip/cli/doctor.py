@@ -228,7 +228,7 @@ def _database(home: Home) -> list[Finding]:
             "environment",
             facts.environment or "the state has no name, so any process with its URL and key can run it",
             bool(facts.environment),
-            "set AIP_ENVIRONMENT in the deployment's manifest, and then run `aip database environment NAME`",
+            "set AIP_ENVIRONMENT in the deployment's manifest, and then run `aip deployment environment NAME`",
         ),
         *[Finding("copy", Status.WARN, "this database is a copy of another", COPY_CURE)]
         * site.is_copy_of(facts.site),

@@ -155,11 +155,11 @@ SECTIONS = {
         ),
         "database": Listed(
             "database:database",
-            "Manage the state in PostgreSQL: import, export, environment, restored, moved, status, inbox.",
+            "Manage the state in PostgreSQL: import, export, restored, moved, status, inbox.",
         ),
         "deployment": Listed(
             "deployment:deployment",
-            "See and choose which release of an application runs its agents: list, pin, unpin.",
+            "Name the environment, and choose which release of an application runs: environment, list, pin, unpin.",
         ),
         "erase": Listed("erase:erase", "Erase a person's data in all projects, and list what remains."),
         "gc": Listed(

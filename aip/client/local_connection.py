@@ -27,6 +27,7 @@ from aip.actors.records.running import FRESH_UNTIL, find, head_is_alive, sockets
 from ..base.system import database_health
 from ..base.system.ownership import OWNER
 from ..errors import PlatformUnavailable
+from ..storage.environment_name import admit_to
 from ..storage.settings import DatabaseSettings, Home
 from .lifetime import remaining_s, survive_forks, timed_out
 
@@ -65,6 +66,7 @@ class ProgramPeers(Peers):
     """A program's connections to the platform, which fail instead of waiting for a hung process or a stopped platform."""
 
     def __init__(self, home: Home, record: PlatformRecord) -> None:
+        admit_to(home, runs=False)
         super().__init__(sockets_of(record))
         self._home = home
         self._record = record

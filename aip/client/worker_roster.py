@@ -87,6 +87,10 @@ class About(msgspec.Struct, frozen=True):
     environment: str = ""
     entry: str = ""
 
+    @property
+    def name(self) -> str:
+        return f"process {self.pid} on {self.host}" if self.pid else "a worker of an earlier AIP"
+
 
 def _by_rank(entry: Entry) -> tuple[int, Entry]:
     return entry.rank, entry
@@ -307,21 +311,9 @@ class Roster:
         self._rename(self.own._replace(ticket=0, rank=rank))
 
     def precedes(self, worker: Entry, entries: Sequence[Entry]) -> bool:
-        """Return whether a worker of a database is next, since the deployed release that outranks it has no workers.
-
-        Its release has run just before that one, or has arrived since.
-        """
-        newer = newer_than(worker, entries)
-        if (
-            worker.state not in (WAITS, ASKS)
-            or {entry.state for entry in newer} != {DEPLOYED}
-            or not self._elsewhere()
-        ):
-            return False
-        earlier = (
-            mark for mark in self._earlier() if mark.plan == worker.plan and mark.release != newer[0].release
-        )
-        return all(mark.rank <= rank_of(worker, entries) for mark in earlier)
+        """Return whether a worker of a database is next, since no release that outranks it has workers."""
+        states = {entry.state for entry in newer_than(worker, entries)}
+        return worker.state in (WAITS, ASKS) and states == {DEPLOYED} and bool(self._elsewhere())
 
     def has_alternative(self, worker: Entry) -> bool:
         """Return whether a worker of another release than this worker's runs the platform, or is going to."""

@@ -1,6 +1,9 @@
-"""An operator's decisions on a state in a database: its name, and its home (`aip/consensus/postgres/deployment.py`)."""
+"""An operator's decisions on a state: its name, and the database in which it belongs (`aip/consensus/postgres/deployment.py`)."""
 
 from __future__ import annotations
+
+from aip.actors.database import notices
+from aip.actors.records.running import is_running
 
 from ..client.worker_roster import VISITS, Roster
 from ..consensus.postgres import lease
@@ -10,8 +13,16 @@ from ..consensus.postgres.frames import Frames
 from ..consensus.postgres.lease import HELD, Lease
 from ..consensus.postgres.tables import migrate
 from ..errors import Unavailable, UsageError
-from ..storage.environment_name import ENVIRONMENT, TEST_ENVIRONMENT, checked
-from ..storage.settings import Home
+from ..storage.environment_name import (
+    ENVIRONMENT,
+    TEST_ENVIRONMENT,
+    admit,
+    checked,
+    declared,
+    name_of,
+    set_name,
+)
+from ..storage.settings import DATABASE_URL, Home
 
 
 async def read_roster(home: Home, connection: Connection) -> tuple[Lease, Roster]:
@@ -30,37 +41,52 @@ async def change(connection: Connection, **facts: object) -> None:
     await lease.change(connection, None, **facts)
 
 
-async def declare_move(connection: Connection) -> bool:
-    """Make this database the state's own. Return whether its work has been put on hold as that of a copy."""
-    was_held = (await lease.read(connection)).deployment.held_at is not None
+async def declare_move(connection: Connection, by: str) -> bool:
+    """Make this database the state's own. Return whether its work is held, as that of a copy."""
+    deployment = (await lease.read(connection)).deployment
+    # A state that has got another name is another environment's, whose work stays there.
+    if is_renamed := deployment.site == NOWHERE and deployment.held_at is None:
+        await notices.put(connection, notices.Notice(notices.RESTORE, by))
     await change(connection, site=await read_site(connection), held_at=None)
-    return was_held
+    return is_renamed or deployment.held_at is not None
 
 
-async def name_environment(home: Home, connection: Connection, name: str) -> None:
-    """Name the state. Raises `UsageError` if that would lock out a living worker or holder."""
-    found, roster = await read_roster(home, connection)
-    former, database = found.deployment.environment, connection.database
-    if checked(name, "the environment") == former:
-        return
-    if former and database.environment == TEST_ENVIRONMENT:
-        found.deployment.admit(database, runs=False)
+def _check_name(state: object, name: str, former: str, roster: Roster, holder: str) -> None:
+    """Raise `UsageError` if a new name would lock out a living worker, or the process `holder`."""
+    checked(name, "the environment")
+    if declared() == TEST_ENVIRONMENT:
+        admit(state, former, TEST_ENVIRONMENT, runs=False)
     workers = roster.workers()
     others = [
-        about for entry, about in workers.items() if about.environment != name and entry.state != VISITS
+        about.name for entry, about in workers.items() if about.environment != name and entry.state != VISITS
     ]
-    who = [
-        f"process {about.pid} on {about.host}" if about.pid else "a worker of an earlier AIP"
-        for about in others
-    ]
-    if living := who or [found.holder] * (found.state == HELD and bool(former or not workers)):
+    if living := others or [holder] * bool(holder and (former or not workers)):
         raise UsageError(
-            f"{living[0]} uses {database}, and may not have {ENVIRONMENT}={name}",
-            hint=f"this state is {former}: check the URL; in a copy, the original's workers count for {lease.LEASE_S:g} s"
+            f"{living[0]} uses {state}, and may not have {ENVIRONMENT}={name}",
+            hint=f"this state is {former}: check that it is the copy, in which the original's workers count for {lease.LEASE_S:g} s"
             if former
             else "deploy the variable first, or stop that process; see `aip deployment list`",
         )
-    # A physical snapshot has the ids of its original, so only its new name shows that it is a copy.
-    await change(
-        connection, environment=name, **({"site": NOWHERE, "held_at": None, "pins": []} if former else {})
-    )
+
+
+async def name_database(home: Home, connection: Connection, name: str) -> None:
+    found, roster = await read_roster(home, connection)
+    if name != (former := found.deployment.environment):
+        _check_name(connection.database, name, former, roster, found.holder * (found.state == HELD))
+        # A physical snapshot has the ids of its original, so only its new name shows that it is a copy.
+        await change(
+            connection, environment=name, **({"site": NOWHERE, "held_at": None, "pins": []} if former else {})
+        )
+
+
+def name_folder(home: Home, name: str) -> None:
+    if home.has_database:
+        raise UsageError(f"{home.root} is only the cache of a database", hint=f"set {DATABASE_URL}")
+    if (former := name_of(home)) not in ("", name):
+        raise UsageError(
+            f"{home.root} belongs to the environment {former}, and a copy of it would do its unfinished work again",
+            hint="restore a backup into a new data directory, which holds that work, and name that one",
+        )
+    if name != former:
+        _check_name(home.root, name, former, Roster(home), "a platform" * is_running(home))
+        set_name(home, name)

@@ -10,16 +10,17 @@ import aip
 from aip.client import Place
 from aip.client.end_user_view import for_end_user
 from aip.errors import Denied, PlatformUnavailable, Unavailable, UsageError
-from aip.testing import ScriptedModel, application
+from aip.testing import ScriptedModel, application, tool_call
 
 
 class Support(aip.LLMAgent):
     model = "writer"
 
 
-class Till(aip.Agent):
+class Till(Support):
     @aip.capability(effect=True)
     def pay(self, item: str) -> None:
+        """Pay for an item."""
         raise TimeoutError
 
 
@@ -53,6 +54,17 @@ def test_an_end_user_is_not_told_who_has_refused_a_tool_or_why():
     assert for_end_user(event)["result"] == "refused: this was not carried out"
 
 
+def test_a_persons_effect_in_doubt_keeps_its_details_and_is_reported():
+    with application(ScriptedModel("writer", tool_call("pay", item="lamp")), plan=PLAN) as agents:
+        platform = agents.platform
+        platform.as_user(7, app="shop").chat.send("A lamp, please.", agent="shop.till")
+        [doubt] = until(lambda: platform.approvals(all=True, kinds=["doubt"]))
+        report = platform.erase(7, app="shop")
+        assert report["dry_run"]
+        assert f"aip effects resolve {doubt['id']}" in [kept["remedy"] for kept in report["kept"]]
+        assert platform.approvals(all=True, kinds=["doubt"])[0]["arguments"] == {"item": "lamp"}
+
+
 class TestWithAPlatform:
     @pytest.fixture(scope="class")
     @staticmethod
@@ -74,15 +86,6 @@ class TestWithAPlatform:
         assert (report["person"], report["kept"]) == (f"user:app/shop/{id}", [])
         assert report["erased"].keys() >= {"messages", "transcripts"}
         assert (len(ada.conversations()), len(bob.conversations())) == (0, 1)
-
-    def test_a_persons_effect_in_doubt_keeps_its_details_and_is_reported(self, agents):
-        platform = agents.platform
-        platform.send("shop.till/a", {"item": "lamp"}, "pay")
-        [doubt] = until(lambda: platform.approvals(all=True, kinds=["doubt"]))
-        report = platform.erase(doubt["requested_by"])
-        assert report["dry_run"]
-        assert f"aip effects resolve {doubt['id']}" in [kept["remedy"] for kept in report["kept"]]
-        assert platform.approvals(all=True, kinds=["doubt"])[0]["arguments"] == {"item": "lamp"}
 
     def test_a_namesake_stops_an_erasure_and_is_reported_as_kept(self, agents):
         lower, _ = self.talk(agents, "ab"), self.talk(agents, "aB")

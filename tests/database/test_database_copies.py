@@ -152,9 +152,14 @@ def test_an_unnamed_copy_of_an_older_version_only_warns_and_a_declared_move_is_s
 
 
 @pytest.mark.nightly
-def test_a_snapshot_that_gets_another_name_is_a_copy(machines):
+@pytest.mark.parametrize("is_declared_a_move", [False, True])
+def test_a_snapshot_that_gets_another_name_has_its_work_held(machines, is_declared_a_move):
     with_waiting_refund(machines, **PRODUCTION).stop()
-    assert machines.aip("c", "database", "environment", "staging", AIP_ENVIRONMENT="staging").returncode == 0
+    assert (
+        machines.aip("c", "deployment", "environment", "staging", AIP_ENVIRONMENT="staging").returncode == 0
+    )
+    if is_declared_a_move:
+        assert "its work is held" in machines.aip("c", "database", "moved").stdout
     assert kinds(machines.start("b", AIP_ENVIRONMENT="staging")) == "['restored']"
 
 

@@ -42,24 +42,43 @@ def test_a_named_state_refuses_other_workers_before_any_download(machines):
     test = machines.start("t", program="platform = aip.connect(lazy=True)", **PYTEST)
     assert "runs under pytest" in test.ask("call('add')")
     assert "belongs to another environment than test" in test.ask(SEND)
-    assert "uses the schema" in machines.aip("c", "database", "environment", "staging").stderr
+    in_cache = machines.start("a", program="platform = aip.connect(lazy=True)", AIP_DATABASE_URL="", **PYTEST)
+    assert "runs under pytest" in in_cache.ask("call('add')")
+    assert "uses the schema" in machines.aip("c", "deployment", "environment", "staging").stderr
     assert [holder.holds, holder.ask("call('add')")] == [True, "1"]
 
 
 def test_an_existing_state_is_named_by_a_command_once_all_its_workers_have_the_name(machines):
     old = machines.start("a")
     new = machines.start("b", **PRODUCTION)
-    assert "name it with `aip database environment production`" in new.log
+    assert "name it with `aip deployment environment production`" in new.log
     assert "the state has no name" in machines.aip("c", "doctor").stdout
-    refused = machines.aip("c", "database", "environment", "production")
+    refused = machines.aip("c", "deployment", "environment", "production")
     assert f"process {old.process.pid} on " in refused.stderr
     old.stop()
     assert machines.sql("SELECT format FROM {schema}.lease") == [(1,)]
     assert (
-        machines.aip("c", "database", "environment", "production").stdout == "the environment is production\n"
+        machines.aip("c", "deployment", "environment", "production").stdout
+        == "the environment is production\n"
     )
     assert "has no AIP_ENVIRONMENT" in refusal(machines, "a")
     assert new.ask("call('add')") == "1"
+
+
+def test_a_data_directory_takes_a_name_too_and_keeps_it_in_a_database(machines):
+    plain = {"AIP_DATABASE_URL": ""}
+    machines.start("a", **plain, **PRODUCTION).stop()
+    assert "runs under pytest" in refusal(machines, "a", **plain, **PYTEST)
+    for command in ["up"], ["deployment", "environment", "staging"]:
+        assert "belongs to the environment production" in machines.aip("a", *command, **plain).stderr
+    assert "has no AIP_ENVIRONMENT" in machines.aip("a", "database", "import").stderr
+    assert machines.aip("a", "database", "import", **PRODUCTION).returncode == 0
+    assert "has no AIP_ENVIRONMENT" in refusal(machines, "b")
+
+    machines.start("d", **plain).stop()
+    assert "the state has no name" in machines.start("d", **plain, **PRODUCTION).log
+    assert machines.aip("d", "deployment", "environment", "production", **plain).returncode == 0
+    assert "has no AIP_ENVIRONMENT" in refusal(machines, "d", **plain)
 
 
 def test_a_test_names_no_state_and_leaves_one_to_real_workers(machines):
@@ -86,9 +105,9 @@ def test_a_deployment_of_1a29a092_upgrades_by_a_rolling_restart_and_is_then_name
             replicas.append(machines.start(name, "two", **PRODUCTION))
             assert replicas[-1].ask("call('edition')") == "two"
             assert replicas[0].ask("call('add')") == str(count)
-            assert "an earlier AIP" in machines.aip("c", "database", "environment", "production").stderr
+            assert "an earlier AIP" in machines.aip("c", "deployment", "environment", "production").stderr
             replicas.pop(0).stop()
-        assert machines.aip("c", "database", "environment", "production").returncode == 0
+        assert machines.aip("c", "deployment", "environment", "production").returncode == 0
         assert "a later version of AIP" in refusal(
             machines, "laptop", program=EMBED, PYTHONPATH=str(checkout)
         )

@@ -298,7 +298,7 @@ def _replay(session: Session, plan: Plan, path: Path) -> tuple[int, list[Problem
     if (error := outcome.error) is not None:
         if plan.behaviours.holds_unfit_releases:
             raise from_record(error)
-        warnings.append(Problem(error.code, str(path), 1, 1, f"{error.message}  [{error.code}]", error.hint))
+        warnings.append(Problem(error.code, str(path), 1, 1, error.message, error.hint))
     return outcome.replayed, warnings
 
 

@@ -8,7 +8,7 @@
     has the newest release                                        holds
     has outlived a rollback                                       takes the platform back
     has started after the newest release, which has no workers    rolls back after `VACANT_AFTER_S`
-    has the release before that one, and a database               resumes after `FALL_BACK_AFTER_S`
+    has the newest release that has workers, and a database       resumes after `FALL_BACK_AFTER_S`
 
 A release that has come back stays while it has workers, so a newer one that keeps crashing does not take turns with it.
 `scripts/simulate rollouts` draws such events in any order.
@@ -114,7 +114,10 @@ class Succession:
         if self._database is None or not roster.precedes(own, rivals):
             self._deserted_at_s = now_s
         if own.state in BYSTANDERS:
-            may_start = own.state == CHECKS or (own.state == UNFIT and has_lasted)
+            patience_s = VACANT_AFTER_S if self._database is None else FALL_BACK_AFTER_S
+            may_start = own.state == CHECKS or (
+                own.state == UNFIT and now_s - self._occupied_at_s > patience_s
+            )
             if may_start and not roster.has_alternative(own):
                 roster.set_state(WAITS)
         elif has_lasted and is_returning(own, rivals):

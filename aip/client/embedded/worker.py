@@ -288,13 +288,15 @@ class Worker:
                 )
         if self._attachment is None:
             refuse_cache(self.home, is_attached=False)
-            if os.environ.get(environment_name.ENVIRONMENT):
-                self._warn(
-                    f"{environment_name.ENVIRONMENT} protects only a state in a database, and this one has none"
-                )
-            return
-        import_platform()
-        self._attachment.load(may_create=True)
+            environment_name.admit_to(self.home, runs=True)
+        else:
+            import_platform()
+            self._attachment.load(may_create=True)
+        own = environment_name.declared()
+        if own not in (environment_name.name_of(self.home), "", environment_name.TEST_ENVIRONMENT):
+            self._warn(
+                f"the state has no name, so any process can run it; name it with `aip deployment environment {own}`"
+            )
 
     def _machine_id(self) -> str:
         from aip.actors.database.machine import tie_of
@@ -473,7 +475,7 @@ class Worker:
             while not host.has_failed and self._pause(is_served=True):
                 host.check_files()
                 if self._succession.must_hand_over():
-                    _log.info("this worker hands the platform over to a newer release")
+                    _log.info("this worker hands the platform over to another release")
                     return
 
     def _fallback(self) -> tuple[str, float] | None:

@@ -18,8 +18,7 @@ from __future__ import annotations
 
 import msgspec
 
-from ...errors import UsageError
-from ...storage.environment_name import ENVIRONMENT, TEST_ENVIRONMENT
+from ...storage import environment_name
 from .database import Connection, Database
 
 PLAIN_FORMAT, GUARDED_FORMAT = 1, 2
@@ -62,19 +61,7 @@ class Deployment(msgspec.Struct, frozen=True):
 
     def admit(self, database: Database, *, runs: bool) -> None:
         """Raise `UsageError` unless this process may open the state. Only a process that `runs` it needs to declare its name."""
-        own = database.environment
-        if not self.environment or own == self.environment or not (own or runs):
-            return
-        fault = f"has {ENVIRONMENT}={own}" if own else f"has no {ENVIRONMENT}"
-        hint = (
-            f"use a database of your own; only the deployment's manifest should set {ENVIRONMENT}={self.environment}, "
-            "and a copy gets its own name with `aip database environment NAME`"
-        )
-        if own == TEST_ENVIRONMENT:
-            fault, hint = "runs under pytest", "give the tests a database of their own, or use aip.testing"
-        raise UsageError(
-            f"{database} belongs to the environment {self.environment}, and this process {fault}", hint=hint
-        )
+        environment_name.admit(database, self.environment, database.environment, runs=runs)
 
 
 def decode(column: str | None) -> Deployment:

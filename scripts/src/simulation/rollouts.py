@@ -293,11 +293,7 @@ class _World:
         real = [worker for worker in self.workers if worker.environment != TEST_ENVIRONMENT]
         if self.pinned:
             return [worker for worker in real if worker.release == self.pinned]
-        return [
-            worker
-            for worker in real
-            if worker.release in self.history[-2:] or worker.started_at_s > self.changed_at_s
-        ]
+        return real
 
     def calm(self) -> None:
         """Let all workers thaw and settle, and judge the result."""
