@@ -151,8 +151,8 @@ def deployment() -> None:
 def environment(session: Session, name: str | None) -> None:
     """Show the name of the state's environment, or set it. Only processes whose AIP_ENVIRONMENT is NAME can then run the state.
 
-    Deploy that variable first, since the command refuses while a living worker lacks it. A database that gets another name than it
-    had counts as a copy: its work is held, and its schedules and triggers are paused until `aip database moved`.
+    Deploy that variable first, since the command refuses while a living worker lacks it. A database that gets another name than
+    it had counts as a copy: its work is held, and its schedules and triggers are paused until `aip database moved`.
     """
     if DatabaseClient.of(home := session.home) is None:
         if name is not None:

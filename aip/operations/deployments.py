@@ -63,7 +63,7 @@ def _check_name(state: object, name: str, former: str, roster: Roster, holder: s
     if living := others or [holder] * bool(holder and (former or not workers)):
         raise UsageError(
             f"{living[0]} uses {state}, and may not have {ENVIRONMENT}={name}",
-            hint=f"this state is {former}: check that it is the copy, in which the original's workers count for {lease.LEASE_S:g} s"
+            hint=f"this state is {former}: check that it is the copy, where the original's workers count for {lease.LEASE_S:g} s"
             if former
             else "deploy the variable first, or stop that process; see `aip deployment list`",
         )
