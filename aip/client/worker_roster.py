@@ -320,6 +320,8 @@ class Roster:
         others = [
             entry for entry in self.entries() if entry.plan == worker.plan and entry.release != worker.release
         ]
+        if mark_of(worker, others, PINNED):
+            return True
         workers = (entry for entry in others if entry.state in (WAITS, ASKS))
         return mark_of(worker, others, DEPLOYED) is not None and any(
             self._is_able(entry, others) for entry in workers

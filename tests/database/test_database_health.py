@@ -3,6 +3,7 @@
 import asyncio
 import json
 from contextlib import contextmanager
+from types import SimpleNamespace
 
 import httpx2
 import psycopg
@@ -18,6 +19,7 @@ from aip.consensus.postgres.database import Connection
 from aip.consensus.postgres.tables import open_tables
 from aip.gateway.transport.problem import problem_response
 from aip.gateway.transport.stall import StallMiddleware
+from aip.governance.projects import Role
 
 IMPATIENT = f"""
 from aip.actors.database import holder
@@ -197,7 +199,7 @@ async def test_the_gateway_answers_for_requests_that_wait_in_a_stall_and_lets_st
 
     async def app(scope, receive, send):
         entered.append(path := scope["path"])
-        scope["state"] = {"caller": "ada"} if path == "/known" else {}
+        scope["state"] = {"caller": SimpleNamespace(role=Role.OPERATOR if path == "/known" else Role.USER)}
         begin = {"type": "http.response.start", "status": 200}
         await (send(begin) if path == "/stream" else is_cured.wait())
         await (is_cured.wait() if path == "/stream" else send(begin))
@@ -207,7 +209,7 @@ async def test_the_gateway_answers_for_requests_that_wait_in_a_stall_and_lets_st
     transport = httpx2.ASGITransport(StallMiddleware(app, tmp_path, lambda _, error: problem_response(error)))
     async with httpx2.AsyncClient(transport=transport, base_url="http://gateway") as client:
         known, stranger, stream = (
-            asyncio.create_task(client.post(path)) for path in ("/known", "/hook", "/stream")
+            asyncio.create_task(client.post(path)) for path in ("/known", "/user", "/stream")
         )
         while len(entered) < 3:
             await asyncio.sleep(0.01)
@@ -220,7 +222,7 @@ async def test_the_gateway_answers_for_requests_that_wait_in_a_stall_and_lets_st
         ]
         is_cured.set()
         assert (await stream).text == "done"
-    assert sorted(ended) == ["/hook", "/known", "/stream"]
+    assert sorted(ended) == ["/known", "/stream", "/user"]
 
 
 def test_requests_fail_only_for_a_stall_that_lasts_and_that_a_living_process_reports(

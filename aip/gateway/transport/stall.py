@@ -12,12 +12,12 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from ...base.system.database_health import DatabaseUnavailable, refuse_if_stalled, unless_stalled
 from ...errors import AIPError, PlatformUnavailable
-from ..access.auth import SIGNED_IN
+from ...governance.projects import Role
 from .overload import is_urgent
 
 
 def for_strangers(error: AIPError, *, is_public: bool = False) -> AIPError:
-    """Return an error for a client that has not been authenticated, without the database's address and words.
+    """Return an error for an end user or an unknown client, without the database's address and words.
 
     If the routes are an application's, and so `is_public`, no other cause of an outage is told either.
     """
@@ -53,7 +53,7 @@ class StallMiddleware:
             await unless_stalled(self._app(scope, receive, pass_on), self._root, has_begun.is_set)
         except DatabaseUnavailable as problem:
             if is_given_up := not has_begun.is_set():
-                has_key = "caller" in scope.get("state", {}) and SIGNED_IN not in scope
-                told = problem if has_key else for_strangers(problem)
+                caller = scope.get("state", {}).get("caller")
+                told = problem if caller and caller.role is not Role.USER else for_strangers(problem)
                 return await self._respond(scope, told)(scope, receive, send)
             raise
