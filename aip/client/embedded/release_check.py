@@ -19,7 +19,7 @@ import msgspec
 from aip.actors.records.run_spec import RunSpec
 
 from ...compute.inspection import environment
-from ...errors import AIPError, ErrorRecord, to_record
+from ...errors import ErrorRecord, to_record
 from ...runtime.transcripts.transcript import StepsDiverged
 from ...storage.settings import Home
 from ..deployment.update_check import replay_waiting, service_of
@@ -46,7 +46,7 @@ def _check(
         return Outcome(*replay_waiting(home, spec, running, "the release", stop))
     except StepsDiverged as error:
         return Outcome(error.details["replayed"], error=to_record(error))
-    except (AIPError, OSError) as error:
+    except Exception as error:  # noqa: BLE001 - a check that cannot tell must not hold the release back
         return Outcome(warnings=[f"work that waits could not be played back: {error}"])
 
 
