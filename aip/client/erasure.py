@@ -49,7 +49,7 @@ from .namesakes import known_people, namesakes_of
 
 if TYPE_CHECKING:
     from ..results.platform import ErasureReport, KeptData
-    from ..runtime.state.checkpoint import Doubt
+    from ..runtime.state.doubt import Doubt
     from .connection import Connection
 
 NOT_REACHED = (

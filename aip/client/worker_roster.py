@@ -258,8 +258,12 @@ class Roster:
 
     def is_awaited(self) -> bool:
         """Return whether this holder is asked for the platform, or may be asked when a check has ended."""
+        return self.is_asked() or self.has_check()
+
+    def has_check(self) -> bool:
+        """Return whether a release of this worker's plan is being checked."""
         checked = (entry for entry in self._listed() if (entry.plan, entry.state) == (self.own.plan, CHECKS))
-        return self.is_asked() or any(map(self._is_alive, checked))
+        return any(map(self._is_alive, checked))
 
     def enter(
         self,

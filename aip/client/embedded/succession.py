@@ -120,6 +120,8 @@ class Succession:
             )
             if may_start and not roster.has_alternative(own):
                 roster.set_state(WAITS)
+        elif roster.has_check():
+            pass  # Stepping in would outrank a release that has just arrived.
         elif has_lasted and is_returning(own, rivals):
             self._warn("the newer release has no workers left, so this worker rolls the platform back")
             roster.enter(own.plan, own.release, own.folder, ticket=self._ticket())
