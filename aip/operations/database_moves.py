@@ -26,6 +26,7 @@ from aip.actors.launch import keys
 from aip.actors.launch.ray_head import temp_root
 from aip.actors.records.platform import refuse_half_restored
 
+from ..client.worker_roster import PINNED, Roster
 from ..consensus.postgres import inbox
 from ..consensus.postgres.database import Database
 from ..consensus.postgres.mirror import stored_paths
@@ -65,6 +66,11 @@ def move_in(home: Home, say: Callable[[str], None]) -> dict[str, Any]:
             f"{home.root} has no state to import", hint="name the data directory of a stopped platform"
         )
     keys.refuse_on_nodes(home)
+    if any(entry.state == PINNED for entry in Roster(home).entries()):
+        raise UsageError(
+            f"a release is pinned in {home.root}, and the database's other machines would not know that",
+            hint=f"run `aip deployment unpin` on that folder, without {DATABASE_URL}; pin again after the import",
+        )
     if own := next(stores.DATA.at(home).glob("*/*/*"), None):
         raise UsageError(
             f"{own.parent} has an agent's own files, which a database does not keep",

@@ -165,3 +165,14 @@ def test_a_pinned_release_runs_at_once_and_alone(machines, host):
     until(lambda: bad.ask("call('edition')") == "three")
     pins = ["deployment.pinned", "deployment.unpinned"]
     assert changes(machines, **variables) == ["start", "pin", *pins, pins[0], "start", pins[1]]
+
+
+def test_a_pinned_data_directory_is_imported_only_after_its_pin_has_ended(machines):
+    plain = {"AIP_DATABASE_URL": ""}
+    worker = machines.start("a", **plain)
+    release = listed(machines, "a", **plain)[0]["release"]
+    assert machines.aip("a", "deployment", "pin", release, **plain).returncode == 0
+    worker.stop()
+    assert "a release is pinned" in machines.aip("a", "database", "import").stderr
+    assert machines.aip("a", "deployment", "unpin", **plain).returncode == 0
+    assert machines.aip("a", "database", "import").returncode == 0
