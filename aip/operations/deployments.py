@@ -12,7 +12,7 @@ from ..consensus.postgres.deployment import NOWHERE, read_site
 from ..consensus.postgres.frames import Frames
 from ..consensus.postgres.lease import HELD, Lease
 from ..consensus.postgres.tables import migrate
-from ..errors import Unavailable, UsageError
+from ..errors import NotFound, Unavailable, UsageError
 from ..storage.environment_name import (
     ENVIRONMENT,
     TEST_ENVIRONMENT,
@@ -82,6 +82,11 @@ async def name_database(home: Home, connection: Connection, name: str) -> None:
 def name_folder(home: Home, name: str) -> None:
     if home.has_database:
         raise UsageError(f"{home.root} is only the cache of a database", hint=f"set {DATABASE_URL}")
+    if not home.audit.exists():
+        raise NotFound(
+            f"no platform has run in {home.root}, so there is no state to name",
+            hint=f"check --home or {DATABASE_URL}; a new state takes the {ENVIRONMENT} of its first worker",
+        )
     if (former := name_of(home)) not in ("", name):
         raise UsageError(
             f"{home.root} belongs to the environment {former}, and a copy of it would do its unfinished work again",

@@ -75,6 +75,8 @@ def test_a_data_directory_takes_a_name_too_and_keeps_it_in_a_database(machines):
     assert machines.aip("a", "database", "import", **PRODUCTION).returncode == 0
     assert "has no AIP_ENVIRONMENT" in refusal(machines, "b")
 
+    mistyped = machines.aip("d", "deployment", "environment", "production", **plain)
+    assert "there is no state to name" in mistyped.stderr
     machines.start("d", **plain).stop()
     assert "the state has no name" in machines.start("d", **plain, **PRODUCTION).log
     assert machines.aip("d", "deployment", "environment", "production", **plain).returncode == 0
