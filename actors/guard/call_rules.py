@@ -302,7 +302,7 @@ class CallRules:
 
     def findings(self, envelope: Envelope, concern: Concern, callee: Callee) -> Findings:
         """Evaluate the conditions that apply to a call. Raises `InvalidPayload` if the recipient would reject the arguments."""
-        is_exposed = self._is_exposed(envelope, concern)
+        is_exposed = not callee.is_resumed and self._is_exposed(envelope, concern)
         recall = cast("CallRecall | None", callee.recall)
         uncounted = recall.uncounted if recall else ""
         if not (concern.rules or is_exposed or uncounted):

@@ -125,6 +125,8 @@ class Callee(NamedTuple):
     effect_arguments: Mapping[str, Any] | AIPError | None = None
     # Whether an effect's record answers the call. It then needs no approval, and is judged as if every sum were empty.
     is_replay: bool = False
+    # Whether the call only brings a person's reply to an outside task that it has begun. No untrusted text can have shaped it.
+    is_resumed: bool = False
 
 
 ALL_ARGUMENTS = ""  # Stands for the name of an argument if a condition reads the whole map.

@@ -58,6 +58,8 @@ class Review:
     ) -> None:
         self._turn, self._spec, self._terms, self._function = turn, spec, terms, function
         self._sent = turn.envelope
+        # Returns the person's reply if a call resumes an outside task that has asked back, and None for a new call.
+        self.replies: Callable[[Envelope], list[Any] | None] = lambda _: None
         self._grants = approval.Grants.of(self._sent)
         self._correction: Correction | None = None
         self._recall: Recall | None = None
@@ -314,10 +316,13 @@ class Review:
     async def _check(self, recalls: bool) -> None:
         if self._turn.has_rules():
             callee = callee_of(self._turn, self._spec, self._terms, self._function)._replace(
-                is_replay=self.answer is not None
+                is_replay=self.answer is not None, is_resumed=self.replies(self._turn.envelope) is not None
             )
-            if recalls:
-                self._recall = await recall_call(self._turn, callee._replace(repeat=self._repeat))
+            if recalls:  # A resumed call was counted when it began.
+                counted = callee._replace(
+                    repeat=self._repeat, is_replay=callee.is_replay or callee.is_resumed
+                )
+                self._recall = await recall_call(self._turn, counted)
             judge_call(self._turn, callee._replace(demand=self._demand, recall=self._recall))
         if self._terms.approval is not None:
             self._demand(self._terms.approval)
@@ -346,7 +351,10 @@ class Review:
         note = f" (The correction was refused: {self._refusal})" if self._refusal else ""
         note = note or (f" (Corrected by {last.by})" if last else "")
         arguments = self._validated(codec.decode(envelope.payload))
-        show = None if self._spec else lambda: bytes_as_links(arguments)[0]
+        replies = self.replies(envelope)
+        shown = {"reply": replies[0], "to_call": arguments} if replies else arguments
+        note += " (The agent has asked back, and would now get this reply)" if replies else ""
+        show = None if self._spec else lambda: bytes_as_links(shown)[0]
 
         def complete(asked: ApprovalWait) -> ApprovalWait:
             if self._spec and not mark:
@@ -363,7 +371,7 @@ class Review:
                 description=sendable((self._spec or self._terms).doc[: approval.DESCRIPTION_CHARS_MAX]),
                 condition=needed.when or self._own_condition(needed, arguments),
             )
-            return self._correctable(asked) if self._can_correct and not repeat else asked
+            return self._correctable(asked) if self._can_correct and not (repeat or replies) else asked
 
         corrected, grown = [last.digest] if last else [], ""
         while used := approval.demand(
