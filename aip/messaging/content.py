@@ -36,6 +36,8 @@ def addressed(
         has = ", ".join(sorted(declared)) or "none that is declared"
         raise UnknownCapability(f"{manifest['type']} has no capability {capability!r}", hint=f"it has: {has}")
     schema = declared[capability]["input"] if capability in declared else {}
+    if capability == ASK and ASK not in declared:  # An open-ended agent takes a text as the usual `prompt`.
+        schema = {"properties": {"prompt": {"type": "string"}}}
     properties = schema.get("properties", {})
     whole = next((name for name, field in properties.items() if takes_message(field, schema)), "")
     if whole and isinstance(content, str):

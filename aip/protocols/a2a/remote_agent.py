@@ -10,8 +10,12 @@ A call passes guard, policy and budget like any other (`tool_calls: 1`), and bec
     all other arguments   one data part
     the capability        `metadata.capability`, which AIP understands and other servers may ignore
 
-The answer is the task's artifacts (`parts.py`). If the external agent asks for input, the caller gets a question. Cancelling
-the call cancels the task.
+A card has no schemas, so each skill is described to models with the parameter `text`. Every external agent also has `ask`, which
+names no skill and takes its text as `prompt`, like an `LLMAgent`. So it can be a member of a team.
+
+The answer is the task's artifacts (`parts.py`). If the external agent asks for input, the caller gets a question, and sends the
+call again with the reply. That *resumes* the call which the rules have allowed (`aip/runtime/turns/review.py`). Cancelling the
+call cancels the task.
 
 The agent's card is fetched from below the URL in the plan, or else from the root of that URL's host. A card at the root may
 describe another agent, so only its interfaces at or below the plan's URL are used.
@@ -39,19 +43,31 @@ from pydantic import BaseModel, ConfigDict, Field
 from ... import secret
 from ...agent import Agent, Context
 from ...base.ids import capability_name
-from ...errors import AgentFailed, AIPError, DeadlineExceeded, Denied, InputDeclined, InputNeeded
+from ...errors import (
+    AgentFailed,
+    AIPError,
+    DeadlineExceeded,
+    Denied,
+    InputDeclined,
+    InputNeeded,
+    InvalidPayload,
+)
 from ...governance.effects.connector import EffectFailed
 from ...governance.effects.destination import Url, named_range, resolve
 from ...governance.effects.http import BODY_BYTES_MAX, WebClient, WebConfig, is_later
 from ...governance.effects.proxy import Proxy
 from ...governance.effects.vault import Vault
 from ...message import Message as WholeMessage
+from ...messaging.content import ASK
 from ...models.input.model_tools import digest
+from ...runtime import codec
 from ...runtime.backoff import Backoff, retry_after_s
+from ...runtime.envelope import Envelope
+from ...runtime.guard.question import decode_answers, questions_in
 from ...runtime.turns.actions import cell_turn
 from ...storage.settings import Home
 from ..mcp.untrusted import clean
-from .card import BINDINGS, LEGACY, VERSION, WELL_KNOWN
+from .card import BINDINGS, JSON, LEGACY, VERSION, WELL_KNOWN
 from .interface import JSONRPC, Interface, Request, Unreadable, interfaces_of, read_card
 from .parts import parts_of, read_artifacts, read_message_answer
 
@@ -66,6 +82,12 @@ TEXT_CHARS_MAX = 2_000  # The maximum length of an external agent's text when qu
 # The maximum number of calls kept while they wait for a person. An evicted call is sent again when its answer arrives.
 ASKING_MAX = 256
 KEY_CHARS_MAX = 200  # The maximum length of a message id.
+TEXT_DOC = "The whole request in plain words. The agent sees nothing else of this conversation."
+ASK_INPUT = {
+    "type": "object",
+    "properties": {"prompt": {"type": "string", "description": TEXT_DOC}},
+    "required": ["prompt"],
+}
 T = TypeVar("T")
 _encode = msgspec.json.Encoder().encode
 STATES = {state: name for name, state in TaskState.items()}
@@ -105,8 +127,9 @@ class RemoteAgent(Agent):
 
     async def on_start(self, ctx: Context) -> None:
         self._vault = Vault(secret.resolve, time.time)
-        # For each call that waits for a person: the id of its remote task, and the questions already answered.
-        self._asking: dict[str, tuple[str, list[str]]] = ctx.restored or {}
+        # For each call that waits for a person: the id of its remote task, the questions already answered, and the id of the
+        # open question, which an earlier release has not stored.
+        self._asking: dict[str, Sequence[Any]] = ctx.restored or {}
         self._cancelling: set[asyncio.Task[None]] = set()
         private = named_range(Url.of(self.config.url).host)
 
@@ -120,14 +143,33 @@ class RemoteAgent(Agent):
         self._doc = clean(card.description, TEXT_CHARS_MAX)
         self._card_skills = {skill.id: clean(skill.description, TEXT_CHARS_MAX) for skill in card.skills}
         self._skills = {capability_name(id): id for id in self._card_skills}
+        self._data_skills = {
+            capability_name(skill.id)
+            for skill in card.skills
+            if JSON in (skill.input_modes or card.default_input_modes)
+        }
 
     def describe(self) -> dict[str, Any]:
         """Return the answer to `aip.describe`."""
-        skills = {
-            name: {"doc": self._card_skills[id], "input": {}, "output": {}}
+        skills: dict[str, Any] = {
+            name: {"doc": self._card_skills[id], "input": self._input_of(name), "output": {}}
             for name, id in self._skills.items()
         }
+        doc = clean(" ".join([self._doc, *self._card_skills.values()]), TEXT_CHARS_MAX)
+        skills.setdefault(ASK, {"doc": doc, "input": ASK_INPUT, "output": {}, "named_only": bool(skills)})
         return {"protocol": f"A2A {self._interface.version}", "doc": self._doc, "capabilities": skills}
+
+    def _input_of(self, skill: str) -> dict[str, Any]:
+        """Return the schema of a skill's arguments. If the skill takes JSON, data may stand in for the text."""
+        rest = {"additionalProperties": True} if skill in self._data_skills else {"required": ["text"]}
+        return {"type": "object", "properties": {"text": {"type": "string", "description": TEXT_DOC}}, **rest}
+
+    def _resumed_with(self, ctx: Context, call: Envelope) -> list[Any] | None:
+        """Return the replies, one or none, that a call brings to its waiting task. Return None for a new call."""
+        if (waiting := self._asking.get(_key(call.capability, codec.decode(call.payload), ctx))) is None:
+            return None
+        answers = decode_answers(call.answers)
+        return [answers[id] for id in waiting[2:] if id in answers]
 
     async def handle(self, capability: str, arguments: dict[str, Any], ctx: Context) -> Any:
         timeout_s = min(self.config.timeout_s, ctx.remaining_s)
@@ -138,17 +180,19 @@ class RemoteAgent(Agent):
             raise DeadlineExceeded(f"{self.config.name} gave no answer within {timeout_s:.3g} s") from None
 
     async def _ask(self, capability: str, arguments: dict[str, Any], ctx: Context) -> Any:
-        key = f"{digest(capability, arguments)}-{ctx.idempotency_key}"[:KEY_CHARS_MAX]
-        id, answered = self._asking.get(key, ("", []))
+        key = _key(capability, arguments, ctx)
+        id, answered, *_ = self._asking.get(key, ("", []))
         if id:
             reply: Task | Message = await self._get(id)
             self._asking.pop(key, None)
         else:
+            parts = self._parts(capability, arguments)
             await ctx.spend(tool_calls=1)
             turn = cell_turn(ctx)
             await turn.cell.services.note_outside_call(turn.envelope)
-            metadata = {"capability": self._skills.get(capability, capability)}
-            reply = await self._send(_parts(arguments), key, metadata=metadata)
+            is_named = capability != ASK or ASK in self._skills
+            metadata = {"capability": self._skills.get(capability, capability)} if is_named else None
+            reply = await self._send(parts, key, metadata=metadata)
         if isinstance(reply, Message):
             return read_message_answer(reply.parts)
         # The turn runs again from its start after each answer from a person. Each time, it must ask the same questions in the
@@ -157,15 +201,26 @@ class RemoteAgent(Agent):
             await ctx.question(text, WholeMessage)
         try:
             return await self._follow(reply, answered, ctx)
-        except InputNeeded:
+        except InputNeeded as needed:
             while len(self._asking) >= ASKING_MAX:
                 self._leave(self._asking.pop(next(iter(self._asking)))[0])
-            self._asking[key] = reply.id, answered
+            self._asking[key] = reply.id, answered, *(question.id for question in questions_in(needed))
             await ctx.checkpoint(self._asking)
             raise
         except (asyncio.CancelledError, InputDeclined):
             self._leave(reply.id)
             raise
+
+    def _parts(self, capability: str, arguments: Mapping[str, Any]) -> list[Part]:
+        """Convert a call's arguments to parts: `text` becomes a text part, and the other arguments one data part."""
+        rest, takes_data = dict(arguments), capability in self._data_skills
+        name = "prompt" if capability == ASK and "text" not in rest and not takes_data else "text"
+        text = rest.pop(name) if isinstance(rest.get(name), str) else None
+        if not (text or rest or takes_data) and capability in (ASK, *self._skills):
+            raise InvalidPayload(
+                f"{self.config.name} would get an empty message: write the request as the argument `{name}`"
+            )
+        return [*parts_of(text), *parts_of({"type": "data", "data": rest} if rest or text is None else None)]
 
     async def _follow(self, task: Task, answered: list[str], ctx: Context) -> Any:
         """Poll a task until it ends, and return its answer. Append each answered question to `answered`."""
@@ -357,11 +412,9 @@ def _object_in(body: str) -> dict[str, Any] | None:
     return parsed if isinstance(parsed, dict) else None
 
 
-def _parts(arguments: Mapping[str, Any]) -> list[Part]:
-    """Convert a call's arguments to parts: `text` becomes a text part, and the other arguments one data part."""
-    text, rest = arguments.get("text"), dict(arguments)
-    parts = parts_of(rest.pop("text")) if isinstance(text, str) else []
-    return [*parts, *parts_of({"type": "data", "data": rest})] if rest or not parts else parts
+def _key(capability: str, arguments: Mapping[str, Any], ctx: Context) -> str:
+    """Return the id of a call's first message, which is the same each time that the call is sent."""
+    return f"{digest(capability, arguments)}-{ctx.idempotency_key}"[:KEY_CHARS_MAX]
 
 
 def _text(task: Task) -> str:
