@@ -340,6 +340,7 @@ class Plan:
     schedules: tuple[tuple[Schedule, Mapping[str, Any]], ...] = ()
     typed_triggers: tuple[Trigger, ...] = ()
     trigger_positions: Mapping[str, Position] = field(default_factory=dict)
+    schedule_positions: Mapping[str, Position] = field(default_factory=dict, kw_only=True)
     behaviours: Behaviours = UNSTATED  # Those of the plan's `apiVersion`.
     refuses_ungoverned: bool = False
     # The tools of agent frameworks that are safe to repeat after a crash or an error (`repeat_framework_tools`).

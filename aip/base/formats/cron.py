@@ -37,6 +37,14 @@ def check_cron(cron: str) -> None:
         raise UsageError(f"cron: the {field} of {cron!r} is not valid", hint=_FORMS) from None
 
 
+def matches_either_day(cron: str) -> bool:
+    """Return whether a valid expression fires on its days of the month and also on its weekdays.
+
+    As in Vixie cron, both fields must match only if one of them begins with a star.
+    """
+    return not any(field.startswith("*") for field in cron.split()[2::2])
+
+
 @lru_cache(64)
 def zone(name: str) -> ZoneInfo:
     try:

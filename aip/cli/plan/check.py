@@ -355,6 +355,10 @@ def check(
     if replays := embedded and not no_code and plan.serves and plan.behaviours.checks_updates:
         replayed, found = _replay(session, plan, path) if _has_run(session, plan) else (0, [])
         warnings += found
+    if plan.schedules or plan.triggers:
+        from ...orchestration.parse.schedules import cron_warnings
+
+        warnings += cron_warnings(plan)
     if plan.triggers:
         from ...orchestration.parse.triggers import trigger_warnings
 

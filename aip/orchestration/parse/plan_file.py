@@ -200,7 +200,11 @@ def _plan(reader: Reader, root: Node, digest: str) -> Plan:
     if "schedules" in found:
         from .schedules import schedules
 
-        plan = replace(plan, schedules=tuple(schedules(found)))
+        declared = tuple(schedules(found))
+        places = {
+            each.name: found.reader.position(found["schedules"].keys[each.name]) for each, _ in declared
+        }
+        plan = replace(plan, schedules=declared, schedule_positions=places)
     if "triggers" in found:
         from .triggers import with_triggers
 

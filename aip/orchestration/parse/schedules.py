@@ -5,9 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
+from ...base.formats.cron import matches_either_day
 from ...errors import UsageError
+from ..plan import Plan
 from ..schedules import CatchUp, Overlap, Schedule, checked
 from . import vocabulary as v
+from .problem import Problem
 from .reader import CONSTANTS, TEXT, Key, Section, choice, map_of, named, text
 
 
@@ -32,6 +35,21 @@ def schedules(plan: Section) -> Iterator[tuple[Schedule, Any]]:
             yield checked(declared), inputs
         except UsageError as error:
             reader.problem("plan.value", node, f"schedules.{name}.{error.message}", error.hint)
+
+
+def cron_warnings(plan: Plan) -> Iterator[Problem]:
+    """Yield a warning for each schedule or trigger that restricts both day fields, which means either day and not both."""
+    timed = [("schedules", schedule, plan.schedule_positions) for schedule, _ in plan.schedules]
+    timed += [("triggers", trigger.schedule(), plan.trigger_positions) for trigger in plan.typed_triggers]
+    for key, schedule, positions in timed:
+        if schedule and matches_either_day(schedule.cron):
+            _, _, day, _, weekday = schedule.cron.split()
+            yield Problem.at(
+                "check.cron",
+                positions[schedule.name],
+                f"{key}.{schedule.name}.cron fires on each day {day} of the month, and also on each weekday {weekday}",
+                'write * for one of the two; "0 9 * * 1#1" is the first Monday of a month, and "0 9 * * 5L" its last Friday',
+            )
 
 
 # Keys
