@@ -35,6 +35,12 @@ class BrokerTriggers:
     async def _trigger(
         self, tenant: str, service: str, name: str, event: dict[str, Any], cause: str = ""
     ) -> str:
+        return (await self._receive_event(tenant, service, name, event, cause))[0]
+
+    @handles(BrokerClient.receive_event)
+    async def _receive_event(
+        self, tenant: str, service: str, name: str, event: dict[str, Any], cause: str = ""
+    ) -> tuple[str, bool]:
         if (peer := PEER.get()) is not None and peer.name != OrchestratorClient.process:
             only_clients("send the events of triggers")
         if is_paused_copy(self._home):
@@ -64,7 +70,8 @@ class BrokerTriggers:
         # Detect a duplicate by its idempotency key alone, since a redelivered event's content or the plan may have changed.
         for key in dict.fromkeys((new.key, new.key.removesuffix(id) + former_id)):
             if existing := project.messages.with_key(key) or project.messages.events.message(key):
-                return await self._failed_work.redelivered(project, existing)
+                current = await self._failed_work.redelivered(project, existing)
+                return current, current == existing
         (message,) = store.guard.checked([new])
         if isinstance(message, AIPError):
             raise message
@@ -78,4 +85,4 @@ class BrokerTriggers:
         (result,) = await store.keep([limited])
         if isinstance(result, AIPError):
             raise result
-        return result
+        return result, False

@@ -686,3 +686,9 @@ class BrokerClient(OnDemandClient):
 
         If the event is delivered again, return the id of the same message or of its retry.
         """
+
+    @idempotent
+    async def receive_event(
+        self, tenant: str, service: str, name: str, event: dict[str, Any], cause: str = ...
+    ) -> tuple[str, bool]:
+        """Do what `trigger` does, and also return whether the event is a repeat that has started no work."""

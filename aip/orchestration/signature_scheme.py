@@ -46,6 +46,13 @@ class Challenge(Place, frozen=True):
     answer: dict[str, str] = {}
 
 
+class Answer(msgspec.Struct, frozen=True):
+    """The response that a sender expects for each event that it has delivered."""
+
+    body: str = ""
+    content_type: str = "text/plain"
+
+
 class Scheme(msgspec.Struct, frozen=True):
     """The fields are the keys of a plan's `webhook`, where they are described."""
 
@@ -60,6 +67,7 @@ class Scheme(msgspec.Struct, frozen=True):
     id: Place | Literal["digest"] = "digest"
     type: Place | None = None
     challenge: Challenge | None = None
+    answer: Answer | None = None
 
     def items(self, headers: Mapping[str, str], prefix: str) -> list[str]:
         """Return the items of the signature's header that begin with `prefix`, without that prefix."""
@@ -77,6 +85,8 @@ class Scheme(msgspec.Struct, frozen=True):
                 if place.header
                 else next(iter(self.items(headers, place.prefix)), None)
             )
+        value = data
         for key in place.body.split("."):
-            data = data.get(key) if isinstance(data, dict) else None
-        return data
+            value = value.get(key) if isinstance(value, dict) else None
+        # The name of a form's field may have dots of its own.
+        return data.get(place.body) if value is None and isinstance(data, dict) else value

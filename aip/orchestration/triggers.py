@@ -14,7 +14,7 @@ import msgspec
 
 from .schedules import CatchUp, Overlap, Schedule
 from .signature_scheme import Scheme
-from .webhook_senders import SENDERS, UNLISTED, Described, Filter, Sender
+from .webhook_senders import SENDERS, UNLISTED, Described, Filter, GitHubByDelivery, Sender
 
 
 class Trigger(msgspec.Struct, frozen=True):
@@ -87,9 +87,12 @@ class WebhookTrigger(Trigger, frozen=True):
     events: tuple[str, ...] = ()
     follow_ups: str = "take"
     mode: str = "both"
+    repeats: str = "same_body"
 
     @property
     def sender(self) -> Sender:
+        if self.repeats == "same_id":
+            return GitHubByDelivery()
         return SENDERS[self.webhook] if isinstance(self.webhook, str) else Described(self.webhook)
 
     def occurrence_of(self, event: Mapping[str, Any]) -> str:

@@ -6,7 +6,8 @@ Each has a `Scheme` that says how it signs, as a sender that a plan describes ha
     standard    id.timestamp.body      `webhook-id`, or Svix's `svix-id`
     stripe      timestamp.body         `id` in the body
     slack       v0:timestamp:body      `event_id`; for a post, its channel and time (Slack sends two events for one mention)
-    github      body                   the body's digest, since an attacker could change the unsigned `X-GitHub-Delivery`
+    github      body                   the body's digest, since an attacker could change the unsigned `X-GitHub-Delivery`;
+                                       that header with `repeats: same_id`
 
 Slack and GitHub also notify an app of its own actions. An agent that answered such an *echo* would loop forever.
 
@@ -37,7 +38,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from ..errors import InvalidPayload
-from .signature_scheme import Place, Scheme, Timestamp
+from .signature_scheme import Answer, Place, Scheme, Timestamp
 
 UNLISTED = "+"  # The prefix for an event name that is newer than the sender's list.
 SIMILARITY_MIN = 0.85  # A misspelled name is at least this similar to the right one.
@@ -136,9 +137,9 @@ class Sender:
         """Return whether an event may start work. A test of the URL may not, nor may an event that the app caused itself."""
         return event["type"] not in self.never_delivered
 
-    def shows_answer(self, event: Fields) -> bool:
-        """Return whether the sender shows a non-empty response body to a person."""
-        return False
+    def answer_to(self, event: Fields) -> Answer | None:
+        """Return the response that the sender expects for an event, or None if it takes any."""
+        return self.schemes[-1].answer
 
     def why_unwanted(self, wanted: Filter, type: str, data: Fields) -> str:
         """Return the trigger key that rejects an event (`events`, or the sender's `setting`), or "" if it is accepted."""
@@ -280,6 +281,12 @@ class GitHub(Sender):
     """
 
 
+class GitHubByDelivery(GitHub):
+    """GitHub, for a trigger that trusts the unsigned id of a delivery. A redelivery keeps that id."""
+
+    schemes = (msgspec.structs.replace(GitHub.schemes[0], id=Place("X-GitHub-Delivery")),)
+
+
 class Stripe(Sender):
     name, setting = "stripe", "mode"
     never_delivered = ("v2.core.event_destination.ping",)
@@ -393,9 +400,9 @@ class Slack(Sender):
     def is_news(self, headers: Fields, event: Fields) -> bool:
         return "ssl_check" not in (data := _mapping(event["data"])) and not _is_slack_echo(data)
 
-    def shows_answer(self, event: Fields) -> bool:
-        """Slack shows the answer to a command or a form."""
-        return "event" not in _mapping(event["data"])
+    def answer_to(self, event: Fields) -> Answer | None:
+        """Slack shows the answer to a command or a form to a person, so that answer is empty."""
+        return None if "event" in _mapping(event["data"]) else Answer()
 
     def why_unwanted(self, wanted: Filter, type: str, data: Fields) -> str:
         needs_name = (

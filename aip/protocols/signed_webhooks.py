@@ -12,14 +12,14 @@ from __future__ import annotations
 import base64
 import hashlib
 import hmac
+import json
+import math
 import re
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import datetime
 from typing import Any
 from urllib.parse import parse_qsl
-
-import msgspec
 
 from ..errors import Denied, InvalidPayload
 from ..governance.effects.webhook import signing_keys
@@ -29,7 +29,12 @@ from ..orchestration.webhook_senders import Sender
 # `{sorted_form}` parses a form before its signature is checked, so anybody can cause that work.
 FORM_BYTES_MAX = 64 * 2**10
 
-_FORM = re.compile(rb"\w+=")  # The beginning of a body that is a form.
+# The beginning of a body that is a form. JSON has a quotation mark before its first equals sign.
+_FORM = re.compile(rb'[^\s"={<]+=')
+# This matches each escape of a JSON text. Its group is half of a surrogate pair, as an escape or as raw bytes.
+_ESCAPES = re.compile(
+    rb"(?i)\\ud[89ab]\w\w\\ud[c-f]\w\w|(\\ud[89a-f][0-9a-f]{2}|\xed[\xa0-\xbf][\x80-\xbf])|\\."
+)
 # Each function returns the accepted spellings of a signature.
 _ENCODINGS: Mapping[str, Callable[[bytes], list[str]]] = {
     "hex": lambda mac: [mac.hex()],
@@ -74,6 +79,11 @@ def verified_event(
     data = _data(body)
     id, type = sender.identify(headers, data if isinstance(data, dict) else {})
     return {"id": str(id or hashlib.sha256(content).hexdigest()), "type": str(type or ""), "data": data}
+
+
+def is_named_by_sender(sender: Sender, headers: Mapping[str, str], event: Mapping[str, Any]) -> bool:
+    """Return whether a verified event has an id of its sender, and not the digest of its body."""
+    return bool(sender.identify(headers, event["data"] if isinstance(event["data"], dict) else {})[0])
 
 
 def challenge_answer(sender: Sender, secret: str, event: Mapping[str, Any]) -> Mapping[str, Any] | str | None:
@@ -163,7 +173,26 @@ def _data(body: bytes) -> Any:
     """Parse the body as JSON or as a form. `Content-Type` is ignored, since it is not signed."""
     with suppress(ValueError, RecursionError):
         if not _FORM.match(body):
-            return msgspec.json.decode(body.removeprefix(b"\xef\xbb\xbf"))
+            return _json(body)
         form = dict(parse_qsl(body.decode(), keep_blank_values=True))
-        return msgspec.json.decode(form["payload"]) if "payload" in form else form
+        with suppress(KeyError, ValueError):  # Slack and GitHub put their JSON into this field.
+            if isinstance(payload := _json(form["payload"].encode()), dict | list):
+                return payload
+        return form
     raise InvalidPayload("the body is neither JSON nor a form, in UTF-8")
+
+
+def _json(text: bytes) -> Any:
+    """Parse JSON into values that a message can carry, since a sender cannot mend an event that is refused.
+
+    Half of a surrogate pair, which is left where a sender cuts an emoji, becomes U+FFFD. A number that does not fit into 64 bits
+    becomes the text of its digits.
+    """
+    return json.loads(
+        _ESCAPES.sub(lambda found: rb"\ufffd" if found[1] else found[0], text).decode("utf-8-sig"),
+        parse_int=lambda digits: (
+            int(digits) if len(digits) <= 20 and -(2**63) <= int(digits) < 2**64 else digits
+        ),
+        parse_float=lambda digits: float(digits) if math.isfinite(float(digits)) else digits,
+        parse_constant=int,  # This refuses NaN and Infinity, which are not JSON.
+    )

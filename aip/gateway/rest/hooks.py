@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
 
 from starlette.requests import Request
@@ -15,7 +16,12 @@ from ... import secret
 from ...errors import AIPError, Killed, NotFound, PlatformUnavailable
 from ...governance.projects import DEFAULT
 from ...orchestration.triggers import WebhookTrigger
-from ...protocols.signed_webhooks import SignatureRefused, challenge_answer, verified_event
+from ...protocols.signed_webhooks import (
+    SignatureRefused,
+    challenge_answer,
+    is_named_by_sender,
+    verified_event,
+)
 from ...runtime import codec
 from ..access.auth import Refusal
 from ..requests import json_response, service_of
@@ -24,6 +30,12 @@ from ..transport.rate_limits import client_address
 
 PUBLIC = {"/hooks/": 200.0}  # The maximum number of requests per second from one client address.
 BODY_BYTES_MAX = 4 * 2**20
+SAME_BODY = (
+    "a delivery started no work, since an earlier one had the same body; if such deliveries are separate events, write "
+    "`repeats: same_id` for github, or name the `id` under a described `webhook`"
+)
+
+log = logging.getLogger(__name__)
 
 
 async def receive(request: Request) -> Response:
@@ -44,11 +56,18 @@ async def receive(request: Request) -> Response:
         raise PlatformUnavailable(
             "the trigger's secret cannot be read", hint="store the secret with `aip secret set NAME`"
         ) from None
+
+    def audit(fault: str) -> str:
+        reason = f"{path['service']}.{trigger.name}: {fault}"
+        service.refusals.add(
+            Refusal(SignatureRefused.code, client_address(request.scope), "", project, reason=reason)
+        )
+        return reason
+
     try:
         event = verified_event(trigger.sender, key, request.headers, body, time.time())
     except SignatureRefused as error:
-        reason = f"{path['service']}.{trigger.name}: {error.message}"
-        service.refusals.add(Refusal(error.code, client_address(request.scope), "", project, reason=reason))
+        audit(error.message)
         raise
     if (reply := challenge_answer(trigger.sender, key, event)) is not None:
         return PlainTextResponse(reply) if isinstance(reply, str) else json_response(reply)
@@ -57,10 +76,17 @@ async def receive(request: Request) -> Response:
     if not dropped:
         codec.encode(event)  # This raises if the event is nested too deeply.
         try:
-            message = await service.cell.broker.trigger(*named, event)
+            message, is_repeat = await service.cell.broker.receive_event(*named, event)
         except Killed:  # A sender takes the status 403 as final, and would never send this event again.
             raise PlatformUnavailable("a kill order is in force", hint="send the event again later") from None
-    answer = Response() if trigger.sender.shows_answer(event) else json_response({"message": message})
+        if is_repeat:
+            dropped = "same_id" if is_named_by_sender(trigger.sender, request.headers, event) else "same_body"
+    if dropped == "same_body":  # Only AIP takes this for a repeat, so the operator must learn of it too.
+        log.warning("%s", audit(SAME_BODY))
+    if (expected := trigger.sender.answer_to(event)) is None:
+        answer = json_response({"message": message})
+    else:
+        answer = Response(expected.body, media_type=expected.content_type)
     if dropped:
         answer.headers["AIP-Dropped"] = dropped
     return answer

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from ..signature_scheme import HEADER, PLACEHOLDER, Scheme, Timestamp
+from ..signature_scheme import HEADER, PLACEHOLDER, Answer, Scheme, Timestamp
 from .document import Node
 from .problem import quoted
 from .reader import (
@@ -174,6 +174,18 @@ _CHALLENGE = {
         "answer is the token as plain text.",
     ),
 }
+_ANSWER = map_of(
+    {
+        "body": Key(
+            TEXT, "The response has this text, such as `<Response/>`. Without this key, it is empty."
+        ),
+        "content_type": Key(
+            text(r"^[a-z]+/[A-Za-z0-9.+-]+$", "write a media type, such as text/xml"),
+            "The response has this media type, and is in UTF-8.",
+            Answer().content_type,
+        ),
+    }
+)
 _SCHEME = map_of(
     {
         "header": Key(
@@ -222,6 +234,11 @@ _SCHEME = map_of(
         "challenge": Key(
             _place(_CHALLENGE),
             "The sender tests the URL with a signed request that has a token here. It starts no work.",
+        ),
+        "answer": Key(
+            replace(_ANSWER, read=lambda reader, node, what: _values(reader.section(node, _ANSWER, what))),
+            "The sender expects this response to an event, as Twilio expects XML. Without this key, it gets JSON with "
+            "the id of the message.",
         ),
     }
 )

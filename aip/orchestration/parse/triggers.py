@@ -41,7 +41,7 @@ _OF_WORK = ("agent", "capability", "prompt", "with", "key", "attempts", "deadlin
 # Maps each sender-specific key to the senders that support it.
 _SENDERS = {
     key: [name for name, sender in SENDERS.items() if sender.setting == key] for key in ("follow_ups", "mode")
-}
+} | {"repeats": ["github"]}
 # The order of a trigger's settings in its stored form. The keys that are not listed follow in the order of their declaration.
 _STORED_FIRST = (
     "webhook",
@@ -135,6 +135,26 @@ def trigger_warnings(plan: Plan, *, policy_tracks: bool) -> Iterator[Problem]:
             and (risk := trigger.sender.risk_without_setting(trigger.events))
         ):
             yield _problem(plan, trigger, f"{what} {risk.message}", risk.hint)
+        if isinstance(trigger, WebhookTrigger):
+            yield from (
+                _problem(plan, trigger, f"{what} {risk}", hint) for risk, hint in _webhook_risks(trigger)
+            )
+
+
+def _webhook_risks(trigger: WebhookTrigger) -> Iterator[tuple[str, str]]:
+    """Yield the risk and the cure of each choice that a webhook leaves open, although its sender may need it."""
+    scheme, types = trigger.sender.schemes[-1], {pattern.partition(".")[0] for pattern in trigger.events}
+    if "{sorted_form}" in scheme.signed and scheme.answer is None:
+        yield (
+            "signs as Twilio does, which takes an answer in JSON to a message or a call as an error",
+            'write `answer: {content_type: text/xml, body: "<Response/>"}` under its `webhook`',
+        )
+    dispatches = types & {"repository_dispatch", "workflow_dispatch"}
+    if trigger.webhook == "github" and dispatches and "repeats" not in trigger.stored:
+        yield (
+            f"drops a {min(dispatches)} whose body equals that of an earlier one",
+            "write `repeats: same_id`, or `repeats: same_body` if you mean that",
+        )
 
 
 def _problem(plan: Plan, trigger: Trigger, message: str, hint: str) -> Problem:
@@ -311,6 +331,13 @@ TRIGGER = map_of(
             f"Only a webhook of {' or '.join(_SENDERS['mode'])} has this key.",
             "live",
             _UNSET.mode,
+        ),
+        "repeats": Key(
+            choice(("same_body", "same_id")),
+            "A delivery starts no work if an earlier one had the `same_body`, or only if it had the `same_id`. GitHub does "
+            "not sign that id, so with `same_id` anybody who has a copy of a request can repeat its work. Only a webhook "
+            "of github has this key.",
+            _UNSET.repeats,
         ),
         "delivers": Key(
             TEXT,
