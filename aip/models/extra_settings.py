@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Protocol
 
 from .. import secret
@@ -35,7 +35,7 @@ OWN_FIELDS = {
 UNBOUNDED = {
     "asks for several answers": "n best_of n_cmpl num_return_sequences candidate_count",
     "overrides the limit of the answer": "max_output_tokens max_new_tokens n_predict num_predict prediction",
-    "changes the price of a token": "service_tier speed inference_geo modalities audio image",
+    "changes the price of a token": "modalities audio image",
     "adds tools or work that the vendor charges for": (
         "tools functions mcp_servers container plugins web_search_options search_parameters enable_search data_sources "
         "documents context_management compaction background background_options"
@@ -45,6 +45,9 @@ UNBOUNDED = {
     ),
     "lets other models or further attempts answer": "models fallbacks context_window_fallbacks num_retries",
 }
+# These fields choose a price tier. A catalogue has only the standard tier, so another one needs written `prices`.
+TIER_FIELDS = ("service_tier", "speed", "inference_geo")
+TIER_CURE = "write the rates of that tier as the model's `prices`, or leave it out"
 HARMLESS: dict[str, tuple[Any, ...]] = {
     "n": (1,),
     "store": (False,),
@@ -96,6 +99,19 @@ def problems(config: Settings) -> Iterator[tuple[str, str]]:
         yield "seed", f"`api: {config.api}` has no seed; leave it out"
     yield from (("headers", fault) for fault in _header_faults(config))
     yield from (("extra_body", fault) for fault in _body_faults(config))
+    if config.prices is None:
+        yield from (
+            (name, f"{fault}; {TIER_CURE}") for name, fault in tier_faults(config.extra_body, config.headers)
+        )
+
+
+def tier_faults(body: Mapping[str, Any], headers: Iterable[str]) -> Iterator[tuple[str, str]]:
+    """Yield the setting and the fault of each choice of a price tier, for a model whose prices are not written."""
+    fault = "changes the price of a token, so a call could cost more than is reserved"
+    for path, name, value in _fields(body):
+        if name in TIER_FIELDS and value not in HARMLESS[name]:
+            yield "extra_body", f"{path} {fault}"
+    yield from (("headers", f"{header} {fault}") for header in headers if TIER_HEADER.search(header.lower()))
 
 
 def _reasoning_fault(config: Settings) -> str:
@@ -130,8 +146,6 @@ def _header_faults(config: Settings) -> Iterator[str]:
             yield f"{header} is set by the connection; leave it out"
         elif name in KEY_HEADERS and config.api_key:
             yield f"{header} carries the key, and so does api_key; keep one of them"
-        elif TIER_HEADER.search(name):
-            yield f"{header} changes the price of a token, so a call could cost more than is reserved; leave it out"
         elif len(value) > HEADER_CHARS_MAX or not HEADER_VALUE.fullmatch(value):
             yield f"{header} must be one line of 1 to {HEADER_CHARS_MAX} ASCII characters, without spaces around it"
         elif reference_in(value) is None and (

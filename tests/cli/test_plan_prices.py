@@ -76,6 +76,27 @@ def test_a_setting_that_changes_token_prices_fails_the_check(typed: Type, folder
     assert "models.writer: extra_body: service_tier changes the price of a token" in result.stderr
 
 
+@pytest.mark.parametrize(
+    "tier",
+    [
+        "extra_body: {service_tier: priority}",
+        "extra_body: {speed: fast}",
+        "headers: {X-Amzn-Bedrock-Service-Tier: priority}",
+    ],
+)
+@pytest.mark.parametrize("model", ["model: 'openai:gpt-6-sol'", "model: m, base_url: 'http://h/v1'"])
+def test_a_dearer_tier_needs_written_prices_and_is_charged_by_them(
+    typed: Type, folder: Path, model: str, tier: str
+) -> None:
+    (folder / "plan.yaml").write_text(PLAN.replace("openai:gpt-6-sol", f"{{{model}, {tier}}}"))
+    assert "write the rates of that tier as the model's `prices`" in typed(CHECK).stderr
+    entry = f"{{{model}, {tier}, prices: {{input: 7, output: 70}}}}"
+    (folder / "plan.yaml").write_text(PLAN.replace("openai:gpt-6-sol", entry))
+    result = typed(CHECK)
+    assert result.exit_code == 0
+    assert "input $7.00, output $70.00" in result.stdout
+
+
 def test_check_refuses_a_memory_without_a_key_as_submit_does(typed: Type, folder: Path) -> None:
     (folder / "plan.yaml").write_text(PLAN + 'agents: {memory: {use: "aip.memory:Memory"}}\n')
     result = typed("plan check plan.yaml")

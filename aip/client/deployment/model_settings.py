@@ -120,7 +120,9 @@ def incomplete_prices(plan: Plan, now_s: float) -> Iterator[Problem]:
         if lacking := [name for name in _DEARER if name in billed and name not in written]:
             message = f"its prices lack {' and '.join(lacking)}, so the bill can be higher than the charges"
             yield _problem(
-                model, message, "add what is lacking; or write model: PROVIDER:NAME without prices"
+                model,
+                message,
+                "add what is lacking; or, for the standard tier, write model: PROVIDER:NAME without prices",
             )
 
 

@@ -58,6 +58,11 @@ def with_listed(config: Mapping[str, Any], now_s: float) -> Json:
     provider, name = PROVIDERS.get(str(config.get("provider"))), str(config.get("model"))
     if provider is None:
         return {**(_window_at_a_cloud(name) if "context_tokens" not in config else {}), **config}
+    if config.get("prices") is None and (config.get("extra_body") or config.get("headers")):
+        from ..extra_settings import TIER_CURE, tier_faults  # Imported late, since it loads pydantic.
+
+        for setting, fault in tier_faults(config.get("extra_body") or {}, config.get("headers") or ()):
+            raise UsageError(f"{setting}: {fault}", hint=TIER_CURE)
     listed: Json = {}
     if not provider.listed_as:
         if not is_relayed(name) and urlsplit(str(config.get("base_url"))).hostname != "ollama.com":
