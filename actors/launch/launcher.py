@@ -232,7 +232,7 @@ def refuse_embedded(record: PlatformRecord | None) -> None:
         where = "" if record.address.endswith(f":{birth_of(record.pid)}") else " of another container"
         raise Unavailable(
             f"the platform of {record.home.root} runs inside an application, process {record.pid}{where}",
-            hint="stop the application first; `aip kill platform` stops only its agents",
+            hint="stop the application first; `aip kill --all` stops only its agents",
         )
 
 

@@ -104,7 +104,7 @@ class CutOff(ModelFailed):
 
     code = "model.cut_off"
     retried = True
-    default_hint = "raise timeout_s or idle_timeout_s of the model if it is only slow"
+    default_hint = "raise the model's `timeout` or `idle_timeout` if it is only slow"
 
     def __init__(self, message: str, *, hint: str = "", **details: Any) -> None:
         super().__init__(message, hint=hint, **{"cost_unknown": True, **details})

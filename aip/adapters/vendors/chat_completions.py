@@ -41,7 +41,7 @@ OF_VENDOR = frozenset(
 IGNORED = OF_VENDOR | {"model", "stream", "stream_options"}
 CURES = {
     "service_tier": "write it in the `extra_body` of the plan's model, with its `prices`",
-    "timeout": "give the plan's model a `timeout_s`",
+    "timeout": "give the plan's model a `timeout`",
 }
 TRANSLATED = frozenset(
     {"messages", "tools", "tool_choice", "response_format", "stop", "reasoning", "web_search_options"}
