@@ -83,6 +83,7 @@ class KnownCapability(BaseModel):
     doc: str = ""
     once_per: tuple[str, ...] = ()
     once_as: str = ""
+    may_repeat: bool = False
 
 
 class KnownManifest(BaseModel):
@@ -204,6 +205,7 @@ class Sandboxed(Agent):
             spec.doc,
             once_per=spec.once_per,
             once_as=spec.once_as,
+            may_repeat=spec.may_repeat,
         )
 
     async def handle(self, capability: str, arguments: dict[str, Any], ctx: Context) -> Any:

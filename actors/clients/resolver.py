@@ -11,12 +11,13 @@ from typing import Any
 
 from aip.base.ids import ANY, type_of
 from aip.base.system.extras import require
+from aip.base.versions import UNSTATED
 from aip.errors import AIPError, NotFound, from_record, to_record
 from aip.identity.reputation import Beta
 from aip.runtime import codec
 from aip.runtime.envelope import Envelope
 from aip.runtime.new_message import NewMessage
-from aip.runtime.ports import Workspaces
+from aip.runtime.ports import PlanTerms, Workspaces
 
 from ..ipc.peers import Peers
 from .broker import BrokerClient
@@ -63,7 +64,7 @@ class RegistryResolver:
         self._known: dict[tuple[str, str], tuple[float, dict[Beta, list[str]]]] = {}
         self._plans: dict[str, Names] = {}  # By run.
         self._names: dict[str, str] = {}  # The name of each run's plan.
-        self._models: dict[str, asyncio.Task[list[Any] | AIPError]] = {}  # Fetches each run's models.
+        self._answers: dict[str, dict[str, asyncio.Task[Any]]] = {}  # By run and by its method.
         self._asking: dict[
             str, asyncio.Task[Names | AIPError]
         ] = {}  # The request in flight for each run's agent addresses, which all agents of the cell share.
@@ -116,8 +117,9 @@ class RegistryResolver:
             self._names[run] = name
         return name
 
-    async def api_version(self, run: str) -> str:
-        return await RunClient(self._peers, run, brings_back=True).api_version()
+    async def plan_terms(self, run: str) -> PlanTerms:
+        terms: PlanTerms = await self._of_plan(run, "plan_terms", (UNSTATED.version, {}))
+        return terms
 
     async def is_open(self, tenant: str, root: str) -> bool | None:
         if "/" not in root:
@@ -144,26 +146,33 @@ class RegistryResolver:
         return plan
 
     async def models(self, run: str) -> list[Any]:
-        if (asking := self._models.get(run)) is None:
-            while len(self._models) >= PLANS_MAX:
-                del self._models[next(iter(self._models))]
-            asking = self._models[run] = asyncio.create_task(self._ask_models(run))
+        models: list[Any] = await self._of_plan(run, "models", [])
+        return models
+
+    async def _of_plan(self, run: str, method: str, after_end: Any) -> Any:
+        """Return a run's answer to `method`, which is kept until its plan is updated, or `after_end` if the run has ended."""
+        if (asking := self._answers.get(run, {}).get(method)) is None:
+            while len(self._answers) >= PLANS_MAX:
+                del self._answers[next(iter(self._answers))]
+            asking = self._answers.setdefault(run, {})[method] = asyncio.create_task(
+                self._ask_run(run, method)
+            )
         result = await asyncio.shield(asking)
         if isinstance(result, NotFound):
-            return []
+            return after_end
         if isinstance(result, AIPError):
             raise from_record(to_record(result))
         return result
 
-    async def _ask_models(self, run: str) -> list[Any] | AIPError:
+    async def _ask_run(self, run: str, method: str) -> Any:
         try:
-            return await RunClient(self._peers, run, brings_back=True).models()
+            return await getattr(RunClient(self._peers, run, brings_back=True), method)()
         except AIPError as error:
-            self._models.pop(run, None)
+            self._answers.pop(run, None)
             return error
 
     async def forget_plan(self, run: str) -> None:
-        self._models.pop(run, None)
+        self._answers.pop(run, None)
         self._plans.pop(run, None)
         self._asking.pop(run, None)
 

@@ -54,7 +54,7 @@ from aip.runtime.hosting.drain import CellDrain, Step, Work
 from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.disk_space import is_no_room, with_room
 from aip.runtime.journal.log import DiskFull
-from aip.runtime.ports import CellLost, NotSent
+from aip.runtime.ports import CellLost, NotSent, PlanTerms
 from aip.runtime.waits import ApprovalWait, DoubtWait, ExternalEventWait
 from aip.storage.at_rest import remove_file, write_file
 
@@ -609,9 +609,12 @@ class ActiveRun:
         replicas = {name: agent.replicas_max for name, agent in self.plan.agents.items() if agent.key is None}
         return {name: (self.agents.of(name), replicas.get(name, 1)) for name in self.spec.types}
 
-    @handles(RunClient.api_version)
-    async def _api_version(self) -> str:
-        return self.plan.behaviours.version
+    @handles(RunClient.plan_terms)
+    async def _plan_terms(self) -> PlanTerms:
+        servers = (agent for agent in self.plan.agents.values() if agent.safe or agent.may_repeat)
+        return self.plan.behaviours.version, {
+            agent.config["name"]: (agent.safe, agent.may_repeat) for agent in servers
+        }
 
     @handles(RunClient.models)
     async def _models(self) -> list[Any]:

@@ -26,7 +26,7 @@ from ..errors import AIPError, EventTimeout, InvalidPayload, UsageError
 from ..runtime.codec import has_objects
 from ..runtime.new_message import SCHEDULED_AT
 from ..runtime.terms import check_once_name, seconds_of, timer_of
-from .effects import EffectOptions, bound_function, check_name, is_transaction, performer
+from .effects import EffectOptions, bound_function, check_name, check_undoable, is_transaction, performer
 from .references import AgentRef as AgentRef, CapabilityRef as CapabilityRef, ModelRef as ModelRef
 from .reservation import Reservation, whole_amounts
 from .turn import Principal as Principal, Turn as Turn
@@ -187,6 +187,7 @@ class Context:
             Undelivered: No answer came, as with `DeadlineExceeded` and `AgentLost`. The work may have happened.
         """
         turn, given, target = _unbroken(self._turn), sent(arguments or {}), target and ids.escaped(target)
+        check_undoable(turn, idempotency_key)
         try:
             if idempotency_key or turn.behaviours.infers_steps or _has_no_effects(target, capability):
                 return await turn.call(target, capability, given, timeout_s, idempotency_key)
@@ -206,6 +207,7 @@ class Context:
         capability's `timeout_s`. `idempotency_key` is as for `call`.
         """
         turn, given = _unbroken(self._turn), sent(arguments or {})
+        check_undoable(turn, idempotency_key)
         with turn.keys.counting():
             if idempotency_key or turn.behaviours.infers_steps:
                 return await turn.call_own(
@@ -281,7 +283,7 @@ class Context:
             and not (key or cron or timezone or overlap or catch_up)
         )
         timer = None if is_now else timer_of(at, after, every, key, cron, timezone, overlap, catch_up)
-        turn = _unbroken(self._turn)
+        check_undoable(turn := _unbroken(self._turn), idempotency_key)
         return await turn.send(ids.escaped(target), sent(message), capability, timer, idempotency_key)
 
     async def cancel_timer(self, key: str) -> None:
@@ -724,6 +726,7 @@ class Context:
             InvalidPayload: An argument cannot be recorded.
         """
         keys = _unbroken(self._turn).keys
+        check_undoable(self._turn, key)
         if callable(action):
             action = bound_function(keys, f"effect({name!r})", action, args, kwargs)
         elif args or kwargs:

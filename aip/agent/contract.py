@@ -42,6 +42,7 @@ class Mark:
     approval: Approval | None = None
     once_per: tuple[str, ...] = ()
     once_as: str = ""
+    may_repeat: bool = False
 
 
 @overload
@@ -60,6 +61,7 @@ def capability(
     approval: Approval | None = None,
     once_per: str | Sequence[str] | None = None,
     once_as: str = "",
+    may_repeat: bool = False,
 ) -> Callable[[F], F]: ...
 def capability(
     function: Any = None,
@@ -74,6 +76,7 @@ def capability(
     approval: Approval | None = None,
     once_per: str | Sequence[str] | None = None,
     once_as: str = "",
+    may_repeat: bool = False,
 ) -> Any:
     """Mark a method as a capability: `@capability`, or `@capability("domain.name", cost={"tool_calls": 1}, timeout_s=30)`.
 
@@ -93,6 +96,8 @@ def capability(
         once_per: The arguments that identify the business, such as `"order_id"`, `"order.id"` or `("agent_key", "month")`. An
             effect or durable work then happens once for their values, whoever asks (docs/guides/effects.md).
         once_as: The name of that key. By default it is `CLASS.CAPABILITY`, as in `account.collect`.
+        may_repeat: Let a model call it again with equal arguments in one turn. Under `aip/v3`, the effects of such a call
+            otherwise wait for an approval.
 
     Raises:
         UsageError: The name is taken, or the method is unsupported. A method must not have `*args`, `**kwargs` or positional-only
@@ -111,6 +116,8 @@ def capability(
     )
     if (once_per is not None or once_as) and not (fields and all(isinstance(field, str) for field in fields)):
         raise UsageError(f"once_per={once_per!r} names no arguments", hint='write once_per="order_id"')
+    if may_repeat and fields:
+        raise UsageError("may_repeat=True conflicts with once_per", hint="leave one of them out")
     once = cast(tuple[str, ...], fields), once_as and check_once_name(once_as)
 
     def mark(method: Any) -> Any:
@@ -127,6 +134,7 @@ def capability(
             effect,
             approval,
             *once,
+            bool(may_repeat),
         )
         return guarded(method) if effect or approval or fields else method
 
@@ -191,7 +199,14 @@ class Capability:
         once_as = mark.once_as or (
             OF_FUNCTIONS + name if mark.once_per and method.startswith(FUNCTIONS) else ""
         )
-        terms = Terms(bool(mark.durable), mark.effect, mark.approval, once_per=mark.once_per, once_as=once_as)
+        terms = Terms(
+            bool(mark.durable),
+            mark.effect,
+            mark.approval,
+            once_per=mark.once_per,
+            once_as=once_as,
+            may_repeat=mark.may_repeat,
+        )
         return cls(
             name, method, kind, doc, mark.cost, mark.timeout_s, context_parameter, owner, offered_as, terms
         )

@@ -10,6 +10,7 @@ from types import FunctionType, MethodType
 from typing import TYPE_CHECKING, Any, TypedDict
 from weakref import WeakSet
 
+from ..base.ids import ONCE, UNDOABLE
 from ..errors import UsageError
 from .turn import Turn
 
@@ -36,6 +37,23 @@ def is_transaction(action: Any) -> bool:
     while isinstance(action, functools.partial | MethodType):
         action = action.__func__ if isinstance(action, MethodType) else action.func
     return isinstance(action, FunctionType) and action in TRANSACTIONS
+
+
+def check_undoable(turn: Turn, key: str | None) -> None:
+    """Refuse a key that would outlast the compensation of the turn's task. `once.claimed` refuses a business key."""
+    if (
+        key
+        and turn.keys.behaviours.refuses_compensated_keys
+        and (task := turn.labels.get(UNDOABLE))
+        and not key.startswith((f"{turn.idempotency_key}:", ONCE))
+        and key != turn.idempotency_key
+    ):
+        raise turn.keys.broken(
+            UsageError(
+                f"task {task} has `compensate`, and the key {key!r:.80} outlasts it, so a retry would skip undone work",
+                hint="make the key with `ctx.key(…)`, without across_runs, or remove `compensate`",
+            )
+        )
 
 
 def performer(

@@ -77,6 +77,21 @@ class Behaviours:
         "A client's idempotency key that comes again with other arguments is refused; "
         "older versions return the first result, and aip/v2 warns."
     )
+    mcp_tools_are_effects: bool = _row(
+        "An MCP tool is an effect unless its server's `safe` lists it, and its errors are final by default."
+    )
+    holds_repeated_calls: bool = _row(
+        "A model's second equal call in a turn needs an approval before it acts, unless the tool declares that it may repeat."
+    )
+    holds_resumed_nodes: bool = _row(
+        "A tool or an effect that a resumed node of a graph repeats needs an approval."
+    )
+    refuses_compensated_keys: bool = _row(
+        "In a task with `compensate`, a key that would outlast the compensation is refused."
+    )
+    rules_name_effect_arguments: bool = _row(
+        "An effect is refused if a rule on it reads `args.NAME`, and its own `NAME` is not the call's; older versions warn."
+    )
     sums_bind_approvals: bool = _row(
         "An approval is bound to the sums that its approver saw, also in a plan without rules."
     )
@@ -104,6 +119,9 @@ class Behaviours:
         "A setting that the plan omits has its strict default, as for `ungoverned`, `untrusted` and a trigger's `role`."
     )
     llm_agents_follow_plan: bool = _row("An `LLMAgent` has the version and the settings of its plan.")
+    built_in_agents_follow_plan: bool = _row(
+        "Tool servers, A2A agents, offers, records and workspaces have the version of their plan, and not `aip/v1`."
+    )
     rules_bind_child_runs: bool = _row(
         "A plan's rules also bind the runs of its tasks and schedules, and the agents that its agents spawn."
     )
@@ -160,7 +178,19 @@ _V2 = replace(
     retries_keep_effects=True,
     checks_updates=True,
 )
-_V3 = replace(_V2, version="aip/v3", keys_bind_arguments=True, holds_unfit_releases=True, holds_copies=True)
+_V3 = replace(
+    _V2,
+    version="aip/v3",
+    keys_bind_arguments=True,
+    mcp_tools_are_effects=True,
+    holds_repeated_calls=True,
+    holds_resumed_nodes=True,
+    refuses_compensated_keys=True,
+    rules_name_effect_arguments=True,
+    built_in_agents_follow_plan=True,
+    holds_unfit_releases=True,
+    holds_copies=True,
+)
 
 VERSIONS: dict[str, Behaviours] = {behaviours.version: behaviours for behaviours in (_V1, _V2, _V3)}
 UNSTATED = _V1  # Code and records that name no version have the oldest one.

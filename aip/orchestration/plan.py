@@ -125,6 +125,9 @@ class AgentSpec:
     # If set, all runs share the agent with this key. If None, each run has its own agent.
     key: Template | None = None
     message_limits: MessageLimits | None = None
+    # These lists of a tool server are no part of `config`, which is hashed into its address.
+    safe: tuple[str, ...] = ()
+    may_repeat: tuple[str, ...] = ()
 
 
 class Method(StrEnum):

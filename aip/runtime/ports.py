@@ -18,6 +18,11 @@ if TYPE_CHECKING:
     from .new_message import NewMessage
     from .spending import Charge
 
+PlannedTools = dict[str, tuple[tuple[str, ...], tuple[str, ...]]]  # By tool server: `safe` and `may_repeat`.
+PlanTerms = tuple[
+    str, PlannedTools
+]  # What built-in agents need of their plan: its `apiVersion`, and those lists.
+
 
 class NotSent(Exception):
     """The destination could not be reached and has received nothing: its messages may be sent elsewhere."""
@@ -335,7 +340,7 @@ class Resolver(Protocol):
         """
 
     async def plan_name(self, run: str) -> str: ...
-    async def api_version(self, run: str) -> str: ...
+    async def plan_terms(self, run: str) -> PlanTerms: ...
 
     async def is_open(self, tenant: str, root: str) -> bool | None:
         """Return whether a message, a task's item or a client's call goes on, or None if nothing is known of it."""

@@ -193,6 +193,9 @@ class Terms:
     # The arguments that make the call's business key, and that key's name if it is not `CLASS.CAPABILITY` (`turns/once.py`).
     once_per: tuple[str, ...] = ()
     once_as: str = ""
+    may_repeat: bool = (
+        False  # Whether an equal call acts again without an approval (`turns/repeated_acts.py`).
+    )
 
     @property
     def is_guarded(self) -> bool:
@@ -206,6 +209,7 @@ class Terms:
             "effect": self.effect,
             "once_per": [*self.once_per],
             "once_as": self.once_as,
+            "may_repeat": self.may_repeat,
         }
         flags = {name: value for name, value in options.items() if value}
         return flags if self.approval is None else {**flags, "approval": self.approval.as_json()}

@@ -33,7 +33,7 @@ from ..runtime.envelope import Envelope
 from ..runtime.guard.checks import Check, Permit
 from ..runtime.hosting.cell import Cell
 from ..runtime.new_message import NewMessage
-from ..runtime.ports import CellLost, EffectGrant, EffectRequest, NotSent, Workspaces
+from ..runtime.ports import CellLost, EffectGrant, EffectRequest, NotSent, PlanTerms, Workspaces
 from ..runtime.spending import Charge
 from ..runtime.state.doubt import Doubt
 from ..runtime.state.memory_checkpoints import MemoryCheckpoints
@@ -205,8 +205,8 @@ class LocalResolver:
     async def plan_name(self, run: str) -> str:
         return "test"
 
-    async def api_version(self, run: str) -> str:
-        return newest(*(kind.behaviours for kind in self._kinds)).version
+    async def plan_terms(self, run: str) -> PlanTerms:
+        return newest(*(kind.behaviours for kind in self._kinds)).version, {}
 
     async def is_open(self, tenant: str, root: str) -> bool | None:
         """Return None, since only the test knows whether it will repeat a call."""

@@ -47,6 +47,15 @@ async def _run_apart(run: Any, call: Any, input_type: Any, runtime: Any) -> Any:
     return await task(tool_call)(aip_tool=call["name"])  # `sent_tool` reads this argument.
 
 
+def task_ids() -> list[str]:
+    """Return the ids of the current graph task and of those around it. A task that is resumed keeps its id."""
+    try:
+        namespace = str((get_config().get("metadata") or {}).get("langgraph_checkpoint_ns", ""))
+    except RuntimeError:
+        return []
+    return [part for part in namespace.split("|") if ":" in part]
+
+
 def task_name() -> str:
     """Return a name for the current graph task that stays the same after a crash, or "" outside a task."""
     try:

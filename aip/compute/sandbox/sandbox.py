@@ -407,6 +407,7 @@ class _Capability(msgspec.Struct):
     once_as: Annotated[str, msgspec.Meta(pattern=rf"\A{ONCE_NAME.pattern}")] | msgspec.UnsetType = (
         msgspec.UNSET
     )
+    may_repeat: bool | msgspec.UnsetType = msgspec.UNSET
     approval: dict[str, Any] | msgspec.UnsetType = msgspec.UNSET
     calls: bool | msgspec.UnsetType = msgspec.UNSET
 

@@ -85,6 +85,7 @@ AT_CONTROL_KEYS = (
 OUTSIDE = frozenset({TOOL_SERVER, REMOTE_AGENT})  # These agents pass their arguments on to third-party code.
 TOOL_TIMEOUT_S = 30.0  # A tool that is silent for longer is more often stuck than busy.
 ANY_TOOL = "*"
+TOOL_LISTS = ("safe", "may_repeat")
 
 _ALLOW_HINT = "name the tools that may be called, or write ['*'] for all"
 _APPROVERS_HINT = "such as approvers: [role:editor, user:ada]"
@@ -307,7 +308,10 @@ def tool_server(reader: Reader, name: str, node: Node, place: tuple[int, int]) -
             _refuse_other_transport(section, "command" if "command" in section else "url")
         section.require("allow", _ALLOW_HINT)
     config = {"timeout_s": TOOL_TIMEOUT_S, "name": name, **_server_config(section)}
-    return own_agent(reader, section.what, TOOL_SERVER, Isolation.PROCESS, place, config)
+    return replace(
+        own_agent(reader, section.what, TOOL_SERVER, Isolation.PROCESS, place, config),
+        **_tool_lists(section, config),
+    )
 
 
 def _tool_server_by_address(reader: Reader, name: str, node: Node, place: tuple[int, int]) -> AgentSpec:
@@ -315,6 +319,7 @@ def _tool_server_by_address(reader: Reader, name: str, node: Node, place: tuple[
     section = _only_configured(reader, name, node, "a tool server")
     address = _address(section)
     config = {"timeout_s": TOOL_TIMEOUT_S, "name": name, **address}
+    lists: dict[str, Any] = {}
     if "config" not in section:
         reader.missing(node, f"{section.path('config')}.allow", _ALLOW_HINT)
     else:
@@ -323,7 +328,33 @@ def _tool_server_by_address(reader: Reader, name: str, node: Node, place: tuple[
         for transport in address:
             _refuse_other_transport(settings, transport)
         config |= _server_config(settings)
-    return own_agent(reader, name, TOOL_SERVER, Isolation.PROCESS, place, config)
+        lists = _tool_lists(settings, config)
+    return replace(own_agent(reader, name, TOOL_SERVER, Isolation.PROCESS, place, config), **lists)
+
+
+def _tool_lists(found: Section, config: Mapping[str, Any]) -> dict[str, Any]:
+    """Read a tool server's `safe` and `may_repeat`, and report the settings that contradict them."""
+    lists = {key: tuple(found.read(key) or ()) for key in TOOL_LISTS if key in found}
+    are_effects, effects = found.reader.behaviours.mcp_tools_are_effects, config.get("effects") or ()
+    for key, names in lists.items():
+        other = "effects" if key == "safe" else "once_per"
+        if not are_effects:
+            found.problem(key, "plan.value", f"{found.path(key)} needs aip/v3", "write `apiVersion: aip/v3`")
+        elif (key == "safe" and ANY_TOOL in effects) or set(map(identity, names)) & set(
+            map(identity, config.get(other) or ())
+        ):
+            message = f"{found.path(key)} names a tool that `effects` or `once_per` has too"
+            found.problem(key, "plan.value", message, "keep it in one of them")
+        _refuse_not_allowed(found, key, config.get("allow") or [ANY_TOOL])
+    if are_effects and config.get("calls_from") == "caller" and ANY_TOOL not in lists.get("safe", ()):
+        message = f"{found.what} has effects, so only the control node can call it"
+        found.problem(
+            "calls_from",
+            "plan.value",
+            message,
+            "write `safe: ['*']` if its tools only read, or leave calls_from out",
+        )
+    return lists
 
 
 def _only_configured(reader: Reader, name: str, node: Node, what: str) -> Section:
@@ -393,12 +424,14 @@ def _server_config(found: Section) -> dict[str, Any]:
         if key in ("client_id", "client_secret") and not (is_personal and "client_id" in found):
             message = f"{found.path(key)} is for personal logins with a registered client"
             found.problem(key, "plan.value", message, "write `login: personal` and `client_id`")
-        elif key not in ("approval", "once_per"):
+        elif key not in ("approval", "once_per", *TOOL_LISTS):
             config[key + found.keys[key].type.suffix] = found.written(key)
         if key == "session" and config[key] == "shared" and is_personal:
             message = f"{found.what} has personal logins, so its session cannot be shared"
             found.problem(key, "plan.value", message, "write person or conversation")
-        if key == "repeat_after_errors" and "effects" not in found and "once_per" not in found:
+        if key == "repeat_after_errors" and not (
+            "effects" in found or "once_per" in found or found.reader.behaviours.mcp_tools_are_effects
+        ):
             message = f"{found.path(key)} is for tools under `effects`"
             found.problem(key, "plan.value", message, "list the tools that change something under `effects`")
         if key == "sessions_max" and ("session" not in found or found["session"].value == "shared"):
@@ -411,7 +444,7 @@ def _server_config(found: Section) -> dict[str, Any]:
         ):
             message = f"{found.what} has `{bound[0]}`, so only the control node can call it"
             found.reader.problem("plan.value", found[key], message, "leave calls_from out")
-    _refuse_effects_not_allowed(found, config.get("allow") or [ANY_TOOL])
+    _refuse_not_allowed(found, "effects", config.get("allow") or [ANY_TOOL])
     if once_per := _once_per(found):
         effects = config.get("effects") or []
         config |= {
@@ -514,9 +547,9 @@ def _tools(reader: Reader, node: Node, what: str) -> list[str]:
     return [name for name, _ in names]
 
 
-def _refuse_effects_not_allowed(found: Section, allow: list[str]) -> None:
-    """Report tools that are in `effects` but not in `allow`. Only the author can tell which of the two lists is wrong."""
-    named = found["effects"].value if "effects" in found and ANY_TOOL not in allow else ()
+def _refuse_not_allowed(found: Section, key: str, allow: list[str]) -> None:
+    """Report tools that are in the list `key` but not in `allow`. Only the author can tell which of the two lists is wrong."""
+    named = found[key].value if key in found and ANY_TOOL not in allow else ()
     allowed = set(map(normal_name, allow))
     for item in named if isinstance(named, list) else ():
         if (
@@ -524,10 +557,8 @@ def _refuse_effects_not_allowed(found: Section, allow: list[str]) -> None:
             and _TOOL.fullmatch(item.value)
             and normal_name(item.value) not in allowed
         ):
-            message = (
-                f"{found.path('effects')} names {quoted(item.value)}, but {found.path('allow')} does not"
-            )
-            found.reader.problem("plan.value", item, message, "add it to allow, or remove it from effects")
+            message = f"{found.path(key)} names {quoted(item.value)}, but {found.path('allow')} does not"
+            found.reader.problem("plan.value", item, message, f"add it to allow, or remove it from {key}")
 
 
 def servers_without_owner(plan: Plan) -> list[AgentSpec]:
@@ -762,9 +793,20 @@ TOOL_CONFIG = map_of(  # `use: mcp://…` implies the two further keys of an ent
             "resources and prompts.",
             required=True,
         ),
+        "safe": Key(
+            _TOOLS,
+            'These tools only read; `["*"]` stands for all tools. Under `aip/v3` every other tool is an effect, so a retry does '
+            "not repeat a call of it.",
+        ),
+        "may_repeat": Key(
+            _TOOLS,
+            "A model may call these effects again with equal arguments in one turn. A second equal call of any other "
+            "waits for an approval. This key needs `aip/v3`.",
+        ),
         "effects": Key(
             _TOOLS,
-            'These tools change the outside world, so a retry does not repeat a call of them; `["*"]` stands for all tools.',
+            'These tools are effects also beside `safe: ["*"]`. Before `aip/v3` they are the only effects; '
+            '`["*"]` stands for all tools.',
         ),
         "once_per": Key(
             _ONCE_PER,
@@ -773,8 +815,8 @@ TOOL_CONFIG = map_of(  # `use: mcp://…` implies the two further keys of an ent
         ),
         "repeat_after_errors": Key(
             BOOLEAN,
-            "With `false`, a tool under `effects` that has reported an error may have acted, so a retry waits for a "
-            "person. With `true`, a retry calls it again. Without this key it does so too, with a warning.",
+            "With `false`, an effect that has reported an error may have acted, so a retry waits for a "
+            "person. With `true`, a retry calls it again. The default is `false`; before `aip/v3` it is `true`, with a warning.",
         ),
         "approval": Key(
             named(v.TOOL_OR_ANY_FORM, "write tools as their server names them, or '*' for all", APPROVAL),

@@ -24,7 +24,8 @@ If a call definitely did not reach the tool, it is retried once on a new connect
     changes its tools                 lists the tools again; calling a removed tool raises `UnknownCapability`
     is not needed for a while         is passivated, which stops the server until the next message
 
-A call of a tool listed under `effects` is an effect (`runtime/state/effect_table.py`). After an error of the tool itself,
+A call of a tool is an effect (`runtime/state/effect_table.py`), unless the plan lists the tool under `safe`. A server's own hints
+are not trusted. Before `aip/v3`, only the tools under `effects` are effects. After an error of the tool itself,
 `repeat_after_errors` decides whether it may run again.
 
 An MCP session is shared by all callers, or belongs to one person or conversation (`sessions.py`). With `login: personal`, each
@@ -39,7 +40,7 @@ from . import sdk_version  # noqa: F401
 
 import logging
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, ClassVar, TypeVar
 
 import mcp_types as types
@@ -60,11 +61,12 @@ from ...runtime.guard.sessions import sessions_of
 from ...runtime.terms import Terms
 from ...runtime.transcripts.typed_values import unpack
 from ...runtime.turns.actions import cell_turn
+from ...runtime.turns.built_in_agents import follow_plan
 from ...runtime.turns.claimed_acts import note_act
 from ...runtime.turns.effect_keys import keyed_effect
 from ...runtime.turns.handling import context_of
 from ...runtime.turns.own_effect import IS_FINAL, of_call
-from ...runtime.turns.turn import CURRENT
+from ...runtime.turns.turn import CURRENT, CellTurn
 from ...runtime.unknown_outcome import UNKNOWN
 from .config import PERSONAL, ServerConfig
 from .connection import Connection, ToolServerUnasked
@@ -72,7 +74,7 @@ from .link import BACKOFF, RESTART_WINDOW_S, RESTARTS_MAX, Link, RestartBackoff,
 from .open_call import OpenCall
 from .server_resources import Reading, plain_reading
 from .sessions import NOBODY, Owner, Sessions
-from .untrusted import Tool, ToolFailed, clean, plain_result
+from .untrusted import ALL, Tool, ToolFailed, clean, plain_result
 
 REASON_S = 0.1  # A call times out this long before the turn's deadline, to leave time to report why.
 PROGRESS_CHARS_MAX = 200
@@ -106,13 +108,24 @@ class ToolServer(Agent):
             return
         async with self._sessions.use(NOBODY) as link:
             connection = await link.connected()
-        keep_at_control = cell_turn(ctx).cell.services.keep_at_control
-        if keep_at_control is not None and connection.has_session and not self.config.calls_from:
-            # The MCP server may keep state per session, so callers on all nodes must share one session. Close this node's
-            # connection, and restart this agent on the control node.
+        if (turn := cell_turn(ctx)).cell.services.keep_at_control is not None:
+            await follow_plan(turn)
+            await self._stay_at_control(turn, connection)
+
+    async def _stay_at_control(self, turn: CellTurn, connection: Connection) -> None:
+        """Restart this agent on the control node, if callers on all nodes must share its session or its records of effects."""
+        keep_at_control = turn.cell.services.keep_at_control
+        has_effects = turn.behaviours.mcp_tools_are_effects and ALL not in self._planned(turn)[0]
+        if keep_at_control and (has_effects or (connection.has_session and not self.config.calls_from)):
             await connection.close()
-            await keep_at_control(type_of(ctx.agent))
-            raise Fenced(f"{ctx.agent} must move to the control node, since its MCP server uses sessions")
+            await keep_at_control(type_of(turn.agent))
+            raise Fenced(
+                f"{turn.agent} must move to the control node, since its MCP server has sessions or effects"
+            )
+
+    def _planned(self, turn: CellTurn) -> tuple[Sequence[str], Sequence[str]]:
+        """Return the server's lists `safe` and `may_repeat`."""
+        return (turn.planned_tools or {}).get(self.config.name, ((), ()))
 
     async def on_stop(self, ctx: Context) -> None:
         await self._sessions.close()
@@ -150,9 +163,7 @@ class ToolServer(Agent):
             return {"capabilities": {}, **personal}
         described = connection.catalogue.described()
         for spec in described["capabilities"].values():
-            if self.config.has_effects(spec["tool"], connection.catalogue.own_name) and not spec.get(
-                "named_only"
-            ):
+            if self._has_effects(connection, spec["tool"]) and not spec.get("named_only"):
                 spec["writes"] = True
         return {"protocol": connection.protocol, **described, **personal}
 
@@ -161,8 +172,10 @@ class ToolServer(Agent):
 
         The rules need the tool's schema, which may differ from session to session.
         """
-        if not self.config.is_shared or self.config.once_per:
-            await self._linked(ctx, Link.connected)
+        turn = cell_turn(ctx)
+        if not self.config.is_shared or self.config.once_per or turn.behaviours.mcp_tools_are_effects:
+            # An update may have given the server effects since its start.
+            await self._stay_at_control(turn, await self._linked(ctx, Link.connected))
 
     def terms_of(self, capability: str) -> Terms:
         link = self._sessions.link_of(NOBODY if self.config.is_shared else self._owner(_current()))
@@ -178,6 +191,7 @@ class ToolServer(Agent):
             recorded_as=recorded_as,
             once_per=once_per,
             once_as=f"{self.config.name}.{tool.name if tool else capability}" if once_per else "",
+            may_repeat=bool(turn := CURRENT.get()) and _lists(self._planned(turn)[1], capability),
         )
 
     def _once_per(self, tool: str) -> tuple[str, ...]:
@@ -185,9 +199,12 @@ class ToolServer(Agent):
         return next((tuple(fields) for name, fields in declared if identity(name) == identity(tool)), ())
 
     def _is_effect(self, connection: Connection, tool: Tool) -> bool:
-        return self.config.has_effects(tool.name, connection.catalogue.own_name) and not isinstance(
-            tool, Reading
-        )
+        return self._has_effects(connection, tool.name) and not isinstance(tool, Reading)
+
+    def _has_effects(self, connection: Connection, tool: str) -> bool:
+        turn, own_name = CURRENT.get(), connection.catalogue.own_name
+        safe = self._planned(turn)[0] if turn and turn.behaviours.mcp_tools_are_effects else [ALL]
+        return self.config.has_effects(tool, own_name) or {ALL, tool}.isdisjoint(map(own_name, safe))
 
     async def handle(self, capability: str, arguments: dict[str, Any], ctx: Context) -> Any:
         async def call(link: Link) -> Any:
@@ -251,8 +268,8 @@ class ToolServer(Agent):
         self._check(tool, arguments)
         if self._is_effect(connection, tool):
             return await self._effect(link, connection, tool, arguments, ctx)
-        if tool.annotations.get("readOnlyHint") is not True:
-            turn = cell_turn(ctx)
+        turn = cell_turn(ctx)
+        if not turn.behaviours.mcp_tools_are_effects and tool.annotations.get("readOnlyHint") is not True:
             await turn.cell.services.note_outside_call(turn.envelope)
             await note_act(turn)
         return await self._call_tool(link, connection, tool, arguments, ctx)
@@ -319,6 +336,11 @@ class ToolServer(Agent):
                 link.asking.pop(next(iter(link.asking))).cancel()
             link.asking[ctx.idempotency_key, digest(tool.name, arguments)] = call
             raise
+        except AIPError as error:  # The tool may have acted before, say, its request for a model has failed.
+            is_final = cell_turn(ctx).behaviours.errors_are_final and not self.config.repeat_after_errors
+            if is_final and self._is_effect(connection, tool) and not isinstance(error, ToolServerUnasked):
+                error.details[IS_FINAL] = True
+            raise
 
     def _recorded_as(self, tool: Tool) -> tuple[str, str]:
         # Two people may choose the same idempotency key, and must not get each other's results.
@@ -337,7 +359,9 @@ class ToolServer(Agent):
                 raise
             except ToolFailed as failed:
                 repeats = self.config.repeat_after_errors
-                if repeats is False or (repeats is None and turn.business_key):
+                if repeats is False or (
+                    repeats is None and (turn.business_key or turn.behaviours.errors_are_final)
+                ):
                     failed.details[IS_FINAL] = True
                 elif repeats is None and UNKNOWN not in failed.details:
                     _log.warning(REPEAT_WARNING, self.config.name, tool.name)
@@ -348,6 +372,10 @@ class ToolServer(Agent):
             effect = of_call(turn, name, key)
             # An earlier release has wrapped the recorded result.
             return unpack(await effect.perform(once, None))
+
+
+def _lists(names: Sequence[str], tool: str) -> bool:
+    return ALL in names or identity(tool) in map(identity, names)
 
 
 def _current() -> Context:

@@ -185,6 +185,7 @@ class TurnKeys:
         "code",
         "effects_begun",
         "functions",
+        "graph_tasks",
         "has_begun_tools",
         "has_ended_waits",
         "history",
@@ -226,6 +227,8 @@ class TurnKeys:
         self.branches: Local | None = None
         self._counts: Counter[str] = Counter()
         self.functions: list[str] = []  # The framework tools that are running in this turn's context.
+        # Returns the ids of the graph's tasks in which the calling code runs, the outermost first.
+        self.graph_tasks: Callable[[], Sequence[str]] = tuple
         # Maps each group of tool calls to a future. The future resolves when the guard has decided on the group's latest call
         # (`turns/call_order.py`).
         self.undecided: dict[int, asyncio.Future[Any]] = {}

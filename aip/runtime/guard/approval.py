@@ -106,6 +106,13 @@ def label(grants: Iterable[Grant]) -> str:
     return " ".join(f"{grant.digest}={grant.by}" for grant in grants)
 
 
+def with_label(envelope: Envelope, name: str, value: str) -> Envelope:
+    """Return the envelope with this label set. The label of its approvals stays the last one."""
+    labels = [label for label in envelope.labels if label[0] != name]
+    labels.insert(len(labels) - bool(Grants.of(envelope)), (name, value))
+    return msgspec.structs.replace(envelope, labels=tuple(labels))
+
+
 def digest(run: str, sender: str, recipient: str, capability: str, payload: bytes) -> str:
     """Return the digest that identifies a message for approval.
 

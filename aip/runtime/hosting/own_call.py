@@ -18,13 +18,14 @@ from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from ...errors import AIPError, Cancelled, DeadlineExceeded, UsageError
+from ...errors import AIPError, Cancelled, DeadlineExceeded, EffectInDoubt, UsageError
 from .. import codec
-from ..agent_error import log_exception
+from ..agent_error import log_exception, may_have_acted
 from ..envelope import Envelope
 from ..terms import OF_FUNCTIONS, Approval, Function, Terms, result_in
 from ..transcripts import typed_values
 from ..transcripts.transcript import AGAIN
+from ..turns import repeated_acts
 from ..turns.effect_keys import keyed_effect
 from ..turns.handling import perform
 from ..turns.once_per import once_per
@@ -32,6 +33,7 @@ from ..turns.own_effect import of_call
 from ..turns.repeated_tools import as_text, audited, check_first_attempt, once_per_of, unlisted
 from ..turns.review import Review
 from ..turns.turn import CURRENT, CellTurn
+from ..waits import WAITS
 from .host import Host
 
 if TYPE_CHECKING:
@@ -184,16 +186,22 @@ class OwnTurn(CellTurn):
             [self.envelope.capability], self._caller.repeated_tools
         ):
             self.check_may_act(self.envelope.capability, self.idempotency_key)
-        await check_first_attempt(self._caller, self.envelope.capability)
-        functions = self._caller.keys.functions
-        functions.append(self.envelope.capability)
+        name, functions = self.envelope.capability, self._caller.keys.functions
+        await check_first_attempt(self._caller, name)
+        # A person sees each call whose framework demands an approval, and a business key answers a repeat by itself.
+        may_repeat = self._needs or self.business_key or not unlisted([name], self._caller.repeated_tools)
+        claims = {} if may_repeat else await repeated_acts.hold(self, name)
+        functions.append(name)
         self._has_acted = True
         try:
             # Durable work audits the tool itself, after it has looked for an earlier call.
             if self._function.only_admits or self._caller.recording is not None:
                 return self.reply(await self._action())
-            return self.reply(
-                await audited(self._caller, self.envelope.capability, self.idempotency_key, self._action)
-            )
+            return self.reply(await audited(self._caller, name, self.idempotency_key, self._action))
+        except Exception as error:
+            # An error that leaves a tool without this mark lets its framework call it again (`raised_tools.py`).
+            if not (may_have_acted(error) or isinstance(error, (*WAITS, EffectInDoubt))):
+                await repeated_acts.release(self, claims)
+            raise
         finally:
-            functions.remove(self.envelope.capability)
+            functions.remove(name)

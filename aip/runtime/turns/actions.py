@@ -54,6 +54,7 @@ from ..waits import WAITS
 from . import own_effect, updates
 from .acts import acting, acts_of, id_of, plain_acts_of
 from .audit_note import PREFIX, audit_note
+from .built_in_agents import with_version
 from .call_order import in_order
 from .chat_charges import note_charge
 from .claimed_acts import note_act
@@ -63,6 +64,7 @@ from .effect_doubts import describe_doubt
 from .effect_keys import keyed_effect
 from .effect_ledger import sharing
 from .recorded_costs import durable_acts_of, refused_as_before
+from .repeated_acts import with_occasions
 from .rules import judge_tell, label_untrusted
 from .second_update import after_update, noted, only_reads
 from .turn import CURRENT, CellTurn, PartTurn, is_placed
@@ -153,6 +155,7 @@ class Actions:
         if turn.may_record_call and kind_of(target, capability) == "call":
             await before_call(turn)
         envelope = turn.new_envelope(Kind.CALL, target, capability, arguments, timeout_s, key)
+        envelope = with_occasions(turn, with_version(turn, envelope))
         follow = functools.partial(turn.cell.follow, listener=turn.hear)
         try:
             answer = (
@@ -184,6 +187,9 @@ class Actions:
         timeout_s = WAITED_S_MAX + turn.remaining_s() if turn.envelope.deadline else OWN_CALL_S_MAX
         await before_call(turn)
         envelope = turn.new_envelope(Kind.CALL, turn.agent, capability, arguments, timeout_s, key)
+        envelope = with_occasions(
+            turn, envelope, action is not None and not (function and function.only_delegates)
+        )
 
         def call(act: Callable[[], Awaitable[Any]] | None, sent: Envelope = envelope) -> Awaitable[bytes]:
             answer = turn.cell.dispatch_own(turn, sent, act, needs, function)
@@ -560,7 +566,9 @@ class Actions:
         """Perform an effect through the effect gateway, which handles kill orders, policy, the effect record and auditing."""
         turn = self.turn
         turn.check_running()
-        async with keyed_effect(turn, connector, key, lambda: digest_of(request)) as own_key:
+        async with keyed_effect(
+            turn, connector, key, lambda: digest_of(request), only_reads(request)
+        ) as own_key:
             answer = self._ask_effect(connector, request, own_key or turn.idempotency_key, timeout_s)
             return await noted(turn, answer, connector, None if only_reads(request) else key)
 

@@ -31,7 +31,7 @@ from ..terms import Terms
 from ..transcripts.transcript import StepsDiverged
 from .acts import BEGIN_ANEW, acts_of, id_of, ids_as_twin, is_repeated_by_caller, work_of
 from .effect_doubts import consult, doubt_of
-from .effect_ledger import count, decide, find, request_of_call, sharing
+from .effect_ledger import count, find, request_of_call, sharing
 from .turn import CellTurn, PartTurn
 
 OTHER_WORK = (
@@ -96,7 +96,7 @@ async def _claim_key(turn: CellTurn, name: str) -> None:
     elif not (turn.is_authors or ONCE_PER in name):
         return
     first = effect_table.read(await find(turn, log_key(name, _begun(turn)), effect_table.claim(request)))
-    if (decision := await decide(turn, first, request)).step is Step.REFUSE:
+    if (decision := effect_table.decide(first, request)).step is Step.REFUSE:
         raise StepsDiverged(
             f"{turn.envelope.capability} was called under this idempotency key with other arguments",
             hint="use a new key for each distinct call, and the same arguments when you repeat one",

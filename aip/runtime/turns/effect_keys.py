@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import logging
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from typing import TYPE_CHECKING
 from urllib.parse import unquote
 
@@ -23,6 +23,7 @@ from . import once
 from .acts import acting, id_of
 from .declared_kind import note_kind
 from .effect_ledger import count, find, sharing
+from .repeated_acts import unless_repeated
 from .rules import capability_of
 from .turn import CellTurn
 
@@ -66,7 +67,11 @@ async def _is_first_sender(turn: CellTurn, key: str, sender: str) -> bool:
 
 @asynccontextmanager
 async def keyed_effect(
-    turn: CellTurn, name: str, key: str | None, arguments: Callable[[], bytes] = bytes
+    turn: CellTurn,
+    name: str,
+    key: str | None,
+    arguments: Callable[[], bytes] = bytes,
+    only_reads: bool = False,
 ) -> AsyncIterator[str | None]:
     """Enclose an effect, and yield its key in the ledger. Raises `StepsDiverged` if the turn may not perform it.
 
@@ -76,7 +81,14 @@ async def keyed_effect(
     if request is None:
         once.check_key(key or "")
     if request is None or (key := await _key_instead(turn, name, request)):
-        async with _keyed_effect(turn, name, key) as own_key:
+        # A business key answers a repeat by itself.
+        may_repeat = only_reads or request is not None or bool(turn.whole.business_key)
+        async with (
+            _keyed_effect(turn, name, key) as own_key,
+            nullcontext()
+            if may_repeat
+            else unless_repeated(turn, name, own_key or turn.idempotency_key, arguments),
+        ):
             yield own_key
         return
     turn.check_in_order()

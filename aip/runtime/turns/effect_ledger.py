@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import hashlib
 
-import msgspec
-
 from ...base.ids import ACROSS_RUNS, is_standing
 from ...base.principals import folded
 from .. import codec
@@ -13,8 +11,6 @@ from ..durable.arguments import digest_of
 from ..durable.keyless import KEYLESS
 from ..guard.credential import person_of
 from ..ports import EffectGrant, EffectRequest
-from ..state import effect_table
-from ..state.effect_table import Asks, Decision, Record
 from ..state.shared_keys import BUSINESS, SHARED, is_further_replica
 from ..transcripts.transcript import party
 from .acts import id_of
@@ -33,18 +29,6 @@ async def find(turn: CellTurn, key: str, default: bytes = b"", *, syncs: bool = 
     """Return the agent's record of `key`, which becomes `default` if there is none (`Checkpoints.find_effect`)."""
     finding = turn.cell.checkpoints.find_effect(turn.agent, turn.activation.incarnation, key, default, syncs)
     return await turn.unless_fenced(finding)
-
-
-async def decide(
-    turn: CellTurn, record: Record, request: EffectRequest, idempotent: bool = False
-) -> Decision:
-    """Return the table's decision, under the version of the turn's plan."""
-    decision = effect_table.decide(record, request, idempotent)
-    if decision.because is not Asks.REPEAT or turn.is_authors:
-        return decision
-    # A tool server has no version, since its address would change with it. Only this rare case needs that of its plan.
-    is_exact = (await turn.cell.services.plan_behaviours(turn.activation.run)).keys_bind_arguments
-    return effect_table.decide(record, msgspec.structs.replace(request, is_exact=is_exact))
 
 
 async def sharing(turn: CellTurn, key: str) -> str:

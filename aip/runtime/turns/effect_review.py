@@ -4,7 +4,8 @@ An effect that such a rule names is reviewed like a call: it counts in the rule'
 arguments. An approval covers one effect with exactly those arguments.
 
 In a rule on an effect, `args` holds the arguments of the call that the agent is handling. Released rules depend on that, so an
-effect's argument never takes their place. If the two differ under a name that a rule reads, a warning says so.
+effect's argument never takes their place. If the two differ under a name that a rule reads, the effect is refused. Before
+`aip/v3`, a warning says so.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from ..guard.checks import ALL_ARGUMENTS
 from ..terms import Terms
 from .effect_attempts import Tries
 from .review import Review
-from .rules import effect_callee, judge_as_effect
+from .rules import capability_of, effect_callee, judge_as_effect
 from .turn import CellTurn, NoteRaised, PartTurn
 
 WARNINGS_MAX = 1_024  # How many warnings a process remembers, so as not to repeat them.
@@ -48,8 +49,16 @@ def review_of(turn: CellTurn, effect: Envelope, bound: Bound | None, digest: byt
     assert turn.cell.guard.judge is not None
     reads = turn.cell.guard.judge.effect_reads(effect)
     # For a framework's tool of this name, the rules have read the tool's own arguments.
-    if reads.of_call and bound is not None and effect.capability not in turn.keys.functions:
-        _warn_of_other_arguments(turn, effect, bound, reads.of_call)
+    is_whole_call = effect.capability == turn.envelope.capability and capability_of(turn)[1].effect
+    if (
+        reads.of_call
+        and effect.capability not in turn.keys.functions
+        and not capability_of(turn)[1].recorded_as
+    ):
+        if turn.behaviours.rules_name_effect_arguments and not is_whole_call:
+            _refuse_other_arguments(turn, effect, bound, reads.of_call)
+        elif bound is not None:
+            _warn_of_other_arguments(turn, effect, bound, reads.of_call)
     return EffectReview(turn, effect, bound, digest, reads.of_effect) if reads.of_effect else None
 
 
@@ -183,6 +192,30 @@ def _shown(value: Any) -> Any:
         return codec.as_json(value)
     except InvalidPayload:
         return f"<{type(value).__name__}>"
+
+
+def _refuse_other_arguments(
+    turn: CellTurn, effect: Envelope, bound: Bound | None, reads: Collection[tuple[str, str]]
+) -> None:
+    """Raise `UsageError` unless each `args.NAME` has one value for the call and the effect, or is missing in both."""
+    of_call = effect_callee(turn, effect).arguments()
+    for rule, name in reads:
+        with suppress(AIPError, RecursionError):  # A value that cannot be read may differ.
+            both = _arguments_of(bound, (name,)), of_call if isinstance(of_call, Mapping) else {}
+            own, called = (
+                plain_values({key: value for key, value in given.items() if name in (key, ALL_ARGUMENTS)})
+                for given in both
+            )
+            if own == called:
+                continue
+        field = "" if name == ALL_ARGUMENTS else f".{name}"
+        raise turn.keys.broken(
+            UsageError(
+                f"the rule {rule} reads `args{field}`, which is not the same for the effect {effect.capability!r} and for "
+                f"the call of {turn.envelope.capability}",
+                hint=f"write `effect.args{field}` in the rule for the effect's own, or `call.args{field}` for the call's",
+            )
+        )
 
 
 def _warn_of_other_arguments(

@@ -35,12 +35,14 @@ from ..waits import CANCEL, cancelled
 from . import once
 from .actions import Actions
 from .acts import acts_of, ids_as_twin
+from .built_in_agents import FOLLOWERS, follow_plan
 from .claimed_acts import note_act
 from .declared_kind import check_kind, has_clients_key, key_for_caller, key_of_kind, leave_kind, note_kind
 from .effect_keys import under_given_key
 from .once_per import once_per
 from .own_effect import of_call, of_capability
 from .recorded_costs import durable_acts_of, has_paid_cost
+from .repeated_acts import hold
 from .review import Review
 from .rules import under_own_rules
 from .start_report import before_start, owes_report, reporting
@@ -91,6 +93,8 @@ async def _answer(turn: CellTurn) -> bytes:
         return turn.reply(activation.incarnation)
     instance = activation.instance
     assert instance is not None
+    if activation.kind.entry in FOLLOWERS:
+        await follow_plan(turn)
     if envelope.capability == "aip.describe":
         described = instance.describe()
         return turn.reply(await described if inspect.isawaitable(described) else described)
@@ -204,6 +208,8 @@ async def _begin(
     """Make one attempt at the capability, within the log of what earlier attempts have done (`acts.py`)."""
     turn.running = terms
     if terms.acts_once and not terms.recorded_as:  # A purchase has no effect by which a claim could count it.
+        if not (turn.review and turn.review.answer):
+            await hold(turn, turn.envelope.capability)
         await note_act(turn)
     if turn.activation.logging:
         await _load_acts(turn)

@@ -57,7 +57,7 @@ from ..waits import WAITS
 from .acts import id_of
 from .effect_doubts import approvers_of, doubt_of, other_arguments
 from .effect_keys import keyed_effect
-from .effect_ledger import count, decide, request_of_call, sharing
+from .effect_ledger import count, request_of_call, sharing
 from .rules import capability_of, judge_effect
 from .turn import CURRENT, CellTurn, NoteRaised, person_detail
 
@@ -145,7 +145,7 @@ class OwnEffect:
         is_of_database = self._request.has_receipt and not self._answer
         was_open = is_of_database and (await self._find(begins=False))[0].state is State.OPEN
         record = self._answer or await self._begin()
-        decision = await decide(turn, record, self._request, self._idempotent)
+        decision = effect_table.decide(record, self._request, self._idempotent)
         if decision.step is Step.DOUBT:
             raise await self._hold(record)
         if decision.step is not Step.ACT:
@@ -357,8 +357,8 @@ class OwnEffect:
         """Classify the action's exception, record that outcome, and raise the error for the agent's code."""
         is_final = isinstance(error, AIPError) and error.details.pop(IS_FINAL, False)
         # A tool server decides this itself. Business keys are newer than the versions whose errors are not final.
-        is_once = BUSINESS in self._key and capability_of(self._turn)[1].recorded_as is None
-        is_final |= (self._turn.behaviours.errors_are_final or is_once) and not self._idempotent
+        if capability_of(self._turn)[1].recorded_as is None and not self._idempotent:
+            is_final |= self._turn.behaviours.errors_are_final or BUSINESS in self._key
         outcome = Outcome.RAISED if is_final else Outcome.REPEATABLE
         if has_failed(error) or (not is_final and _is_taken_for_failed(error, handled)):
             outcome = Outcome.FAILED

@@ -160,6 +160,10 @@ class Review:
         if self._recall is not None:
             await self._recall.failed(waits=False, has_acted=False)
 
+    def note_used(self, digest: str) -> None:
+        """List a further approval in the call's audit entry."""
+        self._used.append(digest)
+
     def approved_by(self) -> set[str]:
         """Return the persons and roles whose approvals this call has used."""
         return {name for digest in self._used for name in self._grants.approvers(digest)}

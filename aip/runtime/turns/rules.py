@@ -5,14 +5,12 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-import msgspec
-
 from ...base.ids import PLAN_RULES, key_of, plain_type
 from ...base.principals import UNTRUSTED_TRIGGERS
 from ...errors import AIPError, ApprovalNeeded, Denied, Refused
 from .. import codec
 from ..envelope import Envelope
-from ..guard.approval import Grants
+from ..guard.approval import with_label
 from ..guard.checks import Callee, Recall
 from ..guard.sessions import plan_rules, sessions_of
 from ..terms import PLAIN, Function, Terms
@@ -40,11 +38,8 @@ def under_own_rules(turn: CellTurn) -> Envelope:
             f"{plain_type(turn.agent)} is an agent of a plan with rules, and a call to this address would bypass them",
             hint="call it by the name that its service gives it, PLAN.AGENT: see `aip agents list`",
         )
-    labels = [label for label in envelope.labels if label[0] != PLAN_RULES]
-    # The new label names the run but no version of its rules, so the run's current rules apply. The message may end with a
-    # label that lists granted approvals. That label must stay last, so insert the new label before it.
-    labels.insert(len(labels) - bool(Grants.of(envelope)), (PLAN_RULES, f"{run} "))
-    return msgspec.structs.replace(envelope, labels=tuple(labels))
+    # The new label names the run but no version of its rules, so the run's current rules apply.
+    return with_label(envelope, PLAN_RULES, f"{run} ")
 
 
 def judge_call(turn: CellTurn, callee: Callee) -> None:

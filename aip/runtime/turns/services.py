@@ -16,14 +16,14 @@ from typing import TYPE_CHECKING, Any, Protocol
 import msgspec
 
 from ...base.ids import type_of
-from ...base.versions import UNSTATED, VERSIONS, Behaviours
+from ...base.versions import UNSTATED
 from ...errors import AIPError, BudgetExceeded, ErrorRecord, NotFound, UsageError, from_record, to_record
 from ..agent_error import sendable
 from ..envelope import Envelope
 from ..guard.conversations import conversation_owner
 from ..guard.credential import Claims, CredentialInvalid, Credentials, person_of
 from ..new_message import IN_BACKGROUND, OUTSIDE_CALL, NewMessage
-from ..ports import Audit, Budgets, DataLabels, Effects, Resolver
+from ..ports import Audit, Budgets, DataLabels, Effects, PlanTerms, Resolver
 
 LABEL = re.compile(r"[a-z][a-z0-9_.-]{0,62}\Z")
 if TYPE_CHECKING:
@@ -147,9 +147,8 @@ class TurnServices:
     async def plan_name(self, run: str) -> str:
         return await self._resolver.plan_name(run) if self._resolver is not None else ""
 
-    async def plan_behaviours(self, run: str) -> Behaviours:
-        """Ask for the behaviours of a run's plan, which a built-in agent such as a tool server does not have itself."""
-        return VERSIONS[await self._resolver.api_version(run)] if run and self._resolver else UNSTATED
+    async def plan_terms(self, run: str) -> PlanTerms:
+        return await self._resolver.plan_terms(run) if run and self._resolver else (UNSTATED.version, {})
 
     async def is_open(self, tenant: str, root: str) -> bool | None:
         return await self._resolver.is_open(tenant, root) if self._resolver is not None else None

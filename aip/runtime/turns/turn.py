@@ -64,7 +64,7 @@ if TYPE_CHECKING:
     from ..durable.recorder import Recorder, References
     from ..executor import Tasks, Threads
     from ..guard.checks import Guard
-    from ..ports import Checkpoints, Clock, Locator
+    from ..ports import Checkpoints, Clock, Locator, PlannedTools
     from ..state.effect_table import Record
     from ..terms import Approval, Function, Terms
     from ..tick import Ticker
@@ -185,6 +185,8 @@ class CellTurn:
         "may_record_call",
         "on_thread",
         "parts",
+        "planned",
+        "planned_tools",
         "questions",
         "recorder",
         "restored",
@@ -213,6 +215,9 @@ class CellTurn:
         self.client_call: asyncio.Future[Any] | Literal[False] | None = None
         self.may_record_call = not envelope.chain  # False once `before_call` has nothing left to do.
         self.has_given_key = False  # True if a durable message runs under the key that its sender chose.
+        # A built-in agent's turn has these from its plan (`built_in_agents.py`).
+        self.planned: Behaviours | None = None
+        self.planned_tools: PlannedTools | None = None
         self.has_noted_kind = (
             False  # True once the ledger knows how this work is declared (`declared_kind.py`).
         )
@@ -263,10 +268,13 @@ class CellTurn:
 
         The version comes from the work's recorded steps, or else from the agent's class, or else from the plan.
         """
-        if self._keys is not None:
-            return self._keys.behaviours
+        return self.declared_behaviours if self._keys is None else self._keys.behaviours
+
+    @property
+    def declared_behaviours(self) -> Behaviours:
+        """The behaviours that new work of this agent gets."""
         stated = getattr(self.activation.instance, STATED_VERSION, "")
-        return VERSIONS[stated] if stated else self.activation.kind.behaviours
+        return VERSIONS[stated] if stated else self.planned or self.activation.kind.behaviours
 
     @property
     def reported(self) -> Envelope:
@@ -809,6 +817,7 @@ class PartTurn(CellTurn):
         self.restored = whole.restored
         self.parts = whole.parts
         self.review = whole.review
+        self.planned, self.planned_tools = whole.planned, whole.planned_tools
         self._keys = whole.keys
 
     @property
