@@ -315,7 +315,7 @@ class CallRules:
                 enforced.append((rule, verdicts[rule.id]))
             elif logs:
                 self._log(envelope, rule.id, rule.then, verdicts[rule.id])
-        writes = concern.writes and self.book_for(envelope).untrusted.mode != "log"
+        writes = concern.writes and not callee.is_resumed and self.book_for(envelope).untrusted.mode != "log"
         findings = _findings_of(enforced, writes, uncounted)
         return self._after_untrusted(envelope, concern, verdicts, findings, logs) if is_exposed else findings
 

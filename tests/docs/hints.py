@@ -184,7 +184,7 @@ def sections() -> dict[str, Any]:
 
 @cache
 def file_keys() -> dict[str, str]:
-    """Return the keys of the other files that people write, with their types: the fields of each class that refuses unknown ones."""
+    """Return the keys and types of the other settings files, which are the fields of classes that refuse unknown ones."""
     classes = [node for found in nodes().values() for node in found if isinstance(node, ast.ClassDef)]
     strict = {"BaseModel"} | {
         node.name for node in classes if any(k.arg == "forbid_unknown_fields" for k in node.keywords)
