@@ -44,7 +44,7 @@ def test_a_cron_expression_with_both_day_fields_gets_a_warning(warnings, cron, w
         triggers={"t": {"cron": cron, "agent": "a"}}, schedules={"s": {"cron": cron, "plan": "job.yaml"}}
     )
     said = [warning["message"].split()[0] for warning in found if warning["code"] == "check.cron"]
-    assert said == ["schedules.s.cron", "triggers.t.cron"] * warns
+    assert said == ["triggers.t.cron", "schedules.s.cron"] * warns
 
 
 @pytest.mark.parametrize(

@@ -39,8 +39,8 @@ def schedules(plan: Section) -> Iterator[tuple[Schedule, Any]]:
 
 def cron_warnings(plan: Plan) -> Iterator[Problem]:
     """Yield a warning for each schedule or trigger that restricts both day fields, which means either day and not both."""
-    timed = [("schedules", schedule, plan.schedule_positions) for schedule, _ in plan.schedules]
-    timed += [("triggers", trigger.schedule(), plan.trigger_positions) for trigger in plan.typed_triggers]
+    timed = [("triggers", trigger.schedule(), plan.trigger_positions) for trigger in plan.typed_triggers]
+    timed += [("schedules", schedule, plan.schedule_positions) for schedule, _ in plan.schedules]
     for key, schedule, positions in timed:
         if schedule and matches_either_day(schedule.cron):
             _, _, day, _, weekday = schedule.cron.split()
