@@ -11,6 +11,7 @@ from aip.errors import AIPError, UsageError
 from aip.messaging import timers
 from aip.messaging.states import MessageProgress, State
 from aip.runtime import stranded
+from aip.runtime.delivery.peer_identity import PEER
 from aip.runtime.guard.credential import end_after
 from aip.runtime.stranded import Action, Stranded
 from aip.telemetry.metrics import Measure
@@ -49,7 +50,7 @@ class StrandedWork:
 
     @handles(BrokerClient.end_stranded)
     async def _end_stranded(self, id: str, action: Action, by: str) -> list[str]:
-        only_clients("decide on stranded work")
+        only_clients("decide on stranded work", besides=ShardClient.process)
         async with self._deciding:
             if id.startswith("c-"):
                 return [await self._continue_call(id, by)]
@@ -85,6 +86,8 @@ class StrandedWork:
                 hint=f"see what it has done with `aip audit query --kind effect`, send the rest as new work, and then run "
                 f"`aip stranded dismiss {id}`",
             )
+        if is_unseen := (peer := PEER.get()) is not None and peer.name == ShardClient.process:
+            PEER.set(None)  # No person has seen the call, and the broker sends it in its client's name.
         credential = store.guard.policy.credentials.renewed(
             call.message.credential, end_after(now + ATTEMPT_S)
         )
@@ -92,6 +95,9 @@ class StrandedWork:
         (message,) = await store.admitted([replace(call.message, key=key, credential=credential)])
         if isinstance(message, AIPError):
             raise message
+        # The cell that has written the record may speak only for its own agent.
+        if is_unseen and store.guard.placement.addresses.public(call.agent) != call.message.recipient:
+            raise UsageError(f"cannot continue {id} without a person: its agent has another address now")
         await self._broker.feed.record("stranded.decided", id, work.audited("continue", by))
         project = store.project(message.tenant)
         if not (accepted := project.messages.known(message)):

@@ -135,6 +135,11 @@ class RunSpec(msgspec.Struct, frozen=True):
         parent = self.idempotency_key.partition("\0")[0]
         return parent if self.submitted_by == f"run/{parent}" else ""
 
+    @property
+    def behaviours(self) -> Behaviours:
+        """The behaviours of the plan's version, as its pools have them."""
+        return newest(*(use.spec.behaviours for use in self.pools))
+
     def behaviours_of(self, kind: str) -> Behaviours:
         """Return the behaviours that the agent type `kind` has from its pool."""
         return newest(*(use.spec.behaviours for use in self.pools if kind in use.spec.types))

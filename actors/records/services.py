@@ -21,7 +21,15 @@ def service_of(spec: RunSpec) -> Service:
         plan = parse(spec.plan_source, spec.plan_file, DEFAULT_LIMITS)
         addresses = tuple(map(Addresses(spec, plan).of, keyed))
     pool = service_pool_name(spec.project, spec.plan)
-    return Service(spec.plan, types, spec.run, pool, addresses, limits=spec.message_limits)
+    return Service(
+        spec.plan,
+        types,
+        spec.run,
+        pool,
+        addresses,
+        limits=spec.message_limits,
+        refuses_twins=spec.behaviours.refuses_twins,
+    )
 
 
 def rests_paused(home: Home, run: str) -> bool:

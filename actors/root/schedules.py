@@ -247,8 +247,11 @@ class Schedules:
         if len(others) + len(wanted) > core.SCHEDULES_MAX:
             raise UsageError(f"limit of {core.SCHEDULES_MAX} schedules reached", hint="remove some")
 
-    async def warning_for(self, spec: RunSpec) -> str:
-        """Return a warning if a service with rules schedules the plan of a run that was started in another way, or else ""."""
+    async def check_by_hand(self, spec: RunSpec) -> str:
+        """Return a warning if a service with rules schedules the plan of a run that was started in another way, or else "".
+
+        Raises `UsageError` instead if the service's version demands that.
+        """
         if spec.service or spec.parent or spec.rehearsal or spec.serves:
             return ""
         for schedule in [entry.schedule for entry in self._entries.values()]:
@@ -258,10 +261,12 @@ class Schedules:
                     NotFound, Corrupt
                 ):  # A service's lost files must not refuse this run.
                     if await asyncio.to_thread(binds_inner_runs, self._home, schedule.service):
-                        return (
-                            f"a service schedules {spec.plan}, but its rules do not bind this run, and their sums "
-                            f"do not count it; for a run under those rules, use `aip schedule run {schedule.name}`"
-                        )
+                        fault = f"a service schedules {spec.plan}, but its rules do not bind this run, nor count it in sums"
+                        cure = f"for a run under those rules, use `aip schedule run {schedule.name}`"
+                        service = await asyncio.to_thread(read_spec, self._home, schedule.service)
+                        if service.behaviours.refuses_batches_by_hand:
+                            raise UsageError(fault, hint=cure)
+                        return f"{fault}; {cure}"
         return ""
 
     async def follow(self, run: str, *, has_ended: bool = False) -> None:

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 
-from aip.errors import AIPError
+from aip.errors import AgentLost, AIPError, Fenced
 from aip.runtime import stranded
 from aip.runtime.delivery.placement import Membership
+from aip.runtime.guard.restore_record import last_restore
 from aip.runtime.ports import CellLost, NotSent
 from aip.runtime.stranded import Stranded
 from aip.runtime.transcripts.client_calls import CallEnded, CallListed, ClientCall
@@ -22,6 +24,10 @@ from .step_store import StepStore
 
 REVIEW_EVERY_S = 2.0
 EXPIRE_EVERY_S = 3_600.0  # The interval of reviews while all recorded calls are listed.
+CRASHES = (AgentLost.code, Fenced.code)  # With any other cause, the client has given up or has got an error.
+CONTINUED_BY = "platform"  # The audit log has this in place of a person.
+
+_log = logging.getLogger("aip.stranded")
 
 
 class AbandonedCalls:
@@ -58,11 +64,26 @@ class AbandonedCalls:
         if slow := list(filter(None, map(calls.of_attempt, running))):
             living = {f"{cell.cell_id}#{cell.generation}" for cell in (await self._members()).cells()}
             lost = {call.attempt for call in slow if call.holder not in living}
-        if records := list(calls.review(self._shard.clock(), lost)):
+        # This precedes the listing, so that a crash in between cannot leave a call to a person.
+        now = self._shard.clock()
+        for call in [call for call in calls.by_id.values() if call.cause and now >= call.lists_at_s]:
+            if self._goes_on(call):
+                try:
+                    await BrokerClient(self._shard.peers).end_stranded(call.id, "continue", CONTINUED_BY)
+                except AIPError as error:
+                    _log.warning(
+                        "The call %s cannot go on by itself (%s), and is listed.", call.id, error.code
+                    )
+        if records := list(calls.review(now, lost)):
             self._steps.keep_calls(records)
         for record in records:
             if isinstance(record, CallListed) and (call := calls.of_attempt(record.attempt)):
                 stranded.announce(call.stranded())
+
+    def _goes_on(self, call: ClientCall) -> bool:
+        """Return whether a call that was cut off continues by itself. In a restored state, it may be done already."""
+        is_due = call.continues and call.has_acted and call.cause in CRASHES and not call.is_listed
+        return is_due and not last_restore(self._shard.site.home).holds(call.since_s)
 
     @handles(ShardClient.stranded)
     async def _stranded(self, project: str | None = None, id: str = "", after: str = "") -> list[Stranded]:
@@ -78,7 +99,7 @@ class AbandonedCalls:
     async def _abandoned_call(self, id: str) -> ClientCall:
         check_sender(BrokerClient.process)
         call = self._steps.table.calls.by_id.get(id)
-        if call is None or not call.is_listed:
+        if call is None or not (call.is_listed or self._goes_on(call)):
             raise stranded.not_stranded(id)
         return call
 

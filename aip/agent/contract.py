@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import functools
 import inspect
+import re
 import typing
 from collections.abc import (
     Callable,
@@ -243,7 +244,7 @@ class Capability:
                 f"{self.owner.__name__}.{self.method}: {str(error).splitlines()[0]}",
                 hint="annotate with types that have a JSON form, or Any",
             ) from None
-        if "'cls':" in repr(self._takes.core_schema):
+        if re.search("'cls':|'type': '(date|decimal)", repr(self._takes.core_schema)):
             from ..runtime.transcripts.message_values import Receiver
 
             self._receiver = Receiver(*fields.values())
@@ -272,13 +273,17 @@ class Capability:
         """Return whether the capability's validated `result` may contain an `aip.File`."""
         return self._gives_files or type(result).__module__ == "aip.file"
 
-    def bind(self, arguments: Any) -> dict[str, Any]:
-        """Validate the arguments and convert them to the method's types. `InvalidPayload` names each wrong argument."""
+    def bind(self, arguments: Any, is_strict: bool = False) -> dict[str, Any]:
+        """Validate the arguments and convert them to the method's types. `InvalidPayload` names each wrong argument.
+
+        With `is_strict`, an object that would lose a field or its class is wrong too.
+        """
         if self._takes is None:
             self._build()
         bound: dict[str, Any] = validated(self._takes, arguments, self.name, "takes")
         if self._receiver is not None:
-            self._receiver.check(arguments, bound, f"{self.name} takes")
+            check = self._receiver.check_strictly if is_strict else self._receiver.check
+            check(arguments, bound, f"{self.name} takes")
         if self._follows_pydantic:
             for name, default in self._defaults.items():
                 if name not in bound and not isinstance(default, Hashable):

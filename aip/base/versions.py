@@ -95,6 +95,15 @@ class Behaviours:
     shares_embedding_models: bool = _row(
         "An OpenAI client with the environment's key gets its embeddings from the plan's model of that name."
     )
+    continues_called_work: bool = _row(
+        "A client's call of a durable capability that has acted goes on by itself after a crash; older versions list it."
+    )
+    refuses_lossy_arguments: bool = _row(
+        "An argument is refused if its pydantic model would drop one of its fields, or if it may have been sent as another class."
+    )
+    refuses_shared_memories: bool = _row(
+        "A named memory in a chat needs `per_person: false`, since all people share it; older versions warn."
+    )
     refuses_writes_to_code: bool = _row(
         "Every write into the deployed copy of the project is refused, not only an effect's write to a project file."
     )
@@ -116,8 +125,23 @@ class Behaviours:
     checks_updates: bool = _row(
         "An update plays waiting work back first, and is refused if it would break any."
     )
+    refuses_unbound_schedules: bool = _row(
+        "A scheduled plan that lacks its service's budget, data label or `untrusted` setting is refused; older versions warn."
+    )
+    refuses_batches_by_hand: bool = _row(
+        "A plan that a service with rules schedules runs only through that schedule; older versions warn."
+    )
+    refuses_twins: bool = _row(
+        "The address of a class never reaches an agent outside the service that has it, as during a pause."
+    )
 
     # Deployments
+    refuses_hidden_modules: bool = _row(
+        "An application does not start if it imports another module in place of the one beside its plan; older versions warn."
+    )
+    keeps_business_keys: bool = _row(
+        "An update or a release that replaces one `once_per` by another, as by a new name, fails its check."
+    )
     holds_unfit_releases: bool = _row(
         "An application's release that would stop waiting work fails `aip plan check`, and does not take over "
         "while the running release has workers; aip/v2 warns."
@@ -160,7 +184,21 @@ _V2 = replace(
     retries_keep_effects=True,
     checks_updates=True,
 )
-_V3 = replace(_V2, version="aip/v3", keys_bind_arguments=True, holds_unfit_releases=True, holds_copies=True)
+_V3 = replace(
+    _V2,
+    version="aip/v3",
+    keys_bind_arguments=True,
+    continues_called_work=True,
+    refuses_lossy_arguments=True,
+    refuses_shared_memories=True,
+    refuses_unbound_schedules=True,
+    refuses_batches_by_hand=True,
+    refuses_twins=True,
+    refuses_hidden_modules=True,
+    keeps_business_keys=True,
+    holds_unfit_releases=True,
+    holds_copies=True,
+)
 
 VERSIONS: dict[str, Behaviours] = {behaviours.version: behaviours for behaviours in (_V1, _V2, _V3)}
 UNSTATED = _V1  # Code and records that name no version have the oldest one.

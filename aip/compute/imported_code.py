@@ -57,6 +57,7 @@ class ImportedCode:
     bundle: Path
     # The classes that were passed directly, by `module:Class`.
     classes: Mapping[str, type[Agent]] = field(default_factory=dict)
+    refuses_hidden: bool = False
 
     def stored(self) -> tuple[str, Path]:
         return self.digest, self.bundle
@@ -72,6 +73,8 @@ class ImportedCode:
         if not hasattr(module, attribute):
             hint = "check the name after the colon; if that is not your module, give yours another name"
             raise PlanInvalid(f"{entry}: {hiding or f'{module!r} has no {attribute!r}'}", hint=hint)
+        if hiding and self.refuses_hidden:
+            raise PlanInvalid(f"{entry}: {hiding}")
         if hiding:
             logging.getLogger("aip.embedded").warning("%s: %s", entry, hiding)
         return agent_of(getattr(module, attribute))

@@ -112,6 +112,7 @@ from .llm_settings import (
     BYTES_MAX,
     CLASS_SETTINGS,
     NOT_SETTINGS,
+    NOT_SHARED,
     SHARED,
     LLMConfig,
     attributes_of,
@@ -177,13 +178,13 @@ class LLMAgent(Agent):
             ctx.log.warning(
                 "%s.%s is not a setting of an LLMAgent: write %s", kind.__name__, name, NOT_SETTINGS[name]
             )
-        if (
-            "memory" in of_class
-            and config.memory.recall
-            and config.memory.name
-            and conversation_owner(ctx.agent)
-        ):
-            ctx.log.warning(SHARED, kind.__name__, config.memory.name)
+        memory = config.memory
+        is_unstated = memory.recall and memory.name and "per_person" not in memory.model_fields_set
+        if is_unstated and conversation_owner(ctx.agent):
+            if turn_of(ctx).behaviours.refuses_shared_memories:
+                raise UsageError(SHARED % (kind.__name__, memory.name), hint=NOT_SHARED)
+            if "memory" in of_class:  # The submission has warned of a plan's setting.
+                ctx.log.warning("%s; %s", SHARED % (kind.__name__, memory.name), NOT_SHARED)
         self._instructions = _instructions_of(self) if config.instructions is None else config.instructions
         model = config.model or kind.model
         if not model:

@@ -18,9 +18,10 @@ BYTES_MAX = 1 * 2**20
 # The maximum number of recalled memories. They are sent again with every model call for the same prompt.
 RECALLED_MAX = 50
 RECALLED = 5  # The number of recalled memories if only `per_person` or `consolidate` is set.
-SHARED = (
-    "all people who chat with %s share the memory %r, so its model reads one person's words to another; "
-    "write `per_person: true` in place of `name` to give each person a private memory"
+SHARED = "all people who chat with %s share the memory %r, so its model reads one person's words to another"
+NOT_SHARED = (
+    "write `per_person: true` in place of `name` to give each person a private memory, "
+    "or add `per_person: false` if they are to share it"
 )
 CLASS_SETTINGS = (
     "steps_max",

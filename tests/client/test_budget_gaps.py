@@ -1,11 +1,14 @@
 """A budget binds the work that it seems to bind, or a warning says that it does not. The host is embedded."""
 
+from contextlib import nullcontext
+
 import pytest
 from children_kit import call, opened, until
 from click.testing import CliRunner
 
 from aip.cli.framework.session import Session
 from aip.cli.main import aip as command_line
+from aip.errors import PlanInvalid
 
 SPENDER = {"spender": {"use": "shop_of_children:Spender"}}
 DAILY = {"limits": {"budget": {"per_day": {"usd": 5}, "fuel": 100}}}
@@ -48,6 +51,15 @@ def test_a_service_warns_of_each_limit_that_its_scheduled_plan_lacks(
     for said in checked.output, caplog.text:
         assert said.count("does not bind the runs of") == len(expected)
         assert all(words in said for words in expected)
+
+    strict = shop.plan(schedules={"daily": daily}, apiVersion="aip/v3", **service)
+    checked = CliRunner().invoke(command_line, ["plan", "check", str(strict)], obj=session)
+    assert (checked.exit_code != 0, checked.output.count("does not bind the runs of")) == (
+        bool(expected),
+        len(expected),
+    )
+    with pytest.raises(PlanInvalid, match=expected[0]) if expected else nullcontext():
+        shop.platform.cancel(shop.platform.submit(strict, {}))
 
 
 def logged(shop, run):

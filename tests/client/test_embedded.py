@@ -353,6 +353,10 @@ def test_a_module_that_hides_the_one_beside_the_plan_is_named(tmp_path, monkeypa
     assert f"and not {own} beside the plan" in caplog.text
     with pytest.raises(aip.errors.PlanInvalid, match="beside the plan; rename one"):
         code.load("hidden_clerks:Teller")
+    plan = "apiVersion: aip/v3\nkind: Plan\nmetadata: {name: office}\nagents: {clerk: {use: 'hidden_clerks:Clerk'}}"
+    own.with_name("plan.yaml").write_text(plan)
+    with pytest.raises(aip.errors.PlanInvalid, match="beside the plan; rename one"):
+        aip.embed(own.with_name("plan.yaml"), home=tmp_path / "home").__enter__()
 
 
 def test_mounted_routes_look_for_the_applications_own_platform_once(tmp_path, monkeypatch):

@@ -11,6 +11,7 @@ import aip
 import aip.testing
 from aip.client.interface import whoami
 from aip.errors import Killed, UsageError
+from aip.orchestration.stored_runs.transcripts import transcript_reader
 
 
 @pytest.fixture(scope="module")
@@ -30,6 +31,8 @@ def shop(home):
         for address in ("order/A17", "shop.order/A17"):
             id = platform.send(address, {}, "remind")
             until(lambda id=id: platform.message(id)["state"] == "done")
+        # A transcript moves to the front of the list when it is filed, shortly after its work has ended.
+        until(lambda: not transcript_reader(platform.home)._table.logs)
         yield platform
     sys.modules.pop("shop_agents", None)
 

@@ -27,6 +27,7 @@ from aip.cli.framework.session import Session
 from aip.cli.main import aip as command_line
 from aip.errors import AIPError, NotFound, Sleeping, UsageError
 from aip.gateway.on_demand import OnDemand
+from aip.runtime.guard.restore_record import record_path
 from aip.storage.settings import Home
 
 APP = Path(__file__).parent / "stranded_app"
@@ -164,6 +165,44 @@ def test_a_call_is_listed_if_it_has_acted_and_was_cut_off_and_then_goes_on_once(
         assert (cases[order], paid) == (cases[order], ["last"] if is_update else ["first", "last"])
         assert shop.platform.call(f"shop.clerk/{order}", "entries") == is_update
     assert not shop.calls().keys() & cases.keys()
+
+
+@pytest.mark.parametrize("case", ["crash", "outage", "restored"])
+def test_under_v3_a_durable_call_goes_on_by_itself_after_a_crash_and_only_then(shop, case):
+    name, end = f"newer-{case}", "outage" if case == "outage" else "crash"
+    run = shop.platform.submit(shop.plan(name, apiVersion="aip/v3"), {})
+    acts = ("effect", "callee", "update") if case == "crash" else ("effect",)
+    cases = {f"{name}-{next(_numbers)}": each for each in itertools.product(("plain", "durable"), acts)}
+
+    def call(order):
+        capability, act = cases[order]
+        arguments = {"order": order, "act": act, "end": end}
+        with suppress(AIPError):
+            shop.platform.call(f"{name}.clerk/{order}", capability, arguments, timeout_s=300)
+
+    restored = record_path(shop.home)
+    try:
+        with ThreadPoolExecutor(len(cases)) as clients:
+            clients.map(call, cases)
+            until(lambda: all("reached" in shop.ledger(order) for order in cases))
+            if case == "restored":
+                restored.write_text(json.dumps({"held_before_s": time.time()}))
+            if end == "crash":
+                kill(shop, "cell-")
+        for order in cases:
+            shop.open(order)
+        continued = {order for order, (kind, _) in cases.items() if kind == "durable" and case == "crash"}
+        until(lambda: cases.keys() - continued <= shop.calls().keys())
+    finally:
+        restored.unlink(missing_ok=True)
+    until(lambda: all(shop.ledger(order)[-1].startswith("last") for order in continued))
+    assert not shop.calls().keys() & continued
+    for order, (_, act) in cases.items():
+        paid = [line.split()[0] for line in shop.ledger(order) if line != "reached"]
+        assert paid == ["first"] * (act != "update") + ["last"] * (order in continued)
+    for order in cases.keys() - continued:
+        shop.platform.dismiss_work(shop.calls()[order]["id"])
+    shop.platform.cancel(run)
 
 
 def test_a_call_that_has_ended_waits_or_is_repeated_is_not_listed(shop):

@@ -9,6 +9,7 @@ from starlette.testclient import TestClient
 
 from aip.cli.framework.session import Session
 from aip.cli.main import aip as command_line
+from aip.errors import UsageError
 from aip.gateway.on_demand import OnDemand
 
 DAILY = {
@@ -53,6 +54,15 @@ def test_the_scheduled_batch_is_denied_and_the_one_by_hand_is_warned_of(shop, ca
     assert (record.name, record.levelname) == ("aip.submit", "WARNING")
     assert f"`aip schedule run {schedule}`" in record.getMessage()
     assert shop.ledger(order) == ["charge"]
+
+
+def test_a_service_of_v3_runs_the_batch_under_its_rules_and_refuses_it_by_hand(shop):
+    _, schedule, batch, order = scheduled(shop, rules=[DAILY], apiVersion="aip/v3")
+    assert "plan.rules.daily" in shop.ended(shop.platform.run_schedule(schedule))["error"]["message"]
+    with pytest.raises(UsageError, match=WARNING) as refused:
+        shop.submit(batch, order)
+    assert f"`aip schedule run {schedule}`" in refused.value.hint
+    assert shop.ledger(order) == []
 
 
 def test_the_command_prints_the_warning(shop):

@@ -132,6 +132,22 @@ def test_a_state_goes_back_under_the_code_to_which_the_service_was_updated(bank,
     assert [pay(bank, plan, f"account/{key}") for key in ("bob", "eve")] == [104, 102]
 
 
+def test_no_twin_starts_beside_a_service_of_v3(bank, plan):
+    run = serve(bank, write_bank(plan.parent, "outlasting", version="v3"))
+    bank.pause(run)
+    with pytest.raises(aip.errors.Unavailable, match="is paused"):
+        bank.call("account/new", "deposit", {"usd": 5})
+    bank.send("account/new", {"usd": 1}, "deposit")
+    bank.resume(run)
+    reaches(bank, "bank.account/new", 101)
+
+    serve(bank, write_bank(plan.parent, "outlasting", name="other", version="v3"))
+    with pytest.raises(
+        aip.errors.UsageError, match=r"bank\.account, other\.account|other\.account, bank\.account"
+    ):
+        bank.call("account/third", "deposit", {"usd": 5})
+
+
 def test_a_twin_answers_during_a_pause_only_if_the_services_agent_has_stored_nothing(bank, plan):
     run = serve(bank, plan)
     bank.call("bank.account/ada", "deposit", {"usd": 1})

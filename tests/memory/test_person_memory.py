@@ -55,8 +55,8 @@ def plan_with(memory, use="aip.models:LLMAgent"):
     }
 
 
-def check(memory):
-    plan = parse(json.dumps({"kind": "Plan", **plan_with(memory)}).encode(), "plan.yaml")
+def check(memory, **keys):
+    plan = parse(json.dumps({"kind": "Plan", **plan_with(memory), **keys}).encode(), "plan.yaml")
     check_memories(plan, "plan.yaml", {"support": manifest(aip.LLMAgent)})
 
 
@@ -199,6 +199,12 @@ def test_a_memory_that_all_people_share_gets_a_warning(caplog):
     with caplog.at_level(logging.WARNING):
         check({"recall": 5, "name": "customers"})
     assert "all people who chat with support share the memory 'customers'" in caplog.text
+
+
+def test_v3_refuses_a_shared_memory_unless_the_plan_says_that_it_is_shared():
+    with pytest.raises(UsageError, match="share the memory 'customers'"):
+        check({"recall": 5, "name": "customers"}, apiVersion="aip/v3")
+    check({"recall": 5, "name": "customers", "per_person": False}, apiVersion="aip/v3")
 
 
 @pytest.mark.nightly

@@ -150,3 +150,60 @@ def test_typed_output_has_the_keys_that_its_type_reads():
         {"discount_usd": 30, "is_paid": False},
         [],
     )
+
+
+class Line(BaseModel):
+    usd: int
+    currency: str = "USD"
+
+
+class RefundLine(Line):
+    is_refund: bool
+
+
+class Order(BaseModel):
+    lines: list[Line]
+    invoice: Invoice | None = None
+
+
+class Event(BaseModel, extra="ignore"):
+    id: str
+
+
+class Checkout(aip.Agent):
+    @aip.capability(effect=True)
+    async def take(
+        self, order: Order | None = None, by: Card | Account | None = None, event: Event | None = None
+    ) -> str:
+        return "taken"
+
+    @aip.capability
+    async def plan(
+        self, at: datetime | None = None, usd: Decimal | None = None, price: Price | None = None
+    ) -> str:
+        return "taken"
+
+
+@pytest.mark.parametrize("version", ["aip/v2", "aip/v3"])
+@pytest.mark.parametrize(
+    ("arguments", "fault"),
+    [
+        ({"order": {"lines": [{"usd": 1, "curency": "EUR"}]}}, "Line has no field `curency`"),
+        ({"order": {"lines": [RefundLine(usd=1, is_refund=True)]}}, "may have been sent as RefundLine"),
+        ({"by": Account(number="1")}, "may have been sent as Account"),
+        ({"order": {"lines": [Line(usd=1)], "invoice": {"discountUsd": 1}}}, ""),
+        ({"event": {"id": "1", "other": 2}}, ""),
+        ({"price": Price(cents=5)}, "reads back"),
+        ({"at": "20270103"}, "is no date"),
+        ({"usd": 1234567890123456.78}, "may have been rounded"),
+        ({"at": "2027-01-03", "usd": 19.99}, ""),
+    ],
+)
+async def test_v3_refuses_an_argument_that_would_lose_a_field_or_its_class(version, arguments, fault):
+    capability = "plan" if arguments.keys() & {"at", "usd", "price"} else "take"
+    async with platform(Checkout, api_version=version) as p:
+        if fault and version == "aip/v3":
+            with pytest.raises(InvalidPayload, match=fault):
+                await p.call("checkout/a", capability, **arguments)
+        else:
+            assert await p.call("checkout/a", capability, **arguments) == "taken"

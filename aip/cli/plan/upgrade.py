@@ -1,4 +1,4 @@
-"""`aip plan upgrade`: migrates a plan to `aip/v2`, and lists the lines of its agents' code that work only under `aip/v1`."""
+"""`aip plan upgrade`: moves a plan to the newest version, and lists the lines of the plan and its code to decide on."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ import stat
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import suppress
 from functools import cache
 from itertools import islice
 from pathlib import Path
@@ -18,16 +19,16 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from ...errors import NotFound, UsageError
+from ...base.versions import VERSIONS, newest
+from ...errors import NotFound, PlanInvalid, UsageError, UserError
 from ..framework import text
 from ..framework.command import Command
 from ..framework.exit_code import ExitCode
 from ..framework.output import show_value
 from ..framework.session import Session
-from .check import PLAN, parse_file, read_file
+from .check import PLAN, effect_warnings, parse_file, read_file
 
 if TYPE_CHECKING:
-    from ...base.versions import Behaviours
     from ...runtime.durable.api_versions import Guess
     from ...storage.settings import Home
 
@@ -43,6 +44,7 @@ NO_TESTS = 5  # pytest's exit code when it finds no tests.
     examples="""
     aip plan upgrade plan.yaml --dry-run
     aip plan upgrade plan.yaml
+    aip plan upgrade plan.yaml --to aip/v2
     aip plan upgrade plan.yaml --no-tests -o json
     """,
 )
@@ -54,27 +56,35 @@ NO_TESTS = 5  # pytest's exit code when it finds no tests.
     help="The tests to run; by default the plan's folder.",
 )
 @click.option("--no-tests", is_flag=True, help="Run no tests, and read only the recorded work.")
-def upgrade(session: Session, path: Path, dry_run: bool, tests: Path | None, no_tests: bool) -> None:
-    """Move a plan from aip/v1 to aip/v2, and list the code that has to change with it.
+@click.option(
+    "--to",
+    type=click.Choice([*VERSIONS][1:]),
+    default=[*VERSIONS][-1],
+    help="The version to write; by default the newest.",
+)
+def upgrade(session: Session, path: Path, dry_run: bool, tests: Path | None, no_tests: bool, to: str) -> None:
+    """Move a plan to aip/v3, and list the lines that have to change or need a decision.
 
     The command first looks for lines of code that work only under aip/v1. For this it runs the project's tests with pytest, and
-    reads the plan's local transcripts. It lists each such line with a fix.
+    reads the plan's local transcripts. It lists each such line with a fix, and each line of the plan whose meaning changes.
 
-    Then it writes the defaults of aip/v1 into the plan as explicit settings. If a rules.yaml lies next to the plan, it adds a
-    reference to that file. Exit code 1 if a line of code has to change, or if a test failed.
+    Then it writes the version. A plan of aip/v1 also gets its defaults as explicit settings, and a reference to a rules.yaml that
+    lies next to it. Work that has begun finishes under its own version. Exit code 1 if a line has to change, or if a test failed.
     """
     from ...base.system.private_file import write_private
-    from ...client.deployment.plan_rules import rules_to_name
+    from ...client.deployment.plan_rules import inner_files, rules_to_name
     from ...orchestration.parse.plan_upgrade import upgraded
 
     if tests is not None and no_tests:
         raise UsageError("--tests and --no-tests contradict each other", hint="give only one of them")
     plan, before = parse_file(path), read_file(path)
     folder = path.resolve().parent
-    after = upgraded(before, str(path), rules_to_name(plan, folder))
+    after = upgraded(before, str(path), rules_to_name(plan, folder), to)
+    has_new_rows = after.text != before and VERSIONS[to].mcp_tools_are_effects
+    refused, decisions = _in_plan(session, after.text, path) if has_new_rows else ([], [])
     of_tests, outcome = ([], "not run") if no_tests else _of_tests(session, folder, tests)
     logs = [] if session.is_remote else list(islice(_recorded(session.home, plan.name), TRANSCRIPTS_MAX))
-    guesses = sorted({*of_tests, *_without_known(of_tests, logs)}, key=_order)
+    guesses = sorted({*refused, *of_tests, *_without_known(of_tests, logs)}, key=_order)
     is_written = after.text != before and not dry_run
     if is_written:
         if read_file(path) != before:
@@ -84,28 +94,46 @@ def upgrade(session: Session, path: Path, dry_run: bool, tests: Path | None, no_
         write_private(path.resolve(), after.text, replace=True, mode=stat.S_IMODE(path.stat().st_mode))
     result: dict[str, Any] = {
         "plan": str(path),
+        "version": newest(plan.behaviours, VERSIONS[to]).version,
         "written": is_written,
         "settings": after.settings,
         "tests": outcome,
         "transcripts": len(logs),
         "guesses": [guess._asdict() for guess in guesses],
-        "inner_plans": sorted(
-            {task.plan for task in (*plan.tasks.values(), *plan.closing.values()) if task.plan}
-        ),
+        "decisions": [decision._asdict() for decision in decisions],
+        "inner_plans": sorted(inner_files(plan)),
     }
-    show_value(session, result, lambda: _render(session, result, plan.behaviours))
+    show_value(session, result, lambda: _render(session, result, after.text != before))
     click.get_current_context().exit(ExitCode.FAILED if guesses or outcome == FAILED else ExitCode.OK)
 
 
-def _render(session: Session, result: dict[str, Any], before: Behaviours) -> None:
-    done = (
-        f"has {before.version} already"
-        if not before.infers_steps
-        else "now has aip/v2"
-        if result["written"]
-        else "would get aip/v2"
+def _in_plan(session: Session, text: bytes, path: Path) -> tuple[list[Guess], list[Guess]]:
+    """Return the lines of the upgraded plan `text` that have to change, and those that need a decision."""
+    from ...client.deployment.version_decisions import decisions, refusals
+    from ...orchestration.parse import Problem, parse
+    from ...runtime.durable.api_versions import Guess
+
+    try:
+        plan = parse(text, str(path))
+    except PlanInvalid as error:
+        found = [Problem(**problem) for problem in error.details["problems"]], []
+    else:
+        found = [*refusals(plan, path)], [*decisions(plan, path)]
+        with suppress(UserError):  # `aip plan check` reports code that cannot be imported.
+            found[1].extend(effect_warnings(session, plan, path))
+    refused, open_lines = (
+        sorted(
+            (Guess(f"{each.file}:{each.line}", each.message, each.suggestion) for each in problems),
+            key=_order,
+        )
+        for problems in found
     )
-    session.write(text.line(f"{result['plan']} {done}"))
+    return refused, open_lines
+
+
+def _render(session: Session, result: dict[str, Any], has_changed: bool) -> None:
+    done = "now has {}" if result["written"] else "would get {}" if has_changed else "has {} already"
+    session.write(text.line(f"{result['plan']} {done.format(result['version'])}"))
     for key, value in result["settings"].items():
         session.write(text.line(f"  + {key}: {value if isinstance(value, str) else json.dumps(value)}"))
     if result["settings"]:
@@ -118,14 +146,17 @@ def _render(session: Session, result: dict[str, Any], before: Behaviours) -> Non
         )
     for inner in result["inner_plans"]:
         session.write(text.line(f"{inner} has a version of its own: upgrade it too"))
-    for guess in result["guesses"]:
-        session.write(text.line(f"{guess['place'] or 'somewhere'}: {guess['text']}"))
-        session.write(text.line(f"  hint: {guess['cure']}"))
+    for kind, label in (("guesses", "hint"), ("decisions", "decide")):
+        for guess in result[kind]:
+            session.write(text.line(f"{guess['place'] or 'somewhere'}: {guess['text']}"))
+            session.write(text.line(f"  {label}: {guess['cure']}"))
     latest = "the latest " if result["transcripts"] == TRANSCRIPTS_MAX else ""
     session.write(
-        f"{text.count(len(result['guesses']), 'place')} to change; tests: {result['tests']}; "
+        f"{text.count(len(result['guesses']), 'place')} to change, {len(result['decisions'])} to decide on; tests: {result['tests']}; "
         f"read {latest}{text.count(result['transcripts'], 'transcript')}. Code that neither has run is not checked."
     )
+    if result["written"]:
+        session.write("Run `aip plan check` and your tests again: they now follow the new version.")
 
 
 def _of_tests(session: Session, folder: Path, tests: Path | None) -> tuple[list[Guess], str]:

@@ -3,11 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, TypeGuard
 
 from ...compute.bundle import warn_once
 from ...errors import UsageError
 from ...orchestration.plan import Plan
+
+
+def shares_memory(plan: Plan, memory: object) -> TypeGuard[Mapping[str, Any]]:
+    """Return whether all people in the plan's chats would share this memory, although its setting does not say so."""
+    is_named = (
+        isinstance(memory, Mapping)
+        and memory.get("recall")
+        and memory.get("name")
+        and "per_person" not in memory
+    )
+    return bool(plan.serves and is_named)
 
 
 def check_memories(plan: Plan, file: str, manifests: Mapping[str, Mapping[str, Any]]) -> None:
@@ -19,7 +30,7 @@ def check_memories(plan: Plan, file: str, manifests: Mapping[str, Mapping[str, A
             continue
         # These are imported late, since `aip submit` needs them for no other plan.
         from ...messaging.chats import has_model_loop
-        from ...models.llm_settings import SHARED, contradiction_in
+        from ...models.llm_settings import NOT_SHARED, SHARED, contradiction_in
 
         if not has_model_loop(manifests[name]):
             continue
@@ -34,5 +45,7 @@ def check_memories(plan: Plan, file: str, manifests: Mapping[str, Mapping[str, A
                 f"{place}.consolidate names no model of the plan: {model[:80]!r}",
                 hint=f"write one of these: {', '.join(models)}",
             )
-        if plan.serves and memory.get("recall") and memory.get("name"):
-            warn_once(f"warning: {file}: {SHARED % (name, memory['name'])}")
+        if shares_memory(plan, memory):
+            if plan.behaviours.refuses_shared_memories:
+                raise UsageError(f"{place}: {SHARED % (name, memory['name'])}", hint=NOT_SHARED)
+            warn_once(f"warning: {file}: {SHARED % (name, memory['name'])}; {NOT_SHARED}")

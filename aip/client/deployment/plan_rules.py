@@ -78,7 +78,7 @@ def uninherited_rules(plan: Plan) -> list[Problem]:
     ):
         return []
     message = f"under aip/v1, this plan's rules do not bind the runs of {', '.join(files)}"
-    return [Problem.at(CODE, plan.rules.position, message, "move the plan to aip/v2 with `aip plan upgrade`")]
+    return [Problem.at(CODE, plan.rules.position, message, "move the plan to aip/v3 with `aip plan upgrade`")]
 
 
 def unbound_schedules(plan: Plan, file: str, folder: Path) -> Iterator[Problem]:
@@ -138,6 +138,8 @@ def checked_rules(
     the rules bind other plans and `inner` is None, since a name may be one of theirs.
     """
     problems = unused_rules(plan, file, folder) if plan.behaviours.refuses_dead_settings else []
+    if plan.behaviours.refuses_unbound_schedules:
+        problems += unbound_schedules(plan, file, folder)
     if plan.rules is None or plan.rules.inline == []:
         return b"", problems
     from aip.actors.guard.rule_conditions import check_book

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from aip.actors.records.run_spec import RunSpec, read_spec
 
-from ...base.ids import name_of
+from ...base.ids import name_of, plain_type
 
 if TYPE_CHECKING:
     from ..connection import Connection
@@ -51,3 +51,17 @@ def kind_warnings(old: RunSpec, new: RunSpec) -> list[str]:
         for name, (was, now) in changed.items()
         if was[2] and was[2:] != now[2:]
     ]
+
+
+def replaced_keys(old: RunSpec, new: RunSpec) -> list[str]:
+    """Return the business keys that only `old` has, if `new` has others in their place, which start without records (E15)."""
+    before, after = (
+        {
+            f"{declared.get('once_as') or f'{plain_type(spec.types[agent])}.{name}'} by {', '.join(declared['once_per'])}"
+            for agent, manifest in spec.manifests().items()
+            for name, declared in manifest["capabilities"].items()
+            if declared.get("once_per")
+        }
+        for spec in (old, new)
+    )
+    return sorted(before - after) if after - before else []

@@ -255,7 +255,8 @@ def imported(home: Home, plan: PlanSource, files: Sequence[str] = ()) -> Iterato
         added = {name: value for name, value in variables.items() if name not in os.environ}
     os.environ.update(added)
     try:
-        release = Release.of(home, parsed, source, file, ImportedCode(folder, "", folder, classes), files)
+        imported = ImportedCode(folder, "", folder, classes, parsed.behaviours.refuses_hidden_modules)
+        release = Release.of(home, parsed, source, file, imported, files)
         code = plan_code.IMPORTED[home.root] = ImportedCode(
             Path(release.selection.folder), release.digest, home.code / release.digest, classes
         )

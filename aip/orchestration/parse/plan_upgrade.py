@@ -1,4 +1,4 @@
-"""Rewrites the text of an `aip/v1` plan as `aip/v2`, with the v1 defaults spelled out. Keeps comments and layout. Pure."""
+"""Rewrites the text of a plan in a later version, with the defaults of `aip/v1` spelled out. Keeps comments and layout. Pure."""
 
 from __future__ import annotations
 
@@ -8,8 +8,10 @@ from itertools import accumulate
 from typing import Any, NamedTuple
 
 from ...base.formats.text_file import marked_encoding
+from ...base.versions import VERSIONS, newest
 from ...errors import PlanInvalid, UsageError
 from ...storage.settings import DEFAULT_LIMITS
+from ..plan import Plan
 from . import vocabulary as v
 from .agents import servers_without_owner
 from .document import Node, read, text_of
@@ -28,15 +30,36 @@ class Upgraded(NamedTuple):
     settings: dict[str, Any]  # The settings that were added, by their paths.
 
 
-def upgraded(data: bytes, file: str, rules: str | list[Any] | None = None) -> Upgraded:
-    """Rewrite the plan file `data` as `aip/v2`. Raises `PlanInvalid`, or `UsageError` if its layout cannot be edited safely.
+def upgraded(
+    data: bytes, file: str, rules: str | list[Any] | None = None, to: str = v.API_VERSION
+) -> Upgraded:
+    """Rewrite the plan file `data` in the version `to`. Raises `PlanInvalid`, or `UsageError` if its layout cannot be edited safely.
 
     If `rules` is given and the plan has no `rules:` key, that key is added.
     """
-    if (plan := parse(data, file)).behaviours.version != v.FORMER_API_VERSION:
+    if newest((plan := parse(data, file)).behaviours, VERSIONS[to]) is plan.behaviours:
         return Upgraded(data, {})
     root, text = read(data, file, DEFAULT_LIMITS), text_of(data, file, DEFAULT_LIMITS)
     editor = _Editor(text)
+    settings = {} if plan.behaviours.has_safe_defaults else _add_former_defaults(editor, plan, root, rules)
+    version = editor.offset(root.value["apiVersion"].line, root.value["apiVersion"].column)
+    if (start := text.find(plan.behaviours.version, version)) >= 0:
+        editor.edits[start] = len(plan.behaviours.version), to
+    mark, encoding = marked_encoding(data)
+    result = Upgraded(mark + editor.edited().encode(encoding), settings)
+    if not _has_only(result, root, file, to):
+        added = ", ".join(f"{path}: {json.dumps(value)}" for path, value in settings.items())
+        raise UsageError(
+            f"{file} is unchanged, because this command cannot edit its YAML layout safely",
+            hint=f"write apiVersion: {to} by hand, and add {added or 'nothing else'}",
+        )
+    return result
+
+
+def _add_former_defaults(
+    editor: _Editor, plan: Plan, root: Node, rules: str | list[Any] | None
+) -> dict[str, Any]:
+    """Write the defaults of `aip/v1` that the plan relies on, and return them by their paths."""
     settings: dict[str, Any] = {key: value for key, value in FORMER_DEFAULTS.items() if key not in root.value}
     if plan.serves and "chat_approvals" not in root.value:  # Only a service has chats.
         settings["chat_approvals"] = plan.chat_approvals
@@ -62,23 +85,12 @@ def upgraded(data: bytes, file: str, rules: str | list[Any] | None = None) -> Up
             ):
                 editor.add(node, {"retry": {"attempts": task.retry.attempts}})
                 settings[f"{section}.{name}.retry"] = {"attempts": task.retry.attempts}
-    version = editor.offset(root.value["apiVersion"].line, root.value["apiVersion"].column)
-    if (start := text.find(v.FORMER_API_VERSION, version)) >= 0:
-        editor.edits[start] = len(v.FORMER_API_VERSION), v.API_VERSION
-    mark, encoding = marked_encoding(data)
-    result = Upgraded(mark + editor.edited().encode(encoding), settings)
-    if not _has_only(result, root, file):
-        added = ", ".join(f"{path}: {json.dumps(value)}" for path, value in settings.items())
-        raise UsageError(
-            f"{file} is unchanged, because this command cannot edit its YAML layout safely",
-            hint=f"write apiVersion: {v.API_VERSION} by hand, and add {added or 'nothing else'}",
-        )
-    return result
+    return settings
 
 
-def _has_only(result: Upgraded, before: Node, file: str) -> bool:
+def _has_only(result: Upgraded, before: Node, file: str, version: str) -> bool:
     """Return whether `result.text` parses to the old plan `before`, apart from `apiVersion` and `result.settings`."""
-    expected = before.plain() | {"apiVersion": v.API_VERSION}
+    expected = before.plain() | {"apiVersion": version}
     for path, value in result.settings.items():
         *parents, key = path.split(".")
         owner = expected

@@ -7,8 +7,7 @@ from __future__ import annotations
 
 from ...base.formats.amounts import AMOUNT_MAX
 
-# New plans are written in the first of these versions, and `aip plan upgrade` moves plans to it from the second.
-API_VERSION, FORMER_API_VERSION = "aip/v2", "aip/v1"
+API_VERSION = "aip/v3"  # New plans are written in this version, and `aip plan upgrade` moves plans to it.
 
 NOT_YET: dict[str, frozenset[str]] = {
     "plan": frozenset({"schedule", "plans"}),

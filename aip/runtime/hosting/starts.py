@@ -166,6 +166,7 @@ class Starts:
 
     async def _ask_incarnation(self, activation: Activation, force: bool) -> Activated:
         cell, address, answer = self._cell, activation.address, None
+        cell.locator.addresses.check_may_start(address)
         if cell.locator.addresses.paused_owner(address):
             answer = await cast(PlatformCheckpoints, cell.checkpoints).make_way(address)
         answer = answer or await cell.checkpoints.activate(address, cell.name, cell.locator.epoch, force)

@@ -10,6 +10,7 @@ validates it, and no type information travels beside it that could override the 
     receiver    a field is given by its name, and only its alias is read        `InvalidPayload`
 
 The first two are only warnings, since the receiver may want just the plain data, or just the class that it declares.
+Under `aip/v3` a capability refuses both, a field that its model drops without saying so, and a date or `Decimal` that is misread.
 """
 
 from __future__ import annotations
@@ -18,7 +19,9 @@ import functools
 import logging
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from datetime import datetime
+from datetime import date, datetime
+from decimal import Decimal
+from sys import float_info
 from typing import Any
 
 from ...errors import InvalidPayload
@@ -53,23 +56,24 @@ _log = logging.getLogger("aip.agent")
 def check_sent(value: Any) -> None:
     """Warn of each model or dataclass of the application in `value` that its class would read back as another value."""
     with suppress(RecursionError):  # The encoder refuses a value that contains itself.
-        _check_sent(value)
+        for change, cure in _changes_in_transit(value):
+            _warn(f"{change}: {cure}")
 
 
-def _check_sent(value: Any) -> None:
+def _changes_in_transit(value: Any, by_name: bool | None = None) -> Iterator[tuple[str, str]]:
     if not has_fields(kind := type(value)):
         for part in value if isinstance(value, set | frozenset) else (parts_of(value) or {}).values():
             if codec.has_objects(part):
-                _check_sent(part)
+                yield from _changes_in_transit(part, by_name)
     elif record_fit.is_authors_class(kind) and not _is_flat(kind):
         # The encoder refuses what cannot be sent, and the receiver refuses what does not validate.
         with suppress(Exception):
             plain = codec.decode(codec.encode(value))
             try:
-                read = adapter_of(kind).validate_python(plain)
+                read = adapter_of(kind).validate_python(plain, by_name=by_name)
             except ValueError:
                 read = adapter_of(kind).validate_python(plain, by_name=True)
-            warn_of_changes(value, read)
+            yield from _described(value, read)
 
 
 @record_fit.cached_for_class
@@ -106,13 +110,18 @@ def _is_withheld(owner: Any, key: Any) -> bool:
 
 
 def warn_of_changes(written: Any, read: Any) -> None:
+    for change, cure in _described(written, read):
+        _warn(f"{change}: {cure}")
+
+
+def _described(written: Any, read: Any) -> Iterator[tuple[str, str]]:
     for found in changes_of(written, read):
         cure = (
             _TAG
             if type(found.written) is not type(found.read)
             else f"make its validator idempotent and its serializer exact; if it has an alias, {_BY_NAME}"
         )
-        _warn(f"{found.place} is sent as plain data, which its class reads back {found.change}: {cure}")
+        yield f"{found.place} is sent as plain data, which its class reads back {found.change}", cure
 
 
 class Receiver:
@@ -131,16 +140,20 @@ class Receiver:
         self._aliased = {kind: names for kind in classes if (names := _aliased_fields(kind))}
         self.has_checks = bool(self._others or self._aliased)
 
-    def check(self, plain: Any, value: Any, what: str, *, by_name: bool = False) -> None:
+    def check(
+        self, plain: Any, value: Any, what: str, *, by_name: bool = False, is_strict: bool = False
+    ) -> None:
         """Raise `InvalidPayload` if `value` has ignored a field of `plain`. With `by_name`, it was validated by names too."""
-        if not self.has_checks or type(plain) not in (dict, list):
+        if is_strict and type(plain) in (str, float):
+            _check_scalar(plain, value, what)
+        if not (self.has_checks or is_strict) or type(plain) not in (dict, list):
             return
         kind, parts = type(value), parts_of(value) or {}
         given = parts_of(plain) or {}
         if getattr(kind, "__pydantic_root_model__", False):
             given = {"root": plain}
         elif has_fields(kind) and type(plain) is dict:
-            self._check_class(plain, kind, what)
+            self._check_class(plain, kind, what, is_strict)
             for name, keys in self._aliased.get(kind, {}).items():
                 if (key := next((key for key in keys if key in plain), None)) is not None:
                     given[name] = plain[key]
@@ -150,16 +163,59 @@ class Receiver:
                         hint=f"{_BY_NAME}, or send the field under its alias",
                     )
         for key in parts.keys() & given.keys():
-            self.check(given[key], parts[key], what, by_name=by_name)
+            self.check(given[key], parts[key], what, by_name=by_name, is_strict=is_strict)
 
-    def _check_class(self, plain: Mapping[Any, Any], kind: type, what: str) -> None:
+    def check_strictly(self, plain: Any, value: Any, what: str) -> None:
+        """Also raise `InvalidPayload` if `value` may differ from the object that its sender had."""
+        self.check(plain, value, what, is_strict=True)
+        for change, cure in _changes_in_transit(value, by_name=True):
+            raise InvalidPayload(f"{what}: {change}", hint=cure)
+
+    def _check_class(self, plain: Mapping[Any, Any], kind: type, what: str, is_strict: bool) -> None:
         for other in self._others.get(kind, ()):
-            if plain.keys() == _written_names(other):
-                with suppress(Exception):  # The other class's validators may raise anything.
-                    adapter_of(other).validate_python(plain, by_name=True)
-                    _warn(
-                        f"{what}: a value is read as {kind.__name__}, but may have been sent as {other.__name__}: {_TAG}"
-                    )
+            if plain.keys() == _written_names(other) and _fits(other, plain):
+                doubt = (
+                    f"{what}: a value is read as {kind.__name__}, but may have been sent as {other.__name__}"
+                )
+                if is_strict:
+                    raise InvalidPayload(doubt, hint=_TAG)
+                _warn(f"{doubt}: {_TAG}")
+        if is_strict and (known := _kept_keys(kind)) and (dropped := sorted(map(str, plain.keys() - known))):
+            raise InvalidPayload(
+                f"{what}: {kind.__name__} has no field `{dropped[0][:80]}`",
+                hint=f'its fields are {", ".join(record_fit.fields_of(kind))}; to drop others, give it extra="ignore"',
+            )
+
+
+def _check_scalar(plain: str | float, value: Any, what: str) -> None:
+    if isinstance(plain, str) and isinstance(value, date) and plain.isdigit():
+        raise InvalidPayload(
+            f"{what}: the text {plain!r:.40} is no date", hint="write YYYY-MM-DD, or a Unix time as a number"
+        )
+    if (
+        isinstance(plain, float)
+        and isinstance(value, Decimal)
+        and float(f"{plain:.{float_info.dig}g}") != plain
+    ):
+        raise InvalidPayload(
+            f"{what}: the number {plain} may have been rounded", hint="send a Decimal as text"
+        )
+
+
+def _fits(kind: type, plain: Any) -> bool:
+    with suppress(Exception):  # The class's validators may raise anything.
+        return adapter_of(kind).validate_python(plain, by_name=True) is not None
+    return False
+
+
+@record_fit.cached_for_class
+def _kept_keys(kind: Any) -> set[Any]:
+    """Return the keys of an author's class's plain data, or none if the class states what becomes of other keys."""
+    config = getattr(kind, "model_config", None) or getattr(kind, "__pydantic_config__", {})
+    if config.get("extra") or not record_fit.is_authors_class(kind):
+        return set()
+    aliases = (key for keys in _aliased_fields(kind).values() for key in keys)
+    return {*record_fit.fields_of(kind), *_written_names(kind), *aliases}
 
 
 def _is_ignored(plain: Any, owner: Any, name: str) -> bool:

@@ -126,4 +126,5 @@ def _call_of(turn: CellTurn, has_acted: bool) -> ClientCall | None:
         getattr(turn.recorder, "id", ""),
         refusal,
         has_acted,
+        continues=turn.recorder is not None and turn.behaviours.continues_called_work,
     )

@@ -16,7 +16,7 @@ from ...agent import Agent, Capability, Context, unknown_capability
 from ...agent.files import answer_with_files, load_files
 from ...agent.method_calls import admitted
 from ...agent.reservation import whole_amounts
-from ...errors import ApprovalNeeded, Cancelled, DeadlineExceeded
+from ...errors import ApprovalNeeded, Cancelled, DeadlineExceeded, InvalidPayload
 from .. import codec
 from ..codec import all_parts
 from ..delivery.calls import receipt_check
@@ -247,7 +247,12 @@ async def _bind_clients_key(turn: CellTurn, spec: Capability | None) -> None:
         and turn.behaviours.keys_bind_arguments
         and has_clients_key(turn)
     ):
-        spec.bind(codec.decode(turn.envelope.payload))  # Invalid arguments must not use up the key.
+        given = codec.decode(turn.envelope.payload)
+        try:
+            spec.bind(given, turn.behaviours.refuses_lossy_arguments)
+        except InvalidPayload:  # Invalid arguments must not use up the key.
+            spec.bind(given)
+            return  # The attempt refuses lossy ones, unless the work has begun under an older version.
         await note_kind(turn)
 
 
@@ -336,7 +341,7 @@ async def _handle(
 async def _invoke(turn: CellTurn, instance: Agent, spec: Capability, given: Any) -> bytes:
     if turn.envelope.for_model:
         spec = spec.for_model(turn.behaviours.tools_follow_pydantic)
-    arguments = spec.bind(given)
+    arguments = spec.bind(given, turn.behaviours.refuses_lossy_arguments)
     for name in spec.file_parameters:
         await load_files(Actions(turn), arguments.get(name))
     if spec.context_parameter is not None:
