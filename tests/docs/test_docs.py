@@ -40,8 +40,6 @@ DOCUMENTS = sorted(
     [*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md"), *(ROOT / "examples").glob("*/README.md")]
 )
 
-MOVED = "This page has moved"
-
 # Programs that documents may use beside `aip` and the scripts of this repository.
 OTHER_PROGRAMS = {
     "cat",
@@ -230,16 +228,7 @@ def test_links_lead_from_the_readme_to_every_page() -> None:
             reached.add(page)
             links = re.findall(r"\]\(([\w./-]+\.md)[)#]", page.read_text(encoding="utf-8"))
             todo += [(page.parent / link).resolve() for link in links]
-    pages = (page for page in (ROOT / "docs").rglob("*.md") if not page.read_text().startswith(MOVED))
-    assert {page.resolve() for page in pages} - reached == set()
-
-
-def test_no_link_leads_to_a_page_that_has_moved() -> None:
-    """Such a page stays only for the errors that earlier versions have stored."""
-    moved = {page.resolve() for page in DOCUMENTS if page.read_text().startswith(MOVED)}
-    for page in DOCUMENTS:
-        links = re.findall(r"\]\(([\w./-]+\.md)[)#]", page.read_text(encoding="utf-8"))
-        assert moved.isdisjoint((page.parent / link).resolve() for link in links), page
+    assert {page.resolve() for page in (ROOT / "docs").rglob("*.md")} - reached == set()
 
 
 def test_each_page_and_heading_that_the_source_names_exists() -> None:
@@ -249,7 +238,6 @@ def test_each_page_and_heading_that_the_source_names_exists() -> None:
     }
     assert len(named) > 20
     for path, anchor in sorted(named):
-        assert not (ROOT / path).read_text().startswith(MOVED), path
         assert anchor in {"", *anchors(ROOT / path)}, f"{path}#{anchor}"
 
 

@@ -11,11 +11,7 @@ from pathlib import Path
 ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
 CONFIG = ROOT / "configs" / "zensical.toml"
-PAGES = sorted(
-    str(page.relative_to(DOCS))
-    for page in DOCS.rglob("*.md")
-    if not page.read_text(encoding="utf-8").startswith("This page has moved")
-)
+PAGES = sorted(str(page.relative_to(DOCS)) for page in DOCS.rglob("*.md"))
 
 
 def build(folder: Path) -> subprocess.CompletedProcess[str]:
