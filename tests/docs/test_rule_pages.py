@@ -41,7 +41,7 @@ def refunding(paid, orders, body="pass"):
         raise ValueError("the mail has bounced")
 
     refund = excerpt("concepts.md", "def refund")
-    return shop(body, refund, orders=orders, pay=lambda *payment: paid.append(payment), mail=mail)
+    return shop(body, refund, "aip/v3", orders=orders, pay=lambda *payment: paid.append(payment), mail=mail)
 
 
 async def test_a_refund_is_retried_only_after_effect_failed():
