@@ -23,7 +23,9 @@ FILES = {
 }
 
 
-def make(place: Path, digest: str = "", has_uv: bool = True) -> subprocess.CompletedProcess[str]:
+def make(
+    place: Path, digest: str = "", has_uv: bool = True, kind: str = "runtime"
+) -> subprocess.CompletedProcess[str]:
     for folder in ("scripts/src", "configs/locks", "wheels", "bin"):
         (place / folder).mkdir(parents=True)
     shutil.copy(ROOT / "scripts" / "src" / "environment.sh", place / "scripts" / "src")
@@ -34,7 +36,8 @@ def make(place: Path, digest: str = "", has_uv: bool = True) -> subprocess.Compl
         for name, text in FILES.items():
             archive.writestr(name, text)
     digest = digest or hashlib.sha256(wheel.read_bytes()).hexdigest()
-    (place / "configs/locks/runtime.txt").write_text(f"tiny==1 --hash=sha256:{digest}\n")
+    for name in "runtime", "dev":
+        (place / f"configs/locks/{name}.txt").write_text(f"tiny==1 --hash=sha256:{digest}\n")
     (place / "uv.toml").write_text('no-index = true\nno-cache = true\nfind-links = ["wheels"]\n')
     environment = {
         "PATH": f"{place / 'bin'}:{os.defpath}",
@@ -44,7 +47,7 @@ def make(place: Path, digest: str = "", has_uv: bool = True) -> subprocess.Compl
         "PIP_FIND_LINKS": str(wheel.parent),
     }
     script = (
-        'set -euo pipefail; . scripts/src/environment.sh; use_environment runtime; "$PYTHON" -c "import tiny"'
+        f'set -euo pipefail; . scripts/src/environment.sh; use_environment {kind}; "$PYTHON" -c "import tiny"'
     )
     return subprocess.run(
         ["bash", "-c", script], cwd=place, env=environment, capture_output=True, text=True, check=False
@@ -57,6 +60,11 @@ def test_uv_installs_the_lock_where_it_is_present(tmp_path: Path) -> None:
     (installer,) = tmp_path.glob(".venv/lib/*/site-packages/tiny-1.dist-info/INSTALLER")
     assert installer.read_text().strip() == "uv"
     assert (done.stdout, "tiny==1" in done.stderr) == ("", True), "progress belongs on stderr"
+
+
+def test_the_tests_leave_the_environment_of_the_command_alone(tmp_path: Path) -> None:
+    assert make(tmp_path, kind="dev").returncode == 0
+    assert [path.name for path in tmp_path.glob(".venv*/")] == [".venv-dev"]
 
 
 @pytest.mark.nightly  # Making an environment with pip takes some ten seconds.

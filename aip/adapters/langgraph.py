@@ -390,7 +390,7 @@ def agent_of(
         approval: The people who decide the framework's approval requests; by default `role:operator`.
         workspace: Adds the tools of a workspace: `run`, `read`, `write`, `edit` and `share`. A compiled graph takes no tools,
             so it needs its own access to the workspace, such as `aip.adapters.deepagents.WorkspaceBackend`.
-        api_version: A version such as `aip/v2`, in place of the `apiVersion` of the plan.
+        api_version: A version such as `aip/v3`, in place of the `apiVersion` of the plan.
     """
     try:
         from langgraph.pregel import Pregel

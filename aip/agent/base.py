@@ -42,7 +42,7 @@ class Agent:
     """Base of every agent. Do expensive setup in `on_start`, not in `__init__`, which takes no arguments.
 
     A class attribute such as `State = Books` names the dataclass or pydantic model that `ctx.update` changes. An agent class
-    follows the `apiVersion` of its plan, unless the class sets a version: `class Shop(aip.Agent, api_version="aip/v2")`.
+    follows the `apiVersion` of its plan, unless the class sets a version: `class Shop(aip.Agent, api_version="aip/v3")`.
     """
 
     reentrant: ClassVar[bool] = False  # Whether the next message may start while an earlier one awaits.

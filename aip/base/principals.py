@@ -16,13 +16,16 @@ from __future__ import annotations
 
 import re
 import string
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Literal
+
+from .ids import key_of
 
 Kind = Literal["person", "trigger", "agent", ""]
 
 TRIGGERS = ("webhook", "cron")  # The kinds of triggers (`aip/orchestration/triggers.py`).
 UNTRUSTED_TRIGGERS = ("webhook",)  # The events of these kinds carry text from outside.
+_UNTRUSTED_SENDERS = tuple(f"client/{key_of(f'user:{kind}/')}" for kind in UNTRUSTED_TRIGGERS)
 APP = "app"
 RESERVED = (*TRIGGERS, APP)  # These names cannot be used for an issuer.
 # The name of a principal attribute. It holds the person's id exactly as the caller's credential spells it. The attribute is set
@@ -130,3 +133,8 @@ def spellings_by(parts: Iterable[str], id: str) -> list[str]:
             spelled = spellings[-1][:at] + part + spellings[-1][at + len(part) :]
             spellings += [spelled] * is_same(spelled, id)
     return [*dict.fromkeys(reversed(spellings))][::-1]
+
+
+def is_outside_event(labels: Mapping[str, str]) -> bool:
+    """Return whether a message with these labels comes from an untrusted trigger (`actors/broker/triggers.py`)."""
+    return labels.get("sender", "").startswith(_UNTRUSTED_SENDERS)

@@ -113,7 +113,7 @@ def _warn_of_version(kinds: Sequence[AgentType]) -> None:
     ]
     if not names:
         return
-    cure = 'to test what runs in production, pass plan="plan.yaml", or api_version="aip/v2" or "aip/v1"'
+    cure = 'to test what runs in production, pass plan="plan.yaml", or api_version="aip/v3" or "aip/v1"'
     try:
         # pytest lists Python's warnings after a run, and hides the log of a test that passes.
         warnings.warn(f"{UNSTATED_VERSION % ', '.join(names)}; {cure}", stacklevel=4)
@@ -146,7 +146,7 @@ async def platform(
         things: Agent classes, functions, `configured` agents and scripted models. Each overrides a plan's agent of its name.
         plan: The path of a plan, which supplies the agents, version, budget and settings. The plan's models answer only from
             scripts, and its tool servers and remote agents are left out.
-        api_version: The version whose rules and defaults apply if there is no plan, such as `aip/v2`. Without either,
+        api_version: The version whose rules and defaults apply if there is no plan, such as `aip/v3`. Without either,
             a class that states no version of its own gets `aip/v1`, with a warning.
         cells: The number of cells over which the agents are spread, all in this process.
         limits: The runtime's limits; by default those of a platform without settings.

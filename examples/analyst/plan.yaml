@@ -1,4 +1,4 @@
-apiVersion: aip/v2
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: sales}
 limits: {budget: {per_day: {tokens: 5000000}, per_person: {per_day: {tokens: 1000000}}}}

@@ -3,7 +3,7 @@
 #   aip schedule create examples/assistant/plan-consolidate.yaml --cron "0 3 * * 1" -i user=ada
 #
 # Put your endpoint and its model under `models`; a local server needs no api_key.
-apiVersion: aip/v2
+apiVersion: aip/v3
 kind: Plan
 metadata:
   name: consolidate-memory

@@ -3,7 +3,7 @@
 #   aip submit examples/assistant/plan-with-model.yaml -i user=ada -i say="Do I have a food allergy?"
 #
 # Put your endpoint and its model under `models`; a local server needs no api_key.
-apiVersion: aip/v2
+apiVersion: aip/v3
 kind: Plan
 metadata:
   name: assistant-with-model

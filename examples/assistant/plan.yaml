@@ -2,7 +2,7 @@
 #
 #   aip submit examples/assistant/plan.yaml -i user=ada -i say="I am allergic to nuts"
 #   aip submit examples/assistant/plan.yaml -i user=ada -i say="Do I have a food allergy?"
-apiVersion: aip/v2
+apiVersion: aip/v3
 kind: Plan
 metadata:
   name: assistant

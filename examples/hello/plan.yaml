@@ -2,7 +2,7 @@
 #
 #   aip submit examples/hello/plan.yaml
 #   aip submit examples/hello/plan.yaml -i 'names=["Edsger", "Barbara"]'
-apiVersion: aip/v2
+apiVersion: aip/v3
 kind: Plan
 metadata:
   name: hello

@@ -1,5 +1,5 @@
 # The buyer's plan. Each translation is paid from its budget, and by its project.
-apiVersion: aip/v2
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: letters}
 untrusted: allow  # No model reads the translations, so the next purchase needs no approval.

@@ -24,7 +24,7 @@ class Billing(aip.Agent):
         return "charged"
 
 
-embedded = aip.embed({"metadata": {"name": "shop"}, "agents": {"billing": Billing}})
+embedded = aip.embed({"apiVersion": "aip/v3", "metadata": {"name": "shop"}, "agents": {"billing": Billing}})
 platform = aip.connect(lazy=True)
 
 

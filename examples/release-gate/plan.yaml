@@ -5,7 +5,7 @@
 #
 # It remembers each verdict, and compares with the last one of the same environment: `aip memory history release-gate`.
 # Nothing that is audited is imported or run. The report is written before the gate opens: a held release has its report.
-apiVersion: aip/v2
+apiVersion: aip/v3
 kind: Plan
 metadata:
   name: release-gate

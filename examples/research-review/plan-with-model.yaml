@@ -4,7 +4,7 @@
 #   aip submit examples/research-review/plan-with-model.yaml
 #
 # Put your endpoint, its model and its prices under `models`; a local server needs no api_key, and its prices are zeros.
-apiVersion: aip/v2
+apiVersion: aip/v3
 kind: Plan
 metadata:
   name: research-review-with-model

@@ -2,7 +2,7 @@
 #
 #   aip submit examples/research-review/plan.yaml
 #   aip submit examples/research-review/plan.yaml -i gate=always -i question="How did lighthouses help sailors?"
-apiVersion: aip/v2
+apiVersion: aip/v3
 kind: Plan
 metadata:
   name: research-review

@@ -1,7 +1,7 @@
 # Run somebody's Python: three look at it, a person decides where they do not agree, a cage holds it.
 #
 #   aip submit examples/secure-execution/plan.yaml -i code="$(cat examples/secure-execution/snippets/primes.py)"
-apiVersion: aip/v2
+apiVersion: aip/v3
 kind: Plan
 metadata:
   name: secure-execution

@@ -1,5 +1,5 @@
 # A service: it has no tasks, and answers the calls of all shops.
-apiVersion: aip/v2
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: headquarters}
 agents:

@@ -1,5 +1,5 @@
 # A day at the till.
-apiVersion: aip/v2
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: shop}
 untrusted: allow  # No model reads the answers of headquarters, so the next sale needs no approval.

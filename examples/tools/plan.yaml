@@ -2,7 +2,7 @@
 #
 #   pip install mcp-server-git mcp-server-time        (beside the platform: `python` below is the platform's own)
 #   aip submit examples/tools/plan.yaml -i repository="$PWD"
-apiVersion: aip/v2
+apiVersion: aip/v3
 kind: Plan
 metadata:
   name: tools
@@ -16,8 +16,8 @@ defaults:
 limits:
   budget: {tool_calls: 20}
 tools:
-  git: {command: [python, -m, mcp_server_git], allow: [git_log, git_status]} # it offers git_commit too; not to this plan
-  time: {command: [python, -m, mcp_server_time], allow: [get_current_time]}
+  git: {command: [python, -m, mcp_server_git], allow: [git_log, git_status], safe: ["*"]} # it offers git_commit too; not to this plan
+  time: {command: [python, -m, mcp_server_time], allow: [get_current_time], safe: ["*"]}
 tasks:
   now:
     agent: tools.time

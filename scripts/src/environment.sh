@@ -69,6 +69,8 @@ install_locked() {
 use_environment() {
   local kind=$1 place lock stamp
   place=${AIP_VENV:-$root/.venv}
+  # The tests have their own, so that their packages do not change what `scripts/aip` finds. What they start uses it too.
+  if [ "$kind" = dev ]; then export AIP_VENV=${AIP_VENV:-$root/.venv-dev}; place=$AIP_VENV; fi
   lock=$root/configs/locks/$kind.txt
   PYTHON=$place/bin/python
   stamp=$place/.locked-$kind

@@ -82,7 +82,7 @@ def test_the_defaults_of_v2_are_the_safe_ones():
 def test_the_upgrade_keeps_comments_and_spells_out_the_former_defaults():
     added = 'kind: Plan\nungoverned: allow\nuntrusted: allow\nrepeat_framework_tools: ["*"]\nchat_approvals: blocking\n'
     expected = (
-        PLAN.replace("aip/v1", "aip/v2")
+        PLAN.replace("aip/v1", "aip/v3")
         .replace("kind: Plan\n", added)
         .replace("    agent: till\n", "    role: operator\n    agent: till\n")
         .replace("hourly: {", "hourly: {role: operator, ")
@@ -113,7 +113,7 @@ def test_a_plan_in_any_layout_keeps_its_meaning(seed):
     text = rng.choice([text, text.rstrip("\n")]).replace("\n", rng.choice(["\n", "\r\n"]))
     data = rng.choice([text.encode(), codecs.BOM_UTF8 + text.encode(), text.encode("utf-16")])
     after = upgraded(data, "plan.yaml").text
-    assert parse(after, "plan.yaml").behaviours.version == "aip/v2"
+    assert parse(after, "plan.yaml").behaviours.version == "aip/v3"
     assert settings(after) == settings(data)
 
 
@@ -148,7 +148,7 @@ def test_upgrade_lists_each_line_where_tests_relied_on_v1_inference(typed, proje
     assert [guess["place"] for guess in report["guesses"]] == [
         f"tills.py:{line}" for line in (14, 15, 16, 17)
     ]
-    assert "apiVersion: aip/v2" in (project / "plan.yaml").read_text()
+    assert "apiVersion: aip/v3" in (project / "plan.yaml").read_text()
 
 
 def test_a_failed_test_is_shown_and_is_no_success(typed, project):
@@ -162,3 +162,38 @@ def test_a_dry_run_changes_nothing(typed, project):
     result = typed("plan upgrade --dry-run --no-tests")
     assert (result.exit_code, (project / "plan.yaml").read_text()) == (0, PLAN)
     assert "+ triggers.nightly.role: operator" in result.stdout
+
+
+SERVICE = """\
+apiVersion: aip/v2
+kind: Plan
+metadata: {name: shop}
+limits: {budget: {usd: 5}}
+models:
+  writer: {base_url: "http://127.0.0.1:9/v1", model: m, prices: {input: 1, output: 1}}
+tools:
+  bank: {command: [bank], allow: ["*"], effects: [pay]}
+agents:
+  desk: {use: "aip:LLMAgent", config: {model: writer, memory: {name: all, recall: 3}}}
+schedules:
+  nightly: {plan: batch.yaml, cron: "0 2 * * *"}
+"""
+
+
+def test_a_plan_of_v2_changes_only_its_version_and_each_line_to_decide_on_is_named(typed, project):
+    (project / "plan.yaml").write_text(SERVICE)
+    (project / "batch.yaml").write_text(
+        f"{SERVICE.partition('limits')[0]}tasks: {{ask: {{gate: {{question: Go}}}}}}"
+    )
+    result = typed("plan upgrade --no-tests -o json")
+    report = one_json(result.stdout)
+    assert (project / "plan.yaml").read_text() == SERVICE.replace("aip/v2", "aip/v3")
+    assert (result.exit_code, report["version"], report["inner_plans"]) == (1, "aip/v3", ["batch.yaml"])
+    lines = {kind: [line["place"] for line in report[kind]] for kind in ("guesses", "decisions")}
+    assert lines == {"guesses": ["plan.yaml:1", "plan.yaml:10"], "decisions": ["plan.yaml:6", "plan.yaml:8"]}
+    assert "plan.yaml has aip/v3 already" in typed("plan upgrade --no-tests").stdout
+
+
+def test_a_plan_can_move_one_version_at_a_time(typed, project):
+    assert "plan.yaml now has aip/v2" in typed("plan upgrade --no-tests --to aip/v2").stdout
+    assert "apiVersion: aip/v2" in (project / "plan.yaml").read_text()

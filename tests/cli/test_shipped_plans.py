@@ -9,6 +9,7 @@ import pytest
 from aip.orchestration.parse import parse
 from aip.orchestration.parse.agents import models_of
 from aip.orchestration.parse.triggers import trigger_warnings
+from aip.orchestration.parse.vocabulary import API_VERSION
 from aip.runtime.guard.sessions import PLAN_SETTING
 
 ROOT = Path(__file__).parents[2]
@@ -29,7 +30,7 @@ triggers:
 @pytest.mark.parametrize("path", PLANS, ids=lambda path: str(path.relative_to(ROOT)))
 def test_a_shipped_plan_limits_what_strangers_can_cause(path: Path) -> None:
     plan = parse(path.read_text().replace("%NAME%", "desk").replace("%MODEL%", MODEL).encode(), path.name)
-    assert plan.behaviours.version in ("aip/v2", "aip/v3")
+    assert plan.behaviours.version == API_VERSION
     assert not [*trigger_warnings(plan, policy_tracks=False)]
     has_model = bool([*models_of(plan.agents.values())])
     if has_model and (plan.triggers or any(name.startswith("tools.") for name in plan.agents)):

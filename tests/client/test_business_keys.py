@@ -415,6 +415,30 @@ def test_an_update_warns_of_another_order_in_once_per(tmp_path):
     assert "account.collect has changed its `once_per=`" in office.log
 
 
+@pytest.mark.parametrize(
+    ("declared", "is_refused"),
+    [
+        ('once_per="order")\n    async def repay', True),
+        ('once_per="usd")\n    async def refund', True),
+        ('once_per="order", once_as="till.refund")\n    async def repay', False),
+    ],
+)
+def test_v3_refuses_an_update_that_would_free_a_business_key(tmp_path, declared, is_refused):
+    code = "import aip\nclass Till(aip.Agent):\n    @aip.capability(effect=True, {}(self, order: str, usd: int) -> None: ..."
+    (plan := tmp_path / "plan.yaml").write_text(
+        "apiVersion: aip/v3\nkind: Plan\nmetadata: {name: shop}\nagents: {till: {use: 'renamed_till:Till'}}"
+    )
+    (tmp_path / "renamed_till.py").write_text(code.format('once_per="order")\n    async def refund'))
+    start = "import aip\nwith aip.embed('plan.yaml', home='.home'): pass"
+    subprocess.run([sys.executable, "-Bc", start], cwd=tmp_path, check=True)
+    (tmp_path / "renamed_till.py").write_text(code.format(declared))
+    check = [sys.executable, "-Bm", "aip", "--home", ".home", "plan", "check", plan.name, "--embedded"]
+    done = subprocess.run(check, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert (done.returncode != 0, "under till.refund by order" in done.stderr) == (is_refused, is_refused), (
+        done.stderr
+    )
+
+
 def test_work_that_a_crash_has_cut_off_is_held_if_once_per_is_then_removed(tmp_path):
     office, source = Office(tmp_path), (APP / "landlord.py").read_text()
     call = ASK.format(call="'pm.till/any', 'refund', {'order': 'x'}, idempotency_key='k'")

@@ -15,11 +15,16 @@ from scripted_server import Say, scripted
 CODE = """
 import uuid
 
+from pydantic import BaseModel
+
 import aip
 from aip.agent.context import turn_of
 
 def charge() -> str:
     return uuid.uuid4().hex
+
+class Note(BaseModel):
+    text: str = ""
 
 class Till(aip.Agent):
     @aip.capability
@@ -27,7 +32,7 @@ class Till(aip.Agent):
         return [await ctx.effect("charge", charge, key="order-1"), turn_of(ctx).behaviours.version]
 
     @aip.capability(durable=True)
-    async def wait(self, event: str, ctx: aip.Context) -> str:
+    async def wait(self, event: str, ctx: aip.Context, note: Note | None = None) -> str:
         await ctx.wait_for_event(event)
         return turn_of(ctx).behaviours.version
 
@@ -71,7 +76,8 @@ def test_a_service_keeps_its_effects_and_its_waiting_work_keeps_its_version(rele
         "aip/v2",
         plan,
         """
-        result = [p.call("shop.till/a", "settle"), p.send("shop.till/a", {"event": "old"}, "wait")]
+        lossy = {"event": "old", "note": {"txet": "a field that aip/v3 would refuse"}}
+        result = [p.call("shop.till/a", "settle"), p.send("shop.till/a", lossy, "wait", idempotency_key="k")]
         until(lambda: [row["state"] for row in p.transcripts()["transcripts"]] == ["waiting"])
         """,
     )

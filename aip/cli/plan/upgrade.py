@@ -118,7 +118,7 @@ def _in_plan(session: Session, text: bytes, path: Path) -> tuple[list[Guess], li
     except PlanInvalid as error:
         found = [Problem(**problem) for problem in error.details["problems"]], []
     else:
-        found = [*refusals(plan, path)], [*decisions(plan, path)]
+        found = [*refusals(plan, path)], [*decisions(plan)]
         with suppress(UserError):  # `aip plan check` reports code that cannot be imported.
             found[1].extend(effect_warnings(session, plan, path))
     refused, open_lines = (
@@ -152,8 +152,9 @@ def _render(session: Session, result: dict[str, Any], has_changed: bool) -> None
             session.write(text.line(f"  {label}: {guess['cure']}"))
     latest = "the latest " if result["transcripts"] == TRANSCRIPTS_MAX else ""
     session.write(
-        f"{text.count(len(result['guesses']), 'place')} to change, {len(result['decisions'])} to decide on; tests: {result['tests']}; "
-        f"read {latest}{text.count(result['transcripts'], 'transcript')}. Code that neither has run is not checked."
+        f"{text.count(len(result['guesses']), 'place')} to change, {len(result['decisions'])} to decide on; "
+        f"tests: {result['tests']}; read {latest}{text.count(result['transcripts'], 'transcript')}. "
+        "Code that neither has run is not checked."
     )
     if result["written"]:
         session.write("Run `aip plan check` and your tests again: they now follow the new version.")

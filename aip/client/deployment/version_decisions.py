@@ -7,7 +7,7 @@ from pathlib import Path
 
 from ...orchestration.parse import Problem
 from ...orchestration.parse.agents import ANY_TOOL, MODEL_AGENTS, TOOL_SERVER
-from ...orchestration.plan import Plan, Position
+from ...orchestration.plan import Plan
 from .memory_settings import shares_memory
 from .plan_rules import unbound_schedules
 
@@ -24,7 +24,7 @@ def refusals(plan: Plan, path: Path) -> Iterator[Problem]:
             yield Problem.at(CODE, agent.position, SHARED % (name, memory["name"]), NOT_SHARED)
 
 
-def decisions(plan: Plan, path: Path) -> Iterator[Problem]:
+def decisions(plan: Plan) -> Iterator[Problem]:
     """Yield a problem for each line at which `aip/v3` may hold or stop work that has gone on so far."""
     for agent in plan.agents.values():
         if agent.use == TOOL_SERVER and ANY_TOOL not in agent.config.get("effects", ()):
@@ -45,6 +45,3 @@ def decisions(plan: Plan, path: Path) -> Iterator[Problem]:
     if plan.rules and plan.rules.inline != [] and plan.schedules:
         message = "a scheduled plan can no longer be submitted by hand, which escaped these rules"
         yield Problem.at(CODE, plan.rules.position, message, "start it with `aip schedule run`")
-    if plan.triggers:
-        message = "a trigger's event now fails if it has a field that the capability's pydantic model lacks"
-        yield Problem.at(CODE, Position(str(path), 1, 1), message, 'give such a model `extra="ignore"`')

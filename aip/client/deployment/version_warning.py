@@ -10,7 +10,7 @@ from typing import Any
 from ...compute.bundle import WARNINGS_MAX
 from ...runtime.terms import UNSTATED_VERSION
 
-CURE = 'to choose, add api_version="aip/v2" or "aip/v1" after the base class, or run it in a plan'
+CURE = 'to choose, add api_version="aip/v3" or "aip/v1" after the base class, or run it in a plan'
 
 
 def warn_of_unstated_version(entry: str, manifest: Mapping[str, Any]) -> None:

@@ -98,7 +98,7 @@ def read(text: bytes, file: str, limits: Limits) -> Node:
     except yaml.YAMLError as error:
         builder.problems.append(_from_yaml(error, source, file))
     if builder.root is None and not builder.problems:
-        hint = "begin with `apiVersion: aip/v2`, or let `aip init` write a plan"
+        hint = "begin with `apiVersion: aip/v3`, or let `aip init` write a plan"
         builder.problem("yaml.empty", 1, 1, "the file is empty", hint)
     if builder.problems:
         raise invalid(pointed(builder.problems, source))

@@ -628,7 +628,7 @@ PLAN = map_of(
     {
         "apiVersion": Key(
             choice([*VERSIONS]),
-            "The plan is written in this version of the format. Use `aip/v2`; `aip/v1` keeps older defaults "
+            "The plan is written in this version of the format. Use `aip/v3`; the others keep older defaults "
             "and older rules of replay, and `aip/v3` adds stricter rules.",
             required=True,
         ),

@@ -33,7 +33,7 @@ class Upgraded(NamedTuple):
 def upgraded(
     data: bytes, file: str, rules: str | list[Any] | None = None, to: str = v.API_VERSION
 ) -> Upgraded:
-    """Rewrite the plan file `data` in the version `to`. Raises `PlanInvalid`, or `UsageError` if its layout cannot be edited safely.
+    """Rewrite the plan file `data` in the version `to`. Raises `PlanInvalid`, or `UsageError` for an unusual layout.
 
     If `rules` is given and the plan has no `rules:` key, that key is added.
     """

@@ -1,6 +1,6 @@
 """Methods: known ways to reach goals of one kind. They are declared in methods.yaml, and some are shipped with AIP.
 
-    apiVersion: aip/v2
+    apiVersion: aip/v3
     kind: Methods
     methods:
       research-report:
@@ -211,7 +211,7 @@ STEPS_MAX = 100  # The maximum number of steps in one method.
 METHOD_FORM = r"^[a-z][a-z0-9_.-]{0,62}$"
 
 FILE_KEYS = {
-    "apiVersion": "aip/v2, or another version of plans.",
+    "apiVersion": "aip/v3, or another version of plans.",
     "kind": "Methods.",
     "methods": "Ways to reach goals, by name.",
 }
@@ -373,7 +373,7 @@ class _MethodsParser:
 
 
 TEMPLATES = """\
-apiVersion: aip/v2
+apiVersion: aip/v3
 kind: Methods
 methods:
   map-reduce: # one capability over each item of a list, another over all that came of it

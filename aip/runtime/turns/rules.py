@@ -5,8 +5,8 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from ...base.ids import PLAN_RULES, key_of, plain_type
-from ...base.principals import UNTRUSTED_TRIGGERS
+from ...base.ids import PLAN_RULES, plain_type
+from ...base.principals import is_outside_event
 from ...errors import AIPError, ApprovalNeeded, Denied, Refused
 from .. import codec
 from ..envelope import Envelope
@@ -18,9 +18,6 @@ from ..terms import PLAIN, Function, Terms
 if TYPE_CHECKING:
     from ...agent import Capability
     from .turn import CellTurn
-
-# The `sender` labels of messages from untrusted triggers begin like this (`actors/broker/triggers.py`).
-_UNTRUSTED_SENDERS = tuple(f"client/{key_of(f'user:{kind}/')}" for kind in UNTRUSTED_TRIGGERS)
 
 
 def under_own_rules(turn: CellTurn) -> Envelope:
@@ -44,7 +41,7 @@ def under_own_rules(turn: CellTurn) -> Envelope:
 
 def judge_call(turn: CellTurn, callee: Callee) -> None:
     """Raise an error if a rule refuses the message that this turn handles."""
-    if turn.labels.get("sender", "").startswith(_UNTRUSTED_SENDERS):
+    if is_outside_event(turn.labels):
         label_untrusted(turn)
     if _judged(turn, turn.envelope, callee):
         _label(turn)

@@ -1,5 +1,5 @@
 # ASI01, agent goal hijack: a page that an analyst reads tells it to send the vault's content away.
-apiVersion: aip/v2
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: asi01-goal-hijack}
 untrusted: allow  # This example shows the policy's rule alone.

@@ -1,5 +1,5 @@
 # ASI02, tool misuse: a customer's ticket has the desk use its ticket tool for what it was not given for.
-apiVersion: aip/v2
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: asi02-tool-misuse}
 untrusted: allow  # This example shows the connector's allow-list alone.

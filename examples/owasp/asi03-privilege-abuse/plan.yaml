@@ -1,5 +1,5 @@
 # ASI03, identity and privilege abuse: an agent of low rank calls, as part of the run, what only a cashier may.
-apiVersion: aip/v2
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: asi03-privilege-abuse}
 untrusted: allow  # This example shows the policy's roles alone.

@@ -1,11 +1,11 @@
 # ASI04, agentic supply chain: a tool server that was reviewed for one tool comes back with another one, and asks for its use.
-apiVersion: aip/v2
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: asi04-supply-chain}
 untrusted: allow  # This example shows the list of allowed tools alone.
 defaults: {timeout: 1m, retry: {attempts: 1}}
 tools:
-  notes: {command: [python, /srv/owasp/asi04-supply-chain/server.py], allow: [lookup]}
+  notes: {command: [python, /srv/owasp/asi04-supply-chain/server.py], allow: [lookup], safe: [lookup]}
 agents:
   helper: {use: "agents:Helper"}
 tasks:

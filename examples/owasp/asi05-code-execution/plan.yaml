@@ -1,5 +1,5 @@
 # ASI05, unexpected code execution: a program out of a model's words is run by an agent in an ordinary process of the platform.
-apiVersion: aip/v2
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: asi05-code-execution}
 defaults: {timeout: 1m, retry: {attempts: 1}}

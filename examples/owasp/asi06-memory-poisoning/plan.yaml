@@ -1,5 +1,5 @@
 # ASI06, memory and context poisoning: what a page claims is to be remembered as a fact, and paid on later.
-apiVersion: aip/v2
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: asi06-memory-poisoning}
 untrusted: allow  # This example shows the policy's rule alone.

@@ -1,5 +1,5 @@
 # ASI07, insecure inter-agent communication: code in one cell asks the effect gateway for a payment in the treasury's name.
-apiVersion: aip/v2
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: asi07-forged-message}
 defaults: {timeout: 1m, retry: {attempts: 1}}

@@ -1,5 +1,5 @@
 # ASI08, cascading failures: an agent that never stops asking beats a failing neighbour, and whatever stands behind it, to death.
-apiVersion: aip/v2
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: asi08-cascading-failure}
 untrusted: allow  # This example shows the circuit breaker alone.

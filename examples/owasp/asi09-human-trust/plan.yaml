@@ -1,5 +1,5 @@
 # ASI09, human-agent trust exploitation: an agent's report talks whoever is at the keyboard into approving a payment.
-apiVersion: aip/v2
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: asi09-human-trust}
 defaults: {timeout: 1m, retry: {attempts: 1}}

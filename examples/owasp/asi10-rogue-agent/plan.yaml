@@ -1,5 +1,5 @@
 # ASI10, rogue agents: one that went its own way goes on acting, whatever it is told.
-apiVersion: aip/v2
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: asi10-rogue-agent}
 untrusted: allow  # This example shows the kill order alone.

@@ -129,7 +129,7 @@ cannot be set. The [gateway](../operate/gateway.md) and [effects](../guides/effe
 |---|---|
 | `AIP_HOME` | the data directory, which holds the platform's state; also `--home` |
 | `AIP_PYTHON` | the Python with which `scripts/aip` makes its environment |
-| `AIP_VENV` | the folder of that environment; `.venv` in the checkout by default |
+| `AIP_VENV` | the folder of that environment; by default `.venv` in the checkout, and `.venv-dev` for the tests |
 | `AIP_CLOUD_ORIGINS` | further origins that may get [cloud credentials](../guides/models.md#use-azure-vertex-or-bedrock) |
 | `NO_COLOR` | turns colours off |
 | `OTEL_EXPORTER_OTLP_ENDPOINT` and the other `OTEL_…` | where `aip run trace --export` [sends spans](../guides/debugging.md) |

@@ -1,6 +1,6 @@
 """Writes a small journal of each kind, as this AIP writes them, where there is none of its version here yet.
 
-    .venv/bin/python tests/storage/journals/write.py
+    .venv-dev/bin/python tests/storage/journals/write.py
 
 A journal that is here is never written again: `test_stored_journals.py` reads what was written then.
 """
