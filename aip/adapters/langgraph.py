@@ -210,6 +210,8 @@ class LangGraphAgent(AdaptedAgent):
         """
         from langgraph.types import Command
 
+        from .calls.turn_limits import timeless_digest
+        from .langchain.langgraph_interrupts import resumable
         from .langchain.langgraph_model import stream_parts
 
         ctx, graph = turn.ctx, await self._built(turn)
@@ -224,6 +226,10 @@ class LangGraphAgent(AdaptedAgent):
                 )
             # `before.tasks` shows whether the graph is unfinished. `before.next` would not do: it is also empty between the end
             # of a step's nodes and that step's checkpoint.
+            # A resumed node that has waited for an approval still shows the interrupt that it has passed, and needs its answer.
+            if isinstance(given, Command) and turn.keys.behaviours.holds_resumed_nodes:
+                graph, waiting = resumable(graph), timeless_digest([before.config, before.interrupts])
+                begun &= waiting != await ctx.step("aip.waiting", str, waiting)
             if not begun or (before.tasks and not before.interrupts):
                 modes = ["updates", "messages", "custom"] if streamed else ["updates"]
                 running = graph.astream(

@@ -92,6 +92,12 @@ class Behaviours:
     rules_name_effect_arguments: bool = _row(
         "An effect is refused if a rule on it reads `args.NAME`, and its own `NAME` is not the call's; older versions warn."
     )
+    refuses_second_updates: bool = _row(
+        "An update is refused if it follows an effect that other work has made and booked; older versions warn."
+    )
+    refuses_second_callers: bool = _row(
+        "An effect is refused if two agents make an equal call of it under one client's key; aip/v2 runs it once, and warns."
+    )
     sums_bind_approvals: bool = _row(
         "An approval is bound to the sums that its approver saw, also in a plan without rules."
     )
@@ -186,6 +192,8 @@ _V3 = replace(
     holds_repeated_calls=True,
     holds_resumed_nodes=True,
     refuses_compensated_keys=True,
+    refuses_second_updates=True,
+    refuses_second_callers=True,
     rules_name_effect_arguments=True,
     built_in_agents_follow_plan=True,
     holds_unfit_releases=True,

@@ -252,7 +252,12 @@ async def _watched(graph: GraphRun, task: Any, run: Callable[[], Awaitable[Any]]
                 return await run()
         except GraphInterrupt as interrupt:
             has_acted = turn.tools_done + turn.keys.effects_begun > acts
-            if has_acted and not all(is_answered_here(asked, turn) for asked in interrupt.args[0]):
+            is_held = turn.keys.behaviours.holds_resumed_nodes
+            if (
+                has_acted
+                and not is_held
+                and not all(is_answered_here(asked, turn) for asked in interrupt.args[0])
+            ):
                 turn.ctx.log.warning(ACTS_AGAIN, task.name)
             raise
 

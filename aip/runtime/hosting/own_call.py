@@ -18,9 +18,9 @@ from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from ...errors import AIPError, Cancelled, DeadlineExceeded, EffectInDoubt, UsageError
+from ...errors import AIPError, Cancelled, DeadlineExceeded, UsageError
 from .. import codec
-from ..agent_error import log_exception, may_have_acted
+from ..agent_error import log_exception
 from ..envelope import Envelope
 from ..terms import OF_FUNCTIONS, Approval, Function, Terms, result_in
 from ..transcripts import typed_values
@@ -33,7 +33,6 @@ from ..turns.own_effect import of_call
 from ..turns.repeated_tools import as_text, audited, check_first_attempt, once_per_of, unlisted
 from ..turns.review import Review
 from ..turns.turn import CURRENT, CellTurn
-from ..waits import WAITS
 from .host import Host
 
 if TYPE_CHECKING:
@@ -199,8 +198,8 @@ class OwnTurn(CellTurn):
                 return self.reply(await self._action())
             return self.reply(await audited(self._caller, name, self.idempotency_key, self._action))
         except Exception as error:
-            # An error that leaves a tool without this mark lets its framework call it again (`raised_tools.py`).
-            if not (may_have_acted(error) or isinstance(error, (*WAITS, EffectInDoubt))):
+            # pydantic-ai's `ModelRetry` keeps the claims, since it also stands for the error of an MCP tool.
+            if repeated_acts.has_not_acted(error):
                 await repeated_acts.release(self, claims)
             raise
         finally:

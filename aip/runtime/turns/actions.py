@@ -66,7 +66,7 @@ from .effect_ledger import sharing
 from .recorded_costs import durable_acts_of, refused_as_before
 from .repeated_acts import with_occasions
 from .rules import judge_tell, label_untrusted
-from .second_update import after_update, noted, only_reads
+from .second_update import after_update, before_update, noted, only_reads
 from .turn import CURRENT, CellTurn, PartTurn, is_placed
 
 PART = re.compile(r"[a-z][a-z0-9_-]{0,31}\Z")
@@ -396,6 +396,7 @@ class Actions:
             if logged is not None:
                 turn.keys.shared_acts = ()
                 return codec.decode(logged)
+            await before_update(turn, name)
             result = await action()
         if acts := plain_acts_of(turn):
             await acts.keep(key, codec.encode(result))

@@ -18,7 +18,7 @@ from ..new_message import GIVEN_KEY
 from ..ports import EffectRequest
 from ..state import effect_table
 from ..state.shared_keys import SHARED
-from ..transcripts.transcript import party
+from ..transcripts.transcript import StepsDiverged, party
 from . import once
 from .acts import acting, id_of
 from .declared_kind import note_kind
@@ -123,20 +123,25 @@ async def _keyed_effect(turn: CellTurn, name: str, key: str | None) -> AsyncIter
     key = await _ledger_key(turn, name, key)
     turn.check_may_act(name, key or turn.idempotency_key)
     if KEYLESS in turn.idempotency_key and not turn.behaviours.infers_steps and (is_keyless or not key):
-        _warn_of_second_caller(turn, name, key or turn.idempotency_key)
+        _check_second_caller(turn, name, key or turn.idempotency_key)
     async with acting(turn, id_of(name, key) if key else "", f"effect {name}", is_logged=is_keyless):
         await note_kind(turn)
         yield key
 
 
-def _warn_of_second_caller(turn: CellTurn, name: str, key: str) -> None:
-    """Warn if two agents that work under one idempotency key share an effect of their callee.
+def _check_second_caller(turn: CellTurn, name: str, key: str) -> None:
+    """Refuse or warn if two agents that work under one idempotency key share an effect of their callee.
 
     That is right for a client that fails over from one agent to another, and wrong for one that has meant two payments.
     """
     callers = turn.activation.first_callers = turn.activation.first_callers or {}
     caller = " > ".join(map(party, turn.envelope.chain))
     if (first := callers.setdefault(hash((name, key)), caller)) != caller:
+        if turn.behaviours.refuses_second_callers:
+            raise StepsDiverged(
+                f"{name} was asked for by {first} and by {caller}, which work under one idempotency key",
+                hint="repeat a call at the same agent; for two acts, give the two calls two keys",
+            )
         _log.warning(
             "%s runs once for %s and %s, which work under one idempotency key; to have it run for each, give them two keys",
             name,

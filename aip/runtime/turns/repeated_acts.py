@@ -118,7 +118,7 @@ async def release(turn: CellTurn, claims: dict[str, int]) -> None:
         await count(turn, counter, number + 1)
 
 
-def _has_not_acted(error: BaseException) -> bool:
+def has_not_acted(error: BaseException) -> bool:
     """Return whether an act has ended for good without any change. One that waits keeps its claims."""
     is_certain = (
         isinstance(error, EffectFailed | Refused) or getattr(error, "details", {}).get(UNKNOWN) is False
@@ -141,6 +141,6 @@ async def unless_repeated(
     try:
         yield
     except Exception as error:
-        if _has_not_acted(error):
+        if has_not_acted(error):
             await release(turn, claims)
         raise

@@ -1,8 +1,8 @@
-"""Warns if two pieces of work each follow one effect with a `ctx.update`, as when rent is charged once and booked twice.
+"""Keeps two pieces of work from each following one effect with a `ctx.update`, as when rent is charged once and booked twice.
 
 An effect happens once for its key, but an update once for its work. The two differ if the key is not derived from the work's
 own. A turn remembers such effects and calls. Its next update leaves a mark for each in the effect ledger, and the first work to
-do so keeps the mark. Any other work is warned.
+do so keeps the mark. Any other work is refused before its update, or before `aip/v3` warned after it.
 
 The mark of an effect is shared like that effect. The mark of a call belongs to the project, since any agent may make the call.
 Only a callee knows whether its capability is an effect, so it is asked before a warning. A callee with `once_per` needs no
@@ -16,7 +16,7 @@ from collections.abc import Awaitable
 from typing import Any, TypeVar
 
 from ...base.ids import ONCE, plain_type, unversioned
-from ...errors import AIPError
+from ...errors import AIPError, UsageError
 from .. import codec
 from ..envelope import Kind
 from ..ports import EffectRequest
@@ -56,14 +56,30 @@ def noted(turn: CellTurn, act: Awaitable[T], name: str, key: str | None, callee:
     return remembered()
 
 
+async def before_update(turn: CellTurn, update: str) -> None:
+    """Mark the effects and calls that a new update follows, and refuse it if other work holds such a mark."""
+    if not turn.behaviours.refuses_second_updates:
+        return
+    # Work with a business key of its own happens once as a whole.
+    for name, key, callee in () if turn.whole.business_key else dict.fromkeys(turn.keys.shared_acts):
+        if await _is_second(turn.whole, name, key, callee):
+            cause, _, cure = (WARNING % (update, name, turn.envelope.capability)).rpartition("; ")
+            raise turn.keys.broken(
+                UsageError(cause, hint=f"{cure}, or make an update that counts each request first")
+            )
+    turn.keys.shared_acts = ()
+
+
+async def _is_second(turn: CellTurn, name: str, key: str, callee: str) -> bool:
+    return not key or (await _is_followed(turn, name, key, callee) and await _is_effect(turn, name, callee))
+
+
 async def after_update(turn: CellTurn, update: str) -> None:
     """Mark the effects and calls that a new update has followed, and warn of those whose mark other work holds."""
     acts, turn.keys.shared_acts, turn = turn.keys.shared_acts, (), turn.whole
     for name, key, callee in dict.fromkeys(acts):
         try:
-            if not key or (
-                await _is_followed(turn, name, key, callee) and await _is_effect(turn, name, callee)
-            ):
+            if await _is_second(turn, name, key, callee):
                 _log.warning(WARNING, update, name, turn.envelope.capability)
         except (AIPError, AttributeError) as error:
             # The update has been made, so neither an outage nor a callee's malformed description may fail it.

@@ -24,7 +24,7 @@ from .acts import Acts, logs_of_callers, plain_acts_of
 from .claimed_acts import counted
 from .client_call import before_act
 from .declared_kind import key_for_caller
-from .second_update import after_update
+from .second_update import after_update, before_update
 from .turn import CellTurn
 
 AGAIN_S = 1.0  # The pause before a commit with an unknown outcome is repeated.
@@ -78,6 +78,7 @@ async def update(
         return _start(turn, acts, commit(state, Logged(entries, counter), result, is_logged))
 
     try:
+        await before_update(turn, name)
         async with counted(turn, lambda error: not isinstance(error, Undelivered)):
             result = await change(begin)
     except Exception as error:
