@@ -114,21 +114,24 @@ def other_person(cell: Driver) -> str:
     return repeated(cell, cell.call_as("user:bob", 99, cell.name), 99)
 
 
-def by_client(cell: Driver, usd: int, version: str) -> str:
-    expect(cell, cell.call(10, cell.name, version), "done", 10)
-    return called_again(cell, usd, version)
+def by_client(cell: Driver, usd: int) -> str:
+    expect(cell, cell.call(10, cell.name), "done", 10)
+    return called_again(cell, usd)
 
 
-def called_again(cell: Driver, usd: int, version: str) -> str:
+def called_again(cell: Driver, usd: int) -> str:
     logged = len(cell.office.log())
-    outcome = repeated(cell, cell.call(usd, cell.name, version), usd)
+    outcome = repeated(cell, cell.call(usd, cell.name), usd)
     is_warned = re.search(r"(?m)^WARNING.*other arguments", cell.office.log()[logged:])
     return f"{outcome}, warns" if is_warned and outcome != "refused" else outcome
 
 
 def equal_keyless(cell: Driver) -> str:
     steps = [cell.act(times=2)] if cell.road.name == "framework" else [cell.act(), cell.act()]
-    return repeated(cell, cell.start(*steps).end(), refusal=r"^steps\.diverged")
+    if (end := (work := cell.start(*steps)).end()).state == "approval":
+        cell.approve(expect(cell, end, "approval", 10))
+        return "second held" if twice(cell, end := work.end()) == "acts twice" else said(cell, end)
+    return repeated(cell, end, refusal=r"^steps\.diverged")
 
 
 # Failures
@@ -167,7 +170,7 @@ def enter_result(cell: Driver, call: Callable[[], End]) -> None:
 
 def entered_by_client(cell: Driver) -> str:
     enter_result(cell, lambda: cell.call(10, cell.name))
-    return called_again(cell, 99, "aip/v2")
+    return called_again(cell, 99)
 
 
 def entered_other_person(cell: Driver) -> str:
@@ -198,7 +201,7 @@ def certainly_fails(cell: Driver) -> str:
     expect(cell, work.end(), "failed", 0, "declined|insufficient_funds|Connection refused")
     mend()
     work.retry()
-    return once(cell, work.end())
+    return settled(cell, work, False)
 
 
 # Rules, approvals and kill orders
@@ -351,12 +354,11 @@ class Check:
 
 CHECKS = {
     "equal_in_work": Check(equal_in_work),
-    "equal_by_client": Check(partial(by_client, usd=10, version="aip/v2")),
+    "equal_by_client": Check(partial(by_client, usd=10)),
     "other_in_work": Check(other_in_work),
     "other_item": Check(other_item),
     "other_person": Check(other_person),
-    "other_by_client_v2": Check(partial(by_client, usd=99, version="aip/v2")),
-    "other_by_client_v3": Check(partial(by_client, usd=99, version="aip/v3")),
+    "other_by_client": Check(partial(by_client, usd=99)),
     "equal_keyless": Check(equal_keyless),
     "acts_then_fails": Check(acts_then_fails),
     "answer_lost": Check(answer_lost),

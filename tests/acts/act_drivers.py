@@ -113,9 +113,9 @@ class Driver:
         address, key = f"office.{agent}/{self.name}", self.name
         return Message(self, self.office.platform.send(address, arguments, capability, idempotency_key=key))
 
-    def call(self, usd: int, key: str, version: str = "aip/v2") -> End:
+    def call(self, usd: int, key: str) -> End:
         """Act as a client of a service."""
-        platform, service = self.office.platform, self._service(apiVersion=version)
+        platform, service = self.office.platform, self._service()
         agent, capability, arguments = self._request(usd, key)
         target = f"{service}.{agent}/{self.name}"
         if agent == TOOLS:  # A service gives its tool server no short name, and lists it once it has started.

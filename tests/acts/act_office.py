@@ -49,8 +49,9 @@ class Office:
     """One application for all cells. `cells` has the road of each cell by its name, and `rules` its rules by their place."""
 
     def __init__(
-        self, root: Path, outside: Outside, stack: ExitStack, cells: Mapping[str, str], rules
+        self, root: Path, outside: Outside, stack: ExitStack, cells: Mapping[str, str], rules, version: str
     ) -> None:
+        self.version = version
         self.folder, self.home, self._log = root / "app", root / "home", root / "worker.log"
         self.outside, self._stack, self._cells, self._rules = outside, stack, cells, rules
         self.unruled: set[str] = set()  # The cells whose rules the policy has refused.
@@ -113,7 +114,7 @@ class Office:
         roads = {self._cells[name] for name in names}
         connectors = sorted(names.intersection(self.names("connector")))
         plan = {
-            "apiVersion": "aip/v2",
+            "apiVersion": self.version,
             "kind": "Plan",
             "metadata": {"name": title.replace("_", "-")},
             "untrusted": "allow",
@@ -270,11 +271,11 @@ class Office:
 
 
 @contextmanager
-def opened(root: Path, cells: Mapping[str, str], rules: dict) -> Iterator[Office]:
+def opened(root: Path, cells: Mapping[str, str], rules: dict, version: str) -> Iterator[Office]:
     with ExitStack() as stack:
         outside = stack.enter_context(outside_world(root / "ledger"))
         patch = stack.enter_context(pytest.MonkeyPatch.context())
         patch.setenv("AIP_HOME", str(root / "home"))
         patch.setenv("ACTS_OUTSIDE", outside.url)
         patch.setenv("ACTS_CELLS", str(root / "cells.json"))
-        yield Office(root, outside, stack, cells, rules)
+        yield Office(root, outside, stack, cells, rules, version)

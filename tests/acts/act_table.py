@@ -24,7 +24,6 @@ class DoesNotApply:
 
 
 NO_KEY = DoesNotApply("The act takes no key. Only the call or task that contains it can have one.")
-NO_RECORD = DoesNotApply("The act has no record from which a repeat could be answered.")
 OWN_WORK = DoesNotApply("Only a replay of the same work is answered from the record.")
 NO_WORK = DoesNotApply(
     "An anonymous client has no work, person or key on the platform. Its payment is its key, and buys one call."
@@ -41,14 +40,13 @@ LISTS = DoesNotApply("A tool that the plan names under `once_per` is thereby lis
 
 OUTCOMES = {
     "acts once": "The work ends, and the ledger has one act.",
-    "acts twice": "Both requests act. This is a default of `aip/v2`, or they are two acts by design.",
-    "acts twice, warns": "The same, and the log has a warning of the other arguments.",
+    "acts twice": "Both requests act. They are two acts by design, such as two costs, or the calls of two turns of a model.",
     "charged once": "The seller works twice, and the buyer pays for one call.",
     "first result": "The repeat does not act, and gets the result of the first act. An HTTP status is a connector's result.",
-    "first result, warns": "The same, and the log has a warning of the other arguments.",
     "refused": "The request ends in an error that names the cause, and does not act.",
     "doubt": "The work waits for a person, and does not act meanwhile.",
     "held": "The act waits for its approval, and then happens once.",
+    "second held": "The second act waits for an approval.",
     "waits": "The second request waits, asks for no approval, and gets the result of the first act.",
     "passes on": "The first request ends without acting, and the second then acts once.",
     "acts again": "The next request acts, and a repeat of it gets its result.",
@@ -56,16 +54,15 @@ OUTCOMES = {
     "uses neither": "Each act is counted once and approved once.",
     "begun, done": "The audit log has `effect.begun` before the act, and `effect.done` after it.",
     "sale": "The audit log has `bank.sale` after the payment.",
-    "none": "The audit log has the call as a message, and no entry of an effect.",
 }
 
-EFFECTS = "function capability listed_mcp connector"  # The roads whose acts are in the effect ledger.
-GUARDED = (
-    f"{EFFECTS} unlisted_mcp framework purchase"  # The roads whose acts pass the guard within some work.
+EFFECTS = (
+    "function capability listed_mcp unlisted_mcp connector"  # The roads whose acts are in the effect ledger.
 )
-NO_REPEAT = {NO_RECORD: "unlisted_mcp", OWN_WORK: "framework spend", NO_WORK: "x402"}
-NOT_ENTERED = {NO_RESULT: "unlisted_mcp purchase x402 spend", OWN_WORK: "framework"}
-REDECLARED = {"doubt": f"{EFFECTS} framework", NOT_DECLARED: "unlisted_mcp spend", BANK: "purchase x402"}
+GUARDED = f"{EFFECTS} framework purchase"  # The roads whose acts pass the guard within some work.
+NO_REPEAT = {OWN_WORK: "framework spend", NO_WORK: "x402"}
+NOT_ENTERED = {NO_RESULT: "purchase x402 spend", OWN_WORK: "framework"}
+REDECLARED = {"doubt": f"{EFFECTS} framework", NOT_DECLARED: "spend", BANK: "purchase x402"}
 
 Row = tuple[str, dict[str | DoesNotApply, str]]
 
@@ -74,7 +71,6 @@ ACTS: dict[str, Row] = {
         "one key, equal arguments, in one piece of work",
         {
             "first result": f"{EFFECTS} purchase",
-            "acts twice": "unlisted_mcp",
             NO_KEY: "framework spend",
             NO_WORK: "x402",
         },
@@ -83,54 +79,41 @@ ACTS: dict[str, Row] = {
         "one key, equal arguments, by one client",
         {
             "first result": f"{EFFECTS} framework purchase spend",
-            "acts twice": "unlisted_mcp",
             "refused": "x402",
         },
     ),
     "other_in_work": (
         "one key, other arguments, in one piece of work",
         {
-            "refused": "function connector purchase",
-            "first result": "capability listed_mcp",
-            "acts twice": "unlisted_mcp",
+            "refused": f"{EFFECTS} purchase",
             NO_KEY: "framework spend",
             NO_WORK: "x402",
         },
     ),
     "other_item": (
         "one key, other arguments, for another item",
-        {"refused": f"{EFFECTS} purchase", "acts twice": "unlisted_mcp framework spend", NO_WORK: "x402"},
+        {"refused": f"{EFFECTS} purchase", "acts twice": "framework spend", NO_WORK: "x402"},
     ),
     "other_person": (
         "one key, other arguments, for another person",
         {
             "refused": f"{EFFECTS} purchase",
-            "acts twice": "unlisted_mcp",
             NO_KEY: "framework spend",
             NO_WORK: "x402",
         },
     ),
-    "other_by_client_v2": (
-        "one key, other arguments, by one client, `aip/v2`",
-        {
-            "refused": "function connector purchase x402",
-            "first result, warns": "capability listed_mcp",
-            "acts twice, warns": "unlisted_mcp framework spend",
-        },
-    ),
-    "other_by_client_v3": (
-        "one key, other arguments, by one client, `aip/v3`",
+    "other_by_client": (
+        "one key, other arguments, by one client",
         {"refused": f"{GUARDED} x402 spend"},
     ),
     "equal_keyless": (
         "an equal act without a key",
-        {"refused": EFFECTS, "acts twice": "unlisted_mcp framework purchase spend", NO_WORK: "x402"},
+        {"refused": EFFECTS, "second held": "framework", "acts twice": "purchase spend", NO_WORK: "x402"},
     ),
     "acts_then_fails": (
         "a retry of an act that has happened and then failed",
         {
-            "doubt": "function capability framework x402",
-            "acts twice": "listed_mcp unlisted_mcp",
+            "doubt": "function capability listed_mcp unlisted_mcp framework x402",
             "first result": "connector",
             "charged once": "purchase",
             INSIDE: "spend",
@@ -140,14 +123,13 @@ ACTS: dict[str, Row] = {
         "a retry of an act whose answer was lost",
         {
             "doubt": f"{EFFECTS} framework x402",
-            "acts twice": "unlisted_mcp",
             "charged once": "purchase",
             INSIDE: "spend",
         },
     ),
     "entered_by_client": (
         "other arguments by one client, after a person has entered the result",
-        {"refused": "function connector", "first result, warns": "capability listed_mcp", **NOT_ENTERED},
+        {"refused": EFFECTS, **NOT_ENTERED},
     ),
     "entered_other_person": (
         "other arguments for another person, after a person has entered the result",
@@ -155,7 +137,11 @@ ACTS: dict[str, Row] = {
     ),
     "certainly_fails": (
         "a retry after a certain failure, such as `EffectFailed`",
-        {"acts once": f"{GUARDED} x402", INSIDE: "spend"},
+        {
+            "acts once": "function capability connector framework purchase x402",
+            "doubt": "listed_mcp unlisted_mcp",
+            INSIDE: "spend",
+        },
     ),
     "denied": ("a rule denies", {"refused": f"{GUARDED} x402", INSIDE: "spend"}),
     "summed": ("a rule's sum is full", {"refused": f"{GUARDED} x402", INSIDE: "spend"}),
@@ -180,13 +166,12 @@ ACTS: dict[str, Row] = {
     "killed": ("a kill order on the act's name", {"refused": f"{GUARDED} x402", INSIDE: "spend"}),
     "killed_at_last": (
         "such an order between the intent and the act",
-        {"refused": f"{EFFECTS} framework", NO_INTENT: "unlisted_mcp purchase x402", INSIDE: "spend"},
+        {"refused": f"{EFFECTS} framework", NO_INTENT: "purchase x402", INSIDE: "spend"},
     ),
     "audited": (
         "the audit entries",
         {
             "begun, done": f"{EFFECTS} framework",
-            "none": "unlisted_mcp",
             "sale": "purchase x402",
             INSIDE: "spend",
         },
@@ -198,13 +183,13 @@ ACTS: dict[str, Row] = {
     "crash_before_intent": ("a crash before the intent", {"acts once": f"{GUARDED} x402 spend"}),
     "crash_after_intent": (
         "a crash after the intent, before the act",
-        {"doubt": f"{EFFECTS} framework", "acts once": "unlisted_mcp purchase x402", INSIDE: "spend"},
+        {"doubt": f"{EFFECTS} framework", "acts once": "purchase x402", INSIDE: "spend"},
     ),
     "crash_after_act": (
         "a crash after the act, before its record",
         {
             "doubt": f"{EFFECTS} framework x402",
-            "acts twice": "unlisted_mcp spend",
+            "acts twice": "spend",
             "charged once": "purchase",
         },
     ),
@@ -213,7 +198,7 @@ ACTS: dict[str, Row] = {
     "changed_durable": ("a crash after the act, and then another `durable=`", REDECLARED),
 }
 
-KEYED = f"{EFFECTS} framework"  # The roads whose acts take a business key.
+KEYED = "function capability listed_mcp connector framework"  # The roads whose acts take a business key.
 # What other work meets under a business key. One outcome holds on all roads, and for both places of the key.
 SECOND_REQUESTS = {
     "equal": ("an equal request", "first result"),
@@ -239,8 +224,8 @@ EXCEPTIONS: dict[str, dict[str, str]] = {
     "once_certainly_fails": {"listed_mcp": "doubt"},
     "whole_certainly_fails": dict.fromkeys(["listed_mcp", "unlisted_mcp", "purchase"], "refused"),
     "whole_acts_then_fails": dict.fromkeys(GUARDED.split(), "refused"),
-    "whole_crash_after_intent": {"purchase": "acts once", "unlisted_mcp": "acts once"},
-    "whole_crash_after_act": {"purchase": "charged once", "unlisted_mcp": "acts twice"},
+    "whole_crash_after_intent": {"purchase": "acts once"},
+    "whole_crash_after_act": {"purchase": "charged once"},
 }
 
 
@@ -268,6 +253,50 @@ CELLS = {
     for road in roads.split()
 }
 
+NEWEST = "aip/v3"  # The version of the table.
+# The cells in which each older version differs from the next newer one, by check. None means that the check does not apply.
+OLDER: dict[str, dict[str, dict[str | None, str]]] = {
+    "aip/v2": {
+        "equal_in_work": {"acts twice": "unlisted_mcp"},
+        "equal_by_client": {"acts twice": "unlisted_mcp"},
+        "other_in_work": {"first result": "capability listed_mcp", "acts twice": "unlisted_mcp"},
+        "other_item": {"acts twice": "unlisted_mcp"},
+        "other_person": {"acts twice": "unlisted_mcp"},
+        "other_by_client": {
+            "first result, warns": "capability listed_mcp",
+            "acts twice, warns": "unlisted_mcp framework spend",
+        },
+        "equal_keyless": {"acts twice": "unlisted_mcp framework"},
+        "acts_then_fails": {"acts twice": "listed_mcp unlisted_mcp"},
+        "answer_lost": {"acts twice": "unlisted_mcp"},
+        "entered_by_client": {"first result, warns": "capability listed_mcp", None: "unlisted_mcp"},
+        "entered_other_person": {None: "unlisted_mcp"},
+        "certainly_fails": {"acts once": "listed_mcp unlisted_mcp"},
+        "repeat_sum": {None: "unlisted_mcp"},
+        "repeat_full_sum": {None: "unlisted_mcp"},
+        "repeat_approved": {None: "unlisted_mcp"},
+        "repeat_denied": {None: "unlisted_mcp"},
+        "killed_at_last": {None: "unlisted_mcp"},
+        "audited": {"none": "unlisted_mcp"},
+        "crash_after_intent": {"acts once": "unlisted_mcp"},
+        "crash_after_act": {"acts twice": "unlisted_mcp"},
+        "changed_effect": {None: "unlisted_mcp"},
+        "changed_durable": {None: "unlisted_mcp"},
+        "whole_crash_after_intent": {"acts once": "unlisted_mcp"},
+        "whole_crash_after_act": {"acts twice": "unlisted_mcp"},
+    },
+    "aip/v1": {},
+}
+
+
+def cells_of(version: str, variants: dict[tuple[str, str], str]) -> dict[tuple[str, str], object]:
+    """Return the cells of a version. `variants` has the newest outcomes of the checks that are no rows."""
+    cells: dict[tuple[str, str], object] = {**CELLS, **variants}
+    for older in list(OLDER)[: [NEWEST, *OLDER].index(version)]:
+        for check, row in OLDER[older].items():
+            cells |= {(road, check): outcome for outcome, roads in row.items() for road in roads.split()}
+    return cells
+
 
 def block() -> str:
     """Return the manual's section on the matrix."""
@@ -289,8 +318,8 @@ def block() -> str:
 
     introduction = (
         "A *road* is a way to change the outside world. The tests try each road against each check, with a ledger that does not "
-        "deduplicate as their witness, and with `kill -9` for each crash. The plans are under `aip/v2` with its defaults, "
-        "unless a check names another version. For a function and a connector, the key of a check is that of `ctx.effect`. "
+        "deduplicate as their witness, and with `kill -9` for each crash. The plans are under `aip/v3` with its defaults. "
+        "For a function and a connector, the key of a check is that of `ctx.effect`. "
         "Without one, they act as a framework's tool does under a client's key."
     )
     on_act = (

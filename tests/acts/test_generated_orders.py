@@ -29,6 +29,7 @@ from act_outside import outside_world
 from order_scenarios import ACCOUNTS, CARRIERS, KINDS, Order, Step, scenario
 from order_shop import Shop
 
+from aip.base.versions import VERSIONS
 from aip.errors import AIPError, ApprovalNeeded, NotFound, UsageError
 from aip.runtime.state.shared_keys import SHARED
 
@@ -250,18 +251,27 @@ class Play:
             assert sorted(self.shop.platform.call(f"shop.account/{account}", "show")) == sorted(paid)
 
 
-def seeds() -> list:
-    if chosen := os.environ.get("ORDER_SEEDS"):
-        return list(range(int(chosen.partition("-")[0]), int(chosen.rpartition("-")[2]) + 1))
-    return [0, 1, *(pytest.param(seed, marks=pytest.mark.nightly) for seed in range(2, 14))]
+def cases() -> list:
+    """CI tries two seeds under the newest version. The night's seeds take turns among all versions."""
+    first, _, last = os.environ.get("ORDER_SEEDS", "0-13").partition("-")
+    is_chosen, versions = "ORDER_SEEDS" in os.environ, list(VERSIONS)
+    return [
+        pytest.param(
+            seed,
+            version := versions[-1 if seed < 2 else seed % len(versions)],
+            marks=[pytest.mark.nightly] * (seed >= 2 and not is_chosen),
+            id=f"seed-{seed}-{version[-2:]}",
+        )
+        for seed in range(int(first), int(last or first) + 1)
+    ]
 
 
-@pytest.mark.parametrize("seed", seeds(), ids="seed-{}".format)
-def test_each_order_is_paid_once_and_the_books_agree(seed, tmp_path, monkeypatch):
+@pytest.mark.parametrize(("seed", "version"), cases())
+def test_each_order_is_paid_once_and_the_books_agree(seed, version, tmp_path, monkeypatch):
     monkeypatch.setenv("ORDERS_OUTSIDE", str(tmp_path / "outside"))
     orders, steps = scenario(seed)
     with outside_world(tmp_path / "unused") as outside:
-        play = Play(shop := Shop(tmp_path, outside.url), orders, seed)
+        play = Play(shop := Shop(tmp_path, outside.url, version), orders, seed)
         try:
             shop.start()
             for step in steps:

@@ -1,4 +1,4 @@
-"""Generated programs for the rules of aip/v2, with their source and without it."""
+"""Generated programs for the rules of aip/v2 and aip/v3, with their source and without it."""
 
 from __future__ import annotations
 
@@ -13,16 +13,17 @@ from aip.runtime.durable import explicit_steps, introspection, keyless
 from aip.runtime.turns import own_effect
 
 
-def run(seed, family="", **options):
-    return simulate(seed, family=family, shrinks=False, api_version="aip/v2", **options)
+def run(seed, family="", version="aip/v3", **options):
+    return simulate(seed, family=family, shrinks=False, api_version=version, **options)
 
 
+@pytest.mark.parametrize("version", ["aip/v3", pytest.param("aip/v2", marks=pytest.mark.nightly)])
 @pytest.mark.parametrize("family", FAMILIES)
-def test_careful_programs_finish_and_careless_ones_never_act_wrongly(family):
-    results = [run(seed, family, without_source_every=4) for seed in range(20)]
+def test_careful_programs_finish_and_careless_ones_never_act_wrongly(family, version):
+    results = [run(seed, family, version, without_source_every=4) for seed in range(20)]
     broken = [(result.seed, result.violations) for result in results if result.violations]
     assert not broken, (
-        f"scripts/simulate programs --api-version aip/v2 --family {family} --verbose SEED: {broken}"
+        f"scripts/simulate programs --api-version {version} --family {family} --verbose SEED: {broken}"
     )
     assert {kind for result in results for kind in +result.checked} == {
         "careful",

@@ -92,8 +92,8 @@ LISTINGS_MAX = 3  # The files of so many failed jobs are printed. The others get
 )
 @click.option(
     "--api-version",
-    type=click.Choice([spelling.V1, spelling.V2]),
-    help="programs, tools: write them for these rules. By default the seeds take turns between both.",
+    type=click.Choice([spelling.V1, spelling.V2, spelling.V3]),
+    help="programs, tools: write them for these rules. By default the seeds take turns among all.",
 )
 @click.option(
     "--host",

@@ -10,7 +10,7 @@ The seeds take turns among the families. A program that fails is shrunk, and sho
                  it with its uninterrupted executions. A careful program must finish rightly; a careless one may also stop
                  before a wrong act.
 
-The seeds also take turns between `aip/v1` and `aip/v2`, unless `--api-version` names one. Under `aip/v2`, `spelling.py` makes
+The seeds also take turns among the versions, unless `--api-version` names one. From `aip/v2` on, `spelling.py` makes
 some programs careless, and some also run without their source and must have the same events.
 
 `releases.py` runs the same programs on released commits.

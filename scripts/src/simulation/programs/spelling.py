@@ -9,7 +9,7 @@ from typing import Any
 
 import aip.testing
 
-V1, V2 = "aip/v1", "aip/v2"
+V1, V2, V3 = "aip/v1", "aip/v2", "aip/v3"
 REFUSED, DIVERGED = "user.usage", "steps.diverged"
 SLOPPY_SHARE = 0.35  # Of the programs for `aip/v2`.
 SLIP_SHARE = 0.4  # Of the places in such a program.
@@ -19,8 +19,8 @@ warnings.filterwarnings("ignore", "no plan or api_version is given")
 
 
 def version_of(seed: int, kinds: int = 1) -> str:
-    """Return the version for a seed that names none. Seeds take turns among so many kinds, and each kind gets both."""
-    return V1 if seed // kinds % 2 else V2
+    """Return the version for a seed that names none. Seeds take turns among so many kinds, and each kind gets all."""
+    return (V2, V1, V3, V1)[seed // kinds % 4]
 
 
 @dataclass(slots=True)
@@ -33,15 +33,19 @@ class Spelling:
 
     @property
     def is_explicit(self) -> bool:
-        return self.api_version == V2
+        return self.api_version != V1
 
     def kinds(self, *things: Any) -> list[Any]:
         """The agents of a plan of this version with `untrusted: allow`: else an act after an event would need an approval."""
         if not self.is_explicit:
             return list(things)
+        from aip.base.versions import (
+            VERSIONS,  # Programs for `aip/v1` also run on releases without this module.
+        )
+
         kinds = [aip.testing.configured(thing) if isinstance(thing, type) else thing for thing in things]
         for kind in kinds:
-            kind.is_explicit = True
+            kind.behaviours = VERSIONS[self.api_version]
         return kinds
 
     def is_new(self, place: object) -> bool:

@@ -2,7 +2,7 @@
 
 The model never says the same twice: each answer has new sites, for some tools at once. Its last request must have the result of
 each act in the ledger, so an answer that was acted on and then replaced shows. Frameworks use threads, so this runs on the real
-clock, and a seed repeats its calls but not each race. Half of the seeds run under `aip/v1`, and half under `aip/v2`.
+clock, and a seed repeats its calls but not each race. Half of the seeds run under `aip/v1`, and half under later versions.
 """
 
 from __future__ import annotations
