@@ -241,6 +241,10 @@ def _exists(dotted: str, words: str) -> bool:
     if first == "ctx":
         return hasattr(Context, second)
     if first == "aip":
+        # An adapter is looked up in the source, since its framework is slow to import.
+        defined = (getattr(node, "name", "") for node in nodes().get(f"{'/'.join(path[:-1])}.py", ()))
+        if f"{'/'.join(path)}.py" in trees() or path[-1] in defined:
+            return True
         try:
             return bool(pkgutil.resolve_name(dotted))
         except (ImportError, AttributeError):
