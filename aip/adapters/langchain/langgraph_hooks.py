@@ -42,7 +42,6 @@ from . import langgraph_by_hand as by_hand
 from .langchain_hooks import in_order
 from .langgraph_rewind import FRESH, RewoundSaver
 from .langgraph_run import GRAPH, GraphRun, graph_run
-from .langgraph_tools import task_ids
 
 KEEP_IN_PARENT = (
     "compile it without a checkpointer, and keep what it must remember in the state of its parent"
@@ -110,6 +109,8 @@ def _begun(turn: TurnLimits, given: Any, options: dict[str, Any], *, is_blocked:
     is_recorded = turn.is_recorded and not is_blocked and not (turn.keeps_threads and turn.running is None)
     key = place = ""
     if options["checkpointer"]:  # Only a thread can be resumed.
+        from .langgraph_tools import task_ids
+
         turn.keys.graph_tasks = task_ids
     if is_recorded:
         if isinstance(answers := getattr(given, "resume", None), dict) and all(

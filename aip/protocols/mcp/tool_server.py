@@ -191,7 +191,7 @@ class ToolServer(Agent):
             recorded_as=recorded_as,
             once_per=once_per,
             once_as=f"{self.config.name}.{tool.name if tool else capability}" if once_per else "",
-            may_repeat=bool(turn := CURRENT.get()) and _lists(self._planned(turn)[1], capability),
+            may_repeat=(turn := CURRENT.get()) is not None and _lists(self._planned(turn)[1], capability),
         )
 
     def _once_per(self, tool: str) -> tuple[str, ...]:
