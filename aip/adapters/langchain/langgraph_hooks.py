@@ -109,7 +109,7 @@ def _begun(turn: TurnLimits, given: Any, options: dict[str, Any], *, is_blocked:
     is_recorded = turn.is_recorded and not is_blocked and not (turn.keeps_threads and turn.running is None)
     key = place = ""
     if options["checkpointer"]:  # Only a thread can be resumed.
-        from .langgraph_tools import task_ids  # These hooks load while LangGraph is only half imported.
+        from .langgraph_tools import task_ids
 
         turn.keys.graph_tasks = task_ids
     if is_recorded:
