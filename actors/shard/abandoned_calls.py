@@ -66,14 +66,11 @@ class AbandonedCalls:
             lost = {call.attempt for call in slow if call.holder not in living}
         # This precedes the listing, so that a crash in between cannot leave a call to a person.
         now = self._shard.clock()
-        for call in [call for call in calls.by_id.values() if call.cause and now >= call.lists_at_s]:
-            if self._goes_on(call):
-                try:
-                    await BrokerClient(self._shard.peers).end_stranded(call.id, "continue", CONTINUED_BY)
-                except AIPError as error:
-                    _log.warning(
-                        "The call %s cannot go on by itself (%s), and is listed.", call.id, error.code
-                    )
+        for id in [id for id, call in calls.by_id.items() if now >= call.lists_at_s and self._goes_on(call)]:
+            try:
+                await BrokerClient(self._shard.peers).end_stranded(id, "continue", CONTINUED_BY)
+            except AIPError as error:
+                _log.warning("The call %s cannot go on by itself (%s), and is listed.", id, error.code)
         if records := list(calls.review(now, lost)):
             self._steps.keep_calls(records)
         for record in records:

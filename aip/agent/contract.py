@@ -28,6 +28,7 @@ from .method_calls import guarded
 from .reservation import with_micro_dollars
 
 if typing.TYPE_CHECKING:
+    from ..runtime.turns.turn import CellTurn
     from .turn import Turn
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -292,7 +293,7 @@ class Capability:
         """Return whether the capability's validated `result` may contain an `aip.File`."""
         return self._gives_files or type(result).__module__ == "aip.file"
 
-    def bind(self, arguments: Any, turn: Turn | None = None) -> dict[str, Any]:
+    def bind(self, arguments: Any, turn: Turn | CellTurn | None = None) -> dict[str, Any]:
         """Validate the arguments and convert them to the method's types. `InvalidPayload` names each wrong argument.
 
         The version of `turn` may also refuse an object that would lose a field or its class. It does not for a webhook's event,

@@ -113,6 +113,7 @@ def _in_plan(session: Session, text: bytes, path: Path) -> tuple[list[Guess], li
     from ...orchestration.parse import Problem, parse
     from ...runtime.durable.api_versions import Guess
 
+    found: tuple[list[Problem], list[Problem]]
     try:
         plan = parse(text, str(path))
     except PlanInvalid as error:

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, TypeGuard
+from typing import Any
 
 from ...compute.bundle import warn_once
 from ...errors import UsageError
 from ...orchestration.plan import Plan
 
 
-def shares_memory(plan: Plan, memory: object) -> TypeGuard[Mapping[str, Any]]:
+def shares_memory(plan: Plan, memory: object) -> bool:
     """Return whether all people in the plan's chats would share this memory, although its setting does not say so."""
     is_named = (
         isinstance(memory, Mapping)

@@ -20,8 +20,10 @@ def refusals(plan: Plan, path: Path) -> Iterator[Problem]:
 
     yield from unbound_schedules(plan, str(path), path.parent)
     for name, agent in plan.agents.items():
-        if shares_memory(plan, memory := agent.config.get("memory")):
-            yield Problem.at(CODE, agent.position, SHARED % (name, memory["name"]), NOT_SHARED)
+        if shares_memory(plan, agent.config.get("memory")):
+            yield Problem.at(
+                CODE, agent.position, SHARED % (name, agent.config["memory"]["name"]), NOT_SHARED
+            )
 
 
 def decisions(plan: Plan) -> Iterator[Problem]:
