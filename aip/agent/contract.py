@@ -19,6 +19,7 @@ from typing import Any, TypeVar, cast, overload
 
 from ..base.ids import check_capability
 from ..base.principals import is_outside_event
+from ..base.versions import UNSTATED, Behaviours
 from ..errors import AgentFailed, InvalidPayload, UsageError
 from ..runtime.agent_error import sendable
 from ..runtime.codec import as_json, validated
@@ -26,10 +27,6 @@ from ..runtime.terms import OF_FUNCTIONS, PLAIN, Approval, Terms, check_once_nam
 from .context import Context, sent
 from .method_calls import guarded
 from .reservation import with_micro_dollars
-
-if typing.TYPE_CHECKING:
-    from ..runtime.turns.turn import CellTurn
-    from .turn import Turn
 
 F = TypeVar("F", bound=Callable[..., Any])
 # The prefix of the attributes that hold the functions in `tools`. Its dot avoids clashes with user attributes.
@@ -293,17 +290,19 @@ class Capability:
         """Return whether the capability's validated `result` may contain an `aip.File`."""
         return self._gives_files or type(result).__module__ == "aip.file"
 
-    def bind(self, arguments: Any, turn: Turn | CellTurn | None = None) -> dict[str, Any]:
+    def bind(
+        self, arguments: Any, behaviours: Behaviours = UNSTATED, labels: Mapping[str, str] | None = None
+    ) -> dict[str, Any]:
         """Validate the arguments and convert them to the method's types. `InvalidPayload` names each wrong argument.
 
-        The version of `turn` may also refuse an object that would lose a field or its class. It does not for a webhook's event,
-        whose sender knows nothing of the method.
+        The version may also refuse an object that would lose a field or its class. It does not if the message's `labels`
+        show a webhook's event, whose sender knows nothing of the method.
         """
         if self._takes is None:
             self._build()
         bound: dict[str, Any] = validated(self._takes, arguments, self.name, "takes")
         if self._receiver is not None:
-            is_strict = turn and turn.behaviours.refuses_lossy_arguments and not is_outside_event(turn.labels)
+            is_strict = behaviours.refuses_lossy_arguments and not is_outside_event(labels or {})
             check = self._receiver.check_strictly if is_strict else self._receiver.check
             check(arguments, bound, f"{self.name} takes")
         if self._follows_pydantic:

@@ -34,7 +34,9 @@ def note(*what):
 class Deployed:
     def __init__(self, stack: ExitStack, folder: Path, form: str, files: dict[str, str], **settings) -> None:
         """`files` has `plan.yaml` and one module of agents. `settings` become aip.yaml."""
-        self.home = Home(Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="aip-test-"))))
+        # This process stays attached to a database, and may note its end in the folder while that is removed.
+        scratch = tempfile.TemporaryDirectory(prefix="aip-test-", ignore_cleanup_errors=True)
+        self.home = Home(Path(stack.enter_context(scratch)))
         stack.callback(launcher.stop, self.home, drain_s=None)
         self.form, self.outside, self.files = form, folder, dict(files)
         self.plan = folder / "app" / "plan.yaml"

@@ -104,3 +104,25 @@ def test_work_that_a_crash_or_a_failure_has_stranded_is_continued_once(tmp_path,
         assert [round(at - rents[0]) for at in rents] == list(range(0, 2 * len(rents), 2))
         assert dropped["count"] == len(dropped["times"]) > 0
         assert platform.stranded_work() == []
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("form", FORMS)
+def test_under_v3_a_called_durable_capability_goes_on_by_itself_after_a_kill(tmp_path, form):
+    with ExitStack() as stack:
+        files = {
+            "plan.yaml": PLAN.replace("aip/v2", "aip/v3"),
+            "nightly.yaml": NIGHTLY,
+            "stranded_jobs.py": AGENTS,
+        }
+        app = Deployed(stack, tmp_path, form, files)
+        with suppress(AIPError):
+            app.platform.call(
+                "pm.jobs/A17", "split", {"order": "A17"}, idempotency_key="order-A17", timeout_s=20
+            )
+        app.host.kill()
+        app.host.start()
+        until(lambda: len(app.noted("split")) == 2)
+        app.platform.call("pm.jobs/A17", "split", {"order": "A17"}, idempotency_key="order-A17", timeout_s=60)
+        assert app.noted("split") == [["ann"], ["bob"]]
+        assert app.platform.stranded_work() == []

@@ -340,7 +340,7 @@ class Guest:
     ) -> Any:
         try:
             spec = spec.for_model(turn.behaviours.tools_follow_pydantic) if turn.for_model else spec
-            arguments = spec.bind(given, turn)
+            arguments = spec.bind(given, turn.behaviours, turn.labels)
             for name in spec.file_parameters:
                 await load_files(turn, arguments.get(name))
         except UserError as error:

@@ -257,7 +257,7 @@ async def _bind_clients_key(turn: CellTurn, spec: Capability | None) -> None:
     ):
         given = codec.decode(turn.envelope.payload)
         try:
-            spec.bind(given, turn)
+            spec.bind(given, turn.behaviours, turn.labels)
         except InvalidPayload:  # Invalid arguments must not use up the key.
             spec.bind(given)
             return  # The attempt refuses lossy ones, unless the work has begun under an older version.
@@ -349,7 +349,7 @@ async def _handle(
 async def _invoke(turn: CellTurn, instance: Agent, spec: Capability, given: Any) -> bytes:
     if turn.envelope.for_model:
         spec = spec.for_model(turn.behaviours.tools_follow_pydantic)
-    arguments = spec.bind(given, turn)
+    arguments = spec.bind(given, turn.behaviours, turn.labels)
     for name in spec.file_parameters:
         await load_files(Actions(turn), arguments.get(name))
     if spec.context_parameter is not None:
