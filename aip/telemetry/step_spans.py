@@ -8,7 +8,8 @@ span for the work, with a child span for each attempt. It also holds everything 
 
 Prompts, answers, arguments and results are included only on request, as OpenTelemetry's conventions require. They are encoded
 as JSON, with strings cut at `TEXT_CHARS_MAX`. The span of a model request omits the input that an earlier request already had.
-So the export grows linearly with the number of requests.
+So the export grows linearly with the number of requests. `aip.continues_step` names that earlier request, and `aip.transcript`
+and `aip.step` give the place of a span in its transcript.
 """
 
 from __future__ import annotations
