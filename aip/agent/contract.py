@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import functools
 import inspect
+import re
 import typing
 from collections.abc import (
     Callable,
@@ -17,6 +18,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, TypeVar, cast, overload
 
 from ..base.ids import check_capability
+from ..base.principals import is_outside_event
 from ..errors import AgentFailed, InvalidPayload, UsageError
 from ..runtime.agent_error import sendable
 from ..runtime.codec import as_json, validated
@@ -24,6 +26,9 @@ from ..runtime.terms import OF_FUNCTIONS, PLAIN, Approval, Terms, check_once_nam
 from .context import Context, sent
 from .method_calls import guarded
 from .reservation import with_micro_dollars
+
+if typing.TYPE_CHECKING:
+    from .turn import Turn
 
 F = TypeVar("F", bound=Callable[..., Any])
 # The prefix of the attributes that hold the functions in `tools`. Its dot avoids clashes with user attributes.
@@ -42,6 +47,7 @@ class Mark:
     approval: Approval | None = None
     once_per: tuple[str, ...] = ()
     once_as: str = ""
+    may_repeat: bool = False
 
 
 @overload
@@ -60,6 +66,7 @@ def capability(
     approval: Approval | None = None,
     once_per: str | Sequence[str] | None = None,
     once_as: str = "",
+    may_repeat: bool = False,
 ) -> Callable[[F], F]: ...
 def capability(
     function: Any = None,
@@ -74,6 +81,7 @@ def capability(
     approval: Approval | None = None,
     once_per: str | Sequence[str] | None = None,
     once_as: str = "",
+    may_repeat: bool = False,
 ) -> Any:
     """Mark a method as a capability: `@capability`, or `@capability("domain.name", cost={"tool_calls": 1}, timeout_s=30)`.
 
@@ -93,6 +101,8 @@ def capability(
         once_per: The arguments that identify the business, such as `"order_id"`, `"order.id"` or `("agent_key", "month")`. An
             effect or durable work then happens once for their values, whoever asks (docs/guides/effects.md).
         once_as: The name of that key. By default it is `CLASS.CAPABILITY`, as in `account.collect`.
+        may_repeat: Let a model call it again with equal arguments in one turn. Under `aip/v3`, the effects of such a call
+            otherwise wait for an approval.
 
     Raises:
         UsageError: The name is taken, or the method is unsupported. A method must not have `*args`, `**kwargs` or positional-only
@@ -111,6 +121,8 @@ def capability(
     )
     if (once_per is not None or once_as) and not (fields and all(isinstance(field, str) for field in fields)):
         raise UsageError(f"once_per={once_per!r} names no arguments", hint='write once_per="order_id"')
+    if may_repeat and fields:
+        raise UsageError("may_repeat=True conflicts with once_per", hint="leave one of them out")
     once = cast(tuple[str, ...], fields), once_as and check_once_name(once_as)
 
     def mark(method: Any) -> Any:
@@ -127,6 +139,7 @@ def capability(
             effect,
             approval,
             *once,
+            bool(may_repeat),
         )
         return guarded(method) if effect or approval or fields else method
 
@@ -191,7 +204,14 @@ class Capability:
         once_as = mark.once_as or (
             OF_FUNCTIONS + name if mark.once_per and method.startswith(FUNCTIONS) else ""
         )
-        terms = Terms(bool(mark.durable), mark.effect, mark.approval, once_per=mark.once_per, once_as=once_as)
+        terms = Terms(
+            bool(mark.durable),
+            mark.effect,
+            mark.approval,
+            once_per=mark.once_per,
+            once_as=once_as,
+            may_repeat=mark.may_repeat,
+        )
         return cls(
             name, method, kind, doc, mark.cost, mark.timeout_s, context_parameter, owner, offered_as, terms
         )
@@ -243,7 +263,7 @@ class Capability:
                 f"{self.owner.__name__}.{self.method}: {str(error).splitlines()[0]}",
                 hint="annotate with types that have a JSON form, or Any",
             ) from None
-        if "'cls':" in repr(self._takes.core_schema):
+        if re.search("'cls':|'type': '(date|decimal)", repr(self._takes.core_schema)):
             from ..runtime.transcripts.message_values import Receiver
 
             self._receiver = Receiver(*fields.values())
@@ -272,13 +292,19 @@ class Capability:
         """Return whether the capability's validated `result` may contain an `aip.File`."""
         return self._gives_files or type(result).__module__ == "aip.file"
 
-    def bind(self, arguments: Any) -> dict[str, Any]:
-        """Validate the arguments and convert them to the method's types. `InvalidPayload` names each wrong argument."""
+    def bind(self, arguments: Any, turn: Turn | None = None) -> dict[str, Any]:
+        """Validate the arguments and convert them to the method's types. `InvalidPayload` names each wrong argument.
+
+        The version of `turn` may also refuse an object that would lose a field or its class. It does not for a webhook's event,
+        whose sender knows nothing of the method.
+        """
         if self._takes is None:
             self._build()
         bound: dict[str, Any] = validated(self._takes, arguments, self.name, "takes")
         if self._receiver is not None:
-            self._receiver.check(arguments, bound, f"{self.name} takes")
+            is_strict = turn and turn.behaviours.refuses_lossy_arguments and not is_outside_event(turn.labels)
+            check = self._receiver.check_strictly if is_strict else self._receiver.check
+            check(arguments, bound, f"{self.name} takes")
         if self._follows_pydantic:
             for name, default in self._defaults.items():
                 if name not in bound and not isinstance(default, Hashable):

@@ -5,14 +5,12 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-import msgspec
-
-from ...base.ids import PLAN_RULES, key_of, plain_type
-from ...base.principals import UNTRUSTED_TRIGGERS
+from ...base.ids import PLAN_RULES, plain_type
+from ...base.principals import is_outside_event
 from ...errors import AIPError, ApprovalNeeded, Denied, Refused
 from .. import codec
 from ..envelope import Envelope
-from ..guard.approval import Grants
+from ..guard.approval import with_label
 from ..guard.checks import Callee, Recall
 from ..guard.sessions import plan_rules, sessions_of
 from ..terms import PLAIN, Function, Terms
@@ -20,9 +18,6 @@ from ..terms import PLAIN, Function, Terms
 if TYPE_CHECKING:
     from ...agent import Capability
     from .turn import CellTurn
-
-# The `sender` labels of messages from untrusted triggers begin like this (`actors/broker/triggers.py`).
-_UNTRUSTED_SENDERS = tuple(f"client/{key_of(f'user:{kind}/')}" for kind in UNTRUSTED_TRIGGERS)
 
 
 def under_own_rules(turn: CellTurn) -> Envelope:
@@ -40,16 +35,13 @@ def under_own_rules(turn: CellTurn) -> Envelope:
             f"{plain_type(turn.agent)} is an agent of a plan with rules, and a call to this address would bypass them",
             hint="call it by the name that its service gives it, PLAN.AGENT: see `aip agents list`",
         )
-    labels = [label for label in envelope.labels if label[0] != PLAN_RULES]
-    # The new label names the run but no version of its rules, so the run's current rules apply. The message may end with a
-    # label that lists granted approvals. That label must stay last, so insert the new label before it.
-    labels.insert(len(labels) - bool(Grants.of(envelope)), (PLAN_RULES, f"{run} "))
-    return msgspec.structs.replace(envelope, labels=tuple(labels))
+    # The new label names the run but no version of its rules, so the run's current rules apply.
+    return with_label(envelope, PLAN_RULES, f"{run} ")
 
 
 def judge_call(turn: CellTurn, callee: Callee) -> None:
     """Raise an error if a rule refuses the message that this turn handles."""
-    if turn.labels.get("sender", "").startswith(_UNTRUSTED_SENDERS):
+    if is_outside_event(turn.labels):
         label_untrusted(turn)
     if _judged(turn, turn.envelope, callee):
         _label(turn)
