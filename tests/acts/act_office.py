@@ -118,6 +118,7 @@ class Office:
             "kind": "Plan",
             "metadata": {"name": title.replace("_", "-")},
             "untrusted": "allow",
+            "ungoverned": "refuse",  # Under aip/v1 the framework would otherwise need its vendor's key.
             "agents": {"clerk": {"use": "acting:Clerk", "effects": connectors}},
         }
         if len(names) == 1 and (once_per := self._once_per("framework", names)):

@@ -7,6 +7,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
+from act_outside import outside_world
 from pydantic import BaseModel
 
 import aip
@@ -119,8 +120,15 @@ def office(tmp_path_factory):
         office.use("listed", "early", "K0")
         office.waiting = platform.send("pm.jobs/b", {"ledger": office.ledger}, "poll")
         until(lambda: office.count("waits"))
-    with office.embed(plan_of("aip/v3", server={"safe": ["look"], "may_repeat": ["tip"]})):
-        yield office
+    agents = {"jobs": {"use": "v3_jobs:Jobs"}} | {
+        tool: {"use": "aip:LLMAgent", "config": {"model": "writer", "tools": [f"tools.portal.{tool}"]}}
+        for tool in ("pay", "tip", "look")
+    }
+    with outside_world(office.root / "unused") as outside:
+        models = {"writer": {"base_url": f"{outside.url}/v1", "model": "gpt-4o"}}
+        server = {"safe": ["look"], "may_repeat": ["tip"]}
+        with office.embed(plan_of("aip/v3", server=server, agents=agents, models=models)):
+            yield office
     sys.modules.pop("v3_jobs", None)
 
 
@@ -140,6 +148,16 @@ def test_work_from_before_the_move_calls_an_unlisted_tool_as_before(office):
 def test_a_tool_is_an_effect_whatever_its_server_hints_unless_it_is_safe(office, tool, acts):
     receipts = {office.use(tool, tool, f"K-{tool}") for _ in range(2)}
     assert office.count(tool) == len(receipts) == acts
+
+
+@pytest.mark.parametrize(
+    ("tool", "state", "acts"), [("pay", "held", 1), ("tip", "done", 2), ("look", "done", 2)]
+)
+def test_a_models_second_equal_call_of_an_effect_is_held_unless_it_may_repeat(office, tool, state, acts):
+    prompt = json.dumps([{"ledger": office.ledger, "invoice": f"asked-{tool}"}] * 2)
+    message = office.platform.send(f"pm.{tool}/a", {"prompt": prompt}, "ask")
+    until(lambda: office.platform.message(message)["state"] in ("held", "done", "failed"))
+    assert (office.platform.message(message)["state"], office.count(f"asked-{tool}")) == (state, acts)
 
 
 @pytest.mark.parametrize("tool", ["pay", "listed"])
