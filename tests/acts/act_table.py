@@ -285,7 +285,26 @@ OLDER: dict[str, dict[str, dict[str | None, str]]] = {
         "whole_crash_after_intent": {"acts once": "unlisted_mcp"},
         "whole_crash_after_act": {"acts twice": "unlisted_mcp"},
     },
-    "aip/v1": {},
+    "aip/v1": {
+        "equal_by_client": {"acts twice": "spend"},
+        "other_by_client": {"acts twice": "framework"},
+        "equal_keyless": {"acts twice": "function capability listed_mcp connector"},
+        "acts_then_fails": {"acts twice": "function capability connector framework"},
+        "answer_lost": {"acts twice": "framework"},
+        "entered_by_client": {"first result, warns": "function"},
+        "killed_at_last": {None: "framework"},
+        "audited": {"none": "framework"},
+        "crash_after_intent": {"acts once": "framework"},
+        "crash_after_act": {"acts twice": "framework", None: "spend"},
+        "crash_after_record": {"acts twice": "spend"},
+        "changed_effect": {"acts twice": "framework"},
+        "changed_durable": {"acts twice": "framework"},
+        # A script's retry begins anew, and a plan's rules do not bind its schedules.
+        "final_error": {"acts twice": "listed_mcp"},
+        "scheduled_repeat": {None: "capability"},
+        # The outcomes of business keys are not tabulated for this version.
+        **{check: {None: " ".join(ROADS)} for check in ON_ACT | ON_WHOLE},
+    },
 }
 
 
