@@ -30,7 +30,7 @@ def agents() -> ModuleType:
 
 async def test_headquarters_books_a_sale_once(agents: ModuleType) -> None:
     async with aip.testing.platform(agents.Stock, plan=EXAMPLE / "headquarters.yaml") as p:
-        for number, key in enumerate(("a", "b", "a")):
+        for number, key in ((0, "a"), (1, "b"), (0, "a")):
             await p.call("stock/berlin", "sold", number=number, fields={"idempotency_key": key})
         assert await p.call("stock/berlin", "report") == {"sales": 2, "in_order": True}
 
