@@ -200,7 +200,11 @@ def _plan(reader: Reader, root: Node, digest: str) -> Plan:
     if "schedules" in found:
         from .schedules import schedules
 
-        plan = replace(plan, schedules=tuple(schedules(found)))
+        declared = tuple(schedules(found))
+        places = {
+            each.name: found.reader.position(found["schedules"].keys[each.name]) for each, _ in declared
+        }
+        plan = replace(plan, schedules=declared, schedule_positions=places)
     if "triggers" in found:
         from .triggers import with_triggers
 
@@ -628,7 +632,7 @@ PLAN = map_of(
     {
         "apiVersion": Key(
             choice([*VERSIONS]),
-            "The plan is written in this version of the format. Use `aip/v2`; `aip/v1` keeps older defaults "
+            "The plan is written in this version of the format. Use `aip/v3`; the others keep older defaults "
             "and older rules of replay, and `aip/v3` adds stricter rules.",
             required=True,
         ),

@@ -16,7 +16,7 @@ from ...agent import Agent, Capability, Context, unknown_capability
 from ...agent.files import answer_with_files, load_files
 from ...agent.method_calls import admitted
 from ...agent.reservation import whole_amounts
-from ...errors import ApprovalNeeded, Cancelled, DeadlineExceeded
+from ...errors import ApprovalNeeded, Cancelled, DeadlineExceeded, InvalidPayload
 from .. import codec
 from ..codec import all_parts
 from ..delivery.calls import receipt_check
@@ -160,6 +160,8 @@ async def _reviewed(
         and (has_acted := getattr(instance, "_has_acted", None))
     ):
         review.answer = Record(State.DONE) if await has_acted(context_of(turn)) else None
+    elif resumed_with := getattr(instance, "_resumed_with", None):
+        review.replies = functools.partial(resumed_with, context_of(turn))
     with before_start(turn):
         return await review.run(lambda: _begin(turn, instance, spec, terms, sent))
 
@@ -253,7 +255,12 @@ async def _bind_clients_key(turn: CellTurn, spec: Capability | None) -> None:
         and turn.behaviours.keys_bind_arguments
         and has_clients_key(turn)
     ):
-        spec.bind(codec.decode(turn.envelope.payload))  # Invalid arguments must not use up the key.
+        given = codec.decode(turn.envelope.payload)
+        try:
+            spec.bind(given, turn.behaviours, turn.labels)
+        except InvalidPayload:  # Invalid arguments must not use up the key.
+            spec.bind(given)
+            return  # The attempt refuses lossy ones, unless the work has begun under an older version.
         await note_kind(turn)
 
 
@@ -342,7 +349,7 @@ async def _handle(
 async def _invoke(turn: CellTurn, instance: Agent, spec: Capability, given: Any) -> bytes:
     if turn.envelope.for_model:
         spec = spec.for_model(turn.behaviours.tools_follow_pydantic)
-    arguments = spec.bind(given)
+    arguments = spec.bind(given, turn.behaviours, turn.labels)
     for name in spec.file_parameters:
         await load_files(Actions(turn), arguments.get(name))
     if spec.context_parameter is not None:
