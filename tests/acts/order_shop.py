@@ -22,7 +22,7 @@ CALL_S = 120
 
 class Shop:
     def __init__(self, root: Path, model_url: str, version: str) -> None:
-        self._version = version
+        self.version = version
         self._folder, self._home, self._outside = root / "app", root / "home", root / "outside"
         self._log, self._clients = root / "worker.log", ThreadPoolExecutor(64)
         shutil.copytree(Path(__file__).parent / "orders_app", self._folder)
@@ -48,7 +48,7 @@ class Shop:
         self._write_plan("shop", agents=agents, models={"writer": model})
 
     def _write_plan(self, name: str, **keys: object) -> Path:
-        plan = {"apiVersion": self._version, "kind": "Plan", "metadata": {"name": name}, "untrusted": "allow"}
+        plan = {"apiVersion": self.version, "kind": "Plan", "metadata": {"name": name}, "untrusted": "allow"}
         (path := self._folder / f"{name}.yaml").write_text(json.dumps(plan | {"rules": "rules.yaml", **keys}))
         return path
 

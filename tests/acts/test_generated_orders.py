@@ -128,7 +128,12 @@ class Play:
     def _decide(self, row: dict) -> None:
         platform = self.shop.platform
         if row["kind"] == "abandoned":
-            self._note("continued", row["id"], platform.continue_work(row["id"]))
+            try:
+                self._note("continued", row["id"], platform.continue_work(row["id"]))
+            except UsageError as error:
+                if "has no record of what it has done" not in error.message or self.shop.version != "aip/v1":
+                    raise
+                self._note("dismissed", row["id"], platform.dismiss_work(row["id"]))
         elif row["kind"] == "doubt":
             payment = self._payment(order := self._order_in(row))
             platform.resolve_effect(row["id"], bool(payment), payment and payment[2])

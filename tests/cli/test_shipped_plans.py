@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from aip.client.deployment.version_decisions import refusals
 from aip.orchestration.parse import parse
 from aip.orchestration.parse.agents import models_of
 from aip.orchestration.parse.triggers import trigger_warnings
@@ -31,7 +32,7 @@ triggers:
 def test_a_shipped_plan_limits_what_strangers_can_cause(path: Path) -> None:
     plan = parse(path.read_text().replace("%NAME%", "desk").replace("%MODEL%", MODEL).encode(), path.name)
     assert plan.behaviours.version == API_VERSION
-    assert not [*trigger_warnings(plan, policy_tracks=False)]
+    assert not [*trigger_warnings(plan, policy_tracks=False), *refusals(plan, path)]
     has_model = bool([*models_of(plan.agents.values())])
     if has_model and (plan.triggers or any(name.startswith("tools.") for name in plan.agents)):
         assert PLAN_SETTING in plan.labels, "its model reads outside text"
