@@ -12,7 +12,8 @@ from __future__ import annotations
 import importlib.util
 import logging
 import re
-from collections.abc import Mapping, Sequence
+import zlib
+from collections.abc import Sequence
 from functools import cache, lru_cache
 from pathlib import Path
 from typing import Protocol
@@ -23,9 +24,10 @@ import numpy.typing as npt
 from ..errors import Unavailable
 from ..storage.settings import Home
 from ..storage.settings.file import section
+from .pooling import Pooling, unit
 from .settings import MULTILINGUAL, NAME, NONE, OTHER_LANGUAGES, STATIC, MemorySettings
 from .terms import WORD_CHARS_MAX, WORDS_MAX, is_foreign
-from .transformer import CONFIG_FILE, POOLING_FILE, PROMPTS_FILE, TOKENS_MAX, Transformer, read_tokenizer
+from .transformer import CONFIG_FILE, INPUT_FILE, PROMPTS_FILE, TOKENS_MAX, Transformer, read_tokenizer
 
 _log = logging.getLogger("aip.memory")
 
@@ -111,7 +113,7 @@ class StaticModel:
         for row, text in enumerate(texts):
             if tokens := self.tokens(text):
                 sums[row] = self._vectors.take(tokens, 0).sum(0)
-        return _unit(sums)
+        return unit(sums)
 
     def tokens(self, text: str) -> list[int]:
         """Tokenize a text word by word. No token spans a space, and a cached word is far cheaper than encoding it again."""
@@ -125,7 +127,7 @@ class StaticModel:
 
 
 class TransformerModel:
-    """Embeds texts with a transformer, using the pooling and prefixes from its sentence-transformers files.
+    """Embeds texts with a transformer, and with the prefixes, pooling and layers that its sentence-transformers files declare.
 
     E5 declares its prefixes in no file, and ONNX copies of BGE lack the pooling file, so both are recognized by name.
     """
@@ -133,27 +135,35 @@ class TransformerModel:
     texts_at_once = 4
 
     def __init__(self, name: str) -> None:
-        self._transformer = model = Transformer(name)
-        if len(model.output_shape) != 3:
+        self._transformer = model = Transformer(name, has_modules=True)
+        if len(model.output_shape) != 3 and not model.is_pooled:
             raise Unavailable(
                 f"{name} is not an embedding model: it gives no vectors of tokens", hint=_CHOOSE
             )
-        self.dimensions, self.english_only = model.output_shape[-1], model.english_only
         origin = Path(str(model.config(CONFIG_FILE).get("_name_or_path", "")))
         family = re.split(r"[\W_]", f"{Path(name).name} {origin.name}".lower())
-        self._pooling = _pooling(model.config(POOLING_FILE)) or ("cls" if "bge" in family else "mean")
-        if self._pooling not in ("cls", "mean"):
-            raise Unavailable(
-                f"{name} pools by {self._pooling}; only mean and cls are supported", hint=_CHOOSE
-            )
-        prompts = model.config(PROMPTS_FILE).get("prompts") or {}
+        settings = model.config(PROMPTS_FILE)
+        prompts = settings.get("prompts") or {}
         if not isinstance(prompts, dict) or not all(isinstance(text, str) for text in prompts.values()):
             raise Unavailable(
                 f"the prompts in {PROMPTS_FILE} of {name} are not a map of names to strings", hint=_CHOOSE
             )
-        question, text = ("query: ", "passage: ") if "e5" in family else ("", "")
+        default = prompts.get(str(settings.get("default_prompt_name")), "")
+        question, text = ("query: ", "passage: ") if "e5" in family else (default, default)
         self._question_prefix = prompts.get("query") or question
-        self._text_prefix = prompts.get("document") or prompts.get("passage") or text
+        self._text_prefix = next(filter(None, map(prompts.get, ("document", "passage", "corpus"))), text)
+        self._is_lower_case = bool(model.config(INPUT_FILE).get("do_lower_case"))
+        try:
+            has_prefix = bool(self._question_prefix or self._text_prefix)
+            self._pooling = Pooling(model, "cls" if "bge" in family else "mean", has_prefix)
+            self.dimensions, self.english_only = self._batch(["a"]).shape[1], model.english_only
+        except Unavailable:
+            raise
+        except Exception as error:  # safetensors has no narrower base exception.
+            raise Unavailable(f"{name} cannot be run whole: {error}", hint=_CHOOSE) from error
+        # Stored vectors are reused only under the same variant. That of a model which only takes the mean is empty.
+        steps = [*self._pooling.steps, self._text_prefix, "lower case" * self._is_lower_case]
+        self.variant = "" if "".join(steps) == "mean" else f" {zlib.crc32(repr(steps).encode()):x}"
 
     def embed(self, texts: Sequence[str]) -> Embeddings:
         batches = [
@@ -166,18 +176,6 @@ class TransformerModel:
         return self._batch([self._question_prefix + question]).ravel()
 
     def _batch(self, texts: list[str]) -> Embeddings:
-        layer, mask = self._transformer.run(texts)
-        if self._pooling == "cls":
-            return _unit(layer[:, 0])
-        return _unit((layer * mask[:, :, None]).sum(1, dtype=np.float32))
-
-
-def _pooling(config: Mapping[str, object]) -> str:
-    """Return the modes set in a pooling file, such as "mean" for `pooling_mode_mean_tokens`."""
-    modes = [key.split("_")[2] for key, on in config.items() if on and key.startswith("pooling_mode_")]
-    return str(config.get("pooling_mode") or " and ".join(modes))
-
-
-def _unit(vectors: Embeddings) -> Embeddings:
-    """Normalize vectors to length 1. The zero vector of an empty text stays zero, and so matches nothing."""
-    return np.asarray(vectors / np.maximum(np.linalg.norm(vectors, axis=1, keepdims=True), 1e-9), np.float32)
+        return self._pooling(
+            *self._transformer.run([*map(str.lower, texts)] if self._is_lower_case else texts)
+        )

@@ -31,7 +31,7 @@ from ..errors import Corrupt
 from ..storage.at_rest import read_file, write_file
 from ..storage.settings import Home
 from ..storage.settings.file import section
-from .embedding import StaticModel, embedding_model
+from .embedding import StaticModel, TransformerModel, embedding_model
 from .indexed_file import FORM, IndexedFile, indexed
 from .passage_search import PassageSearch, Shard
 from .reranker import reranker
@@ -111,6 +111,7 @@ class FolderIndex:
         self.files, self._model = len(files), embedding_model(home)
         self._dimensions = self._model.dimensions if self._model else 0
         self._model_name = f"{section(home, NAME, MemorySettings).embedding} {self._dimensions}"
+        self._model_name += self._model.variant if isinstance(self._model, TransformerModel) else ""
         spread: defaultdict[int, dict[str, Read]] = defaultdict(dict)
         for name, read in files.items():
             spread[zlib.crc32(name.encode()) % SHARDS][name] = read

@@ -9,7 +9,9 @@ from __future__ import annotations
 import importlib.util
 import json
 import math
+import re
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -19,6 +21,7 @@ import numpy.typing as npt
 
 from ..base.system.extras import install_command
 from ..errors import Unavailable
+from .settings import MULTILINGUAL
 
 if TYPE_CHECKING:
     from tokenizers import Tokenizer
@@ -30,6 +33,13 @@ ONE_LANGUAGE_TOKENS_MAX = 55_000
 ONNX_FILES = ("onnx/model_quantized.onnx", "onnx/model.onnx", "model.onnx")
 SAFETENSORS_FILE, TOKENIZER_FILE, CONFIG_FILE = "model.safetensors", "tokenizer.json", "config.json"
 POOLING_FILE, PROMPTS_FILE = "1_Pooling/config.json", "config_sentence_transformers.json"
+MODULES_FILE, INPUT_FILE = "modules.json", "sentence_bert_config.json"
+POOLED = (
+    "sentence_embedding"  # An ONNX file that has this output includes the pooling and the layers after it.
+)
+# These models take the mean of their tokens and nothing else, so their weights and tokenizer are all that they need.
+_PLAIN = ("Xenova/all-MiniLM-L6-v2", MULTILINGUAL)
+_OF_A_MODULE = re.compile(r"\d+_\w+/(?:config\.json|model\.safetensors)")
 
 _NEEDS = (
     f"it needs {TOKENIZER_FILE}, and either a BERT's {SAFETENSORS_FILE} with {CONFIG_FILE}, or {ONNX_FILES[-1]} with"
@@ -38,19 +48,24 @@ _NEEDS = (
 
 
 class Transformer:
-    """A transformer model, loaded from a folder or from huggingface.co by name. Raises `Unavailable` if it cannot be loaded."""
+    """A transformer model, loaded from a folder or from huggingface.co by name. Raises `Unavailable` if it cannot be loaded.
 
-    def __init__(self, name: str, tokens_max: int = TOKENS_MAX) -> None:
+    With `has_modules`, the folder also gets the files that describe an embedding model's further steps.
+    """
+
+    def __init__(self, name: str, tokens_max: int = TOKENS_MAX, *, has_modules: bool = False) -> None:
         try:
             folder = Path(name).expanduser()
-            self._folder = folder if folder.is_dir() else _download(name)
-            weights = _weights(lambda file: (self._folder / file).is_file())
+            self.folder = folder if folder.is_dir() else _download(name, has_modules)
+            weights = _weights(lambda file: (self.folder / file).is_file())
             if weights is None:
                 raise Unavailable(f"{name} has no model that this installation can run", hint=_NEEDS)
-            file, config = self._folder / weights, self.config(CONFIG_FILE)
-            self._forward = Bert(file, config) if weights == SAFETENSORS_FILE else _onnx(file)
+            file, config = self.folder / weights, self.config(CONFIG_FILE)
+            self._forward, self.is_pooled = (
+                (Bert(file, config), False) if weights == SAFETENSORS_FILE else _onnx(file)
+            )
             tokens_max = min(tokens_max, config.get("max_position_embeddings", tokens_max))
-            self.tokenizer = read_tokenizer(self._folder / TOKENIZER_FILE, tokens_max)
+            self.tokenizer = read_tokenizer(self.folder / TOKENIZER_FILE, tokens_max)
             self.tokenizer.enable_padding()
             self.output_shape = self.run(["a"])[0].shape
         except Unavailable:
@@ -67,7 +82,7 @@ class Transformer:
 
     def config(self, file: str) -> Mapping[str, Any]:
         """Read one of the model's JSON files, or return {} if it does not exist."""
-        path = self._folder / file
+        path = self.folder / file
         try:
             return dict(json.loads(path.read_bytes())) if path.is_file() else {}
         except (OSError, TypeError, ValueError) as error:
@@ -97,19 +112,21 @@ def read_tokenizer(file: Path, tokens_max: int = TOKENS_MAX) -> Tokenizer:
     return tokenizer
 
 
-def _onnx(file: Path) -> Callable[[Tokens, Tokens, Tokens], Floats]:
+def _onnx(file: Path) -> tuple[Callable[[Tokens, Tokens, Tokens], Floats], bool]:
+    """Return the forward pass of an ONNX file, and whether it gives one finished vector for each text."""
     import onnxruntime
 
     options = onnxruntime.SessionOptions()
     options.intra_op_num_threads = 1  # More threads would only compete with this machine's agents.
     session = onnxruntime.InferenceSession(file, options, providers=["CPUExecutionProvider"])
     names = [item.name for item in session.get_inputs()]
+    outputs = [item.name for item in session.get_outputs() if item.name == POOLED]
 
     def forward(ids: Tokens, mask: Tokens, types: Tokens) -> Floats:
         inputs = {"input_ids": ids, "attention_mask": mask, "token_type_ids": types}
-        return np.asarray(session.run(None, {name: inputs[name] for name in names})[0], np.float32)
+        return np.asarray(session.run(outputs or None, {name: inputs[name] for name in names})[0], np.float32)
 
-    return forward
+    return forward, bool(outputs)
 
 
 def _weights(exists: Callable[[str], bool]) -> str | None:
@@ -118,8 +135,12 @@ def _weights(exists: Callable[[str], bool]) -> str | None:
     return next(filter(exists, (*onnx, SAFETENSORS_FILE)), None) if exists(TOKENIZER_FILE) else None
 
 
-def _download(name: str) -> Path:
-    """Download a model from huggingface.co unless it is cached, and return its folder in the hub's cache."""
+def _download(name: str, has_modules: bool) -> Path:
+    """Download what the hub's cache lacks of a model, and return the model's folder in that cache.
+
+    Other libraries share the cache, and `transformers` takes no file of a module. So the cache has a whole embedding model only
+    if it has `MODULES_FILE`, or has noted that the model has none.
+    """
     import huggingface_hub as hub
 
     repository, _, revision = name.partition("@")
@@ -127,18 +148,37 @@ def _download(name: str) -> Path:
     try:
         cached = hub.try_to_load_from_cache(repository, TOKENIZER_FILE, revision=revision)
         if isinstance(cached, str) and _weights(lambda file: (Path(cached).parent / file).is_file()):
-            return Path(cached).parent
+            is_known = hub.try_to_load_from_cache(repository, MODULES_FILE, revision=revision) is not None
+            if is_known or not has_modules or repository in _PLAIN:
+                return Path(cached).parent
+            revision = Path(
+                cached
+            ).parent.name  # The missing files must be of the same commit as the weights.
         files = hub.list_repo_files(repository, revision=revision)
         if weights := _weights(files.__contains__):
-            for file in (CONFIG_FILE, POOLING_FILE, PROMPTS_FILE, f"{weights}_data", weights):
+            settings = CONFIG_FILE, PROMPTS_FILE, INPUT_FILE, *filter(_OF_A_MODULE.fullmatch, files)
+            # The list of modules and the tokenizer come last, so that an interrupted download does not look complete.
+            for file in (*settings, f"{weights}_data", weights, MODULES_FILE):
                 if file in files:
                     hub.hf_hub_download(repository, file, revision=revision)
-            # Download the tokenizer last, so that an interrupted download does not look complete.
-            return Path(hub.hf_hub_download(repository, TOKENIZER_FILE, revision=revision)).parent
+            folder = Path(hub.hf_hub_download(repository, TOKENIZER_FILE, revision=revision)).parent
+            if MODULES_FILE not in files:
+                with suppress(
+                    OSError
+                ):  # A cache that cannot be written is compared with the hub at each load.
+                    (absent := folder.parents[1] / ".no_exist" / folder.name).mkdir(
+                        parents=True, exist_ok=True
+                    )
+                    (
+                        absent / MODULES_FILE
+                    ).touch()  # This is how the hub's cache notes a file that does not exist.
+            return folder
     except Exception as error:  # The hub library lets its HTTP client's errors through.
         raise Unavailable(
-            f"the model {name!r} is not a folder, and cannot be downloaded from huggingface.co: {error}",
-            hint="under `memory:` in aip.yaml, name a folder, OWNER/NAME or OWNER/NAME@REVISION",
+            f"the model {name!r} is not a folder, is not whole in the cache, and cannot be downloaded from"
+            f" huggingface.co: {error}",
+            hint="run `aip doctor` once with access to huggingface.co; or, under `memory:` in aip.yaml, name a folder,"
+            " OWNER/NAME or OWNER/NAME@REVISION",
         ) from error
     raise Unavailable(f"{name} has no model that this installation can run", hint=_NEEDS)
 
