@@ -28,11 +28,12 @@ from ..errors import InvalidPayload, NotFound
 from ..runtime.guard.conversations import conversation_owner, is_of_another, owner_name
 from ..runtime.journal.log import JournalFailed
 from ..storage.settings import Home
-from .consolidation import KNOWN_MAX, facts_of, request_for
+from .consolidation import KNOWN_MAX, request_for
 from .contents import NAME_CHARS_MAX, RELATIONS_MAX as RELATIONS_IN_ALL_MAX, Contents, Erasure, check_count
 from .facts import NewFact, pending, reply_before
 from .items import Found, Item, Query, Relation
 from .rows import ItemRow, RelationRow, Time, moment, relation_of, said_at_s, said_of, seconds
+from .settings import STATIC
 from .store import MemoryStore, folder_of, folders, size_of
 
 R = TypeVar("R")
@@ -302,7 +303,7 @@ class Memory(Agent):
             return []
         target = model if "/" in model or model.startswith("models.") else f"models.{model}"
         answer = await ctx.call(target, "chat", request_for(**exchange), timeout_s=MODEL_S_MAX)
-        if not (found := facts_of(answer["parsed"], exchange["known"])):
+        if not (found := await asyncio.to_thread(_checked_facts, answer["parsed"]["facts"], exchange)):
             return []
         return list(await ctx.call(memory, "remember_facts", {"facts": found, "reply": reply, **which}))
 
@@ -323,9 +324,7 @@ class Memory(Agent):
             return None
         said, asked = items[0], items[1].text if items[1:] else ""
         text = f"{said.text[:QUERY_CHARS_MAX]} {asked[-ASKED_CHARS_MAX:]}"
-        known = await asyncio.to_thread(
-            self._store.known_facts, Query(text, KNOWN_MAX, person=said.person, only_facts=True)
-        )
+        known = await asyncio.to_thread(self._store.known_facts, Query(text, KNOWN_MAX, person=said.person))
         await _pass_on(ctx, [*items, *known])
         return {
             "message": said.text,
@@ -579,6 +578,14 @@ def new_index() -> Any:
 
     home = Home.find()
     return MemorySearch(embedding_model(home), reranker(home))
+
+
+def _checked_facts(proposed: Sequence[NewFact], exchange: Exchange) -> list[NewFact]:
+    from .embedding import embedding_model, load
+    from .fact_checks import checked
+
+    # Each model has its own scale of similarity, so the checks use the static one unless embeddings are off.
+    return checked(proposed, exchange, load(STATIC) if embedding_model(Home.find()) else None)
 
 
 def _within(limit: int, most: int) -> int:

@@ -1,12 +1,13 @@
-"""Asks a model which lasting facts a person's message states, and which known facts these contradict (`facts.py`)."""
+"""Asks a model which lasting facts a person's message states, and which known facts these contradict (`facts.py`).
+
+Its answer is only a proposal, which `fact_checks.py` checks.
+"""
 
 from __future__ import annotations
 
 import json
 from collections.abc import Mapping, Sequence
 from typing import Any
-
-from .facts import NewFact
 
 KNOWN_MAX = 20  # The model reads this many of the facts that match the message best.
 FACTS_MAX = 20  # One message gives at most this many facts.
@@ -47,16 +48,6 @@ def request_for(message: str, asked: str, at: str, known: Sequence[Mapping[str, 
         ],
         "schema": _object(facts={"type": "array", "items": fact, "maxItems": FACTS_MAX}),
     }
-
-
-def facts_of(parsed: Mapping[str, Any], known: Sequence[Mapping[str, Any]]) -> list[NewFact]:
-    """Return the facts in the model's answer. The model can replace only facts that it has read."""
-    ids = {fact["id"] for fact in known}
-    return [
-        {"text": fact["text"], "replaces": [id for id in fact["replaces"] if id in ids]}
-        for fact in parsed["facts"]
-        if fact["text"].strip()
-    ]
 
 
 def _object(**properties: Any) -> dict[str, Any]:

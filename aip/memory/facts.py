@@ -144,19 +144,29 @@ def outdated_by(contents: Contents) -> dict[int, Item | None]:
     return outdated
 
 
-def facts_first(
+def with_facts(
     hits: Sequence[tuple[Item, Found]], facts: Sequence[tuple[Item, Found]], contents: Contents, limit: int
 ) -> list[tuple[Item, Found]]:
-    """Merge the `hits` of a search with those of the same search among `facts` alone.
+    """Add facts to the `hits` of a search, which are those of a memory without a model. `facts` are its hits among facts.
 
-    A hit that is outdated is marked, and brings the fact that holds now, even if the question has no word of that fact.
+    A hit that is outdated is marked, and brings the fact that holds now, even if the question has no word of that fact. Any other
+    fact needs a free place, or that of an agent's reply. The best hit stays first, unless it is weak or the fact that matches the
+    question best has superseded it.
     """
-    outdated, first = outdated_by(contents), dict[int, tuple[Item, Found]]()
-    for item, found in (*hits, *facts):
-        fact = item if item.speaker == FACT else outdated.get(item.id)
-        if fact is not None and not (found.weak and first):
-            first.setdefault(fact.id, (fact, replace(found, id=fact.id)))
-    merged = dict(list(first.items())[: max(1, round(FACTS_SHARE * limit))])
-    for item, found in hits:
-        merged.setdefault(item.id, (item, replace(found, outdated=item.id in outdated)))
-    return list(merged.values())[:limit]
+    outdated = outdated_by(contents)
+    hits = [(item, replace(found, outdated=item.id in outdated)) for item, found in hits]
+    strong = {fact.id: (fact, found) for fact, found in facts if not found.weak}
+    successors = {
+        fact.id: (fact, replace(found, id=fact.id, outdated=False))
+        for item, found in hits
+        if (fact := outdated.get(item.id)) and not found.weak
+    }
+    is_led = bool(hits and strong) and (hits[0][1].weak or outdated.get(hits[0][0].id) is facts[0][0])
+    added = strong | successors if is_led else successors | strong
+    added = added or {fact.id: (fact, found) for fact, found in facts[:1]}
+    spare = [hit for hit in hits[1:] if hit[0].speaker]
+    places = max(is_led, len(successors), limit - len(hits) + len(spare))
+    chosen = list(added.values())[: min(places, max(1, round(FACTS_SHARE * limit)))]
+    while spare and len(hits) + len(chosen) > limit:
+        hits.remove(spare.pop())
+    return [*chosen[:is_led], *hits[:1], *chosen[is_led:], *hits[1:]][:limit]

@@ -60,7 +60,6 @@ class Query(msgspec.Struct, frozen=True):
     session: str = ""
     person: str = ""
     now_s: float | None = None  # The current time, for phrases such as "last week".
-    only_facts: bool = False
 
 
 class Found(msgspec.Struct, frozen=True):

@@ -54,7 +54,7 @@ BASE = 0.7
 NEWER, NEWER_HALVED_S = 0.02, 30 * 86_400.0
 
 # Bit flags for traits of a text. The word-based traits are detected only in English.
-ASKS, FIRST_PERSON, SECOND_PERSON, TELLS_TIME, NO_SPEAKER, IS_REPLY, IS_FACT = 1, 2, 4, 8, 16, 32, 64
+ASKS, FIRST_PERSON, SECOND_PERSON, TELLS_TIME, NO_SPEAKER, IS_REPLY = 1, 2, 4, 8, 16, 32
 _TIMES = """yesterday today tomorrow tonight ago last next weekend week weeks month months year years recently now just
 monday tuesday wednesday thursday friday saturday sunday"""
 _TRAITS = {
@@ -71,7 +71,7 @@ Traits = npt.NDArray[np.uint8]
 
 def traits_of(item: Item) -> int:
     flags = {_TRAITS[token] for token in _TRAITS.keys() & _TOKEN.findall(item.text.lower())}
-    by = IS_FACT if item.speaker == FACT else IS_REPLY if item.speaker else 0 if item.person else NO_SPEAKER
+    by = 0 if item.speaker == FACT else IS_REPLY if item.speaker else 0 if item.person else NO_SPEAKER
     return sum(flags) + by
 
 

@@ -23,7 +23,7 @@ from ..errors import InvalidPayload
 from . import ranking
 from .dates import dates_in
 from .embedding import EmbeddingModel, Embeddings, StaticModel, question_vector
-from .items import FACT, Found, Item, Query, Relation
+from .items import Found, Item, Query, Relation
 from .ranking import REACH
 from .relations import Relations
 from .reranker import Reranker
@@ -192,8 +192,6 @@ class MemorySearch:
         allowed = self._turns.allowed(query)
         if query.person:
             allowed &= self._flags(self._persons.rows(query.person)).take(self._turns.rows)
-        if query.only_facts and allowed.any():
-            allowed &= (self._traits & ranking.IS_FACT > 0).take(self._turns.rows)
         scored = self._scored(query, allowed, limit) if allowed.any() else None
         if scored is None:
             return []
@@ -232,7 +230,7 @@ class MemorySearch:
         is_near = (own >= least * own[0]) & (totals >= least * totals[0])
         is_near &= [item.person == items[0].person and not item.speaker for item in items]
         is_near &= ~alike[0] | (own >= (1 - 2 * TIE) * own[0])  # "Order A18" does not correct "order A17".
-        is_repeat = (np.tril(alike, -1).sum(1) >= REPEATS_MAX) & [item.speaker != FACT for item in items]
+        is_repeat = np.tril(alike, -1).sum(1) >= REPEATS_MAX
         if is_near.any() and at_s[newest := np.argmax(np.where(is_near, at_s, -np.inf))] > at_s[0]:
             shares["time"][hits[newest]] += totals[0] * (1 + TIE) - totals[newest]
             is_repeat[newest] = False

@@ -9,8 +9,9 @@ Guarantees
     when the memory is passivated, or with the next snapshot.
   - A memory without contents has no folder.
 
-The index is rebuilt from the contents at every start, and never saved. Each call takes a lock, because a cancelled call may
-still be running in its thread.
+The index is rebuilt from the contents at every start, and never saved. Facts have an index of their own, so that nothing that a
+model writes can change how the other items rank. Each call takes a lock, because a cancelled call may still be running in its
+thread.
 """
 
 from __future__ import annotations
@@ -26,8 +27,6 @@ from contextlib import contextmanager, suppress
 from itertools import islice
 from pathlib import Path
 from typing import Protocol
-
-from msgspec.structs import replace
 
 from ..base.ids import KEY, project_of
 from ..base.system import other_spelling
@@ -52,7 +51,7 @@ from .contents import (
     Said,
     encode_record,
 )
-from .items import Found, Item, Query, Relation
+from .items import FACT, Found, Item, Query, Relation
 
 SNAPSHOT_RECORDS = 10_000  # Replaying this many records takes a fraction of a second.
 HELD_WAIT_S = 5.0  # How long to wait for the journal's lock, since its previous owner may still be exiting.
@@ -122,13 +121,24 @@ class MemoryStore:
         self._refuse_other_spelling()
         self.contents = Contents()
         self.index = self._index()
+        self._facts: Index | None = None  # Most memories have no facts, and so need no second index.
         # The size of the newest snapshot, and the size of the journal records written after it.
         self._snapshot_bytes = self._behind_bytes = 0
         if self._folder.is_dir():
             self._snapshot_bytes, self._behind_bytes = replay(self._open(), self.contents)
-            self.index.add(list(self.contents.current()))
+            self._add(list(self.contents.current()))
             for relation in self.contents.relations.values():
                 self.index.relate(relation)
+
+    def _add(self, items: Sequence[Item]) -> None:
+        self.index.add([item for item in items if item.speaker != FACT])
+        if new := [item for item in items if item.speaker == FACT]:
+            self._facts = self._facts or self._index()
+            self._facts.add(new)
+
+    def _remove(self, ids: Collection[int]) -> None:
+        for index in filter(None, (self.index, self._facts)):
+            index.remove(ids)
 
     def _open(self) -> Journal:
         if self._journal is None:
@@ -177,20 +187,17 @@ class MemoryStore:
 
     def recall(self, query: Query) -> list[tuple[Item, Found]]:
         with self._lock:
-            hits = self._search(query)
-            if query.only_facts:
-                return hits
-            known = self._search(replace(query, only_facts=True))
-            return facts.facts_first(hits, known, self.contents, query.limit)
+            hits, known = (self._search(index, query) for index in (self.index, self._facts))
+            return facts.with_facts(hits, known, self.contents, query.limit)
 
-    def _search(self, query: Query) -> list[tuple[Item, Found]]:
-        hits = [(self.contents.items.get(hit.id), hit) for hit in self.index.search(query)]
+    def _search(self, index: Index | None, query: Query) -> list[tuple[Item, Found]]:
+        hits = [(self.contents.items.get(hit.id), hit) for hit in (index.search(query) if index else ())]
         return [(item, hit) for item, hit in hits if item is not None]
 
     def known_facts(self, query: Query) -> list[Item]:
         """Return the person's facts that match `query` best. The newest fill the rest, as "I moved" matches no address."""
         with self._lock:
-            known = {item.id: item for item, _ in self._search(query)}
+            known = {item.id: item for item, _ in self._search(self._facts, query)}
             known |= {fact.id: fact for fact in reversed([*facts.current_facts(self.contents, query.person)])}
             return list(known.values())[: query.limit]
 
@@ -213,7 +220,7 @@ class MemoryStore:
     def embed(self) -> int:
         """Embed one batch of items, and return how many still lack a vector."""
         with self._lock:
-            return self.index.embed()
+            return self.index.embed() + (self._facts.embed() if self._facts else 0)
 
     def relate(self, relation: Relation) -> int:
         return self.relate_rows([relation])[0]
@@ -323,13 +330,12 @@ class MemoryStore:
         self.contents.fold(record)
         match record:
             case ItemsRecord():
-                changed = [item.id for item in record.items]
-                self.index.remove(changed)
-                self.index.add([item for item in record.items if not item.replaced_by])
+                self._remove([item.id for item in record.items])
+                self._add([item for item in record.items if not item.replaced_by])
             case RelationRecord():
                 self.index.relate(record.relation)
             case ForgottenRecord():
-                self.index.remove(record.ids)
+                self._remove(record.ids)
                 for id in record.ids:
                     self.index.unrelate(id)
 

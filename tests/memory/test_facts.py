@@ -4,8 +4,8 @@ from contextlib import closing
 
 import pytest
 
-from aip.memory.consolidation import facts_of
 from aip.memory.embedding import load
+from aip.memory.fact_checks import checked
 from aip.memory.items import FACT, Item, Query
 from aip.memory.search import MemorySearch
 from aip.memory.store import MemoryStore
@@ -57,7 +57,7 @@ def test_a_person_can_move_back(store, tmp_path):
     store.close()
     with closing(opened(tmp_path / "kim")) as again:
         hits = recalled(again, "Where do I live?")
-    assert hits[0] == ("Lives in Rome.", False)
+    assert ("Lives in Rome.", False) in hits[:2]
     assert {("I live in Rome", False), ("I live in Oslo", True)} <= set(hits)
 
 
@@ -80,14 +80,98 @@ def test_each_order_that_confirmed_an_old_address_is_outdated(store):
     assert not any(is_outdated for _, is_outdated in recalled(store, "lamp"))
     note(store, say(store, 5, "We moved"), "Has a flat on Elm Road.", *last)
     assert recalled(store, "lamp")[:2] == [
-        ("Has a flat on Elm Road.", False),
         ("Send the lamp to Rose Street", True),
+        ("Has a flat on Elm Road.", False),
     ]
 
 
-def test_a_model_replaces_only_facts_that_it_has_read():
-    answer = {"facts": [{"text": "Lives in Oslo.", "replaces": [3, 4]}, {"text": " ", "replaces": [3]}]}
-    assert facts_of(answer, [{"id": 3}]) == [{"text": "Lives in Oslo.", "replaces": [3]}]
+KNOWN = [
+    "Lives in Rome.",
+    "Wants prices in pounds.",
+    "Is vegetarian.",
+    "Smokes.",
+    "Has a yoga class on Tuesday.",
+    "Wohnt in Rom.",
+]
+
+
+def proposal(message, text, asked="", known=KNOWN, embedding="static"):
+    """Check a fact that is to replace every known fact and one more. Returns the replaced facts, or None if it is refused."""
+    facts = [{"id": id, "text": fact} for id, fact in enumerate(known)]
+    exchange = {"message": message, "asked": asked, "at": "2026-05-08T14:00:00Z", "known": facts}
+    accepted = checked([{"text": text, "replaces": [*range(len(known) + 1)]}], exchange, load(embedding))
+    return [known[id] for id in accepted[0]["replaces"]] if accepted else None
+
+
+@pytest.mark.parametrize(
+    ("message", "text", "replaced"),
+    [
+        ("I gave up smoking in May", "Stopped smoking in May 2026.", ["Smokes."]),
+        ("I am fully vegan now", "Is vegan.", ["Is vegetarian."]),
+        ("Yoga is on Friday now", "Has yoga on Friday.", ["Has a yoga class on Tuesday."]),
+        (
+            "Ich bin nach Oslo gezogen",
+            "Wohnt in Oslo.",
+            [
+                "Wohnt in Rom.",
+            ],
+        ),
+        ("Send the lamp to Rome", "Lives in Rome.", ["Lives in Rome."]),
+        ("My manager is Priya", "My manager is Priya.", []),
+        ("My mother is in Porto", "Mother lives in Porto.", []),
+        ("I pay 900 euros rent", "Has a yoga class on Tuesday.", None),
+        ("I pay 900 euros rent", "Stopped smoking.", None),
+        ("I pay 900 euros rent", "Pays 950 euros rent.", None),
+        ("My yoga class has moved to Friday", "Has a yoga class on Tuesday.", None),
+        ("I want prices in francs", "Wants prices in pounds.", None),
+        ("I pay 900 euros rent", " ", None),
+    ],
+)
+def test_a_fact_must_have_been_said_and_replaces_only_its_own_subject(message, text, replaced):
+    assert proposal(message, text) == replaced
+
+
+def test_a_short_answer_is_checked_with_its_question_and_words_suffice_without_embeddings():
+    assert proposal("yes", "Lives in Oslo.", "Have you moved to Oslo?", embedding="none") == [
+        "Lives in Rome."
+    ]
+    assert proposal("I am vegan", "Is vegan.", known=[]) == []
+
+
+@pytest.mark.parametrize("limit", [1, 2, 5])
+def test_facts_take_no_place_of_what_the_person_said(store, tmp_path, limit):
+    said = [
+        "My rent is 900 euros",
+        "I rent a garage too",
+        "The rent is due on Monday",
+        "Rent went up in May",
+        "I have a cat",
+    ]
+    with closing(opened(tmp_path / "plain")) as plain:
+        for day, text in enumerate(said):
+            say(plain, day, text, f"Understood: {text}")
+            note(store, say(store, day, text, f"Understood: {text}"), f"The rent is {'very ' * day}high.")
+        hits, without = (
+            [
+                (item.speaker, item.text, found.score)
+                for item, found in one.recall(Query("What is the rent?", limit))
+            ]
+            for one in (store, plain)
+        )
+    assert hits[0] == without[0]
+    assert [hit for hit in hits if not hit[0]] == [hit for hit in without if not hit[0]]
+
+
+def test_a_wrong_replacement_leaves_the_persons_words_first(store):
+    rent = note(store, say(store, 1, "My rent is 900 euros"), "Pays 900 euros rent.")
+    note(store, say(store, 2, "I have a cat"), "Has a cat.", *rent)
+    assert recalled(store, "What is my rent?")[0] == ("My rent is 900 euros", True)
+
+
+def test_a_fact_precedes_the_words_that_it_corrects_if_it_answers_the_question(store):
+    rome = note(store, say(store, 1, "I live in Rome"), "Lives in Rome.")
+    note(store, say(store, 2, "We moved to Oslo"), "Lives in Oslo.", *rome)
+    assert recalled(store, "Where do I live?")[:2] == [("Lives in Oslo.", False), ("I live in Rome", True)]
 
 
 def test_old_orders_do_not_crowd_out_a_corrected_address(store):

@@ -19,11 +19,13 @@ from aip.errors import NotFound, UsageError
 from aip.orchestration.parse import parse
 from aip.testing import ScriptedModel, application
 
-REQUESTS = 60
+REQUESTS = 70
 NOTES = {
     "I live in Rome": "Lives in Rome.",
     "I moved to Oslo": "Lives in Oslo.",
     "My dog is Biscuit": "Has a dog, Biscuit.",
+    "I play the cello": "Plays the cello.",
+    "Lovely weather": "Lives in Paris.",
 }
 
 
@@ -42,7 +44,7 @@ def note(request):
     given = json.loads(request["messages"][-1]["content"])
     homes = [fact["id"] for fact in given["known_facts"] if "Lives" in fact["text"]]
     facts = [fact for said, fact in NOTES.items() if said in given["message"]]
-    return {"facts": [{"text": fact, "replaces": homes if "Lives" in fact else []} for fact in facts]}
+    return {"facts": [{"text": fact, "replaces": [] if "dog" in fact else homes} for fact in facts]}
 
 
 def plan_with(memory, use="aip.models:LLMAgent"):
@@ -105,20 +107,27 @@ def shop():
 
 def test_a_person_is_remembered_in_a_new_conversation_and_to_nobody_else(shop):
     shop.say("kim", "My dog is Biscuit")
-    assert shop.reminded("kim", "What is my dog called?")[0]["text"] == "Has a dog, Biscuit."
+    hits = shop.reminded("kim", "What is my dog called?")
+    assert [hit["text"] for hit in hits[:2]] == ["My dog is Biscuit", "Has a dog, Biscuit."]
     (conversation, *_) = shop.chat("kim").conversations()
     assert "started_work" not in shop.chat("kim").conversation(conversation["conversation"])["turns"][0]
     assert shop.reminded("lee", "What is my dog called?") == []
     assert "Biscuit" not in json.dumps(shop.chat("lee").memory())
 
 
-def test_a_correction_comes_first_and_the_old_words_only_as_history(shop):
+def test_outdated_words_are_marked_and_bring_their_correction(shop):
     shop.say("ada", "I live in Rome, so send the lamp there")
     shop.say("ada", "I moved to Oslo")
     hits = shop.reminded("ada", "Please send another lamp")
-    assert hits[0]["text"] == "Lives in Oslo."
+    assert hits[1]["text"] == "Lives in Oslo."
     assert [hit.get("outdated") for hit in hits if "Rome" in hit["text"]] == [True]
     assert shop.texts("ada", "fact") == ["Lives in Oslo."]
+
+
+def test_a_model_neither_notes_what_was_not_said_nor_replaces_another_subject(shop):
+    for text in ("I live in Rome", "I play the cello", "Lovely weather"):
+        shop.say("max", text)
+    assert shop.texts("max", "fact") == ["Lives in Rome.", "Plays the cello."]
 
 
 def test_a_deleted_conversation_takes_its_words_and_facts_from_the_disk(shop):

@@ -17,8 +17,9 @@ from typing import Any, NamedTuple
 
 import httpx2
 
-from aip.memory.consolidation import KNOWN_MAX, facts_of, request_for
+from aip.memory.consolidation import KNOWN_MAX, request_for
 from aip.memory.embedding import load
+from aip.memory.fact_checks import checked
 from aip.memory.items import Item, Query
 from aip.memory.rows import moment
 from aip.memory.search import MemorySearch
@@ -98,11 +99,11 @@ def filled(folder: Path, embedding: str, chosen: Sequence[Case], ask: Ask | None
         (id,) = store.remember([text], Item(0, "", at_s, PERSON, session=session))
         (reply,) = store.remember([f"Understood: {text}"], Item(0, "", at_s + 1, PERSON, "support", session))
         if ask is not None:
-            facts = store.known_facts(Query(text, KNOWN_MAX, person=PERSON, only_facts=True))
+            facts = store.known_facts(Query(text, KNOWN_MAX, person=PERSON))
             known = [{"id": fact.id, "text": fact.text} for fact in facts]
-            store.remember_facts(
-                facts_of(ask(request_for(text, "", moment(at_s), known)), known), id, reply, session, ()
-            )
+            exchange: dict[str, Any] = {"message": text, "asked": "", "at": moment(at_s), "known": known}
+            accepted = checked(ask(request_for(**exchange))["facts"], exchange, model and load(STATIC))
+            store.remember_facts(accepted, id, reply, session, ())
         while store.embed():
             continue
     return store
