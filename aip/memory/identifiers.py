@@ -58,8 +58,12 @@ def is_numbered(identifier: str) -> bool:
     return any(map(str.isdigit, identifier))
 
 
+def is_year(identifier: str) -> bool:
+    return bool(regex.fullmatch(_YEAR, identifier))
+
+
 def identifiers_of(name: str, file: IndexedFile) -> dict[str, float]:
-    """Return a document's identifiers, each with a weight of at most 1."""
+    """Return a document's identifiers, each with a weight. That is 1 for those of its path, and less for those of its cover."""
     weights: dict[str, float] = {}
     if len(file) >= PASSAGES_WITH_COVER_MIN or len(file.parts) > 1:
         text = "\n".join(
@@ -67,7 +71,7 @@ def identifiers_of(name: str, file: IndexedFile) -> dict[str, float]:
         )
         cover = " ".join(_NOT_LAYOUT.findall(_FIRST_SECTION.split(text, 1)[0]))
         for identifier, start, _ in mentions(cover[:COVER_CHARS]):
-            weights.setdefault(identifier, HALVED_CHARS / (HALVED_CHARS + start))
+            weights.setdefault(identifier, HALVED_CHARS / (HALVED_CHARS + 1 + start))
     return weights | {mention.identifier: 1 for mention in mentions(os.path.splitext(name)[0])}
 
 

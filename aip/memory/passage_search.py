@@ -20,6 +20,11 @@ A year, a version or another numbered identifier always counts. A word counts as
 it identifies: "Amazon" is, and "shares" is not, though both stand on a cover. All passages of a document inherit its
 identifiers, so the rest of the question chooses among them, and the cover gains little by repeating the name.
 
+A cover also has topics, authorities and references, such as "Digital Securities", "FSRA" or "Rule 6.2", which a question uses
+without meaning that document. So a question names a document only by a part of its path, by a version at the top of its cover,
+or by a word together with a version or year of the same cover. Any other match with a cover only chooses among passages that are
+about equally good.
+
 The weights were chosen with the development splits of TAT-QA and ObliQA, and with half of the questions about similar documents
 (`scripts/src/bench_rows/knowledge.py`).
 """
@@ -42,7 +47,7 @@ import numpy.typing as npt
 
 from ..documents.passages import Passage
 from .embedding import EmbeddingModel, Embeddings, StaticModel, question_vector
-from .identifiers import identifiers_of, is_numbered, mentions
+from .identifiers import identifiers_of, is_numbered, is_year, mentions
 from .indexed_file import COUNT_MAX, PLACE, STEPS, IndexedFile, Postings, hashes_of, quantized, searched_text
 from .ranking import MEANING_STATIC, MEANING_TRANSFORMER
 from .reranker import Reranker
@@ -57,6 +62,10 @@ VECTORS_STATIC, VECTORS_TRANSFORMER = 0.5, 1.5
 CANDIDATES = 50
 # Each identifier in the question adds one of these to the logarithm of the fit of the documents that have it.
 NAME, NUMBER = 1.2, 0.7
+UNNAMED = 0.15  # They add only this part if the question names no document.
+VERSION_MIN = (
+    0.75  # A version has this weight near the top of a cover. Further down it may be the number of a rule.
+)
 FIT_MIN = 0.01  # Passages of the documents that fit worst keep their order.
 # A word names documents if at least this much of it is concentrated in them. A question without a numbered identifier is less
 # likely to name a document, so its words need more.
@@ -254,21 +263,29 @@ class PassageSearch:
         known = dict.fromkeys(word for word, _, _ in named if lookup.counts[_IDENTIFIER + word])
         least = CONCENTRATION_MIN if any(map(is_numbered, known)) else CONCENTRATION_ALONE_MIN
         scores, inherited = np.zeros(len(self.files), np.float32), dict[str, Scores]()
+        # A file is named if its most concentrated word has the concentration that its other identifiers leave to be shown.
+        shown, needed = np.zeros(len(self.files)), np.full(len(self.files), np.inf)
         for identifier in known:
             rows, counts = self._postings(lookup, [_IDENTIFIER + identifier])
             weights = np.zeros(len(self.files), np.float32)
             weights[self._file_of[rows]] = counts / COUNT_MAX
+            is_edition = "." in identifier or is_year(identifier)
+            concentration = 0.0 if is_edition else self._concentration(lookup, identifier, weights > 0)
             if is_numbered(identifier):
                 scores += NUMBER * weights
-            elif (concentration := self._concentration(lookup, identifier, weights > 0)) >= least:
+            elif concentration >= least:
                 scores += NAME * concentration * weights
             else:
                 continue
+            shown = np.maximum(shown, concentration * (weights > 0))
+            needed = np.minimum(needed, _concentration_needed(identifier, weights))
             spelled = " ".join(question[start:end] for word, start, end in named if word == identifier)
             for term in keywords(spelled, question):
                 inherited[term] = np.maximum(
                     inherited.get(term, 0), INHERITED * (weights > 0), dtype=np.float32
                 )
+        if (shown < needed).all():
+            scores *= UNNAMED
         return np.maximum(np.exp(scores - scores.max()), FIT_MIN), inherited
 
     def _concentration(self, lookup: _TermRanges, term: str, files: npt.NDArray[np.bool_]) -> float:
@@ -377,6 +394,14 @@ class PassageSearch:
         if (embedded := wanted & has_vector).any():  # Rows that have no vector yet get the mean similarity.
             likeness[wanted & ~has_vector] = likeness[embedded].mean()
         return likeness, float(np.linalg.norm(vector))
+
+
+def _concentration_needed(identifier: str, weights: Scores) -> npt.NDArray[np.float64]:
+    """Return, for each file, how concentrated one of its words must be in order to name it together with this identifier."""
+    is_version = "." in identifier
+    on_cover = CONCENTRATION_MIN if is_version else CONCENTRATION_ALONE_MIN if is_year(identifier) else np.inf
+    # Only a path gives the weight 1.
+    return np.select([weights >= (VERSION_MIN if is_version else 1), weights > 0], [0.0, on_cover], np.inf)
 
 
 def _best(scores: Scores, among: slice, count: int) -> Rows:

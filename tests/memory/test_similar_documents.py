@@ -95,6 +95,35 @@ def test_a_common_word_on_a_cover_names_no_document() -> None:
     assert search_of(files).search("When are dividends paid?", 1)[0].file == "b.pdf"
 
 
+@pytest.mark.parametrize(
+    ("cover", "mention"),
+    [
+        ("Guidance of the FSRA", "the FSRA"),
+        ("Guidance on chapter 12", "chapter 12"),
+        ("Guidance under the act of 2015", "the act of 2015"),
+        (f"Guidance. {'It is not binding. ' * 30} See Rule 6.2.1.", "Rule 6.2.1"),
+    ],
+)
+def test_a_topic_or_a_reference_on_a_cover_only_chooses_among_equal_passages(
+    cover: str, mention: str
+) -> None:
+    answer = "Licensed brokers keep signed client records in a safe place for six years."
+    search = search_of(
+        {
+            "book1.pdf": ["Conduct", *body(2030), answer, "Each rule under the act is short."],
+            "book2.pdf": [cover, *body(2030), "Brokers keep client money safe."],
+        }
+    )
+    assert (
+        search.search(
+            f"Under {mention}, how long do licensed brokers keep signed client records in a safe place?", 1
+        )[0].text
+        == answer
+    )
+    hits = search.search(f"Under {mention}, what was the capital expenditure?", 5)
+    assert next(hit.file for hit in hits if "Capital" in hit.text) == "book2.pdf"
+
+
 def test_an_answer_on_the_cover_is_found_and_a_chosen_file_is_obeyed(tmp_path: Path) -> None:
     cover, rest = (
         "The lamp L200 has a warranty of three years.",

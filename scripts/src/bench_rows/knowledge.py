@@ -5,6 +5,7 @@ The data is not part of AIP. Its form tells which set it is:
     SQuAD, XQuAD   An article is a file, and each paragraph a section. A right hit is of that paragraph, and has the answer.
     TAT-QA         A table with its paragraphs is a file. A right hit is of that file; a stricter count also wants the evidence.
     ObliQA         A rule book is a file without headings. A right hit has the middle of a rule that the question is about.
+                   The books are also searched without the numbers of their rules, so that their first rules pass for a cover.
 
 A folder that has `manuals` or `sec-10-q` holds similar documents (`similar_documents.py`).
 """
@@ -210,7 +211,7 @@ def _tat_qa(data: Any, files: dict[str, str]) -> Asked:
     return asked
 
 
-def _obliqa(data: Any, files: dict[str, str], books: Path) -> Asked:
+def _obliqa(data: Any, files: dict[str, str], books: Path, is_numbered: bool) -> Asked:
     def place(rule: dict[str, Any]) -> Place:
         start = max(0, (len(text := _plain(rule["Passage"])) - MARK_CHARS) // 2)
         return Place(f"{rule['DocumentID']}.md", text[start : start + MARK_CHARS].strip())
@@ -218,19 +219,25 @@ def _obliqa(data: Any, files: dict[str, str], books: Path) -> Asked:
     for book in books.glob("*.json"):
         rules = json.loads(book.read_bytes())
         files[f"{rules[0]['DocumentID']}.md"] = "\n\n".join(
-            f"{one['PassageID']} {one['Passage']}" for one in rules
+            f"{one['PassageID']} {one['Passage']}" if is_numbered else one["Passage"] for one in rules
         )
-    return {"": [(one["Question"], [*map(place, one["Passages"])]) for one in data]}
+    return {
+        "" if is_numbered else ", without numbers": [
+            (one["Question"], [*map(place, one["Passages"])]) for one in data
+        ]
+    }
 
 
-def recall(file: Path) -> Iterator[Row]:
+def recall(file: Path, is_numbered: bool = True) -> Iterator[Row]:
     data, files = json.loads(file.read_bytes()), dict[str, str]()
     if isinstance(data, dict):
         counts = _squad(data, files)
     elif "table" in data[0]:
         counts = _tat_qa(data, files)
     else:
-        counts = _obliqa(data, files, file.with_name("StructuredRegulatoryDocuments"))
+        counts = _obliqa(data, files, file.with_name("StructuredRegulatoryDocuments"), is_numbered)
+        if is_numbered:
+            yield from recall(file, is_numbered=False)
     with tempfile.TemporaryDirectory() as scratch:
         for name, text in files.items():
             Path(scratch, name).write_text(text, encoding="utf-8")
