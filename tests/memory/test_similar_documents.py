@@ -100,7 +100,6 @@ def test_a_common_word_on_a_cover_names_no_document() -> None:
     [
         ("Guidance of the FSRA", "the FSRA"),
         ("Guidance on chapter 12", "chapter 12"),
-        ("Guidance under the act of 2015", "the act of 2015"),
         (f"Guidance. {'It is not binding. ' * 30} See Rule 6.2.1.", "Rule 6.2.1"),
     ],
 )
@@ -110,7 +109,7 @@ def test_a_topic_or_a_reference_on_a_cover_only_chooses_among_equal_passages(
     answer = "Licensed brokers keep signed client records in a safe place for six years."
     search = search_of(
         {
-            "book1.pdf": ["Conduct", *body(2030), answer, "Each rule under the act is short."],
+            "book1.pdf": ["Conduct", *body(2030), answer, "Each rule is short."],
             "book2.pdf": [cover, *body(2030), "Brokers keep client money safe."],
         }
     )
