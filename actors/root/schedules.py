@@ -304,6 +304,7 @@ class Schedules:
     @handles(OrchestratorClient.schedule_create)
     async def _create(self, schedule: Schedule, template: RunSpec) -> ScheduleView:
         checked = core.checked(schedule)
+        await self.check_by_hand(template)
         async with self._lock:
             entry = self._entries.get(checked.name)
             if entry is None:

@@ -188,7 +188,7 @@ def list_in_doubt(session: Session) -> None:
         else:
             names = ("id", "agent", "effect", "key", "run", "at", "why")
             rows = [{name: getattr(doubt, name) for name in names} for doubt in platform._doubts()]
-    show_rows(session, rows, IN_DOUBT_COLUMNS, nothing="the outcome of every effect is known")
+    show_rows(session, rows, IN_DOUBT_COLUMNS, nothing="no effect waits for a decision")
 
 
 @effects.command(

@@ -168,9 +168,9 @@ class Play:
         for order, holder in holders.items():
             kind, _, id = holder["work"].removeprefix("the ").partition(" ")
             try:
-                if (
-                    kind == "message" and platform.message(id)["state"] == "done"
-                ):  # A model has read the error.
+                # A model has read the error, or a call of aip/v1 could not be continued.
+                is_lost_call = holder["work"] == "a client's call" and self.shop.version == "aip/v1"
+                if is_lost_call or (kind == "message" and platform.message(id)["state"] == "done"):
                     self.shop.repeat(order, holder["idempotency_key"])
                 elif kind == "message":
                     platform.retry_message(id)
@@ -281,6 +281,7 @@ def cases() -> list:
 @pytest.mark.parametrize(("seed", "version"), cases())
 def test_each_order_is_paid_once_and_the_books_agree(seed, version, tmp_path, monkeypatch):
     monkeypatch.setenv("ORDERS_OUTSIDE", str(tmp_path / "outside"))
+    monkeypatch.setenv("ORDERS_VERSION", version)
     orders, steps = scenario(seed)
     with outside_world(tmp_path / "unused") as outside:
         play = Play(shop := Shop(tmp_path, outside.url, version), orders, seed)

@@ -12,6 +12,8 @@ from pathlib import Path
 import pytest
 
 import aip
+from aip.client.deployment.build import prepare
+from aip.client.deployment.update_warnings import check_business_keys
 from aip.errors import (
     AIPError,
     AlreadyDone,
@@ -23,6 +25,7 @@ from aip.errors import (
     Sleeping,
     UsageError,
 )
+from aip.storage.settings import Home
 
 APP = Path(__file__).with_name("once_app")
 ENDED = ("done", "failed", "refused", "cancelled", "expired")
@@ -437,6 +440,29 @@ def test_v3_refuses_an_update_that_would_free_a_business_key(tmp_path, declared,
     assert (done.returncode != 0, "under till.refund by order" in done.stderr) == (is_refused, is_refused), (
         done.stderr
     )
+    done = subprocess.run(
+        [sys.executable, "-Bc", start], cwd=tmp_path, capture_output=True, text=True, check=False
+    )
+    assert (done.returncode != 0, "does not start" in done.stderr) == (is_refused, is_refused), done.stderr
+
+
+def test_v3_finds_a_renamed_tool_with_a_business_key(tmp_path):
+    def spec(tool):
+        server = {"command": ["bank"], "allow": ["*"], "once_per": {tool: "invoice"}}
+        plan = {
+            "apiVersion": "aip/v3",
+            "kind": "Plan",
+            "metadata": {"name": "shop"},
+            "tools": {"bank": server},
+        }
+        plan["tasks"] = {"pay": {"agent": "tools.bank", "capability": tool}}
+        return prepare(home, json.dumps(plan).encode(), "plan.yaml", tmp_path / "app", {})
+
+    (home := Home(tmp_path / "home")).make()
+    (tmp_path / "app").mkdir()
+    check_business_keys(spec("pay"), spec("pay"), "the update")
+    with pytest.raises(aip.errors.AIPError, match=r"under bank\.pay by invoice"):
+        check_business_keys(spec("pay"), spec("pay_invoice"), "the update")
 
 
 def test_work_that_a_crash_has_cut_off_is_held_if_once_per_is_then_removed(tmp_path):

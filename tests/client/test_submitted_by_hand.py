@@ -63,6 +63,8 @@ def test_a_service_of_v3_runs_the_batch_under_its_rules_and_refuses_it_by_hand(s
         shop.submit(batch, order)
     assert f"`aip schedule run {schedule}`" in refused.value.hint
     assert shop.ledger(order) == []
+    words = ["schedule", "create", str(batch), "--cron", "0 2 29 2 *", "-i", f"order={order}"]
+    assert WARNING in CliRunner().invoke(command_line, words, obj=Session(home=shop.platform.home)).stderr
 
 
 def test_the_command_prints_the_warning(shop):

@@ -29,7 +29,7 @@ from ...orchestration.stored_runs.transcript_reader import LISTED_MAX
 from ...orchestration.stored_runs.transcripts import transcript_reader
 from ...runtime.transcripts.transcript import StepsDiverged
 from ...storage.settings import Home
-from .update_warnings import kind_warnings, replaced_keys
+from .update_warnings import check_business_keys, kind_warnings
 
 PROGRAM = "aip.cli.run.replay.waiting"
 # The time limit for replaying with one version. Work not replayed by then is reported in a warning.
@@ -75,13 +75,7 @@ def replay_waiting(
     """
     if running is None:
         return 0, []
-    if update.behaviours.keeps_business_keys and (lost := replaced_keys(running, update)):
-        raise StepsDiverged(
-            f"{subject} would no longer find what was done once under {'; '.join(lost)}, and could do that again",
-            hint="keep the arguments of `once_per`, and give a renamed capability or class the old name as `once_as`; "
-            "if the new key is for other work, remove the old one in one deployment, and add the new one in the next",
-            replayed=0,
-        )
+    check_business_keys(running, update, subject)
     works, is_complete = _waiting(home, running.run)
     warnings = (
         []

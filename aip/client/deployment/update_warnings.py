@@ -1,4 +1,4 @@
-"""Warns of what new code leaves behind: the timers of removed agents, and the records of another kind of capability."""
+"""Finds what new code leaves behind: the timers of removed agents, and the records of another kind of capability or key."""
 
 from __future__ import annotations
 
@@ -7,6 +7,9 @@ from typing import TYPE_CHECKING
 from aip.actors.records.run_spec import RunSpec, read_spec
 
 from ...base.ids import name_of, plain_type
+from ...orchestration.parse import parse
+from ...orchestration.parse.agents import TOOL_SERVER
+from ...runtime.transcripts.transcript import StepsDiverged
 
 if TYPE_CHECKING:
     from ..connection import Connection
@@ -53,15 +56,33 @@ def kind_warnings(old: RunSpec, new: RunSpec) -> list[str]:
     ]
 
 
-def replaced_keys(old: RunSpec, new: RunSpec) -> list[str]:
-    """Return the business keys that only `old` has, if `new` has others in their place, which start without records (E15)."""
-    before, after = (
-        {
-            f"{declared.get('once_as') or f'{plain_type(spec.types[agent])}.{name}'} by {', '.join(declared['once_per'])}"
-            for agent, manifest in spec.manifests().items()
-            for name, declared in manifest["capabilities"].items()
-            if declared.get("once_per")
-        }
-        for spec in (old, new)
-    )
-    return sorted(before - after) if after - before else []
+def check_business_keys(old: RunSpec, new: RunSpec, subject: str) -> None:
+    """Raise `StepsDiverged` if `new` has other business keys in place of those of `old` (semantics E15)."""
+    if not new.behaviours.keeps_business_keys:
+        return
+    before, after = _business_keys(old), _business_keys(new)
+    if after - before and (lost := sorted(before - after)):
+        raise StepsDiverged(
+            f"{subject} would no longer find what was done once under {'; '.join(lost)}, and could do that again",
+            hint="keep the arguments of `once_per`, and the names of a tool and its server; give a renamed capability or class "
+            "its old name as `once_as`; if no old value comes again, remove the old key in one deployment, "
+            "and add the new one in the next",
+            replayed=0,
+        )
+
+
+def _business_keys(spec: RunSpec) -> set[str]:
+    """Return the names and arguments of the business keys that the plan's capabilities and tool servers declare."""
+    keys = [
+        (declared.get("once_as") or f"{plain_type(spec.types[agent])}.{name}", declared["once_per"])
+        for agent, manifest in spec.manifests().items()
+        for name, declared in manifest["capabilities"].items()
+        if declared.get("once_per")
+    ]
+    for agent in parse(spec.plan_source, spec.plan_file).agents.values():
+        if agent.use == TOOL_SERVER:
+            keys += [
+                (f"{agent.config['name']}.{tool}", by)
+                for tool, by in agent.config.get("once_per", {}).items()
+            ]
+    return {f"{name} by {', '.join(arguments)}" for name, arguments in keys}

@@ -35,7 +35,7 @@ from ...storage.settings import DATABASE_SCHEMA, DEFAULT_LIMITS, Home
 from ..deployment import build, plan_code
 from ..deployment.move_to_ray import templates
 from ..deployment.plan_rules import checked_rules
-from ..deployment.update_warnings import kind_warnings
+from ..deployment.update_warnings import check_business_keys, kind_warnings
 from ..interface import whoami
 from ..local import Platform
 from ..worker_roster import short_hash
@@ -160,6 +160,8 @@ class Application:
                 for run in unfinished_runs(self.home)
                 if (run.project, run.plan) == (spec.project, spec.plan)
             ]
+            for run in (run for run in own if _is_same_service(run, spec)):
+                check_business_keys(run, spec, "this release does not start, since it")
             for warning in {warning for run in own for warning in kind_warnings(run, spec)}:
                 _log.warning("%s", warning)
             if not spec.serves:
