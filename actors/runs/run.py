@@ -37,6 +37,7 @@ from aip.orchestration.machine.decision import approval_record, awaited, check_d
 from aip.orchestration.machine.run_driver import RunDriver
 from aip.orchestration.machine.run_lifecycle import BY_KILL_ORDER, RunState
 from aip.orchestration.machine.run_tasks import DONE, FAILED
+from aip.orchestration.parse.agents import REMOTE_AGENT
 from aip.orchestration.plan import Plan
 from aip.orchestration.stored_runs import VIEW_FILE, stored_run
 from aip.orchestration.views.run_view import short_view
@@ -55,6 +56,7 @@ from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.disk_space import is_no_room, with_room
 from aip.runtime.journal.log import DiskFull
 from aip.runtime.ports import CellLost, NotSent, PlanTerms
+from aip.runtime.turns.built_in_agents import OUTSIDE_AGENT
 from aip.runtime.waits import ApprovalWait, DoubtWait, ExternalEventWait
 from aip.storage.at_rest import remove_file, write_file
 
@@ -611,9 +613,11 @@ class ActiveRun:
 
     @handles(RunClient.plan_terms)
     async def _plan_terms(self) -> PlanTerms:
+        marks = {REMOTE_AGENT: OUTSIDE_AGENT}
         servers = (agent for agent in self.plan.agents.values() if agent.safe or agent.may_repeat)
         return self.plan.behaviours.version, {
-            agent.config["name"]: (agent.safe, agent.may_repeat) for agent in servers
+            marks.get(agent.use, "") + agent.config["name"]: (agent.safe, agent.may_repeat)
+            for agent in servers
         }
 
     @handles(RunClient.models)

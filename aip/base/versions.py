@@ -80,6 +80,9 @@ class Behaviours:
     mcp_tools_are_effects: bool = _row(
         "An MCP tool is an effect unless its server's `safe` lists it, and its errors are final by default."
     )
+    outside_agents_are_effects: bool = _row(
+        "A call of an outside A2A agent is an effect unless its `safe` lists the skill; older versions warn."
+    )
     holds_repeated_calls: bool = _row(
         "A model's second equal call in a turn needs an approval before it acts, unless the tool declares that it may repeat."
     )
@@ -221,6 +224,7 @@ _V3 = replace(
     refuses_hidden_modules=True,
     keeps_business_keys=True,
     mcp_tools_are_effects=True,
+    outside_agents_are_effects=True,
     holds_repeated_calls=True,
     holds_resumed_nodes=True,
     refuses_compensated_keys=True,

@@ -189,6 +189,8 @@ class Terms:
     acts_once: bool = field(default=False, compare=False, repr=False)
     # The name and the key of the effect as which such code performs the whole call, if it uses the effect ledger.
     recorded_as: tuple[str, str] | None = field(default=None, compare=False, repr=False)
+    # Whether that effect only starts outside work, whose outcome `OwnEffect.complete` records later.
+    starts_work: bool = field(default=False, compare=False, repr=False)
 
     # The arguments that make the call's business key, and that key's name if it is not `CLASS.CAPABILITY` (`turns/once.py`).
     once_per: tuple[str, ...] = ()

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from ...orchestration.parse import Problem
-from ...orchestration.parse.agents import ANY_TOOL, MODEL_AGENTS, TOOL_SERVER
+from ...orchestration.parse.agents import ANY_TOOL, MODEL_AGENTS, REMOTE_AGENT, TOOL_SERVER
 from ...orchestration.plan import Plan
 from .memory_settings import shares_memory
 from .plan_rules import unbound_schedules
@@ -37,6 +37,13 @@ def decisions(plan: Plan) -> Iterator[Problem]:
         elif agent.use == TOOL_SERVER and "repeat_after_errors" not in agent.config:
             message = f"a retry after an error of {agent.name} now waits for a person"
             yield Problem.at(CODE, agent.position, message, "decide such doubts with `aip effects`")
+        elif agent.use == REMOTE_AGENT:
+            message = (
+                f"each call of {agent.name} is now an effect, so a retry after its error waits for a person"
+            )
+            yield Problem.at(
+                CODE, agent.position, message, "list the skills that only read under `config.safe`"
+            )
     if model := next((agent for agent in plan.agents.values() if agent.use in MODEL_AGENTS), None):
         message = "a model's second equal call of a tool that acts now waits for an approval"
         yield Problem.at(CODE, model.position, message, "give each tool that is meant to repeat `may_repeat`")

@@ -378,9 +378,12 @@ def _remote_agent(reader: Reader, name: str, node: Node, place: tuple[int, int])
     elif (address := section.read("use", form=v.A2A_FORM, hint=f"write {v.A2A}HOST/PATH")) is not None:
         host = address.removeprefix(v.A2A)
         config["url"] = f"{'http' if _THIS_MACHINE.match(f'{host}/') else 'https'}://{host}"
+    lists: dict[str, Any] = {}
     if "config" in section:
-        config |= _server_config(reader.section(section["config"], A2A_CONFIG, section.path("config")))
-    return own_agent(reader, name, REMOTE_AGENT, Isolation.CELL, place, config)
+        settings = reader.section(section["config"], A2A_CONFIG, section.path("config"))
+        config |= _server_config(settings)
+        lists = _tool_lists(settings, config)
+    return replace(own_agent(reader, name, REMOTE_AGENT, Isolation.CELL, place, config), **lists)
 
 
 def _address(found: Section) -> dict[str, Any]:
@@ -893,5 +896,11 @@ A2A_CONFIG = map_of(  # There is no `url` key, since `use: a2a://…` gives the 
     {
         "timeout": Key(duration(v.CALL_S_MAX), "One call of the outside agent may take this long.", "5m"),
         **{key: TOOL.keys[key] for key in ("headers", "result_bytes_max")},
+        "safe": Key(
+            _TOOLS,
+            'These skills only read; `["*"]` stands for all skills and `ask`. Under `aip/v3` every other call is an effect, so '
+            "a retry does not send it again.",
+        ),
+        "may_repeat": TOOL.keys["may_repeat"],
     }
 )

@@ -14,8 +14,12 @@ A card has no schemas, so each skill is described to models with the parameter `
 names no skill and takes its text as `prompt`, like an `LLMAgent`. So it can be a member of a team.
 
 The answer is the task's artifacts (`parts.py`). If the external agent asks for input, the caller gets a question, and sends the
-call again with the reply. That *resumes* the call which the rules have allowed (`aip/runtime/turns/review.py`). Cancelling the
-call cancels the task.
+call again with the reply. That *resumes* the call which the rules have allowed (`aip/runtime/turns/review.py`). Cancelling a
+call that is running cancels the task.
+
+Under `aip/v3` a call is an effect (`runtime/state/effect_table.py`), unless the plan lists its skill under `safe`. The effect's
+action is the first message, and its record holds the id of the task until that has ended. So a further attempt follows the task,
+and the effect is in doubt only if that id has not arrived. A task that fails counts as an action that has raised.
 
 The agent's card is fetched from below the URL in the plan, or else from the root of that URL's host. A card at the root may
 describe another agent, so only its interfaces at or below the plan's URL are used.
@@ -64,7 +68,13 @@ from ...runtime import codec
 from ...runtime.backoff import Backoff, retry_after_s
 from ...runtime.envelope import Envelope
 from ...runtime.guard.question import decode_answers, questions_in
+from ...runtime.terms import PLAIN, Terms
 from ...runtime.turns.actions import cell_turn
+from ...runtime.turns.built_in_agents import OUTSIDE_AGENT, is_listed
+from ...runtime.turns.effect_keys import keyed_effect
+from ...runtime.turns.own_effect import of_call
+from ...runtime.turns.turn import CURRENT
+from ...runtime.unknown_outcome import HTTP_UNKNOWN, UNKNOWN
 from ...storage.settings import Home
 from ..mcp.untrusted import clean
 from .card import BINDINGS, JSON, LEGACY, VERSION, WELL_KNOWN
@@ -79,7 +89,7 @@ POLL = Backoff(initial_s=0.05, factor=1.5, max_s=5.0)
 # The maximum number of consecutive failed polls. One lost response should not restart a long task.
 LOST_MAX = 5
 TEXT_CHARS_MAX = 2_000  # The maximum length of an external agent's text when quoted in an error or question.
-# The maximum number of calls kept while they wait for a person. An evicted call is sent again when its answer arrives.
+# The maximum number of calls kept while they wait for a person. The task of an evicted call is cancelled.
 ASKING_MAX = 256
 KEY_CHARS_MAX = 200  # The maximum length of a message id.
 TEXT_DOC = "The whole request in plain words. The agent sees nothing else of this conversation."
@@ -88,6 +98,16 @@ ASK_INPUT = {
     "properties": {"prompt": {"type": "string", "description": TEXT_DOC}},
     "required": ["prompt"],
 }
+TASK = "aip.a2a.task"  # The only key of an effect's result while that is a task which has not ended.
+NOT_TAKEN = (
+    "_aip_not_taken"  # The attribute of an error which proves that the agent has not taken the request.
+)
+# The JSON-RPC codes for a malformed request, and A2A's for an unsupported operation, content type, extension or version.
+REJECTIONS = (-32_700, -32_600, -32_601, -32_602, -32_004, -32_005, -32_008, -32_009)
+REPEAT_WARNING = (
+    "a retry or a crash sends a call of %s again, so that agent may act twice; "
+    "`aip plan upgrade` moves the plan to aip/v3, where such a call is an effect"
+)
 T = TypeVar("T")
 _encode = msgspec.json.Encoder().encode
 STATES = {state: name for name, state in TaskState.items()}
@@ -130,6 +150,7 @@ class RemoteAgent(Agent):
         # For each call that waits for a person: the id of its remote task, the questions already answered, and the id of the
         # open question, which an earlier release has not stored.
         self._asking: dict[str, Sequence[Any]] = ctx.restored or {}
+        self._has_warned = False
         self._cancelling: set[asyncio.Task[None]] = set()
         private = named_range(Url.of(self.config.url).host)
 
@@ -157,7 +178,30 @@ class RemoteAgent(Agent):
         }
         doc = clean(" ".join([self._doc, *self._card_skills.values()]), TEXT_CHARS_MAX)
         skills.setdefault(ASK, {"doc": doc, "input": ASK_INPUT, "output": {}, "named_only": bool(skills)})
+        for name in filter(self._is_effect, skills):
+            skills[name]["writes"] = True
         return {"protocol": f"A2A {self._interface.version}", "doc": self._doc, "capabilities": skills}
+
+    def terms_of(self, capability: str) -> Terms:
+        if not self._is_effect(capability):
+            return PLAIN
+        return Terms(
+            acts_once=True,
+            starts_work=True,
+            recorded_as=(f"{self.config.name}.{capability}", ""),
+            may_repeat=is_listed(self._planned()[1], capability),
+        )
+
+    def _is_effect(self, capability: str) -> bool:
+        turn = CURRENT.get()
+        return bool(turn and turn.behaviours.outside_agents_are_effects) and not is_listed(
+            self._planned()[0], capability
+        )
+
+    def _planned(self) -> tuple[Sequence[str], Sequence[str]]:
+        """Return the agent's lists `safe` and `may_repeat`."""
+        planned = (turn := CURRENT.get()) and turn.planned_tools
+        return (planned or {}).get(OUTSIDE_AGENT + self.config.name, ((), ()))
 
     def _input_of(self, skill: str) -> dict[str, Any]:
         """Return the schema of a skill's arguments. If the skill takes JSON, data may stand in for the text."""
@@ -180,36 +224,82 @@ class RemoteAgent(Agent):
             raise DeadlineExceeded(f"{self.config.name} gave no answer within {timeout_s:.3g} s") from None
 
     async def _ask(self, capability: str, arguments: dict[str, Any], ctx: Context) -> Any:
-        key = _key(capability, arguments, ctx)
+        turn, key = cell_turn(ctx), _key(capability, arguments, ctx)
         id, answered, *_ = self._asking.get(key, ("", []))
-        if id:
-            reply: Task | Message = await self._get(id)
-            self._asking.pop(key, None)
+        parts, task = [] if id else self._parts(capability, arguments), None
+
+        async def start() -> Any:
+            nonlocal task
+            if id:
+                return {TASK: id}
+            reply = await self._start(capability, parts, key, ctx)
+            if isinstance(reply, Message):
+                return read_message_answer(reply.parts)
+            task = reply
+            return {TASK: task.id}
+
+        if recorded_as := self.terms_of(capability).recorded_as:
+            async with keyed_effect(turn, *recorded_as):
+                started = await (effect := of_call(turn, *recorded_as)).perform(start, None)
         else:
-            parts = self._parts(capability, arguments)
+            effect, started = None, await start()
+        if not (isinstance(started, dict) and started.keys() == {TASK}):
+            return started
+        ended = await self._until_ended(task or await self._get(started[TASK]), [*answered], key, ctx)
+        try:
+            answer = self._answer_of(ended)
+            if effect is not None:
+                await effect.complete(answer)
+            return answer
+        except (RemoteAgentFailed, RemoteAgentRefused) as error:
+            if effect is not None:
+                await effect.complete(error=error)
+            raise
+        finally:
+            if self._asking.pop(key, None):
+                await ctx.checkpoint(self._asking)
+
+    async def _start(self, capability: str, parts: Sequence[Part], key: str, ctx: Context) -> Task | Message:
+        """Send a call's first message. The error of an effect says whether the agent may have got it."""
+        turn, is_effect, is_sent = cell_turn(ctx), self._is_effect(capability), False
+        is_named = capability != ASK or ASK in self._skills
+        metadata = {"capability": self._skills.get(capability, capability)} if is_named else None
+        try:
             await ctx.spend(tool_calls=1)
-            turn = cell_turn(ctx)
-            await turn.cell.services.note_outside_call(turn.envelope)
-            is_named = capability != ASK or ASK in self._skills
-            metadata = {"capability": self._skills.get(capability, capability)} if is_named else None
-            reply = await self._send(parts, key, metadata=metadata)
-        if isinstance(reply, Message):
-            return read_message_answer(reply.parts)
+            if not turn.behaviours.outside_agents_are_effects:
+                await turn.cell.services.note_outside_call(turn.envelope)
+                if not self._has_warned:
+                    self._has_warned = True
+                    ctx.log.warning(REPEAT_WARNING, self.config.name)
+            is_sent = True
+            return await self._send(parts, key, metadata=metadata)
+        except AIPError as error:
+            if is_effect:
+                error.details[UNKNOWN] = is_sent and not vars(error).get(NOT_TAKEN)
+            raise
+
+    async def _until_ended(self, task: Task, answered: list[str], key: str, ctx: Context) -> Task | Message:
+        """Follow a task. Keep it if the call waits for a person, and cancel it if the call is given up."""
         # The turn runs again from its start after each answer from a person. Each time, it must ask the same questions in the
         # same order. So first repeat the questions that were already answered.
         for text in answered:
             await ctx.question(text, WholeMessage)
         try:
-            return await self._follow(reply, answered, ctx)
+            return await self._follow(task, answered, key, ctx)
         except InputNeeded as needed:
-            while len(self._asking) >= ASKING_MAX:
-                self._leave(self._asking.pop(next(iter(self._asking)))[0])
-            self._asking[key] = reply.id, answered, *(question.id for question in questions_in(needed))
-            await ctx.checkpoint(self._asking)
+            await self._keep(ctx, key, task.id, answered, *(question.id for question in questions_in(needed)))
             raise
         except (asyncio.CancelledError, InputDeclined):
-            self._leave(reply.id)
+            self._asking.pop(key, None)
+            self._leave(task.id)
             raise
+
+    async def _keep(self, ctx: Context, key: str, *waiting: Any) -> None:
+        self._asking.pop(key, None)
+        while len(self._asking) >= ASKING_MAX:
+            self._leave(self._asking.pop(next(iter(self._asking)))[0])
+        self._asking[key] = waiting
+        await ctx.checkpoint(self._asking)
 
     def _parts(self, capability: str, arguments: Mapping[str, Any]) -> list[Part]:
         """Convert a call's arguments to parts: `text` becomes a text part, and the other arguments one data part."""
@@ -222,8 +312,8 @@ class RemoteAgent(Agent):
             )
         return [*parts_of(text), *parts_of({"type": "data", "data": rest} if rest or text is None else None)]
 
-    async def _follow(self, task: Task, answered: list[str], ctx: Context) -> Any:
-        """Poll a task until it ends, and return its answer. Append each answered question to `answered`."""
+    async def _follow(self, task: Task, answered: list[str], key: str, ctx: Context) -> Task | Message:
+        """Poll a task until it ends, or until a message answers it. Append each answered question to `answered`."""
         polls = lost = 0
         asked_s = 0.0  # The delay that the external agent requested.
         while True:
@@ -243,17 +333,24 @@ class RemoteAgent(Agent):
                 question = clean(f"{self.config.name} asks: {text}", TEXT_CHARS_MAX)
                 answer = await ctx.question(question, WholeMessage)
                 answered.append(question)
+                # A reply is sent at most once. If a crash loses it, the task still asks, and so the person is asked again.
+                await self._keep(ctx, key, task.id, answered)
                 parts = parts_of(answer.parts)
                 reply = await self._send(parts, str(uuid.uuid4()), task.id, task.context_id)
                 if isinstance(reply, Message):
-                    return read_message_answer(reply.parts)
+                    return reply
                 task, polls = reply, 0
-            elif status.state == TaskState.TASK_STATE_COMPLETED:
-                if any(artifact.parts for artifact in task.artifacts):
-                    return read_artifacts(task.artifacts)
-                return read_message_answer(status.message.parts)
             else:
-                raise self._ended(status.state, text)
+                return task
+
+    def _answer_of(self, ended: Task | Message) -> Any:
+        if isinstance(ended, Message):
+            return read_message_answer(ended.parts)
+        if ended.status.state != TaskState.TASK_STATE_COMPLETED:
+            raise self._ended(ended.status.state, _text(ended))
+        if any(artifact.parts for artifact in ended.artifacts):
+            return read_artifacts(ended.artifacts)
+        return read_message_answer(ended.status.message.parts)
 
     def _ended(self, state: int, text: str) -> AIPError:
         name = STATES.get(state, str(state)).removeprefix("TASK_STATE_").lower()
@@ -318,12 +415,16 @@ class RemoteAgent(Agent):
             url = Url.of(request.url)
             answer = await client.fetch(url, request.verb, headers, body)
         except (EffectFailed, OSError, ValueError) as error:
-            raise self._failed(f"gave no answer: {clean(error, 300)}") from None
+            failed = self._failed(f"gave no answer: {clean(error, 300)}")
+            vars(failed)[NOT_TAKEN] = isinstance(error, EffectFailed)
+            raise failed from None
         if not answer["complete"]:
             raise RemoteAgentFailed(f"{self.config.name}: {answer['problem']}")
         parsed = _object_in(answer["body"])
         if answer["status"] >= 300 or (parsed or {}).get("error") is not None:
-            raise self._refused(parsed or {}, answer["status"], answer["headers"], url)
+            refusal = self._refused(parsed or {}, answer["status"], answer["headers"], url)
+            vars(refusal)[NOT_TAKEN] = _is_rejection(answer["status"], (parsed or {}).get("error"))
+            raise refusal
         if parsed is None:
             raise self._failed(f"gave no answer in JSON (HTTP {answer['status']} from {url.shown})")
         return parsed
@@ -402,6 +503,13 @@ def _has_origin(url: str, own: Url) -> bool:
 
 def _is_below(interface: Interface, path: str) -> bool:
     return f"{Url.of(interface.url).path.rstrip('/')}/{interface.tenant}/".startswith(f"{path}/")
+
+
+def _is_rejection(status: int, error: Any) -> bool:
+    """Return whether an error response proves that the agent has not begun to work."""
+    if status >= 300:
+        return status not in HTTP_UNKNOWN
+    return isinstance(error, dict) and error.get("code") in REJECTIONS
 
 
 def _object_in(body: str) -> dict[str, Any] | None:

@@ -61,7 +61,7 @@ from ...runtime.guard.sessions import sessions_of
 from ...runtime.terms import Terms
 from ...runtime.transcripts.typed_values import unpack
 from ...runtime.turns.actions import cell_turn
-from ...runtime.turns.built_in_agents import follow_plan
+from ...runtime.turns.built_in_agents import follow_plan, is_listed
 from ...runtime.turns.claimed_acts import note_act
 from ...runtime.turns.effect_keys import keyed_effect
 from ...runtime.turns.handling import context_of
@@ -191,7 +191,7 @@ class ToolServer(Agent):
             recorded_as=recorded_as,
             once_per=once_per,
             once_as=f"{self.config.name}.{tool.name if tool else capability}" if once_per else "",
-            may_repeat=(turn := CURRENT.get()) is not None and _lists(self._planned(turn)[1], capability),
+            may_repeat=(turn := CURRENT.get()) is not None and is_listed(self._planned(turn)[1], capability),
         )
 
     def _once_per(self, tool: str) -> tuple[str, ...]:
@@ -372,10 +372,6 @@ class ToolServer(Agent):
             effect = of_call(turn, name, key)
             # An earlier release has wrapped the recorded result.
             return unpack(await effect.perform(once, None))
-
-
-def _lists(names: Sequence[str], tool: str) -> bool:
-    return ALL in names or identity(tool) in map(identity, names)
 
 
 def _current() -> Context:

@@ -6,6 +6,9 @@ and its records of effects. So each turn asks its run, whose answer the cell kee
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
+from ...base.formats.spelling import identity
 from ...base.ids import WORKSPACE_CLASS
 from ...base.versions import VERSIONS
 from ..envelope import Envelope
@@ -24,6 +27,14 @@ FOLLOWERS = frozenset(
 )
 # The label on a call of work that has begun under another version. It has the call's id, so that no further call inherits it.
 BEGUN_UNDER = "aip:begun-under"
+OUTSIDE_AGENT = (
+    "a2a:"  # This precedes an outside agent's name in `planned_tools`, since a tool server may share that.
+)
+
+
+def is_listed(names: Sequence[str], tool: str) -> bool:
+    """Return whether a plan's list `safe` or `may_repeat` has a tool or a skill."""
+    return "*" in names or identity(tool) in map(identity, names)
 
 
 async def follow_plan(turn: CellTurn) -> None:

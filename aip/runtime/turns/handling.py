@@ -160,7 +160,7 @@ async def _reviewed(
         and (has_acted := getattr(instance, "_has_acted", None))
     ):
         review.answer = Record(State.DONE) if await has_acted(context_of(turn)) else None
-    elif resumed_with := getattr(instance, "_resumed_with", None):
+    if resumed_with := getattr(instance, "_resumed_with", None):
         review.replies = functools.partial(resumed_with, context_of(turn))
     with before_start(turn):
         return await review.run(lambda: _begin(turn, instance, spec, terms, sent))

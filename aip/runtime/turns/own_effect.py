@@ -35,6 +35,7 @@ from ...errors import (
     DeadlineExceeded,
     EffectFailed,
     EffectInDoubt,
+    InvalidPayload,
     UsageError,
 )
 from .. import codec
@@ -57,7 +58,7 @@ from ..waits import WAITS
 from .acts import id_of
 from .effect_doubts import approvers_of, doubt_of, other_arguments
 from .effect_keys import keyed_effect
-from .effect_ledger import count, request_of_call, sharing
+from .effect_ledger import count, find, request_of_call, sharing
 from .rules import capability_of, judge_effect
 from .turn import CURRENT, CellTurn, NoteRaised, person_detail
 
@@ -75,6 +76,8 @@ REPEAT_WARNING = (
     "%s was called again under one idempotency key with other arguments, and returns the first call's result without acting; "
     "give each distinct call its own key, which aip/v3 demands"
 )
+# A record never changes. So the outcome of outside work has its own, under this prefix, which stands in for that of its start.
+COMPLETED = "aip.completed:"
 NOT_STARTED = "it was stopped before its action"
 _log = logging.getLogger("aip.agent")  # This is the logger of `ctx.log`.
 # How long an effect waits for the outcome of an equal one at another replica. It is then held in doubt until that has one.
@@ -220,6 +223,13 @@ class OwnEffect:
         self._key, raised = first + mark, None
         for number in itertools.count(2):
             record = await self._ask_ledger(begins)
+            if (
+                record.state is State.DONE
+                and self._request.is_call
+                and capability_of(self._turn)[1].starts_work
+            ):
+                completed = effect_table.read(await find(self._turn, COMPLETED + self._key))
+                record = record if completed.state is State.NEW else completed
             if (
                 record.state is not State.SUSPECT or BUSINESS in first
             ):  # All tries share a business key's record.
@@ -373,6 +383,20 @@ class OwnEffect:
         raise error
 
     # After the action -----------------------------------------------------------------------------------------------
+
+    async def complete(self, result: Any = None, error: AIPError | None = None) -> None:
+        """Record the result or the error of the outside work that the action has started (`Terms.starts_work`)."""
+        turn, why = self._turn, _reason(error) if error else ""
+        outcome = Outcome.RAISED if error else Outcome.RETURNED
+        await self._find(begins=False)
+        with suppress(
+            InvalidPayload
+        ):  # If the result is too large, the first record still leads to the work.
+            stored = effect_table.ended(self._request, outcome, codec.encode(result, turn.cell.limits), why)
+            await find(turn, COMPLETED + self._key, stored or b"", syncs=True)
+        if error is not None:
+            mark_acted(error)
+            await self._end(outcome, error=why)
 
     async def _end(self, outcome: Outcome, result: bytes = codec.NIL, **detail: str) -> EffectInDoubt | None:
         """Record an outcome in the ledger and in the audit log. Return the error for the work if the effect stays open."""

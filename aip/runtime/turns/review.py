@@ -176,6 +176,11 @@ class Review:
         return codec.as_json(arguments if self._spec else bytes_as_links(arguments)[0])
 
     @property
+    def _is_replay(self) -> bool:
+        """Whether a record answers the call, and the call brings no reply that would go out."""
+        return self.answer is not None and not self.replies(self._turn.envelope)
+
+    @property
     def _is_guarded(self) -> bool:
         return bool(self._used) or (self._recall is not None and self._recall.has_sums)
 
@@ -320,7 +325,7 @@ class Review:
     async def _check(self, recalls: bool) -> None:
         if self._turn.has_rules():
             callee = callee_of(self._turn, self._spec, self._terms, self._function)._replace(
-                is_replay=self.answer is not None, is_resumed=self.replies(self._turn.envelope) is not None
+                is_replay=self._is_replay, is_resumed=self.replies(self._turn.envelope) is not None
             )
             if recalls:  # A resumed call was counted when it began.
                 counted = callee._replace(
@@ -345,7 +350,7 @@ class Review:
 
     def _demand(self, needed: Approval, rule: str = "", repeat: str = "") -> None:
         """Use an approval that the message carries, or else raise `ApprovalNeeded` unless a record answers the call."""
-        with suppress(ApprovalNeeded) if self.answer else nullcontext():
+        with suppress(ApprovalNeeded) if self._is_replay else nullcontext():
             self._use_approval(needed, rule, repeat or self._repeat)
 
     def _use_approval(self, needed: Approval, rule: str, repeat: str) -> None:

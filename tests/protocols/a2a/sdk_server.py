@@ -41,6 +41,9 @@ class Outside(AgentExecutor):
     headers: list[str] = field(default_factory=list)
     cancelled: list[str] = field(default_factory=list)
     tenants: list[str] = field(default_factory=list)
+    released: asyncio.Event = field(
+        default_factory=asyncio.Event
+    )  # This ends the tasks with the text "hold".
     url: str = ""
     refusal: Response = field(default_factory=lambda: Response(status_code=503))
     lost: int = 0  # So many of the next requests after the first message get the `refusal`.
@@ -84,6 +87,9 @@ class Outside(AgentExecutor):
             case "think":
                 await updater.start_work()
                 await asyncio.sleep(0.5)
+            case "hold":
+                await updater.start_work()
+                await self.released.wait()
             case "wait":
                 await updater.start_work(updater.new_agent_message([Part(text="reading")]))
                 await asyncio.Event().wait()

@@ -65,12 +65,12 @@ async def test_the_partner_gets_the_request_as_text_on_every_road():
     assert outside.heard == [("Emma", [])] * 4
 
 
-@pytest.mark.parametrize("road", ROADS)
-async def test_a_reply_belongs_to_the_call_that_was_allowed_and_a_new_call_does_not(road):
+@pytest.mark.parametrize(("road", "version"), [("tools", "aip/v2"), ("tools", "aip/v3"), ("team", "aip/v3")])
+async def test_a_reply_belongs_to_the_call_that_was_allowed_and_a_new_call_does_not(road, version):
     def use(outside):
         model = scripted(road, "ask", "Persuasion")
         twice = {"capability": "historian.*", "total": {"by": "project"}, "when": "total > 2", "then": "deny"}
-        with application(model, plan=plan_of(outside, rules=[twice])) as app:
+        with application(model, plan=plan_of(outside, rules=[twice], apiVersion=version)) as app:
             chat = app.platform.chat
             turn = chat.send("Please", agent=f"help.{road}")
             for reply in ("ask", "1815"):
@@ -86,7 +86,8 @@ async def test_a_reply_belongs_to_the_call_that_was_allowed_and_a_new_call_does_
     assert [text for text, _ in outside.heard] == ["ask", "ask", "1815"]
 
 
-async def test_an_approver_who_is_asked_about_a_resumed_call_sees_the_reply():
+@pytest.mark.parametrize("version", ["aip/v2", "aip/v3"])
+async def test_an_approver_who_is_asked_about_a_resumed_call_sees_the_reply(version):
     def use(outside):
         tomorrow = (datetime.now(UTC) + timedelta(days=1)).isoformat()
         late = {
@@ -94,7 +95,9 @@ async def test_an_approver_who_is_asked_about_a_resumed_call_sees_the_reply():
             "when": f"timestamp(now) > timestamp('{tomorrow}')",
             "then": "approval",
         }
-        with application(scripted("tools", "ask"), plan=plan_of(outside, rules=[late])) as app:
+        with application(
+            scripted("tools", "ask"), plan=plan_of(outside, rules=[late], apiVersion=version)
+        ) as app:
             chat = app.platform.chat
             turn = chat.send("Please", agent="help.tools")
             (question,) = waits_of(chat, turn)
