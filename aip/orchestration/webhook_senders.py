@@ -112,6 +112,8 @@ class Sender:
         )
         for vendor in ("webhook", "svix")
     )
+    # The advice to an operator whose trigger has dropped a delivery for its body.
+    on_equal_bodies = "the request has no id that could tell separate events apart"
 
     def scheme_of(self, headers: Fields) -> Scheme:
         return next(
@@ -188,6 +190,10 @@ class Sender:
 class Described(Sender):
     """A sender that a plan describes."""
 
+    on_equal_bodies = (
+        "if separate events can have equal bodies, name their `id` under the trigger's `webhook`"
+    )
+
     def __init__(self, scheme: Scheme) -> None:
         self.schemes = (scheme,)
 
@@ -212,6 +218,7 @@ class GitHub(Sender):
     never_delivered = ("ping",)
     unchecked = ("repository_dispatch.",)  # Users invent these names.
     schemes = (Scheme("X-Hub-Signature-256", prefix="sha256=", type=Place("X-GitHub-Event")),)
+    on_equal_bodies = "this trigger does not compare ids, so write `repeats: same_id` if separate events can have equal bodies"
 
     def is_news(self, headers: Fields, event: Fields) -> bool:
         """Also refuse an event that our own GitHub App caused. This is detectable only for an app's comments and issues."""
@@ -285,6 +292,7 @@ class GitHubByDelivery(GitHub):
     """GitHub, for a trigger that trusts the unsigned id of a delivery. A redelivery keeps that id."""
 
     schemes = (msgspec.structs.replace(GitHub.schemes[0], id=Place("X-GitHub-Delivery")),)
+    on_equal_bodies = "the request lacks the header X-GitHub-Delivery, so check that no proxy removes it"
 
 
 class Stripe(Sender):

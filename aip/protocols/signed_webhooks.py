@@ -19,7 +19,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import datetime
 from typing import Any
-from urllib.parse import parse_qsl
+from urllib.parse import parse_qs, parse_qsl
 
 from ..errors import Denied, InvalidPayload
 from ..governance.effects.webhook import signing_keys
@@ -65,7 +65,10 @@ class SignatureRefused(Denied):
 def verified_event(
     sender: Sender, secret: str, headers: Mapping[str, str], body: bytes, now: float
 ) -> dict[str, Any]:
-    """Verify a webhook and return its event's `id`, `type` and `data`. Raises `SignatureRefused` or `InvalidPayload`."""
+    """Verify a webhook and return its event's `id`, `type` and `data`. Raises `SignatureRefused` or `InvalidPayload`.
+
+    If `data` lacks values of a form, the event also has `form`, with all values of each such field.
+    """
     scheme = sender.scheme_of(headers)
     content = _sorted_form(body) if "{sorted_form}" in scheme.signed else body
     _verify(scheme, secret, headers, {"body": body, "sorted_form": content})
@@ -78,7 +81,12 @@ def verified_event(
             )
     data = _data(body)
     id, type = sender.identify(headers, data if isinstance(data, dict) else {})
-    return {"id": str(id or hashlib.sha256(content).hexdigest()), "type": str(type or ""), "data": data}
+    if "\ufffd" in str(id):  # Different ids may have been repaired to this one.
+        exact = _data(body, is_exact=True)
+        if (sent := str(sender.identify(headers, exact if isinstance(exact, dict) else {})[0])) != id:
+            id = f"{id}~{hashlib.sha256(sent.encode(errors='surrogatepass')).hexdigest()[:16]}"
+    event = {"id": str(id or hashlib.sha256(content).hexdigest()), "type": str(type or ""), "data": data}
+    return event | ({"form": rest} if (rest := _rest_of_form(body)) else {})
 
 
 def is_named_by_sender(sender: Sender, headers: Mapping[str, str], event: Mapping[str, Any]) -> bool:
@@ -169,27 +177,48 @@ def _sorted_form(body: bytes) -> bytes:
     return "".join(name + value for name, value in sorted(set(fields))).encode("latin-1")
 
 
-def _data(body: bytes) -> Any:
-    """Parse the body as JSON or as a form. `Content-Type` is ignored, since it is not signed."""
+def _data(body: bytes, is_exact: bool = False) -> Any:
+    """Parse the body as JSON or as a form. `Content-Type` is ignored, since it is not signed.
+
+    With `is_exact`, broken characters stay as lone surrogates, which no message can carry.
+    """
     with suppress(ValueError, RecursionError):
         if not _FORM.match(body):
-            return _json(body)
-        form = dict(parse_qsl(body.decode(), keep_blank_values=True))
-        with suppress(KeyError, ValueError):  # Slack and GitHub put their JSON into this field.
-            if isinstance(payload := _json(form["payload"].encode()), dict | list):
-                return payload
-        return form
+            return _json(body, is_exact)
+        errors = "surrogateescape" if is_exact else "replace"
+        form = dict(parse_qsl(body.decode(), keep_blank_values=True, errors=errors))
+        return form if (payload := _payload(form.get("payload", ""), is_exact)) is None else payload
     raise InvalidPayload("the body is neither JSON nor a form, in UTF-8")
 
 
-def _json(text: bytes) -> Any:
+def _payload(text: str, is_exact: bool = False) -> Any:
+    """Return the JSON object or list in a form's field `payload`, where Slack and GitHub put theirs, or else None."""
+    with suppress(ValueError):
+        if isinstance(payload := _json(text.encode(errors="surrogatepass"), is_exact), dict | list):
+            return payload
+    return None
+
+
+def _rest_of_form(body: bytes) -> dict[str, list[str]]:
+    """Return the fields of a form that `_data` does not show in full: repeated ones, and those beside a `payload`."""
+    fields = parse_qs(body.decode(), keep_blank_values=True) if _FORM.match(body) else {}
+    has_payload = _payload(fields.get("payload", [""])[-1]) is not None
+    return {
+        name: values
+        for name, values in fields.items()
+        if len(values) > 1 or (has_payload and name != "payload")
+    }
+
+
+def _json(text: bytes, is_exact: bool = False) -> Any:
     """Parse JSON into values that a message can carry, since a sender cannot mend an event that is refused.
 
     Half of a surrogate pair, which is left where a sender cuts an emoji, becomes U+FFFD. A number that does not fit into 64 bits
     becomes the text of its digits.
     """
+    text = text if is_exact else _ESCAPES.sub(lambda found: rb"\ufffd" if found[1] else found[0], text)
     return json.loads(
-        _ESCAPES.sub(lambda found: rb"\ufffd" if found[1] else found[0], text).decode("utf-8-sig"),
+        text.decode("utf-8-sig", "surrogatepass"),
         parse_int=lambda digits: (
             int(digits) if len(digits) <= 20 and -(2**63) <= int(digits) < 2**64 else digits
         ),

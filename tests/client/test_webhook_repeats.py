@@ -33,7 +33,7 @@ TRIGGERS = {
 class Sorter(aip.Agent):
     @aip.capability
     async def sort(self, event: dict) -> dict:
-        return event["data"]
+        return {"data": event["data"], "form": event["form"]} if "form" in event else event["data"]
 
 
 @pytest.fixture(scope="module")
@@ -80,6 +80,25 @@ def test_a_plan_can_let_the_id_of_a_delivery_decide(desk, caplog):
     assert "started no work" not in caplog.text
 
 
+def test_a_trigger_that_compares_ids_is_not_told_to(desk, caplog):
+    answers = [deliver(desk[1], "by_id", b'{"action": "nameless"}', "") for _ in range(2)]
+    assert answers[1].headers["AIP-Dropped"] == "same_body"
+    assert "lacks the header X-GitHub-Delivery" in caplog.text
+    assert "same_id" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    "bodies",
+    [
+        [b'{"event": {"id": "a%s"}}' % end for end in (rb"\ud83d", rb"\ud83e", rb"\ufffd", b"\xed\xb0\x80")],
+        [b"event.id=b%E9", b"event.id=b%E8"],
+    ],
+)
+def test_ids_that_differ_only_in_broken_characters_are_separate_events(desk, bodies):
+    dropped = [deliver(desk[1], "form", body).headers.get("AIP-Dropped") for body in bodies * 2]
+    assert dropped == [None] * len(bodies) + ["same_id"] * len(bodies)
+
+
 def test_twilio_gets_xml_also_for_a_repeat(desk):
     form = {"Add.On": "1", "Body": "Where is my parcel?", "MessageSid": "SM1"}
     signed = URL + "".join(name + value for name, value in form.items())
@@ -106,6 +125,8 @@ def test_twilio_gets_xml_also_for_a_repeat(desk):
         ("by_body", b"payload=7&to=ada", {"payload": "7", "to": "ada"}),
         ("by_body", b"payload=%7B%22a%22%3A%22%5Cud83d%22%7D", {"a": "\ufffd"}),
         ("by_body", b"data%5Bid%5D=1&x-y=2", {"data[id]": "1", "x-y": "2"}),
+        ("by_body", b"payload=%7B%22a%22%3A1%7D&From=x", {"data": {"a": 1}, "form": {"From": ["x"]}}),
+        ("by_body", b"M=1&M=2&N=3", {"data": {"M": "2", "N": "3"}, "form": {"M": ["1", "2"]}}),
         ("form", b"event.id=e1", {"event.id": "e1"}),
     ],
 )

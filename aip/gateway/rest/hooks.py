@@ -31,8 +31,7 @@ from ..transport.rate_limits import client_address
 PUBLIC = {"/hooks/": 200.0}  # The maximum number of requests per second from one client address.
 BODY_BYTES_MAX = 4 * 2**20
 SAME_BODY = (
-    "a delivery started no work, since an earlier one had the same body; if such deliveries are separate events, write "
-    "`repeats: same_id` for github, or name the `id` under a described `webhook`"
+    "a delivery started no work, since an earlier one had the same body, which is right for a redelivery"
 )
 
 log = logging.getLogger(__name__)
@@ -82,7 +81,7 @@ async def receive(request: Request) -> Response:
         if is_repeat:
             dropped = "same_id" if is_named_by_sender(trigger.sender, request.headers, event) else "same_body"
     if dropped == "same_body":  # Only AIP takes this for a repeat, so the operator must learn of it too.
-        log.warning("%s", audit(SAME_BODY))
+        log.warning("%s", audit(f"{SAME_BODY}; {trigger.sender.on_equal_bodies}"))
     if (expected := trigger.sender.answer_to(event)) is None:
         answer = json_response({"message": message})
     else:
