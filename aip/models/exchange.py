@@ -148,6 +148,7 @@ class _AdaptiveRequest:
         request = tool_forms.with_basic_tools(request) if self._is_basic else request
         if tool_forms.forces_tool(request) and not model.takes_forced_tool:
             request = tool_forms.unforced(request)
+        self._is_cheaper = False
         in_words = request.schema is not None and not model.is_sent_in_field(request.schema)
         self.request = structured_output.spelled_out(request) if in_words else request
 
@@ -178,8 +179,18 @@ class _AdaptiveRequest:
         config = self._model.config
         if not config.is_output_limit_implied or meter.output_limit(self.request, config) <= ANSWER_TOKENS:
             return False
-        self.request = replace(self.request, max_output_tokens=ANSWER_TOKENS)
+        self._is_cheaper, self.request = True, replace(self.request, max_output_tokens=ANSWER_TOKENS)
         return True
+
+    def limit_hint(self, answer: Answer) -> str:
+        """Return the hint for an answer that was cut at a limit of output tokens."""
+        limit = meter.output_limit(self.request, self._model.config)
+        hint = meter.how_to_raise_limit(self.request, self._model.config)
+        if self._is_cheaper and limit == ANSWER_TOKENS:
+            hint = f"raise the budget, which had room for only {limit} output tokens"
+        if 0 < (written := (answer.usage or {}).get("completion_tokens") or 0) < limit:
+            hint = f"the endpoint counts only {written} tokens, so check its own limit and context window; otherwise {hint}"
+        return f"{hint}; thinking counts as output"
 
     def accepted(self) -> None:
         self._model.refuses_forced_tool |= self._unforced
@@ -203,6 +214,7 @@ class Exchange:
     was_empty: bool = False  # Whether an attempt got an empty answer.
     cut_notice: str = ""  # Tells the user that the server has cut the last answer's prompt.
     warning: str = ""  # Tells the developer why the last answer may be incomplete.
+    limit_hint: str = ""  # Names the limit of output tokens that has cut the last answer, if one has.
 
     async def chat(self, request: Request) -> dict[str, Any]:
         """Return the complete answer. Raises an error of `errors.py`, or the error of a budget, kill order or deadline."""
@@ -327,8 +339,10 @@ class Exchange:
         if window and window.is_ollama and not answer.has_reason:
             # Ollama omits the reason only if it has given up, as it does when a model repeats one token.
             raise broken_off(NO_REASON)
+        self.limit_hint = sent.limit_hint(answer) if answer.finish == "length" else ""
         if (failed := answer_error(answer, request, limit)) is not None:
-            failed.hint = self.cut_notice or failed.hint
+            is_cut = isinstance(failed, OutputLimitReached)
+            failed.hint = self.cut_notice or (self.limit_hint if is_cut else failed.hint)
             raise failed
         if is_silent(answer) and self.model.config.retries and not self.was_empty:
             self.was_empty = True
@@ -507,7 +521,7 @@ class Exchange:
         cut = answer.finish == "length"
         return Unstructured(
             f"{self.model.config.model} did not answer with a value that fits the schema: {'; '.join(problems)}",
-            hint="its answer was cut at the limit: raise max_output_tokens" if cut else "",
+            hint=f"its answer was cut at the limit: {self.limit_hint}" if cut else "",
             problems=problems,
             usage=self.used.as_json(),
         )

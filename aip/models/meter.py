@@ -263,6 +263,19 @@ def output_limit(request: Request, config: ModelConfig) -> int:
     return max(1, min(limit, max(window - likely, _room_min(window))))
 
 
+def how_to_raise_limit(request: Request, config: ModelConfig) -> str:
+    """Return the hint for an answer that `output_limit` has cut, which names the lowest of the limits."""
+    limit, own, planned = _asked_limit(request, config), request.max_output_tokens, config.max_output_tokens
+    if (room := output_limit(request, config)) < limit:
+        return f"the context window of {config.context_tokens} tokens has left only {room}: send less, or use a larger window"
+    if limit == traits_of(config.model).output_tokens_max:
+        return f"{config.model} cannot write more than {limit} tokens: ask for less, or use another model"
+    if own and own <= planned:
+        return f"raise max_output_tokens of the agent or the call, which is {own}; that of the model caps it at {planned}"
+    caps = f" and caps the {own} of the agent or the call" if own else ""
+    return f"raise max_output_tokens of the model in the plan, which is {planned}{caps}"
+
+
 def sure_output_limit(request: Request, config: ModelConfig) -> int:
     """Return an output token limit that fits the context window even if the prompt has its maximum possible token count.
 

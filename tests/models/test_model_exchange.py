@@ -427,3 +427,20 @@ def test_whatever_endpoints_do_an_account_is_never_overspent_and_nothing_stays_h
     for unit, limit in stage.account.limits.items():
         assert stage.account.spent.get(unit, 0) <= limit
         assert stage.account.held.get(unit, 0) == 0
+
+
+@pytest.mark.parametrize(
+    ("settings", "own", "said"),
+    [
+        ({"max_output_tokens": 100}, None, "of the model in the plan, which is 100;"),
+        ({"max_output_tokens": 100}, 500, "which is 100 and caps the 500 of the agent"),
+        ({"max_output_tokens": 500}, 100, "of the agent or the call, which is 100"),
+        ({"max_output_tokens": 900, "context_tokens": 800}, None, "the context window of 800 tokens"),
+        ({"max_output_tokens": 9_000, "model": "gpt-4-turbo"}, None, "cannot write more than 4096"),
+    ],
+)
+async def test_a_cut_answer_names_the_limit_that_has_cut_it(settings, own, said) -> None:
+    stage = Stage(answer("", output=0, finish="length"), **settings)
+    with pytest.raises(OutputLimitReached) as caught:
+        await stage.exchange().chat(Request(ASKED.messages, max_output_tokens=own))
+    assert said in caught.value.hint
