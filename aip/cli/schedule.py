@@ -93,6 +93,7 @@ def create(
     If the plan has a string input `scheduled_at`, it receives the scheduled time. Later changes to the plan or its code need a
     new schedule.
     """
+    from ..base.formats.cron import EITHER_DAY_HINT, either_day_warning
     from ..orchestration import schedules
 
     parsed = parse_file(plan)
@@ -110,6 +111,8 @@ def create(
             jitter_s=jitter or 0.0,
         )
     )
+    if fault := either_day_warning(declared.cron):
+        session.say(f"warning: --cron {fault}; {EITHER_DAY_HINT}")
     with session.started_local_platform(lambda: check_file(plan, session.client)) as platform:
         created = platform.create_schedule(plan.absolute(), collect_inputs(inputs), declared, by=person())
     _show(session, created)

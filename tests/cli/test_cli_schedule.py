@@ -116,6 +116,13 @@ def test_a_schedule_is_named_after_its_plan_and_lists_its_next_times(report: Jso
     assert len(report["next"]) == 5
 
 
+@pytest.mark.parametrize(("cron", "warns"), [("0 9 1-7 * 1", True), ("0 9 */2 * 1", False)])
+def test_an_expression_that_fires_on_either_day_gets_a_warning(typed: Type, cron: str, warns: bool) -> None:
+    result = typed("create", "plan.yaml", "--cron", cron)
+    assert result.exit_code == 0, result.output
+    assert ("and also on each weekday 1" in result.stderr) == warns
+
+
 def test_all_options_reach_the_platform(typed: Type, platform: WithSchedules) -> None:
     words = "--name yearly --overlap queue --catch-up all --starts 2027-02-01 --ends 2027-12-31 --jitter 10m"
     result = typed("create", "plan.yaml", "--cron", " 0  3 1 * *", "-i", "topic=bees", *words.split())

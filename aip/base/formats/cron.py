@@ -37,12 +37,18 @@ def check_cron(cron: str) -> None:
         raise UsageError(f"cron: the {field} of {cron!r} is not valid", hint=_FORMS) from None
 
 
-def matches_either_day(cron: str) -> bool:
-    """Return whether a valid expression fires on its days of the month and also on its weekdays.
+EITHER_DAY_HINT = 'write * for one of the two; "0 9 * * 1#1" is the first Monday of a month, and "0 9 * * 5L" its last Friday'
+
+
+def either_day_warning(cron: str) -> str:
+    """Return a warning if a valid expression fires on its days of the month and also on its weekdays, or else "".
 
     As in Vixie cron, both fields must match only if one of them begins with a star.
     """
-    return not any(field.startswith("*") for field in cron.split()[2::2])
+    day, weekday = cron.split()[2::2]
+    if day.startswith("*") or weekday.startswith("*"):
+        return ""
+    return f"fires on each day {day} of the month, and also on each weekday {weekday}"
 
 
 @lru_cache(64)

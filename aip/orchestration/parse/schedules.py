@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from ...base.formats.cron import matches_either_day
+from ...base.formats.cron import EITHER_DAY_HINT, either_day_warning
 from ...errors import UsageError
 from ..plan import Plan
 from ..schedules import CatchUp, Overlap, Schedule, checked
@@ -42,14 +42,9 @@ def cron_warnings(plan: Plan) -> Iterator[Problem]:
     timed = [("triggers", trigger.schedule(), plan.trigger_positions) for trigger in plan.typed_triggers]
     timed += [("schedules", schedule, plan.schedule_positions) for schedule, _ in plan.schedules]
     for key, schedule, positions in timed:
-        if schedule and matches_either_day(schedule.cron):
-            _, _, day, _, weekday = schedule.cron.split()
-            yield Problem.at(
-                "check.cron",
-                positions[schedule.name],
-                f"{key}.{schedule.name}.cron fires on each day {day} of the month, and also on each weekday {weekday}",
-                'write * for one of the two; "0 9 * * 1#1" is the first Monday of a month, and "0 9 * * 5L" its last Friday',
-            )
+        if schedule and (fault := either_day_warning(schedule.cron)):
+            message = f"{key}.{schedule.name}.cron {fault}"
+            yield Problem.at("check.cron", positions[schedule.name], message, EITHER_DAY_HINT)
 
 
 # Keys
