@@ -110,7 +110,7 @@ async def test_a_retry_is_in_doubt_unless_the_error_proves_that_nothing_has_begu
 
 
 def test_an_upgrade_names_the_outside_agent():
-    plan = parse(json.dumps(plan_of("http://127.0.0.1:9", "aip/v2") | {"kind": "Plan"}))
+    plan = parse(json.dumps(plan_of("http://127.0.0.1:9", "aip/v2") | {"kind": "Plan"}).encode(), "plan.yaml")
     assert ["each call of historian is now an effect" in problem.message for problem in decisions(plan)] == [
         True
     ]
