@@ -256,12 +256,6 @@ class Play:
             assert sorted(self.shop.platform.call(f"shop.account/{account}", "show")) == sorted(paid)
 
 
-WAITS_FOR_ITSELF = pytest.mark.xfail(
-    reason="under aip/v1, a message that is not durable can wait for a business key that it holds itself",
-    strict=False,
-)
-
-
 def cases() -> list:
     """CI tries two seeds under the newest version. The night's seeds take turns among all versions."""
     first, _, last = os.environ.get("ORDER_SEEDS", "0-13").partition("-")
@@ -270,8 +264,7 @@ def cases() -> list:
         pytest.param(
             seed,
             version := versions[-1 if seed < 2 else seed % len(versions)],
-            marks=[pytest.mark.nightly] * (seed >= 2 and not is_chosen)
-            + [WAITS_FOR_ITSELF] * (version == "aip/v1"),
+            marks=[pytest.mark.nightly] * (seed >= 2 and not is_chosen),
             id=f"seed-{seed}-{version[-2:]}",
         )
         for seed in range(int(first), int(last or first) + 1)

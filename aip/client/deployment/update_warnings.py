@@ -58,7 +58,7 @@ def kind_warnings(old: RunSpec, new: RunSpec) -> list[str]:
 
 def check_business_keys(old: RunSpec, new: RunSpec, subject: str) -> None:
     """Raise `StepsDiverged` if `new` has other business keys in place of those of `old` (semantics E15)."""
-    if not new.behaviours.keeps_business_keys:
+    if not parse(new.plan_source, new.plan_file).behaviours.keeps_business_keys:
         return
     before, after = _business_keys(old), _business_keys(new)
     if after - before and (lost := sorted(before - after)):
