@@ -73,7 +73,7 @@ from ...runtime.turns.actions import cell_turn
 from ...runtime.turns.built_in_agents import OUTSIDE_AGENT, is_listed
 from ...runtime.turns.effect_keys import keyed_effect
 from ...runtime.turns.own_effect import of_call
-from ...runtime.turns.turn import CURRENT
+from ...runtime.turns.turn import CURRENT, CellTurn
 from ...runtime.unknown_outcome import HTTP_UNKNOWN, UNKNOWN
 from ...storage.settings import Home
 from ..mcp.untrusted import clean
@@ -226,7 +226,7 @@ class RemoteAgent(Agent):
     async def _ask(self, capability: str, arguments: dict[str, Any], ctx: Context) -> Any:
         turn, key = cell_turn(ctx), _key(capability, arguments, ctx)
         id, answered, *_ = self._asking.get(key, ("", []))
-        parts, task = [] if id else self._parts(capability, arguments), None
+        parts, task = [] if id else self._parts(capability, arguments, turn), None
 
         async def start() -> Any:
             nonlocal task
@@ -301,12 +301,14 @@ class RemoteAgent(Agent):
         self._asking[key] = waiting
         await ctx.checkpoint(self._asking)
 
-    def _parts(self, capability: str, arguments: Mapping[str, Any]) -> list[Part]:
+    def _parts(self, capability: str, arguments: Mapping[str, Any], turn: CellTurn) -> list[Part]:
         """Convert a call's arguments to parts: `text` becomes a text part, and the other arguments one data part."""
         rest, takes_data = dict(arguments), capability in self._data_skills
         name = "prompt" if capability == ASK and "text" not in rest and not takes_data else "text"
         text = rest.pop(name) if isinstance(rest.get(name), str) else None
-        if not (text or rest or takes_data) and capability in (ASK, *self._skills):
+        # Code of older versions may call a skill without arguments.
+        needs_text = turn.for_model or turn.behaviours.outside_agents_are_effects
+        if needs_text and not (text or rest or takes_data) and capability in (ASK, *self._skills):
             raise InvalidPayload(
                 f"{self.config.name} would get an empty message: write the request as the argument `{name}`"
             )

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+from contextlib import nullcontext
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -43,10 +44,13 @@ def waits_of(chat, turn):
     return next((event["interrupts"] for event in reversed(events) if event["type"] == "interrupt"), [])
 
 
-async def test_the_partner_gets_the_request_as_text_on_every_road():
+@pytest.mark.parametrize("version", ["aip/v2", "aip/v3"])
+async def test_the_partner_gets_the_request_as_text_on_every_road(version):
     def use(outside):
         models = {road: scripted(road, "Emma") for road in ROADS}
-        with application(*models.values(), plan=plan_of(outside, untrusted="allow")) as app:
+        with application(
+            *models.values(), plan=plan_of(outside, untrusted="allow", apiVersion=version)
+        ) as app:
             for road, (name, parameter) in ROADS.items():
                 app.wait_for(app.platform.chat.send("Please", agent=f"help.{road}")["turn"])
                 offered = models[road].requests[0]["tools"][0]["function"]
@@ -55,9 +59,10 @@ async def test_the_partner_gets_the_request_as_text_on_every_road():
                 assert models[road].requests[1]["messages"][-1]["content"] == "heard Emma"
             assert app.platform.call("help.historian/any", "ask", {"prompt": "Emma"}) == "heard Emma"
             assert app.wait_for(app.platform.send("help.historian/any", "Emma"))["answer"] == "heard Emma"
-            with pytest.raises(
+            refusal = pytest.raises(
                 InvalidPayload, match="empty message: write the request as the argument `text`"
-            ):
+            )
+            with refusal if version == "aip/v3" else nullcontext():
                 app.platform.call("help.historian/any", "find_book")
 
     async with serving() as outside:
