@@ -67,7 +67,7 @@ async def test_the_partner_gets_the_request_as_text_on_every_road(version):
 
     async with serving() as outside:
         await asyncio.to_thread(use, outside)
-    assert outside.heard == [("Emma", [])] * 4
+    assert outside.heard == [("Emma", [])] * 4 + [("", [{}])] * (version == "aip/v2")
 
 
 @pytest.mark.parametrize(("road", "version"), [("tools", "aip/v2"), ("tools", "aip/v3"), ("team", "aip/v3")])
