@@ -1,7 +1,7 @@
 """Checks the facts that a model proposes (`consolidation.py`), since a weak model copies, invents and replaces at random. No I/O.
 
     proposal                 is accepted if
-    a fact                   the exchange has all its names and numbers, and at least half of its keywords
+    a fact                   the exchange has all its names and numbers, and half of its keywords, or most if it has neither
     a known fact, repeated   as above, and the exchange has all its keywords unless it has a name or a number
     a replacement            both facts share much of their words or meaning, and no known fact is much closer to the new one
 
@@ -52,7 +52,8 @@ def checked(
         words, names = words_of(text), words_of(" ".join(_NAME_OR_NUMBER.findall(text)))
         # "Prices in pounds" has most words of "prices in francs", so a repeated fact could undo a correction.
         least = 1 if not names and any(words <= other for other in known_words) else SAID_MIN
-        if not words or not names <= said or len(words & said) < least * len(words):
+        share = len(words & said) / max(1, len(words))
+        if not names <= said or share < least or (share == SAID_MIN and not names):
             continue
         shared = [len(words & other) / len(words | other) for other in known_words]
         likeness = [0.0] * len(known)

@@ -149,9 +149,9 @@ def with_facts(
 ) -> list[tuple[Item, Found]]:
     """Add facts to the `hits` of a search, which are those of a memory without a model. `facts` are its hits among facts.
 
-    A hit that is outdated is marked, and brings the fact that holds now, even if the question has no word of that fact. Any other
-    fact needs a free place, or that of an agent's reply. The best hit stays first, unless it is weak or the fact that matches the
-    question best has superseded it.
+    A hit that is outdated is marked, and brings the fact that holds now, even if the question has no word of that fact. A fact
+    needs a free place, or that of an agent's reply. Only if all of the person's words are outdated or weak may one fact push the
+    last hit out. The best hit stays first, unless it is weak or the fact that matches the question best has superseded it.
     """
     outdated = outdated_by(contents)
     hits = [(item, replace(found, outdated=item.id in outdated)) for item, found in hits]
@@ -165,7 +165,8 @@ def with_facts(
     added = strong | successors if is_led else successors | strong
     added = added or {fact.id: (fact, found) for fact, found in facts[:1]}
     spare = [hit for hit in hits[1:] if hit[0].speaker]
-    places = max(is_led, len(successors), limit - len(hits) + len(spare))
+    is_stale = all(item.speaker or found.outdated or found.weak for item, found in hits)
+    places = max(is_stale and bool(is_led or successors), limit - len(hits) + len(spare))
     chosen = list(added.values())[: min(places, max(1, round(FACTS_SHARE * limit)))]
     while spare and len(hits) + len(chosen) > limit:
         hits.remove(spare.pop())

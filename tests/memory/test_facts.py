@@ -125,6 +125,7 @@ def proposal(message, text, asked="", known=KNOWN, embedding="static"):
         ("My yoga class has moved to Friday", "Has a yoga class on Tuesday.", None),
         ("I want prices in francs", "Wants prices in pounds.", None),
         ("I pay 900 euros rent", " ", None),
+        ("I am allergic to peanuts", "Is allergic to shellfish.", None),
     ],
 )
 def test_a_fact_must_have_been_said_and_replaces_only_its_own_subject(message, text, replaced):
@@ -160,6 +161,16 @@ def test_facts_take_no_place_of_what_the_person_said(store, tmp_path, limit):
         )
     assert hits[0] == without[0]
     assert [hit for hit in hits if not hit[0]] == [hit for hit in without if not hit[0]]
+
+
+@pytest.mark.parametrize("question", ["What am I allergic to?", "List my allergies"])
+def test_the_successors_of_wrongly_outdated_words_push_no_words_out(store, question):
+    oslo = note(store, say(store, 1, "I live in Oslo"), "Lives in Oslo.")
+    note(store, say(store, 2, "I live in Bergen"), "Lives in Bergen.", *oslo)
+    said = [f"I am allergic to {cause}" for cause in ("peanuts", "penicillin", "latex")]
+    known = [id for text in said for id in note(store, say(store, 3, text), text.replace("I am", "Is"))]
+    note(store, say(store, 4, "My son is allergic to cats"), "Son is allergic to cats.", *known)
+    assert set(said) <= {text for text, _ in recalled(store, question)}
 
 
 def test_a_wrong_replacement_leaves_the_persons_words_first(store):
