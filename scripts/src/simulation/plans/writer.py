@@ -111,11 +111,13 @@ def files_of(programs: Sequence[Program], service: str, ledger: Path | str) -> d
             is_top = any(job.work is workflow for job in program.jobs)
             files[f"{workflow.name}.yaml"] = _workflow(workflow, used, program.bank, is_top)
     plan = _plan(service, rules=RULES, limits={"budget": {"credits": 10**12}}, agents=agents)
-    return {"plan.yaml": plan, **files, "agents.py": "\n\n".join(source)}
+    header = f"apiVersion: aip/v{2 + programs[0].seed % 2}\n"  # Seeds take turns between the two versions that record acts.
+    plans = {name: header + text for name, text in {"plan.yaml": plan, **files}.items()}
+    return plans | {"agents.py": "\n\n".join(source)}
 
 
 def _plan(name: str, **keys: Any) -> str:
-    lines = ["apiVersion: aip/v2", "kind: Plan", f"metadata: {{name: {name}}}", "untrusted: allow"]
+    lines = ["kind: Plan", f"metadata: {{name: {name}}}", "untrusted: allow"]
     for key, value in keys.items():
         if isinstance(value, dict):
             lines += [f"{key}:", *(f"  {inner}: {json.dumps(part)}" for inner, part in value.items())]
