@@ -84,7 +84,10 @@ class Application:
         (package / "lives/agents.py").write_text(f"{(here / 'agents.py').read_text()}\n\n{changes}")
         for name, plan in self._plans().items():
             # Lives take turns between the two versions that record acts. An earlier release may lack the newer one.
-            header = {"apiVersion": f"aip/v{2 + (self.is_current and self.life_seed % 2)}", "kind": "Plan"}
+            header = {
+                "apiVersion": f"aip/v{2 + (self.is_current and self.life_seed.bit_count() % 2)}",
+                "kind": "Plan",
+            }
             self.plan.with_name(name).write_text(json.dumps(header | plan, indent=1))
 
     def _plans(self) -> dict[str, dict[str, Any]]:
