@@ -125,6 +125,7 @@ OF_FIRST: tuple[Request[..., Any], ...] = (
         B.take,
         B.settle,
         B.trigger,
+        B.receive_event,
         B.stranded,
         B.end_stranded,
     ),

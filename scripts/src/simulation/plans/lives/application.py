@@ -85,7 +85,7 @@ class Application:
         for name, plan in self._plans().items():
             # Lives take turns between the two versions that record acts. An earlier release may lack the newer one.
             header = {
-                "apiVersion": f"aip/v{2 + (self.is_current and self.life_seed.bit_count() % 2)}",
+                "apiVersion": f"aip/v{2 + (self.is_current and self.life_seed.bit_count() % 2 == 0)}",
                 "kind": "Plan",
             }
             self.plan.with_name(name).write_text(json.dumps(header | plan, indent=1))
