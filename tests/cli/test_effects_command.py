@@ -178,7 +178,7 @@ def test_a_missing_file_is_a_usage_error(typed: Type) -> None:
 
 def test_effects_in_doubt_are_listed_without_a_platform(typed: Type, platform: Double, home: Home) -> None:
     platform.up = False
-    assert "is known" in typed("effects in-doubt").stderr
+    assert "no effect waits" in typed("effects in-doubt").stderr
     writer = LogWriter(home.audit, Signer("test.example/audit", bytes(32)))
     notes = [
         Note(1, 10.0, "effect.begun", "clerk/1", {"effect": "tickets", "key": "tickets:a", "run": "r-1"}),

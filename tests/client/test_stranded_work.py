@@ -169,7 +169,7 @@ def test_a_call_is_listed_if_it_has_acted_and_was_cut_off_and_then_goes_on_once(
 
 @pytest.mark.parametrize("case", ["crash", "outage", "restored"])
 def test_under_v3_a_durable_call_goes_on_by_itself_after_a_crash_and_only_then(shop, case):
-    name, end = f"newer-{case}", "outage" if case == "outage" else "crash"
+    name, end = f"newer-{next(_numbers)}", "outage" if case == "outage" else "crash"
     run = shop.platform.submit(shop.plan(name, apiVersion="aip/v3"), {})
     acts = ("effect", "callee", "update") if case == "crash" else ("effect",)
     cases = {f"{name}-{next(_numbers)}": each for each in itertools.product(("plain", "durable"), acts)}

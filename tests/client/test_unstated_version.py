@@ -43,7 +43,7 @@ async def warned(*things, action="always", **options):
 async def test_a_test_without_a_version_is_warned_at_its_own_line():
     (warning,) = await warned(Unstated, Stated, ScriptedModel("writer"))
     assert "given for Unstated, so the older rules" in str(warning.message)
-    assert 'api_version="aip/v2"' in str(warning.message)
+    assert 'api_version="aip/v3"' in str(warning.message)
     assert warning.filename == __file__
 
 

@@ -38,9 +38,14 @@ def test_the_concepts_print_what_they_show_embedded_and_on_ray(platform: Platfor
     def unfinished() -> list[RunRow]:
         return [run for run in platform.runs() if run["plan"] == "boutique" and run["finished_at_s"] is None]
 
+    def waiting() -> list:
+        return [row for row in platform.approvals(all=True) if "boutique" in str(row)]
+
     try:
         follow("concepts.md", Reader(tmp_path, platform.home, getpass.getuser()))
     finally:  # Other tests share the platform.
+        for row in waiting():
+            platform.cancel_message(row["id"].partition("/")[0])
         for run in unfinished():
             platform.cancel(run["run"])
-        until(lambda: not unfinished())
+        until(lambda: not unfinished() and not waiting())

@@ -74,6 +74,9 @@ class Till(aip.Agent):
         await ctx.effect("bank", {"usd": 7})
         return order
 
+    @aip.capability(effect=True, may_repeat=True)
+    async def ring(self) -> None: ...
+
     @aip.capability
     async def enter(self, ctx: aip.Context) -> None:
         await ctx.effect("book", book)
@@ -154,10 +157,12 @@ async def test_a_transaction_is_refused(p):
 async def test_the_sandbox_keeps_every_term_of_a_capability(p):
     own = {"__name__": "tills"}
     exec(compile(AGENTS, "tills.py", "exec", dont_inherit=True), own)
-    terms = own["Till"].capabilities["bonus"].terms
-    assert terms.as_json().keys() == {field.name for field in dataclasses.fields(terms) if field.compare}
-    described = (await p.call("till/a", "aip.describe"))["capabilities"]["bonus"]
-    assert terms.as_json().items() <= described.items()
+    # `may_repeat` and `once_per` exclude each other.
+    terms = {name: own["Till"].capabilities[name].terms for name in ("bonus", "ring")}
+    fields = {field.name for field in dataclasses.fields(terms["bonus"]) if field.compare}
+    assert {key for each in terms.values() for key in each.as_json()} == fields
+    described = (await p.call("till/a", "aip.describe"))["capabilities"]
+    assert all(each.as_json().items() <= described[name].items() for name, each in terms.items())
 
 
 async def test_work_happens_once_for_its_business_key(p):
