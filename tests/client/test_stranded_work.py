@@ -185,12 +185,12 @@ def test_under_v3_a_durable_call_goes_on_by_itself_after_a_crash_and_only_then(s
         with ThreadPoolExecutor(len(cases)) as clients:
             clients.map(call, cases)
             until(lambda: all("reached" in shop.ledger(order) for order in cases))
+            for order in cases:
+                shop.open(order)
             if case == "restored":
                 restored.write_text(json.dumps({"held_before_s": time.time()}))
             if end == "crash":
                 kill(shop, "cell-")
-        for order in cases:
-            shop.open(order)
         continued = {order for order, (kind, _) in cases.items() if kind == "durable" and case == "crash"}
         until(lambda: cases.keys() - continued <= shop.calls().keys())
     finally:
