@@ -263,11 +263,17 @@ class Schedules:
                     if await asyncio.to_thread(binds_inner_runs, self._home, schedule.service):
                         fault = f"a service schedules {spec.plan}, but its rules do not bind this run, nor count it in sums"
                         cure = f"for a run under those rules, use `aip schedule run {schedule.name}`"
-                        service = await asyncio.to_thread(read_spec, self._home, schedule.service)
-                        if service.behaviours.refuses_batches_by_hand:
+                        if await asyncio.to_thread(self._refuses_batches_by_hand, schedule.service):
                             raise UsageError(fault, hint=cure)
                         return f"{fault}; {cure}"
         return ""
+
+    def _refuses_batches_by_hand(self, service: str) -> bool:
+        """The plan's text decides, since the pools of built-in agents state no version."""
+        from aip.orchestration.parse import parse  # Imported late: the import is slow and rarely needed.
+
+        spec = read_spec(self._home, service)
+        return parse(spec.plan_source, spec.plan_file).behaviours.refuses_batches_by_hand
 
     async def follow(self, run: str, *, has_ended: bool = False) -> None:
         """Sync a service's schedules with its stored spec. A schedule that still exists keeps its paused state and its runs."""

@@ -3,7 +3,7 @@
 import json
 
 import pytest
-from children_kit import ORDER, call, opened, until
+from children_kit import CLERK, ORDER, call, opened, until
 from click.testing import CliRunner
 from starlette.testclient import TestClient
 
@@ -56,8 +56,11 @@ def test_the_scheduled_batch_is_denied_and_the_one_by_hand_is_warned_of(shop, ca
     assert shop.ledger(order) == ["charge"]
 
 
-def test_a_service_of_v3_runs_the_batch_under_its_rules_and_refuses_it_by_hand(shop):
-    _, schedule, batch, order = scheduled(shop, rules=[DAILY], apiVersion="aip/v3")
+@pytest.mark.parametrize(
+    "agents", [CLERK, {"records": {"use": "aip.records:Records"}}], ids=["own", "built-in"]
+)
+def test_a_service_of_v3_runs_the_batch_under_its_rules_and_refuses_it_by_hand(shop, agents):
+    _, schedule, batch, order = scheduled(shop, rules=[DAILY], apiVersion="aip/v3", agents=agents)
     assert "plan.rules.daily" in shop.ended(shop.platform.run_schedule(schedule))["error"]["message"]
     with pytest.raises(UsageError, match=WARNING) as refused:
         shop.submit(batch, order)
