@@ -19,9 +19,7 @@ if TYPE_CHECKING:
     from .spending import Charge
 
 PlannedTools = dict[str, tuple[tuple[str, ...], tuple[str, ...]]]  # By tool server: `safe` and `may_repeat`.
-PlanTerms = tuple[
-    str, PlannedTools
-]  # What built-in agents need of their plan: its `apiVersion`, and those lists.
+PlanTerms = tuple[str, PlannedTools]  # Built-in agents get their plan's `apiVersion`, and those lists.
 
 
 class NotSent(Exception):
