@@ -162,7 +162,9 @@ def activate(
     if reference_only := is_reference_only(home):
         ready = prepare_alone(bundle, bundles.read(shipped()))
     else:
-        ready = prepare(bundle, certificate_of(bundle_path if config is None else config.parent))
+        certificate = certificate_of(bundle_path if config is None else config.parent)
+        # The shipped policy passed its tests when it was certified, so each new home need not run them again.
+        ready = prepare(bundle, certificate, passed=as_first and bundle_path == shipped())
     place = folder(home)
     with _locked(place):
         versions = load_versions(place)

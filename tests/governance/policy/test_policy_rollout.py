@@ -76,6 +76,14 @@ def test_default_policy_never_replaces_a_concurrently_activated_one(
     assert found.data["aip"]["config"]["mode"] == "strict"
 
 
+def test_only_the_first_activation_of_the_shipped_policy_relies_on_its_certified_tests(
+    tmp_path: Path,
+) -> None:
+    home = Home(tmp_path)
+    assert rollout.activate(home, rollout.shipped(), as_first=True)[1].tests == ()
+    assert len(rollout.activate(home, rollout.shipped())[1].tests) > 10
+
+
 # Versions --------------------------------------------------------------------------------------------------------------
 
 
