@@ -101,8 +101,8 @@ class BrokerRequests:
         return views.shown(self._store.find(id, tenant, sender).messages, id)
 
     @handles(BrokerClient.is_open)
-    async def _is_open(self, tenant: str, root: str) -> bool | None:
-        return self._store.project(tenant).messages.is_open(root)
+    async def _is_open(self, tenant: str, root: str, asker: str = "") -> bool | None:
+        return self._store.project(tenant).messages.is_open(root, asker)
 
     @handles(BrokerClient.settled)
     async def _settled(

@@ -338,7 +338,7 @@ class BrokerClient(OnDemandClient):
         """
 
     @idempotent
-    async def is_open(self, tenant: str, root: str) -> bool | None:
+    async def is_open(self, tenant: str, root: str, asker: str = "") -> bool | None:
         """Return whether a message goes on with the work of the message or client's call `root`; None if none has had it."""
 
     @idempotent

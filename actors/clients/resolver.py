@@ -121,9 +121,9 @@ class RegistryResolver:
         terms: PlanTerms = await self._of_plan(run, "plan_terms", (UNSTATED.version, {}))
         return terms
 
-    async def is_open(self, tenant: str, root: str) -> bool | None:
+    async def is_open(self, tenant: str, root: str, asker: str = "") -> bool | None:
         if "/" not in root:
-            return await self._broker.is_open(tenant, root)
+            return await self._broker.is_open(tenant, root, asker)
         run, task, unit, _ = root.split("/")
         try:
             return await RunClient(self._peers, run, brings_back=True).is_open(task, int(unit))

@@ -218,12 +218,16 @@ class Messages:
     def of_sender(self, sender: str) -> Iterator[tuple[Message, MessageProgress]]:
         return (self.get(id) for id in self._by_sender.get(sender, ()))
 
-    def is_open(self, root: str) -> bool | None:
-        """Return whether a message goes on with the work of the message or call `root`, or None if none has had it."""
+    def is_open(self, root: str, asker: str = "") -> bool | None:
+        """Return whether a message goes on with the work of the message or call `root`, or None if none has had it.
+
+        The message `asker` may be a retry of `root`, and must not wait for itself. If only it goes on, return None.
+        """
         ids = (root, *self._by_work.get(root, ()), *self._by_work.get(call_root(root), ()))
-        return max(
-            (self._progress[id].state not in ENDED for id in ids if id in self._progress), default=None
-        )
+        is_open = {id: self._progress[id].state not in ENDED for id in ids if id in self._progress}
+        if is_open.pop(asker, False):
+            return any(is_open.values()) or None
+        return max(is_open.values(), default=None)
 
     def get(self, id: str) -> tuple[Message, MessageProgress]:
         return self._messages[id], self._progress[id]

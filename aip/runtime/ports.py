@@ -340,7 +340,7 @@ class Resolver(Protocol):
     async def plan_name(self, run: str) -> str: ...
     async def plan_terms(self, run: str) -> PlanTerms: ...
 
-    async def is_open(self, tenant: str, root: str) -> bool | None:
+    async def is_open(self, tenant: str, root: str, asker: str = "") -> bool | None:
         """Return whether a message, a task's item or a client's call goes on, or None if nothing is known of it."""
 
     async def models(self, run: str) -> list[Any]:

@@ -208,7 +208,7 @@ class LocalResolver:
     async def plan_terms(self, run: str) -> PlanTerms:
         return newest(*(kind.behaviours for kind in self._kinds)).version, {}
 
-    async def is_open(self, tenant: str, root: str) -> bool | None:
+    async def is_open(self, tenant: str, root: str, asker: str = "") -> bool | None:
         """Return None, since only the test knows whether it will repeat a call."""
 
     async def models(self, run: str) -> list[Served]:

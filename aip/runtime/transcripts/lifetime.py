@@ -50,7 +50,8 @@ class ServiceEnded(Refused):
 
     code = "refused.service_ended"
     default_hint = (
-        "see what it has done (`aip audit query --kind effect`), and send the rest as new work; "
+        "see what it has done (`aip audit query --kind effect`), and send the rest as new work, "
+        "after releasing a business key that this work holds; "
         "`aip submit --update` changes a service without ending it"
     )
 

@@ -14,7 +14,7 @@ from uuid import UUID
 
 import msgspec
 
-from ...base.ids import ANY, CALLER, ONCE, UNDOABLE, call_root, key_as_written, plain_type
+from ...base.ids import ANY, CALL_ROOT, CALLER, ONCE, UNDOABLE, call_root, key_as_written, plain_type
 from ...errors import (
     AIPError,
     AlreadyDone,
@@ -282,10 +282,13 @@ async def _state(turn: CellTurn, request: Request, claim: Claim, asked: Claim) -
     if state is not State.WAITING:
         return state, AT_WORK_S_MAX
     is_open, wait_s = not claim.cell and now < claim.until_s, 0.0
-    if claim.root != asked.root:
-        known = await cell.services.is_open(turn.envelope.tenant, claim.root)
+    is_own = claim.root == asked.root
+    if not is_own:
+        known = await cell.services.is_open(turn.envelope.tenant, claim.root, asked.root)
         is_open = is_open if known is None else known
-    elif not is_open and now < asked.since_s + SAME_WORK_S:
+        # The request may come from a retry of the holder's message.
+        is_own = known is None and not claim.root.startswith(CALL_ROOT)
+    if is_own and not is_open and now < asked.since_s + SAME_WORK_S:
         # The holder belongs to this very work. If that still wants the first call, it makes it again now.
         is_open, wait_s = True, 2 * SAME_WORK_S
     return business_keys.state_of(claim, is_open=is_open), wait_s
@@ -308,7 +311,7 @@ def _refusal(request: Request, claim: Claim, asked: Claim, state: State) -> Alre
         again = (
             f"repeat its call under the idempotency key that `aip effects holder {request.name} VALUE` shows"
         )
-        hint = f"retry that work if it has failed, or {again}; {release}"
+        hint = f"retry that work if it has failed and its service has not ended, or {again}; {release}"
     elif state is State.GONE and business_keys.is_equal(claim, asked):
         why, what, hint = "result_gone", "has done it, and its result is no longer kept", release
     else:

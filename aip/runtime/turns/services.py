@@ -150,8 +150,8 @@ class TurnServices:
     async def plan_terms(self, run: str) -> PlanTerms:
         return await self._resolver.plan_terms(run) if run and self._resolver else (UNSTATED.version, {})
 
-    async def is_open(self, tenant: str, root: str) -> bool | None:
-        return await self._resolver.is_open(tenant, root) if self._resolver is not None else None
+    async def is_open(self, tenant: str, root: str, asker: str = "") -> bool | None:
+        return await self._resolver.is_open(tenant, root, asker) if self._resolver is not None else None
 
     async def plan_models(self, run: str) -> list[Any]:
         return await self._resolver.models(run) if run and self._resolver is not None else []
