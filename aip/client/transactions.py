@@ -23,15 +23,15 @@ from ..consensus.postgres import inbox
 from ..consensus.postgres.database import Database
 from ..errors import UsageError
 from ..runtime import codec
-from ..storage.settings import DATABASE_KEY, DATABASE_SCHEMA, DEFAULT_LIMITS, DatabaseSettings
+from ..storage.settings import DATABASE_KEY, DATABASE_SCHEMA, DEFAULT_LIMITS, DatabaseSettings, Home
 from .local_connection import LocalConnection
 from .typed_results import check_sent
 
 # The condition keeps a message out of another installation's schema, whose holder could not decrypt it, and out of another
-# environment's state.
+# environment's state. Only a client needs no environment, and a process that embeds the platform is none.
 _ROW = """SELECT '{kind}', {data} WHERE EXISTS (
   SELECT FROM "{schema}".lease WHERE key_id = '{key_id}'
-  AND ('{environment}' = '' OR coalesce(to_jsonb(lease) -> 'deployment' ->> 'environment', '') IN ('', '{environment}')))"""
+  AND ({is_unnamed_client} OR coalesce(to_jsonb(lease) -> 'deployment' ->> 'environment', '') IN ('', '{environment}')))"""
 _WRONG_PLACE = (
     "the connection must lead to AIP's own database, in which a platform has started once; "
     f"check {DATABASE_SCHEMA} and {DATABASE_KEY}"
@@ -67,6 +67,8 @@ class _Row:
             ask()
         id = new_id("m", time.time(), random.SystemRandom())
         self._database = Database.at("", settings.key, settings.schema)
+        is_worker = Home.embedded is not None and settings == Home.embedded_database
+        self._is_unnamed_client = not (self._database.environment or is_worker)
         self.id = None if key else id
         sent = inbox.Sent(id, by, target, codec.encode(message, DEFAULT_LIMITS), capability, key)
         self.arguments = {
@@ -82,6 +84,7 @@ class _Row:
             data=data,
             key_id=key_id,
             environment=database.environment,
+            is_unnamed_client=self._is_unnamed_client,
         )
         if not of_sqlalchemy:
             return f'INSERT INTO "{database.schema}".inbox (kind, data) {row}'
@@ -108,8 +111,8 @@ class _Row:
         if row_count != 1:
             raise UsageError(
                 "the message was not sent: this database is encrypted under another key"
-                + f", or belongs to another environment than {self._database.environment}"
-                * bool(self._database.environment),
+                + f", or belongs to another environment than {self._database.environment or 'this unnamed worker'}"
+                * (not self._is_unnamed_client),
                 hint=_WRONG_PLACE,
             )
         return self.id

@@ -42,6 +42,8 @@ def test_a_named_state_refuses_other_workers_before_any_download(machines):
     test = machines.start("t", program="platform = aip.connect(lazy=True)", **PYTEST)
     assert "runs under pytest" in test.ask("call('add')")
     assert "belongs to another environment than test" in test.ask(SEND)
+    worker = machines.start("w", program="platform = aip.embed('plan.yaml', required=False).open()")
+    assert "another environment than this unnamed worker" in worker.ask(SEND)
     in_cache = machines.start("a", program="platform = aip.connect(lazy=True)", AIP_DATABASE_URL="", **PYTEST)
     assert "runs under pytest" in in_cache.ask("call('add')")
     assert "uses the schema" in machines.aip("c", "deployment", "environment", "staging").stderr
