@@ -233,3 +233,8 @@ def test_a_command_that_cannot_use_the_database_refuses_it(command, tmp_path, mo
     done = CliRunner().invoke(aip, arguments)
     assert (done.exit_code, f"`aip {command.partition(' -')[0]}`" in done.output) == (2, True), done.output
     assert "hunter2" not in done.output
+
+
+def test_a_kill_order_that_does_not_reach_the_database_says_so(machines):
+    done = machines.aip("c", "kill", "--all", AIP_DATABASE_URL="postgresql:///shop?host=/nowhere")
+    assert (done.returncode, "the order is NOT confirmed" in done.stderr) == (7, True), done.stderr

@@ -12,6 +12,7 @@ from typing import Any
 import click
 
 from ...base.ids import GUARDED, LAST
+from ...base.system.database_health import DatabaseUnavailable
 from ...errors import UsageError
 from ...storage import stores
 from ..framework import text
@@ -100,8 +101,12 @@ def raise_order(
             f"--local ends processes, but {level} lets them continue",
             hint="use --level terminate, or leave out --local",
         )
-    with session.kill_switch() as switch:
-        order = switch.kill(full_target, reason, level, rate, local=local)
+    try:
+        with session.kill_switch() as switch:
+            order = switch.kill(full_target, reason, level, rate, local=local)
+    except DatabaseUnavailable as error:
+        error.hint = "the order is NOT confirmed: repeat this command until the database answers"
+        raise
     target = order["target"]
     state = "killed" if level == "terminate" else f"under {_level_of(order)}"
     if order["near"] is not None and target.startswith("capability:"):
