@@ -423,6 +423,8 @@ def test_an_update_warns_of_another_order_in_once_per(tmp_path):
     [
         ('once_per="order")\n    async def repay', True),
         ('once_per="usd")\n    async def refund', True),
+        (")\n    async def refund", True),
+        (")\n    async def repay", False),
         ('once_per="order", once_as="till.refund")\n    async def repay', False),
     ],
 )
@@ -447,8 +449,8 @@ def test_v3_refuses_an_update_that_would_free_a_business_key(tmp_path, declared,
 
 
 def test_v3_finds_a_renamed_tool_with_a_business_key(tmp_path):
-    def spec(tool):
-        server = {"command": ["bank"], "allow": ["*"], "once_per": {tool: "invoice"}}
+    def spec(tool, has_key=True):
+        server = {"command": ["bank"], "allow": ["*"], "once_per": {tool: "invoice"} if has_key else {}}
         plan = {
             "apiVersion": "aip/v3",
             "kind": "Plan",
@@ -461,8 +463,27 @@ def test_v3_finds_a_renamed_tool_with_a_business_key(tmp_path):
     (home := Home(tmp_path / "home")).make()
     (tmp_path / "app").mkdir()
     check_business_keys(spec("pay"), spec("pay"), "the update")
-    with pytest.raises(aip.errors.AIPError, match=r"under bank\.pay by invoice"):
-        check_business_keys(spec("pay"), spec("pay_invoice"), "the update")
+    for update in spec("pay_invoice"), spec("pay", has_key=False):
+        with pytest.raises(aip.errors.AIPError, match=r"under bank\.pay by invoice"):
+            check_business_keys(spec("pay"), update, "the update")
+
+
+def test_a_retry_after_the_end_of_its_service_does_not_wait_for_its_own_key(tmp_path):
+    office = Office(tmp_path)
+    (tmp_path / "broken-07").touch()
+    ended = (
+        f"while (view := platform.message(id))['state'] not in {ENDED}: assert view['state'] != 'scheduled'"
+    )
+    id = office.life(
+        f"id = platform.send('pm.account/t7', {{'month': '07'}}, 'collect')\n{ended}\n"
+        "platform.cancel(run := platform.runs()[0]['run']); list(platform.watch(run)); print(id)"
+    )
+    (tmp_path / "broken-07").unlink()
+    code = office.life(
+        f"id = platform.retry_message('{id}')['message']\n{ended}\n"
+        "platform.release_business_key('account.collect', 't7', '07'); print(view['error']['code'])"
+    )
+    assert (code, office.paid("t7-07")) == (AlreadyDone.code, [900])
 
 
 def test_work_that_a_crash_has_cut_off_is_held_if_once_per_is_then_removed(tmp_path):

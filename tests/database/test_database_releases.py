@@ -132,6 +132,33 @@ def test_the_preceding_release_resumes_and_newer_work_goes_on_when_its_code_retu
     assert changes(machines) == ["start", "fallback", "start"]
 
 
+def test_a_rollback_to_code_without_a_business_key_runs_only_if_it_is_pinned(machines):
+    till = (
+        TILL + "\n    @aip.capability(effect=True, KEY)\n    async def repay(self, order: int) -> None: ...\n"
+    )
+    for edition, key in ("one", ""), ("two", "once_per='order'"):
+        machines.code(edition, plan=V3, till=till.replace("KEY", key))
+    old, new = machines.start("a", program=HASTY), machines.start("b", "two")
+    assert new.ask("call('edition')") == "two"
+    assert "under till.repay by order" in check(machines, "one").stderr
+    new.stop()
+    until(lambda: "under till.repay by order" in old.ask("embedded.problem"))
+    [release] = [row["release"] for row in listed(machines) if row["worker"]]
+    assert machines.aip("c", "deployment", "pin", release).returncode == 0
+    until(lambda: old.ask("call('edition')") == "one")
+    assert "may act again" in old.log
+
+
+def test_a_release_whose_plan_has_another_name_fails_its_check(machines):
+    machines.code("one", plan=V3)
+    machines.code("two", plan=V3.replace("name: shop", "name: store"))
+    machines.start("a")
+    refused = check(machines, "two")
+    assert (refused.returncode != 0, "keep shop as the name of its plan" in refused.stderr) == (True, True), (
+        refused.stderr
+    )
+
+
 @pytest.mark.parametrize("host", ["database", pytest.param("folder", marks=pytest.mark.nightly)])
 def test_a_pinned_release_runs_at_once_and_alone(machines, host):
     variables = (

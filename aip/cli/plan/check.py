@@ -279,13 +279,14 @@ def _is_embedded(session: Session, plan: Plan) -> bool:
         from ...compute.application_files import PARTIAL_FILE
 
         return any(session.home.code.glob(f"*/{PARTIAL_FILE}"))  # A move to Ray removes these files.
-    return bool(os.environ.get(DATABASE_URL, "").strip()) and not _has_run(session, plan)
+    return bool(os.environ.get(DATABASE_URL, "").strip()) and plan.name not in _running(session)
 
 
-def _has_run(session: Session, plan: Plan) -> bool:
+def _running(session: Session) -> set[str]:
+    """Return the names of the plans that have unfinished runs."""
     from aip.actors.records.unfinished import unfinished_runs
 
-    return any(run.plan == plan.name for run in unfinished_runs(session.home))
+    return {run.plan for run in unfinished_runs(session.home)}
 
 
 def _replay(session: Session, plan: Plan, path: Path) -> tuple[int, list[Problem]]:
@@ -353,7 +354,7 @@ def check(
     for find in () if no_code else (rule_warnings, effect_warnings, budget_warnings):
         warnings += find(session, plan, path, setup if embedded else None)
     if replays := embedded and not no_code and plan.serves and plan.behaviours.checks_updates:
-        replayed, found = _replay(session, plan, path) if _has_run(session, plan) else (0, [])
+        replayed, found = _replay(session, plan, path) if _running(session) else (0, [])
         warnings += found
     if plan.schedules or plan.triggers:
         from ...orchestration.parse.schedules import cron_warnings

@@ -57,32 +57,32 @@ def kind_warnings(old: RunSpec, new: RunSpec) -> list[str]:
 
 
 def check_business_keys(old: RunSpec, new: RunSpec, subject: str) -> None:
-    """Raise `StepsDiverged` if `new` has other business keys in place of those of `old` (semantics E15)."""
+    """Raise `StepsDiverged` if `new` replaces a business key of `old`, or keeps its work without it (semantics E15)."""
     if not parse(new.plan_source, new.plan_file).behaviours.keeps_business_keys:
         return
     before, after = _business_keys(old), _business_keys(new)
-    if after - before and (lost := sorted(before - after)):
+    old_keys, new_keys = (set().union(*keys.values()) for keys in (before, after))
+    at_risk = [keys for owner, keys in before.items() if owner in after or new_keys - old_keys]
+    if lost := sorted(set().union(*at_risk) - new_keys):
         raise StepsDiverged(
             f"{subject} would no longer find what was done once under {'; '.join(lost)}, and could do that again",
-            hint="keep the arguments of `once_per`, and the names of a tool and its server; give a renamed capability or class "
-            "its old name as `once_as`; if no old value comes again, remove the old key in one deployment, "
-            "and add the new one in the next",
+            hint="keep `once_per` with its arguments, also in a rollback, and the names of a tool and its server; "
+            "give a renamed capability or class its old name as `once_as`; to give a key up, let the capability or server "
+            "take a new name without a key, or run an application's release with `aip deployment pin`",
             replayed=0,
         )
 
 
-def _business_keys(spec: RunSpec) -> set[str]:
-    """Return the names and arguments of the business keys that the plan's capabilities and tool servers declare."""
-    keys = [
-        (declared.get("once_as") or f"{plain_type(spec.types[agent])}.{name}", declared["once_per"])
-        for agent, manifest in spec.manifests().items()
-        for name, declared in manifest["capabilities"].items()
-        if declared.get("once_per")
-    ]
+def _business_keys(spec: RunSpec) -> dict[str, set[str]]:
+    """Return the names and arguments of the business keys that each capability and tool server of the plan declares."""
+    keys: dict[str, set[str]] = {}
+    for agent, manifest in spec.manifests().items():
+        for name, declared in manifest["capabilities"].items():
+            key = declared.get("once_as") or f"{plain_type(spec.types[agent])}.{name}"
+            by = ", ".join(declared.get("once_per", ()))
+            keys[f"{agent}.{name}"] = {f"{key} by {by}"} if by else set()
     for agent in parse(spec.plan_source, spec.plan_file).agents.values():
         if agent.use == TOOL_SERVER:
-            keys += [
-                (f"{agent.config['name']}.{tool}", by)
-                for tool, by in agent.config.get("once_per", {}).items()
-            ]
-    return {f"{name} by {', '.join(arguments)}" for name, arguments in keys}
+            server, tools = agent.config["name"], agent.config.get("once_per", {})
+            keys[server] = {f"{server}.{tool} by {', '.join(by)}" for tool, by in tools.items()}
+    return keys

@@ -132,11 +132,15 @@ class Application:
         bundles |= {digest for digest in {run.bundle for run in runs} if self._mark(digest).exists()}
         for run in runs:
             if any(pool.code_root and Path(pool.code_root).name not in bundles for pool in pools_of(run)):
+                cure = (
+                    f"schema with {DATABASE_SCHEMA}, and a new folder"
+                    if self.home.has_database
+                    else f"data directory with home=…, or {TO_RAY}"
+                )
                 raise Unavailable(
                     f"cannot use {self.home.root}, which has unfinished work of other code: the plan {run.plan} ({run.run})",
-                    hint=f"give the application its own schema with {DATABASE_SCHEMA}, and a new folder"
-                    if self.home.has_database
-                    else f"give the application its own data directory with home=…, or {TO_RAY}",
+                    hint=f"if that is this application, keep {run.plan} as the name of its plan; "
+                    f"otherwise give the application its own {cure}",
                 )
             # Check that each run can work without Ray. Skip the application's own service, because it is about to be
             # redeployed.
@@ -144,10 +148,11 @@ class Application:
                 check_settings(run)
         return bundles
 
-    def deploy(self, record: PlatformRecord) -> None:
+    def deploy(self, record: PlatformRecord, *, is_pinned: bool = False) -> None:
         """Start or update the application's plan, if that plan is a service.
 
         This process has imported only the new code, so the update is not watched. `release_check.py` replays the waiting work.
+        An operator has chosen a release that `is_pinned`, so that one may give up business keys.
 
         A service that is being cancelled is started anew after its end, in the background. Its clean-ups need the agents,
         which work only after this method has returned.
@@ -160,7 +165,7 @@ class Application:
                 for run in unfinished_runs(self.home)
                 if (run.project, run.plan) == (spec.project, spec.plan)
             ]
-            for run in (run for run in own if _is_same_service(run, spec)):
+            for run in (run for run in own if _is_same_service(run, spec) and not is_pinned):
                 check_business_keys(run, spec, "this release does not start, since it")
             for warning in {warning for run in own for warning in kind_warnings(run, spec)}:
                 _log.warning("%s", warning)

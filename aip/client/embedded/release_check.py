@@ -19,10 +19,11 @@ import msgspec
 from aip.actors.records.run_spec import RunSpec
 
 from ...compute.inspection import environment
-from ...errors import ErrorRecord, to_record
+from ...errors import ErrorRecord, Unavailable, to_record
 from ...runtime.transcripts.transcript import StepsDiverged
 from ...storage.settings import Home
 from ..deployment.update_check import replay_waiting, service_of
+from ..deployment.update_warnings import kind_warnings
 from .application import imported
 
 CHECK_AGAIN_S = 60.0  # The waiting work for which a release is unfit may end meanwhile.
@@ -95,9 +96,16 @@ def check_in_process(home: Home, plan: Path) -> Outcome:
 def main() -> None:
     home, result = Home(Path(sys.argv[1])), os.fdopen(os.dup(1), "wb", buffering=0)
     os.dup2(2, 1)  # The application's own output must not mix with the outcome.
-    with imported(home, sys.argv[2]) as application:
-        spec = application.spec()
-        result.write(msgspec.json.encode(_check(home, spec, service_of(home, spec))))
+    try:
+        with imported(home, sys.argv[2]) as application:
+            spec = application.spec()
+            outcome = _check(home, spec, running := service_of(home, spec))
+            outcome.warnings.extend(
+                [*application.warnings(), *(kind_warnings(running, spec) if running else ())]
+            )
+    except Unavailable as error:  # A worker of this release would not start.
+        outcome = Outcome(error=to_record(error))
+    result.write(msgspec.json.encode(outcome))
     os._exit(0)  # The application's modules may have started threads.
 
 

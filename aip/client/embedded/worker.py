@@ -434,7 +434,7 @@ class Worker:
         elif is_outranked:
             self._warn(
                 f"{holder}, with the release from {code.folder}; this worker is only its client, "
-                "since a later deployment or a rollback has replaced its own release"
+                "since a later deployment or a rollback has replaced its own release; `aip deployment pin` makes it run again"
             )
         elif any(entry.state == FAILED and entry.release == roster.own.release for entry in roster.entries()):
             text = f"{holder}, with an older release, since this worker's release has failed to start"
@@ -506,13 +506,14 @@ class Worker:
         """Deploy this worker's release, and record that before any agent works."""
         application, code = self._application, self._application.code
         own, entries = self._roster.own, self._roster.entries()
+        is_pinned = mark_of(own, entries, PINNED) is not None
         if (mark := mark_of(own, entries, DEPLOYED)) and mark.release != own.release:
             is_fallback = (self._fallback() or ("",))[0] == own.release
-            cause = "pin" if mark_of(own, entries, PINNED) else "fallback" if is_fallback else "start"
+            cause = "pin" if is_pinned else "fallback" if is_fallback else "start"
             application.audit(record, {"release": own.release, "replaced": mark.release, "cause": cause})
             if self._checked_against != mark:
                 self._begin_check()
-        application.deploy(record)
+        application.deploy(record, is_pinned=is_pinned)
         held = HeldCode(
             record.platform_id,
             application.name,
