@@ -5,6 +5,7 @@ profile "search": new examples from a seed that it prints, in full what other ru
 marked `nightly`. `scripts/test --nightly` runs these two kinds alone, so a test that uses `thorough` gets the mark `sampled`.
 
 A test marked `matrix` has several lists of parameters. CI runs each value of each list, and the other combinations are nightly.
+With `matrix(first=N)`, CI runs only the first N cases.
 
 Tests marked `hosts` change this machine's network and install packages, so they run only with `-m hosts`. Those marked
 `index` install from a package index, and run only with `-m index`.
@@ -82,6 +83,9 @@ def further_combinations(items: list[pytest.Item]) -> Iterator[pytest.Item]:
         if item.get_closest_marker("matrix") and not item.get_closest_marker("nightly"):
             tests[item.nodeid.partition("[")[0]][item] = values_of(item)
     for cases in tests.values():
+        if first := next(iter(cases)).get_closest_marker("matrix").kwargs.get("first"):
+            yield from list(cases)[first:]
+            continue
         uses = Counter()
         while unused := [case for case, values in cases.items() if not values <= uses.keys()]:
             # The values of a short list take turns, since the least used ones come first.

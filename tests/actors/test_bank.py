@@ -460,6 +460,7 @@ async def test_the_policy_decides_on_the_buyer(client: Client, order, tmp_path: 
         ("total: {of: args.n, by: person, per: day}, when: total > 9, then: deny", "refused.policy"),
     ],
 )
+@pytest.mark.matrix(first=1)
 async def test_the_rules_of_the_policy_bind_a_purchase(client: Client, order, tmp_path, rule, code) -> None:
     (folder := tmp_path / "rules").mkdir()
     (folder / "rules.yaml").write_text(f"base: laptop\nrules: [{{name: cap, capability: offer.buy, {rule}}}]")
@@ -518,6 +519,7 @@ FULL = "total: {of: args.n, by: person}, when: total > 3, then: deny"
     ("rule", "repeated"),
     [(FULL, 0), ("then: approval", 0), ("when: args.n > 3, then: deny", "refused.policy")],
 )
+@pytest.mark.matrix(first=1)
 async def test_only_a_plain_denial_refuses_the_repeat_of_a_paid_key(
     client: Client, order, tmp_path, capability, rule, repeated
 ) -> None:

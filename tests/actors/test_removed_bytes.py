@@ -102,6 +102,7 @@ def test_a_deleted_conversation_and_an_erased_person_leave_no_byte(app: TestAppl
 
 
 @pytest.mark.parametrize("how", ["run rm", "gc", "retention"])
+@pytest.mark.matrix(first=1)
 def test_a_removed_service_leaves_no_byte(app: TestApplication, how: str) -> None:
     platform, home = app.platform, app.platform.home
     (run,) = (row["run"] for row in platform.runs())

@@ -63,6 +63,7 @@ def test_a_level_grows_if_it_keeps_rising_by_more_than_what_is_kept(
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
+@pytest.mark.nightly
 def test_through_a_life_of_an_application_each_request_is_answered_rightly_and_nothing_keeps_growing() -> (
     None
 ):

@@ -137,6 +137,7 @@ def kill(shop, prefix):
 
 
 @pytest.mark.parametrize("end", ["crash", "outage", "raises"])
+@pytest.mark.matrix(first=1)
 def test_a_call_is_listed_if_it_has_acted_and_was_cut_off_and_then_goes_on_once(shop, end):
     cases = {f"{end}-{next(_numbers)}": case for case in itertools.product(("plain", "durable"), ACTS)}
     with ThreadPoolExecutor(len(cases)) as clients:
@@ -168,6 +169,7 @@ def test_a_call_is_listed_if_it_has_acted_and_was_cut_off_and_then_goes_on_once(
 
 
 @pytest.mark.parametrize("case", ["crash", "outage", "restored"])
+@pytest.mark.matrix(first=1)
 def test_under_v3_a_durable_call_goes_on_by_itself_after_a_crash_and_only_then(shop, case):
     name, end = f"newer-{next(_numbers)}", "outage" if case == "outage" else "crash"
     run = shop.platform.submit(shop.plan(name, apiVersion="aip/v3"), {})

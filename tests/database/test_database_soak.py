@@ -90,6 +90,7 @@ def soak(*options):
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
+@pytest.mark.nightly
 def test_a_shop_on_three_machines_loses_nothing_and_pays_nothing_twice_under_each_fault():
     row = soak()
     assert row["failed"] == []

@@ -171,6 +171,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
             launcher.stop(home)
 
 
+@pytest.mark.nightly
 def test_durable_messages_share_their_ray_calls_and_syncs(cluster: Cluster, tmp_path: Path, thorough: bool):
     """Each message asks the broker for an event, waits for two entries of the audit log, and has two attempts."""
     for count in (1_000, 10_000) if thorough else (1_000,):
@@ -186,6 +187,7 @@ def test_durable_messages_share_their_ray_calls_and_syncs(cluster: Cluster, tmp_
 
 
 @pytest.mark.parametrize("shape", ["topic", "timers", "for_each"])
+@pytest.mark.matrix(first=1)
 def test_each_of_many_agents_does_its_work_once(cluster: Cluster, tmp_path: Path, shape: str, thorough: bool):
     count, platform, path = 10_000 if thorough else 300, cluster.platform, tmp_path / "reports"
     keys = [f"{shape}-{number}" for number in range(count)]

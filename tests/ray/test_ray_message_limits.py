@@ -45,6 +45,7 @@ agents:
 
 
 @pytest.mark.parametrize("form", ["embedded", "ray", pytest.param("database", marks=pytest.mark.nightly)])
+@pytest.mark.matrix(first=1)
 def test_limits_hold_across_a_kill_and_follow_an_update(form, tmp_path):
     ledger, plan = tmp_path / "ledger", tmp_path / "app" / "plan.yaml"
     ledger.touch()

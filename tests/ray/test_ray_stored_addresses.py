@@ -70,6 +70,7 @@ def deploy(tmp_path):
 
 
 @pytest.mark.parametrize("form", FORMS)
+@pytest.mark.matrix(first=1)
 def test_stored_addresses_outlive_their_code(deploy, form):
     app = deploy(form, {"plan.yaml": PLAN, "stored_rents.py": AGENTS})
     platform = app.platform

@@ -64,6 +64,7 @@ class Jobs(aip.Agent):
 
 
 @pytest.mark.parametrize("form", FORMS)
+@pytest.mark.matrix(first=1)
 def test_work_that_a_crash_or_a_failure_has_stranded_is_continued_once(tmp_path, form):
     with ExitStack() as stack:
         files = {"plan.yaml": PLAN, "nightly.yaml": NIGHTLY, "stranded_jobs.py": AGENTS}

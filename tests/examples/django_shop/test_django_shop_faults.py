@@ -317,6 +317,7 @@ def go_through(shop: Shop, faults: list[Callable[[Day], None]]) -> None:
 
 
 @pytest.mark.timeout(900)
+@pytest.mark.nightly
 def test_pages_stay_up_and_each_refund_is_paid_once_through_every_fault(shop):
     go_through(shop, [*FAULTS])
 
