@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 import click
+from failures.main import main as failures
 from rich.console import Console
 from rich.table import Table
 
@@ -472,7 +473,10 @@ def main(
     nodes: int | None,
     strict: bool,
 ) -> None:
-    """Measure the platform. Numbers of a busy machine say little: compare ratios."""
+    """Measure the platform. Numbers of a busy machine say little: compare ratios.
+
+    `scripts/bench failures` shows what becomes of payments when things go wrong. It has its own --help, and is no part of `all`.
+    """
     if commit and name not in ("service", "steady", "all"):
         raise click.UsageError(f"--commit applies only to service and steady, and not to {name}")
     if nodes and name not in ("scale", scale.FLEET, scale.CHAT, "all"):
@@ -494,4 +498,6 @@ def main(
 
 
 if __name__ == "__main__":
+    if sys.argv[1:2] == ["failures"]:  # It gives verdicts and no measurements, so it has its own options.
+        failures(sys.argv[2:], prog_name="scripts/bench failures")
     main(prog_name="scripts/bench")
