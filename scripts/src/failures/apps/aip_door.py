@@ -75,7 +75,9 @@ async def start(flow: str, key: str, *arguments: Any) -> None:
         remember(key, turn["turn"])
         return
     named = dict(zip(PARAMETERS.get(flow, ()), arguments, strict=True))
-    remember(key, await platform.send(f"office.manager/{key}", named, flow, idempotency_key=key))
+    # A business key gives its result only to requests at one address, so all batches of a day go to that day's manager.
+    manager = named.pop("day") if flow == "batch" else key
+    remember(key, await platform.send(f"office.manager/{manager}", named, flow, idempotency_key=key))
 
 
 async def status(key: str) -> dict[str, Any]:

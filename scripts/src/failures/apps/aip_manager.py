@@ -35,12 +35,12 @@ async def note(ctx: aip.Context, text: str) -> None:
     await ctx.effect("note", post, "note", to=text)
 
 
-async def declined(ctx: aip.Context, amounts: dict[str, int], business: str = "") -> list[str]:
+async def declined(ctx: aip.Context, amounts: dict[str, int]) -> list[str]:
     """Pay everybody at once, and return the payees whom the bank has declined."""
 
     async def is_declined(to: str) -> bool:
         try:
-            await pay(ctx, to, amounts[to], business)
+            await pay(ctx, to, amounts[to])
         except aip.EffectFailed:
             return True
         return False
@@ -101,8 +101,8 @@ class Manager(aip.Agent):
         return unpaid
 
     @aip.capability(durable=True)
-    async def batch(self, day: str, owners: list[str], ctx: aip.Context) -> list[str]:
-        return await declined(ctx, dict.fromkeys(owners, 100), day)
+    async def batch(self, owners: list[str], ctx: aip.Context) -> list[str]:
+        return await declined(ctx, dict.fromkeys(owners, 100))
 
     @aip.capability
     async def schedule_rent(self, times: list[int], ctx: aip.Context) -> None:
