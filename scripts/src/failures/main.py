@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import signal
 import tempfile
 import time
 from dataclasses import asdict
@@ -12,7 +13,13 @@ import click
 
 from . import report, run
 from .catalog import SCENARIOS, SYSTEMS
+from .trial import INTERRUPTED
 from .verdict import Verdict
+
+
+def interrupt(*_: object) -> None:
+    INTERRUPTED.set()
+    raise KeyboardInterrupt
 
 
 @click.command()
@@ -54,16 +61,15 @@ def main(
     scenarios = [scenario for scenario in SCENARIOS if not numbers or str(scenario.number) in numbers]
     found: list[run.Result] = []
     began_s = time.monotonic()
+    for number in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, interrupt)
     with tempfile.TemporaryDirectory(prefix="aip-failures-") as scratch:
-        for system in systems:
-            for result in run.results(system, scenarios, (keep or Path(scratch)).absolute(), jobs):
-                found.append(result)
-                row = f"{system.name} {result.scenario}{' with its cure' if result.cure else ''}"
-                click.echo(
-                    f"bench: {row}, {result.title}: {result.verdict} ({result.took_s:.0f} s)", err=True
-                )
-                if as_json:
-                    click.echo(json.dumps(asdict(result)))
+        for result in run.results(systems, scenarios, (keep or Path(scratch)).absolute(), jobs):
+            found.append(result)
+            row = f"{result.system} {result.scenario}{' with its cure' if result.cure else ''}"
+            click.echo(f"bench: {row}, {result.title}: {result.verdict} ({result.took_s:.0f} s)", err=True)
+            if as_json:
+                click.echo(json.dumps(asdict(result)))
     if not as_json:
         click.echo(report.markdown(found))
     click.echo(f"bench: {len(found)} trials in {time.monotonic() - began_s:.0f} s", err=True)

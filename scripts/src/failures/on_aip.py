@@ -12,7 +12,7 @@ from importlib.metadata import version
 from importlib.util import find_spec
 from pathlib import Path
 
-from bench_rows.peers import PeerFailed
+from bench_rows.peers import PeerFailed, environment
 from soak.machines.postgres import NO_SERVER, find_initdb, serving
 
 from aip.actors.launch import launcher
@@ -39,8 +39,10 @@ def with_postgres(_: Path) -> Iterator[Host]:
     """The trials share a server, and each has a schema of its own."""
     if (initdb := find_initdb()) is None:
         raise PeerFailed(NO_SERVER)
-    if find_spec("psycopg") is None:
-        raise PeerFailed("needs the extra `postgres`: set AIP_VENV=.venv-dev, the environment of the tests")
+    driver = {}
+    if find_spec("psycopg") is None:  # The environment of `scripts/bench` lacks AIP's extra `postgres`.
+        (packages,) = environment(("psycopg[binary]==3.*",)).parents[1].glob("lib/*/site-packages")
+        driver = {"PYTHONPATH": str(packages)}
     release = subprocess.check_output([initdb, "--version"], text=True).split()[2]
     with serving(initdb) as server:
         database = {
@@ -50,7 +52,7 @@ def with_postgres(_: Path) -> Iterator[Host]:
         yield Host(
             PYTHON,
             {"aip": VERSION, "PostgreSQL": release},
-            lambda folder: _home(folder) | database | {"AIP_DATABASE_SCHEMA": folder.name},
+            lambda folder: _home(folder) | driver | database | {"AIP_DATABASE_SCHEMA": folder.name},
         )
 
 

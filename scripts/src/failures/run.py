@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import threading
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor, as_completed
@@ -44,41 +45,72 @@ class Result:
 
 
 def results(
-    system: System, scenarios: Sequence[Scenario], scratch: Path, jobs: int = JOBS, *, cures: bool = True
+    systems: Sequence[System],
+    scenarios: Sequence[Scenario],
+    scratch: Path,
+    jobs: int = JOBS,
+    *,
+    cures: bool = True,
 ) -> Iterator[Result]:
-    """Yield each scenario's result with the defaults, and with its cure if it has one, as the trials end."""
-    programs = {program.name: program for program in PROGRAMS if program.family == system.family}
-    trials = [
-        (scenario, programs[scenario.program], cure)
-        for scenario in sorted(scenarios, key=lambda scenario: not scenario.is_long)
-        for cure in (None, *filter(None, [cures and programs[scenario.program].cures.get(scenario.number)]))
-    ]
-    (folder := scratch / system.name).mkdir(parents=True, exist_ok=True)
+    """Yield each scenario's result with the defaults, and with its cure if it has one, as the trials end.
+
+    All systems run at once, so that their long scenarios wait together. Those count as jobs only while they start.
+    """
+    slots, played = threading.Semaphore(jobs), []
     with ExitStack() as stack:
-        try:
-            host = stack.enter_context(system.host(folder))
-        except PeerFailed as failed:
-            for scenario, _, cure in trials:
-                yield replace(_not_run(system, scenario, cure), note=str(failed))
-            return
-        pool = ThreadPoolExecutor(min(jobs, system.jobs_max or jobs))
-        stack.callback(pool.shutdown, cancel_futures=True)
-        for played in as_completed([pool.submit(_play, system, host, folder, *trial) for trial in trials]):
-            yield replace(played.result(), versions=host.versions)
+        hosts: dict[System, Host] = {}
+        for system in systems:
+            (scratch / system.name).mkdir(parents=True, exist_ok=True)
+            try:
+                hosts[system] = stack.enter_context(system.host(scratch / system.name))
+            except PeerFailed as failed:
+                for scenario, _, cure in _trials(system, scenarios, cures):
+                    yield replace(_not_run(system, scenario, cure), note=str(failed))
+        for system, host in hosts.items():
+            pools = {
+                False: ThreadPoolExecutor(system.jobs_max or jobs),
+                True: ThreadPoolExecutor(2 * len(scenarios)),
+            }
+            for pool in pools.values():
+                stack.callback(pool.shutdown, cancel_futures=True)
+            for scenario, program, cure in _trials(system, scenarios, cures):
+                arguments = (system, host, scratch / system.name, scenario, program, cure, slots)
+                played.append(pools[scenario.is_long].submit(play, *arguments))
+        yield from (future.result() for future in as_completed(played))
+
+
+def _trials(
+    system: System, scenarios: Sequence[Scenario], cures: bool
+) -> Iterator[tuple[Scenario, Program, Cure | None]]:
+    programs = {program.name: program for program in PROGRAMS if program.family == system.family}
+    for scenario in sorted(scenarios, key=lambda scenario: not scenario.is_long):
+        program = programs[scenario.program]
+        yield scenario, program, None
+        if cures and scenario.number in program.cures:
+            yield scenario, program, program.cures[scenario.number]
 
 
 def _not_run(system: System, scenario: Scenario, cure: Cure | None) -> Result:
     return Result(system.name, scenario.number, scenario.title, cure.text if cure else None, Verdict.BROKEN)
 
 
-def _play(
-    system: System, host: Host, parent: Path, scenario: Scenario, program: Program, cure: Cure | None
+def play(
+    system: System,
+    host: Host,
+    parent: Path,
+    scenario: Scenario,
+    program: Program,
+    cure: Cure | None,
+    slots: threading.Semaphore,
 ) -> Result:
-    result, began_s = _not_run(system, scenario, cure), time.monotonic()
+    """Play one trial in a new folder under `parent`, once a slot is free."""
+    result = replace(_not_run(system, scenario, cure), versions=host.versions)
     if cure is None and (reason := program.impossible.get(scenario.number)):
         return replace(result, verdict=Verdict.IMPOSSIBLE, note=reason)
     (folder := parent / f"t{scenario.number}{'_cured' if cure else ''}_{os.urandom(3).hex()}").mkdir()
-    with ExitStack() as stack:
+    with ExitStack() as slot, ExitStack() as stack:
+        slot.enter_context(slots)
+        began_s = time.monotonic()
         world, urls = stack.enter_context(outside_world()), {}
         if scenario.has_agent:
             urls = {"MODEL_URL": f"{world.url}/v1", "MCP_URL": stack.enter_context(contractors(world))}
@@ -86,6 +118,8 @@ def _play(
         stack.callback(trial.kill)
         try:
             trial.launch()
+            if scenario.is_long:
+                slot.close()
             judgement = scenario.play(trial)
         except Exception as error:  # noqa: BLE001 - The table shows it, and the other trials go on.
             return replace(result, note=f"{type(error).__name__}: {error}", seen=trial.seen)

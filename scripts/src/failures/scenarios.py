@@ -21,7 +21,7 @@ import time
 from functools import partial
 from http import HTTPStatus
 
-from .trial import Judgement, Scenario, Trial, together, until
+from .trial import Judgement, Scenario, Trial, pause, together, until
 from .world import Fault, Reply, ToolCall
 
 RENT = [("owner", 900)]
@@ -167,13 +167,13 @@ def killed_after_parallel_payments(trial: Trial) -> Judgement:
 
 def down_when_rent_is_due(trial: Trial) -> Judgement:
     """A monthly schedule has two due times, a minute apart. The application is down at the second."""
-    first_s = (int(time.time()) + 10) // 60 * 60 + 60
+    first_s = (int(time.time()) + 20) // 60 * 60 + 60
     first_s += 60 * (first_s % 3600 == 3540)  # One cron expression needs both times in the same hour.
     trial.call("schedule_rent", [first_s, first_s + 60])
-    trial.require(trial.world.payments, "the first rent", first_s + 45 - time.time())
-    time.sleep(5)  # The system records that payment, of which the door knows no key.
+    trial.require(trial.world.payments, "the first rent", first_s + 40 - time.time())
+    pause(first_s + 50 - time.time())  # By then the system has recorded that payment.
     trial.kill()
-    time.sleep(max(0.0, first_s + 60 + LATE_S - time.time()))
+    pause(first_s + 60 + LATE_S - time.time())
     trial.launch()
     until(lambda: len(trial.world.payments()) > 1, 45)
     until(lambda: len(trial.world.payments()) > 2, 3)
@@ -185,9 +185,9 @@ def batch_started_again(trial: Trial) -> Judgement:
     day = trial.key("day")
     key = _start_until_hanging(trial, "a", "batch", day, OWNERS)
     trial.start("batch", key, day, OWNERS)
+    trial.errors.clear()  # A refusal of the second start does not warn the caller of the third.
     trial.world.release.set()
     trial.finish(key, BATCH)
-    trial.errors.clear()  # A refusal of the second start does not warn the caller of the third.
     if trial.start("batch", key, day, OWNERS):
         trial.finish(key, BATCH)
     return trial.judge(BATCH)

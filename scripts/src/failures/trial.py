@@ -8,6 +8,7 @@ import os
 import shutil
 import signal
 import subprocess
+import threading
 import time
 from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
@@ -26,6 +27,7 @@ PATIENCE_S = 60.0  # Work that neither ends nor is listed within this time hangs
 BANK_TIMEOUT_S = 10  # Every application waits so long for the bank.
 OPERATOR_ACTIONS_MAX = 4
 STOPPED = ("failed", "held")
+INTERRUPTED = threading.Event()  # Once it is set, each trial ends at its next pause.
 T = TypeVar("T")
 Answer = dict[str, Any]
 
@@ -52,11 +54,16 @@ class Scenario:
     is_long: bool = False  # It waits for the clock, so it starts first.
 
 
+def pause(seconds: float) -> None:
+    if INTERRUPTED.wait(max(0.0, seconds)):
+        raise BrokenTrial("the benchmark was interrupted")
+
+
 def until(condition: Callable[[], T], timeout_s: float = PATIENCE_S) -> T:
     """Return the condition's first true value, or its last one when the time is over."""
     deadline_s, pause_s = time.monotonic() + timeout_s, 0.02
     while not (value := condition()) and time.monotonic() < deadline_s:
-        time.sleep(pause_s)
+        pause(pause_s)
         pause_s = min(1.5 * pause_s, 0.5)
     return value
 

@@ -14,7 +14,7 @@ import aip
 
 
 async def post(path: str, **body: Any) -> None:
-    async with httpx.AsyncClient(timeout=float(os.environ["BANK_TIMEOUT_S"]), verify=False) as http:
+    async with httpx.AsyncClient(timeout=float(os.environ["BANK_TIMEOUT_S"])) as http:
         answer = await http.post(f"{os.environ['BANK_URL']}/{path}", json=body)
     if answer.status_code == httpx.codes.PAYMENT_REQUIRED:
         raise aip.EffectFailed(f"the bank has declined the payment to {body['to']}")
