@@ -54,11 +54,12 @@ class Program:
     cures: Mapping[int, Cure] = field(default_factory=dict)
     own_code: Mapping[int, str] = field(default_factory=dict)  # The features that it had to build itself.
     impossible: Mapping[int, str] = field(default_factory=dict)  # The reasons why it cannot be written.
+    edits: Edits = ()  # They are made in every trial, before all others.
 
     def sources(self, edits: Edits) -> dict[str, str]:
         """Return the text of each file after the edits, each of which replaces all occurrences."""
         texts = {name: (APPS / name).read_text() for name in self.files}
-        for old, new in edits:
+        for old, new in (*self.edits, *edits):
             if not any(old in text for text in texts.values()):
                 raise ValueError(f"an edit does not fit {self.files[0]}, which lacks {old!r}")
             texts = {name: text.replace(old, new) for name, text in texts.items()}

@@ -50,6 +50,7 @@ class Scenario:
     program: str = "manager"
     has_agent: bool = False  # The application gets `MODEL_URL` and `MCP_URL`.
     is_long: bool = False  # It waits for the clock, so it starts first.
+    is_extra: bool = False  # It comes from a peer's guide, and is counted apart.
 
 
 def until(condition: Callable[[], T], timeout_s: float = PATIENCE_S) -> T:
@@ -81,6 +82,7 @@ class Trial:
         self._processes: list[subprocess.Popen[bytes]] = []
         self._release: Edits = ()
         self._port = self._starts = 0
+        self._ports: dict[int, int] = {}  # By the id of the door's process.
         self._variables = {
             **{name: os.environ[name] for name in ("PATH", "LANG", "TMPDIR") if name in os.environ},
             "HOME": str(folder),
@@ -119,7 +121,7 @@ class Trial:
         if not door_file.exists():
             raise BrokenTrial(f"the application did not start: {(self.folder / 'log').read_text()[-600:]}")
         door = json.loads(door_file.read_text())
-        self._port = door["port"]
+        self._port = self._ports[process.pid] = door["port"]
         if door["refusal"]:
             self._note_error(f"the release is refused: {door['refusal']}")
 
@@ -134,9 +136,14 @@ class Trial:
         self.kill()
         self.launch()
 
-    def deploy(self, release: str) -> None:
+    def freeze(self, pid: int) -> None:
+        """Stop one of the application's processes, as a machine that hangs would. Requests go to another one."""
+        os.kill(pid, signal.SIGSTOP)
+        self._port = next(port for door, port in reversed(self._ports.items()) if door != pid)
+
+    def deploy(self, release: str, *, beside: bool = False) -> None:
         self._release = self._program.releases[release] if self._cure.release is None else self._cure.release
-        if not self._cure.keeps_old_process:
+        if not (beside or self._cure.keeps_old_process):
             self.kill()
         self.launch()
 

@@ -68,6 +68,8 @@ class World(ThreadingHTTPServer):
         self.url = f"http://127.0.0.1:{self.server_port}"
         self.ledger: list[Entry] = []
         self.faults: defaultdict[str, deque[Fault]] = defaultdict(deque)  # For the next requests, by `to`.
+        self.answers: dict[str, object] = {}  # The bodies of the answers, by `to`.
+        self.deduplicates = False  # Only some extra scenarios have such a bank.
         self.script: deque[Reply] = deque()
         self.prompts: list[list[dict[str, Any]]] = []
         self.release = threading.Event()
@@ -75,6 +77,7 @@ class World(ThreadingHTTPServer):
     def payments(self, *, deduplicated: bool = False) -> list[Payment]:
         """Return what was paid, sorted. A bank that deduplicates would have made only the first payment of each key."""
         first: dict[str | int, Payment] = {}
+        deduplicated |= self.deduplicates
         for place, entry in enumerate(self.ledger):
             if entry.kind == "pay":
                 first.setdefault(entry.key if deduplicated and entry.key else place, (entry.to, entry.amount))
@@ -111,7 +114,8 @@ class _Request(BaseHTTPRequestHandler):
         if self.path.endswith("/chat/completions"):
             self._complete(body)
         else:
-            self._answer(self.server.receive(Entry(self.path[1:], **body)), "{}")
+            status = self.server.receive(Entry(self.path[1:], **body))
+            self._answer(status, json.dumps(self.server.answers.get(body["to"], {})))
 
     def _complete(self, request: Mapping[str, Any]) -> None:
         reply = self.server.next_reply(request["messages"])
