@@ -39,7 +39,9 @@ from .verdict import Verdict
 @click.option(
     "--keep", type=click.Path(file_okay=False, path_type=Path), help="Keep logs and state in this folder."
 )
-@click.option("--strict", is_flag=True, help="Exit with 1 if a result of AIP is harmful, loud or missing.")
+@click.option(
+    "--strict", is_flag=True, help="Exit with 1 if AIP is harmful, loud or not run in one of the first 24."
+)
 def main(
     peers: bool,
     names: tuple[str, ...],
@@ -68,6 +70,7 @@ def main(
         click.echo(report.markdown(found))
     click.echo(f"bench: {len(found)} trials in {time.monotonic() - began_s:.0f} s", err=True)
     ours = {system.name for system in systems if not system.is_peer}
+    ordinary = {scenario.number for scenario in scenarios if not scenario.is_extra}
     missed = (Verdict.HARM, Verdict.LOUD, Verdict.BROKEN)
-    if strict and any(result.system in ours and result.verdict in missed for result in found):
+    if strict and any(r.system in ours and r.scenario in ordinary and r.verdict in missed for r in found):
         raise SystemExit(1)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 
-from .catalog import SYSTEMS
+from .catalog import SCENARIOS, SYSTEMS
 from .run import Result
 from .verdict import Verdict
 
@@ -14,6 +14,7 @@ LEGEND = (
     "A cell has the verdict with the system's defaults, and after an arrow the verdict with its documented cure. "
     f"{DAGGER} marks a wrong ledger that a bank which deduplicates by idempotency key would have kept right."
 )
+EXTRA = "These scenarios come from the peers' guides, and were chosen because AIP was expected to do worse in them."
 
 
 def markdown(results: Sequence[Result]) -> str:
@@ -27,10 +28,12 @@ def markdown(results: Sequence[Result]) -> str:
         if (text := _note(result))
     ]
     versions = {name: version for result in ordered for name, version in result.versions.items()}
+    numbers = {scenario.number for scenario in SCENARIOS if scenario.is_extra}
+    ordinary = [result for result in ordered if result.scenario not in numbers]
+    extra = [result for result in ordered if result.scenario in numbers]
     parts = [
-        _scenarios(ordered, titles),
-        LEGEND,
-        _totals(ordered, titles),
+        *([_scenarios(ordinary, titles), LEGEND, _totals(ordinary, titles)] if ordinary else []),
+        *([EXTRA, _scenarios(extra, titles), _totals(extra, titles)] if extra else []),
         "\n".join(notes),
         f"Versions: {', '.join(f'{name} {version}' for name, version in versions.items())}.",
     ]

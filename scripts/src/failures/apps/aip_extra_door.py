@@ -1,0 +1,23 @@
+"""The door of the extra scenarios on AIP."""
+
+from __future__ import annotations
+
+import aip_extra
+from aip_door import approve, deploy, message_of, platform, remember, resolve, retry, start, status
+
+__all__ = ["approve", "enqueue", "launch", "read_again", "resolve", "retry", "start", "status"]
+
+
+async def launch() -> object:
+    return await deploy({"agents": aip_extra.AGENTS})
+
+
+async def enqueue(key: str, to: str, amount: int, is_urgent: bool) -> None:
+    arguments = {"to": to, "amount": amount, "is_urgent": is_urgent}
+    remember(key, await platform.send(f"office.cashier/{key}", arguments, idempotency_key=key))
+
+
+async def read_again(key: str) -> None:
+    """Start the work from scratch, since AIP cannot rewind it to a step. Only business keys keep it from paying again."""
+    failed = await message_of(key)
+    remember(key, (await platform.retry_message(failed["message"], fresh=True))["message"])
