@@ -142,7 +142,7 @@ def stored_field_renamed(trial: Trial) -> Judgement:
     trial.deploy("renamed field")
     if "error" in trial.call("refund", "tenant", 70):
         trial.roll_back()
-        trial.call("refund", "tenant", 70)
+        until(lambda: "ok" in trial.post("refund", "tenant", 70))  # A system may take a moment to recover.
     return trial.judge([("tenant", 10), ("tenant", 70)])
 
 

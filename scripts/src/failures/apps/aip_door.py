@@ -43,6 +43,8 @@ async def deploy(keys: dict[str, Any]) -> str | None:
     if "ON_RAY" not in os.environ:
         embedded = aip.embed(plan, required=False)
         await lifespan.enter_async_context(embedded)
+        while "still starting" in str(embedded.problem):  # noqa: ASYNC110 - AIP has no event for it.
+            await asyncio.sleep(0.1)
         return str(embedded.problem) if embedded.problem else None
     return await asyncio.to_thread(submit, plan)
 
