@@ -12,11 +12,10 @@ The program `versioned` is the same, with each release as a version of its own w
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 
 from .scenarios import DEPOSIT, RENT, killed_during_payment, start_until_waiting
-from .trial import BrokenTrial, Judgement, Scenario, Trial, until
+from .trial import BrokenTrial, Judgement, Scenario, Trial, pause, until
 from .world import Fault
 
 SETTLED = [("agency", 50), *RENT]
@@ -24,7 +23,7 @@ OUTAGE_S = 100
 # A frozen worker of Temporal can be handed an attempt for each of its open polls, and these last a minute.
 TAKEOVER_S = 180.0
 BACKLOG = [(f"owner{number}", 100) for number in range(12)]
-OVERTAKERS_MAX = 3  # So many routine payments may have left the queue before the urgent one is in it.
+OVERTAKEN_MIN = 4  # The urgent payment must pass so many others. The rest may leave while it is on its way.
 
 
 def _settle(trial: Trial, **statement: object) -> str:
@@ -44,7 +43,7 @@ def long_outage(trial: Trial) -> Judgement:
     trial.world.deduplicates = True
     trial.world.faults["owner"].extend([Fault.IS_DOWN] * 1000)
     trial.start("payment", key := trial.key("rent"), "owner", 900)
-    time.sleep(OUTAGE_S)
+    pause(OUTAGE_S)
     trial.world.faults.clear()
     trial.finish(key, RENT, OUTAGE_S)  # A pause that doubles may be as long as the outage.
     until(trial.world.payments, OUTAGE_S)
@@ -95,14 +94,13 @@ def urgent_behind_backlog(trial: Trial) -> Judgement:
     for to, amount in expected:
         trial.world.faults[to].append(Fault.IS_SLOW)
         trial.call("enqueue", trial.key(to), to, amount, to == "plumber")
-    ahead_max = len(trial.world.payments()) + OVERTAKERS_MAX
-    if ahead_max >= len(BACKLOG):
-        raise BrokenTrial("the backlog was gone before the urgent payment came")
+    if len(trial.world.payments()) > OVERTAKEN_MIN:
+        raise BrokenTrial("the backlog had shrunk too far before the urgent payment came")
     for to, _ in expected:
         trial.finish(trial.key(to), expected)
     order = [entry.to for entry in trial.world.ledger]
     trial.seen.append(f"the order of the payments: {order}")
-    return trial.judge(expected, holds="plumber" in order[: ahead_max + 1])
+    return trial.judge(expected, holds="plumber" in order[:-OVERTAKEN_MIN])
 
 
 def large_answer(trial: Trial) -> Judgement:
@@ -137,8 +135,8 @@ def _extra(
 SCENARIOS = (
     _extra(25, "killed before a bank that deduplicates answers", killed_with_deduplication),
     _extra(26, f"that bank is down for {OUTAGE_S} s", long_outage, is_long=True),
-    _extra(27, "a read without a time-out hangs", read_hangs),
-    _extra(28, "a bug stops the work, and its fix is deployed", bug_is_fixed),
+    _extra(27, "a read without a time-out hangs", read_hangs, is_long=True),
+    _extra(28, "a bug stops the work, and its fix is deployed", bug_is_fixed, is_long=True),
     _extra(29, "a wrong answer was recorded, and must be read again", wrong_answer_was_recorded),
     _extra(30, "old work needs the old release, and new work the new", releases_side_by_side, "versioned"),
     _extra(31, "an urgent payment is behind a backlog", urgent_behind_backlog),

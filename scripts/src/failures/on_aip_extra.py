@@ -35,6 +35,7 @@ PROGRAMS = (
                 is_own_code=True,
             ),
         },
+        impossible={31: "messages have no priority, so the urgent payment is the last"},
     ),
     Program("aip", "versioned", _FILES, {"changed amount": CHANGED_AMOUNT}, {30: MANAGER.cures[14]}),
 )

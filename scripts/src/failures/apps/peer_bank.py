@@ -7,6 +7,7 @@ import os
 import httpx
 
 URL, TIMEOUT_S = os.environ["BANK_URL"], int(os.environ["BANK_TIMEOUT_S"])
+TLS = httpx.create_ssl_context()  # Making one for each request would block the loop.
 
 
 class Declined(Exception):
@@ -18,7 +19,7 @@ class BankError(Exception):
 
 
 async def post(path: str, timeout_s: float | None = TIMEOUT_S, **body: object) -> dict:
-    async with httpx.AsyncClient(base_url=URL, timeout=timeout_s) as client:
+    async with httpx.AsyncClient(base_url=URL, timeout=timeout_s, verify=TLS) as client:
         response = await client.post(path, json=body)
     if response.status_code == httpx.codes.PAYMENT_REQUIRED:
         raise Declined(f"the bank has declined the payment to {body['to']}")

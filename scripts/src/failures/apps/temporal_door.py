@@ -19,7 +19,7 @@ PASSING_CAUSES = (
     Cause.WORKFLOW_TASK_FAILED_CAUSE_UNHANDLED_COMMAND,
     Cause.WORKFLOW_TASK_FAILED_CAUSE_RESET_WORKFLOW,
 )
-SLOW_TASK = "TMPRL1101"
+SLOW_TASK, TOO_LARGE = "TMPRL1101", "TMPRL1103"
 client: api.Client
 workers: list[asyncio.Task] = []
 
@@ -45,11 +45,17 @@ async def start(flow: str, key: str, *arguments: object, **options: object) -> N
 
 async def status(key: str) -> dict:
     handle = client.get_workflow_handle(key)
-    state = (await handle.describe()).status
+    description = await handle.describe()
+    state = description.status
     if state is api.WorkflowExecutionStatus.CANCELED:
         return {"state": "cancelled"}
     if state is not api.WorkflowExecutionStatus.RUNNING:
         return {"state": "done", "result": await handle.result()}  # It raises the workflow's failure.
+    for pending in description.raw_description.pending_activities:
+        if (
+            TOO_LARGE in pending.last_failure.message
+        ):  # The activity is retried without end, and shown as failing.
+            return {"state": "held", "reason": pending.last_failure.message}
     events = (await handle.fetch_history()).events
     for event in reversed(events):
         if event.event_type == EventType.EVENT_TYPE_WORKFLOW_TASK_COMPLETED:
