@@ -94,6 +94,7 @@ class Trial:
             **{name: os.environ[name] for name in ("PATH", "LANG", "TMPDIR") if name in os.environ},
             "HOME": str(folder),
             "DO_NOT_TRACK": "1",
+            "PYTHONFAULTHANDLER": "1",
             "TRIAL": folder.name,
             "BANK_URL": world.url,
             "BANK_TIMEOUT_S": str(BANK_TIMEOUT_S),

@@ -41,7 +41,7 @@ async def deploy(keys: dict[str, Any]) -> str | None:
     """Start the service `office` with these keys of a plan, or update it. Return the text of a refusal."""
     plan = {"apiVersion": "aip/v3", "kind": "Plan", "metadata": {"name": "office"}, **keys}
     if "ON_RAY" not in os.environ:
-        embedded = aip.embed(plan, required=False)
+        embedded = aip.embed(plan)
         await lifespan.enter_async_context(embedded)
         return str(embedded.problem) if embedded.problem else None
     return await asyncio.to_thread(submit, plan)
