@@ -41,7 +41,7 @@ async def deploy(keys: dict[str, Any]) -> str | None:
     """Start the service `office` with these keys of a plan, or update it. Return the text of a refusal."""
     plan = {"apiVersion": "aip/v3", "kind": "Plan", "metadata": {"name": "office"}, **keys}
     if "ON_RAY" not in os.environ:
-        embedded = aip.embed(plan, required=False)
+        embedded = aip.embed(plan)
         await lifespan.enter_async_context(embedded)
         while "still starting" in str(embedded.problem):  # noqa: ASYNC110 - AIP has no event for it.
             await asyncio.sleep(0.1)
