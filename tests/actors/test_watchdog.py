@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 import threading
 from itertools import count
 from types import SimpleNamespace
@@ -54,3 +56,40 @@ async def test_no_agent_is_blamed_for_a_pause_of_the_whole_process(monkeypatch):
     Watchdog(SimpleNamespace(touch=lambda: None, blocked=blamed.append), 1.0, 1e9, lambda *_: None)
     assert done.wait(60)
     assert blamed == []
+
+
+# At each collection in turn, a finalizer lets the watched thread leave its frames and end.
+RETURNS_WHILE_READ = """
+import gc, itertools, threading
+from aip.actors.cell.watchdog import Watchdog
+
+def descend(depth):
+    if depth:
+        return descend(depth - 1)
+    reached.set()
+    leave.wait()
+
+def finalize(phase, _):
+    if threading.current_thread() is not thread and phase == "start" and next(collections) == moment:
+        leave.set()
+        thread.join()
+
+for moment in reversed(range(40)):
+    reached, leave, collections = threading.Event(), threading.Event(), itertools.count()
+    thread = threading.Thread(target=descend, args=[400])
+    thread.start()
+    reached.wait()
+    watchdog = Watchdog.__new__(Watchdog)
+    watchdog._loop_thread = thread.ident
+    gc.callbacks.append(finalize)
+    gc.set_threshold(1, 10**6, 10**6)
+    watchdog._blocking_agent()
+    gc.callbacks.pop()
+    leave.set()
+    thread.join()
+assert gc.isenabled()
+"""
+
+
+def test_reading_a_stack_that_returns_meanwhile_does_not_crash_the_process() -> None:
+    subprocess.run([sys.executable, "-c", RETURNS_WHILE_READ], check=True, timeout=60)
