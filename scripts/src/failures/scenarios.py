@@ -167,6 +167,9 @@ def killed_after_parallel_payments(trial: Trial) -> Judgement:
 
 def down_when_rent_is_due(trial: Trial) -> Judgement:
     """A monthly schedule has two due times, a minute apart. The application is down at the second."""
+    trial.call(
+        "open_account", "tenant", 0
+    )  # A first request may be slow, so it comes before the times are chosen.
     first_s = (int(time.time()) + 20) // 60 * 60 + 60
     first_s += 60 * (first_s % 3600 == 3540)  # One cron expression needs both times in the same hour.
     trial.call("schedule_rent", [first_s, first_s + 60])
