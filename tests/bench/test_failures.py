@@ -92,3 +92,13 @@ def test_each_release_and_cure_fits_its_program(program: Program):
     for edits in (*program.releases.values(), *cured):
         for name, text in program.sources(edits).items():
             compile(text, name, "exec")
+
+
+def test_the_extra_scenarios_have_totals_of_their_own():
+    results = [
+        run.Result("aip", 1, "one", None, Verdict.RIGHT),
+        run.Result("aip", 27, "x", None, Verdict.HARM),
+    ]
+    ordinary, extra = report.markdown(results).split(report.EXTRA)
+    assert "| AIP, defaults | 1 | 1 | 0 | 0 | 0 | 0 | 0 | 0 |" in ordinary
+    assert "| AIP, defaults | 1 | 0 | 0 | 0 | 0 | 0 | 1 | 1 |" in extra
