@@ -34,7 +34,10 @@ def assert_verdicts(results: list[run.Result], expected: dict[int, Verdict]) -> 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_no_failure_harms_the_ledger_or_loses_work(tmp_path):
-    assert_verdicts(list(run.results([EMBEDDED], SCENARIOS, tmp_path, jobs=2, cures=False)), EXPECTED)
+    """The scenario that waits minutes for the clock runs only at night."""
+    short = [scenario for scenario in SCENARIOS if not scenario.is_long]
+    results = list(run.results([EMBEDDED], short, tmp_path, jobs=2, cures=False))
+    assert_verdicts(results, {scenario.number: EXPECTED[scenario.number] for scenario in short})
 
 
 @pytest.mark.nightly

@@ -77,7 +77,7 @@ def _kill_ray(folder: Path) -> None:
 SYSTEMS = (
     System("aip", "AIP", "aip", embedded),
     System("aip-postgres", "AIP with PostgreSQL", "aip", with_postgres),
-    System("aip-ray", "AIP on Ray", "aip", on_ray, jobs_max=4),
+    System("aip-ray", "AIP on Ray", "aip", on_ray, jobs_max=2),
 )
 
 _PAY = '        await pay(ctx, "cleaner", cleaning)\n'

@@ -69,7 +69,7 @@ def results(
         for system, host in hosts.items():
             pools = {
                 False: ThreadPoolExecutor(system.jobs_max or jobs),
-                True: ThreadPoolExecutor(2 * len(scenarios)),
+                True: ThreadPoolExecutor(system.jobs_max or 2 * len(scenarios)),
             }
             for pool in pools.values():
                 stack.callback(pool.shutdown, cancel_futures=True)
