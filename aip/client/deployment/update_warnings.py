@@ -81,8 +81,8 @@ def _business_keys(spec: RunSpec) -> dict[str, set[str]]:
             key = declared.get("once_as") or f"{plain_type(spec.types[agent])}.{name}"
             by = ", ".join(declared.get("once_per", ()))
             keys[f"{agent}.{name}"] = {f"{key} by {by}"} if by else set()
-    for agent in parse(spec.plan_source, spec.plan_file).agents.values():
-        if agent.use == TOOL_SERVER:
-            server, tools = agent.config["name"], agent.config.get("once_per", {})
+    for entry in parse(spec.plan_source, spec.plan_file).agents.values():
+        if entry.use == TOOL_SERVER:
+            server, tools = entry.config["name"], entry.config.get("once_per", {})
             keys[server] = {f"{server}.{tool} by {', '.join(by)}" for tool, by in tools.items()}
     return keys
