@@ -98,6 +98,12 @@ def test_a_vote_on_many_items_shows_its_decisions(votes: dict[str, Any], told: s
     assert drawn(view, width=120)[1].endswith(f"12/14, 2 failed  {told}".rstrip())
 
 
+def test_a_gate_that_no_person_has_decided_gives_its_reason() -> None:
+    gate = {"decision": "approve", "by": "aip", "note": "the effect's outcome is known"}
+    view = run_view(tasks={"pay": task("succeeded", gate=gate)})
+    assert read(view).tasks[0].text == "goes on, since the effect's outcome is known"
+
+
 def test_a_running_run_is_drawn_in_80_columns() -> None:
     assert drawn(ALL_STATES) == [
         "market-report  r-1  running  42 s  6/11 tasks",

@@ -212,9 +212,8 @@ def _task_text(task: Json, progress: Json) -> str:
         return str(task["skipped_because"])
     if task.get("gate"):
         gate = task["gate"]
-        if gate.get("by") == "aip" and gate.get(
-            "note"
-        ):  # No person has decided, or that person is not known here.
+        # No person has decided, or that person is not known here.
+        if gate.get("by") == "aip" and gate.get("note"):
             return f"{'goes on' if gate.get('decision') == 'approve' else 'denied'}, since {gate['note']}"
         return f"{_DECIDED.get(gate.get('decision'), gate.get('decision'))} by {gate.get('by')}"
     if task.get("sleeps_until_s") and not progress:
