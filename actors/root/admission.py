@@ -122,6 +122,10 @@ class Runs:
         if self.supervisors.starts_at_once(run):
             with contextlib.suppress(TimeoutError):
                 await self.supervisors.started(run, STARTED_WITHIN_S)
+            # The caller's next request may rely on the schedules. The wait is limited, since they may be waiting for the caller.
+            if spec.schedules:
+                following = self.process.task(with_room(partial(self.schedules.follow, run)))
+                await asyncio.wait([following], timeout=STARTED_WITHIN_S)
         return run
 
     async def wait_for_names(self, spec: RunSpec) -> None:

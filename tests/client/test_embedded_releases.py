@@ -105,7 +105,7 @@ def test_a_command_that_only_passes_through_leaves_the_running_release_alone(tmp
 def test_a_release_that_fails_to_start_gives_the_platform_back(tmp_path, start):
     old = start(release(tmp_path / "1", "one"))
     new = start(
-        release(tmp_path / "2", "two"), before=SETTING.format("Application.deploy = lambda *_: 1 / 0")
+        release(tmp_path / "2", "two"), before=SETTING.format("Application.deploy = lambda *_, **__: 1 / 0")
     )
     assert "ZeroDivisionError" in new.ask()
     assert old.ask() == "one"

@@ -39,7 +39,9 @@ def scheduled(shop, **keys):
     batch = shop.plan({"charge": call("charge", **{"with": {**ORDER, "usd": 9000}})})
     nightly = {"plan": batch.name, "with": {"order": (order := shop.order())}, "cron": "0 2 29 2 *"}
     service = shop.plan(schedules={"nightly": nightly}, **keys)
-    return shop.platform.submit(service, {}), f"{service.stem}.nightly", batch, order
+    run, name = shop.platform.submit(service, {}), f"{service.stem}.nightly"
+    until(lambda: name in [row["name"] for row in shop.platform.schedules()])
+    return run, name, batch, order
 
 
 def test_the_scheduled_batch_is_denied_and_the_one_by_hand_is_warned_of(shop, caplog):

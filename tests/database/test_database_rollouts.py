@@ -14,7 +14,9 @@ from aip.client.worker_roster import EARLIER_MAX, Roster, is_returning, newer_th
 from aip.storage.settings import Home
 
 OPTIONAL = "platform = (embedded := aip.embed('plan.yaml', required=False)).open()"
-BROKEN = "from aip.client.embedded.application import Application; Application.deploy = lambda *_: 1 / 0; "
+BROKEN = (
+    "from aip.client.embedded.application import Application; Application.deploy = lambda *_, **__: 1 / 0; "
+)
 
 
 def editions(*workers):

@@ -38,7 +38,7 @@ from runner.parts import (
 
 ROOT = Path(__file__).resolve().parents[3]
 CORES = max(2, len(os.sched_getaffinity(0)))
-AT_ONCE = CORES * 2  # A part waits for about half of its time.
+AT_ONCE = CORES * 3 // 2  # A part that has a platform waits for about a third of its time.
 USAGE = 2
 INTERRUPTED = 130
 SLOWEST = 10  # The files, and the tests, that the last lines name.
