@@ -52,7 +52,7 @@ class ServiceUpdates:
     admit: Callable[[], Awaitable[None]]  # Returns when new work may begin.
 
     def __post_init__(self) -> None:
-        self.watch = UpdateWatch(self.process, self.pools, self._roll_back)
+        self.watch = UpdateWatch(self.process, self.pools, self._roll_back, self._log)
         self._logs = RunLogs(self.process.site.home.runs, self.process.clock)
 
     @handles(OrchestratorClient.inspect)
@@ -155,6 +155,7 @@ class ServiceUpdates:
                 self.watch.follow(known)
                 return
             before = known.on_trial.before
+            await asyncio.to_thread(_refuse_freed_keys, known, before)
             # Mark the previous version's code bundle as used, so that clean-up does not delete it. The bundle can already be
             # gone only if the update's watch period expired and `update_watch_s` was raised afterwards.
             if before.bundle and not await asyncio.to_thread(
@@ -239,11 +240,14 @@ class ServiceUpdates:
         self.process.feed.note("run.updated", run, detail)
         if fresh.rollback and fresh.rollback != known.rollback:
             self.process.feed.note("run.rolled_back", run, msgspec.structs.asdict(fresh.rollback))
-            # The log is closed again, or this process would keep it on the disk after the run's removal.
-            with contextlib.suppress(OSError), contextlib.closing(self._logs):
-                self._logs.append(run, ROLLED_BACK_BY, fresh.rollback.agent, "ERROR", str(fresh.rollback), ())
+            self._log(run, fresh.rollback.agent, str(fresh.rollback))
         with contextlib.suppress(AIPError):  # If waking the service fails here, the next call to it wakes it.
             await self.runs.bring_back(run)
+
+    def _log(self, run: str, agent: str, text: str) -> None:
+        # The log is closed again, or this process would keep it on the disk after the run's removal.
+        with contextlib.suppress(OSError), contextlib.closing(self._logs):
+            self._logs.append(run, ROLLED_BACK_BY, agent, "ERROR", text, ())
 
     def _release_version(self, current: RunSpec, other: RunSpec) -> None:
         """End the cells that only another version of a service needs, as soon as they are empty."""
@@ -267,3 +271,13 @@ class ServiceUpdates:
                 await cell.forget_plan.once(fresh.run)
                 await cell.retire.once(servers)
         await self.pools.membership.publish()
+
+
+def _refuse_freed_keys(failing: RunSpec, before: RunSpec) -> None:
+    from ..records.declared_keys import freed_keys  # Imported late: the parser of plans is slow to import.
+
+    if freed := freed_keys(failing, before, is_automatic=True):
+        raise UsageError(
+            f"the version before it would not find what was done once under {'; '.join(freed)}",
+            hint="submit a mended update that keeps the key, and then run `aip messages retry`",
+        )

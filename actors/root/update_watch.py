@@ -48,14 +48,22 @@ _AWAY = (AIPError, NotSent, CellLost, TimeoutError, OSError)
 
 
 class UpdateWatch:
-    """Watches service updates. `roll_back` restores the previous version, unless the service has changed since."""
+    """Watches service updates. `roll_back` restores the previous version, unless the service has changed since.
+
+    `log` writes an error about an agent into a run's log.
+    """
 
     def __init__(
-        self, process: Process, pools: Pools, roll_back: Callable[[RunSpec, Rollback], Awaitable[None]]
+        self,
+        process: Process,
+        pools: Pools,
+        roll_back: Callable[[RunSpec, Rollback], Awaitable[None]],
+        log: Callable[[str, str, str], None],
     ) -> None:
         self._process = process
         self._pools = pools
         self._roll_back = roll_back
+        self._log = log
         self._specs: dict[
             str, RunSpec
         ] = {}  # The specs of services that are being watched or were rolled back, by run.
@@ -113,6 +121,7 @@ class UpdateWatch:
             for table in (self._specs, self._counts, self._retried_until_s, self._problems):
                 table.pop(run, None)
             return
+        rollback = None
         try:
             if is_watched and (rollback := await self._verdict(spec)) is not None:
                 await self._roll_back(spec, rollback)
@@ -122,6 +131,9 @@ class UpdateWatch:
             if self._problems.get(run) != (problem := str(error)[:500]):
                 self._problems[run] = problem
                 self._process.feed.note("run.rollback_waits", run, {"error": problem})
+                if rollback is not None:
+                    hint = f"; {error.hint}" if isinstance(error, AIPError) and error.hint else ""
+                    self._log(run, rollback.agent, f"the failing update is not rolled back: {problem}{hint}")
 
     async def _retry(self, spec: RunSpec) -> None:
         """After a rollback, retry the messages that failed since the bad update.

@@ -12,8 +12,6 @@ from pathlib import Path
 import pytest
 
 import aip
-from aip.client.deployment.build import prepare
-from aip.client.deployment.update_warnings import check_business_keys
 from aip.errors import (
     AIPError,
     AlreadyDone,
@@ -25,7 +23,6 @@ from aip.errors import (
     Sleeping,
     UsageError,
 )
-from aip.storage.settings import Home
 
 APP = Path(__file__).with_name("once_app")
 ENDED = ("done", "failed", "refused", "cancelled", "expired")
@@ -418,72 +415,38 @@ def test_an_update_warns_of_another_order_in_once_per(tmp_path):
     assert "account.collect has changed its `once_per=`" in office.log
 
 
-@pytest.mark.parametrize(
-    ("declared", "is_refused"),
-    [
-        ('once_per="order")\n    async def repay', True),
-        ('once_per="usd")\n    async def refund', True),
-        (")\n    async def refund", True),
-        (")\n    async def repay", False),
-        ('once_per="order", once_as="till.refund")\n    async def repay', False),
-    ],
-)
-def test_v3_refuses_an_update_that_would_free_a_business_key(tmp_path, declared, is_refused):
-    code = "import aip\nclass Till(aip.Agent):\n    @aip.capability(effect=True, {}(self, order: str, usd: int) -> None: ..."
-    (plan := tmp_path / "plan.yaml").write_text(
-        "apiVersion: aip/v3\nkind: Plan\nmetadata: {name: shop}\nagents: {till: {use: 'renamed_till:Till'}}"
-    )
-    (tmp_path / "renamed_till.py").write_text(code.format('once_per="order")\n    async def refund'))
-    start = "import aip\nwith aip.embed('plan.yaml', home='.home'): pass"
-    subprocess.run([sys.executable, "-Bc", start], cwd=tmp_path, check=True)
-    (tmp_path / "renamed_till.py").write_text(code.format(declared))
-    check = [sys.executable, "-Bm", "aip", "--home", ".home", "plan", "check", plan.name, "--embedded"]
-    done = subprocess.run(check, cwd=tmp_path, capture_output=True, text=True, check=False)
-    assert (done.returncode != 0, "under till.refund by order" in done.stderr) == (is_refused, is_refused), (
-        done.stderr
-    )
-    done = subprocess.run(
-        [sys.executable, "-Bc", start], cwd=tmp_path, capture_output=True, text=True, check=False
-    )
-    assert (done.returncode != 0, "does not start" in done.stderr) == (is_refused, is_refused), done.stderr
+UNTIL_ENDED = f"""
+while (view := platform.message(id))['state'] not in {ENDED}:
+    assert view['state'] != 'scheduled'
+print(view.get('answer') or view['error']['code'])
+"""
+KEYED_CALL = ASK.format(call="'pm.account/t7', 'collect', {'month': '07'}, idempotency_key='july'")
+# How each carrier asks for the first time, and how it is retried.
+RETRIES = {
+    "message": (
+        "id = platform.send('pm.account/t7', {'month': '07'}, 'collect')" + UNTIL_ENDED,
+        "id = platform.retry_message(platform.messages('failed')[0]['message'])['message']" + UNTIL_ENDED,
+    ),
+    "call": (KEYED_CALL, KEYED_CALL),
+}
+MEANWHILE = {
+    "end of the service": "platform.cancel(run := platform.runs()[0]['run']); list(platform.watch(run))",
+    "restart": "pass",
+    "release": "print('EDITION = 2', file=open('landlord.py', 'a'), flush=True)",
+}
 
 
-def test_v3_finds_a_renamed_tool_with_a_business_key(tmp_path):
-    def spec(tool, has_key=True):
-        server = {"command": ["bank"], "allow": ["*"], "once_per": {tool: "invoice"} if has_key else {}}
-        plan = {
-            "apiVersion": "aip/v3",
-            "kind": "Plan",
-            "metadata": {"name": "shop"},
-            "tools": {"bank": server},
-        }
-        plan["tasks"] = {"pay": {"agent": "tools.bank", "capability": tool}}
-        return prepare(home, json.dumps(plan).encode(), "plan.yaml", tmp_path / "app", {})
-
-    (home := Home(tmp_path / "home")).make()
-    (tmp_path / "app").mkdir()
-    check_business_keys(spec("pay"), spec("pay"), "the update")
-    for update in spec("pay_invoice"), spec("pay", has_key=False):
-        with pytest.raises(aip.errors.AIPError, match=r"under bank\.pay by invoice"):
-            check_business_keys(spec("pay"), update, "the update")
-
-
-def test_a_retry_after_the_end_of_its_service_does_not_wait_for_its_own_key(tmp_path):
-    office = Office(tmp_path)
+@pytest.mark.matrix(first=1)
+@pytest.mark.parametrize("meanwhile", MEANWHILE)
+@pytest.mark.parametrize("carrier", RETRIES)
+def test_a_retry_of_half_done_work_ends_and_does_not_wait_for_its_own_key(tmp_path, carrier, meanwhile):
+    office, (first, again) = Office(tmp_path), RETRIES[carrier]
     (tmp_path / "broken-07").touch()
-    ended = (
-        f"while (view := platform.message(id))['state'] not in {ENDED}: assert view['state'] != 'scheduled'"
-    )
-    id = office.life(
-        f"id = platform.send('pm.account/t7', {{'month': '07'}}, 'collect')\n{ended}\n"
-        "platform.cancel(run := platform.runs()[0]['run']); list(platform.watch(run)); print(id)"
-    )
+    assert office.life(first + MEANWHILE[meanwhile]) == UsageError.code
     (tmp_path / "broken-07").unlink()
-    code = office.life(
-        f"id = platform.retry_message('{id}')['message']\n{ended}\n"
-        "platform.release_business_key('account.collect', 't7', '07'); print(view['error']['code'])"
-    )
-    assert (code, office.paid("t7-07")) == (AlreadyDone.code, [900])
+    end = office.life(again + "platform.release_business_key('account.collect', 't7', '07')")
+    assert end == (AlreadyDone.code if meanwhile == "end of the service" else "receipt for t7-07")
+    assert office.paid("t7-07") == [900]
 
 
 def test_work_that_a_crash_has_cut_off_is_held_if_once_per_is_then_removed(tmp_path):

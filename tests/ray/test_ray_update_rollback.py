@@ -61,6 +61,19 @@ class Till(aip.Agent):
     @aip.capability(cost={"tokens": 2_000_000})
     async def squander(self) -> None: ...
 """
+KEYED_TILL = """
+import aip
+
+
+class Till(aip.Agent):
+    @aip.capability(effect=True%s)
+    async def refund(self, order: str, ledger: str) -> None:
+        print(order, file=open(ledger, "a"), flush=True)
+
+    @aip.capability
+    async def price(self) -> float:
+        return %s
+"""
 PLAN = """
 apiVersion: aip/v1
 kind: Plan
@@ -149,6 +162,30 @@ def test_a_typo_is_refused_and_an_update_whose_turns_fail_is_rolled_back_and_its
     orchestrator = psutil.Process(pids(platform)["orchestrator"])
     until(lambda: not any(file.path.endswith("/log.jsonl") for file in orchestrator.open_files()), 10)
     until(lambda: any(b"run.rolled_back" in one.read_bytes() for one in platform.home.audit.rglob("*.jsonl")))
+
+
+def test_a_failing_update_that_has_added_a_business_key_stays(platform: Platform, tmp_path: Path) -> None:
+    plan, ledger = tmp_path / "shop" / "plan.yaml", tmp_path / "ledger"
+    plan.parent.mkdir()
+    plan.write_text(
+        "apiVersion: aip/v3\nkind: Plan\nmetadata: {name: keyed-shop}\nagents: {till: {use: 'agents:Till'}}"
+    )
+    for key, price in ("", "1"), (", once_per='order'", "1 / 0"):
+        plan.with_name("agents.py").write_text(KEYED_TILL % (key, price))
+        run = platform.submit(plan, {}, update=True)
+    refund = "keyed-shop.till/ada", "refund", {"order": "A17", "ledger": str(ledger)}
+    try:
+        platform.call(*refund)
+        for _ in range(FAILURES_MIN):
+            with pytest.raises(AgentFailed):
+                platform.call("keyed-shop.till/ada", "price")
+        [line] = until(lambda: [one["text"] for one in platform.logs(run) if "rolled back" in one["text"]])
+        platform.call(*refund)
+        assert ledger.read_text() == "A17\n"
+        assert "is not rolled back" in line
+        assert "under till.refund by order; submit a mended update" in line
+    finally:
+        platform.cancel(run)
 
 
 @pytest.mark.nightly

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from aip.actors.records.declared_keys import freed_keys
 from aip.actors.records.run_spec import RunSpec, read_spec
 
-from ...base.ids import name_of, plain_type
-from ...orchestration.parse import parse
-from ...orchestration.parse.agents import TOOL_SERVER
+from ...base.ids import name_of
 from ...runtime.transcripts.transcript import StepsDiverged
 
 if TYPE_CHECKING:
@@ -58,12 +57,7 @@ def kind_warnings(old: RunSpec, new: RunSpec) -> list[str]:
 
 def check_business_keys(old: RunSpec, new: RunSpec, subject: str) -> None:
     """Raise `StepsDiverged` if `new` replaces a business key of `old`, or keeps its work without it (semantics E15)."""
-    if not parse(new.plan_source, new.plan_file).behaviours.keeps_business_keys:
-        return
-    before, after = _business_keys(old), _business_keys(new)
-    old_keys, new_keys = (set().union(*keys.values()) for keys in (before, after))
-    at_risk = [keys for owner, keys in before.items() if owner in after or new_keys - old_keys]
-    if lost := sorted(set().union(*at_risk) - new_keys):
+    if lost := freed_keys(old, new):
         raise StepsDiverged(
             f"{subject} would no longer find what was done once under {'; '.join(lost)}, and could do that again",
             hint="keep `once_per` with its arguments, also in a rollback, and the names of a tool and its server; "
@@ -71,18 +65,3 @@ def check_business_keys(old: RunSpec, new: RunSpec, subject: str) -> None:
             "take a new name without a key, or run an application's release with `aip deployment pin`",
             replayed=0,
         )
-
-
-def _business_keys(spec: RunSpec) -> dict[str, set[str]]:
-    """Return the names and arguments of the business keys that each capability and tool server of the plan declares."""
-    keys: dict[str, set[str]] = {}
-    for agent, manifest in spec.manifests().items():
-        for name, declared in manifest["capabilities"].items():
-            key = declared.get("once_as") or f"{plain_type(spec.types[agent])}.{name}"
-            by = ", ".join(declared.get("once_per", ()))
-            keys[f"{agent}.{name}"] = {f"{key} by {by}"} if by else set()
-    for entry in parse(spec.plan_source, spec.plan_file).agents.values():
-        if entry.use == TOOL_SERVER:
-            server, tools = entry.config["name"], entry.config.get("once_per", {})
-            keys[server] = {f"{server}.{tool} by {', '.join(by)}" for tool, by in tools.items()}
-    return keys
