@@ -1,6 +1,9 @@
-"""Compares the business keys that two versions of a service declare (semantics E15)."""
+"""Compares the business keys that two versions of a service or class declare (semantics E15)."""
 
 from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
 
 from aip.base.ids import plain_type
 from aip.orchestration.parse import parse
@@ -8,30 +11,41 @@ from aip.orchestration.parse.agents import TOOL_SERVER
 
 from .run_spec import RunSpec
 
+Declared = dict[str, set[str]]  # The names and arguments of the keys, by capability or tool server.
+
 
 def freed_keys(old: RunSpec, new: RunSpec, *, is_automatic: bool = False) -> list[str]:
-    """Return the business keys of `old` whose values could act again under `new`.
-
-    A person gives a key up by a new name without a key. A change that `is_automatic` may not, since nobody has chosen it.
-    """
+    """Return the business keys of the service `old` whose values could act again under `new`."""
     chosen = old if is_automatic else new
     if not parse(chosen.plan_source, chosen.plan_file).behaviours.keeps_business_keys:
         return []
-    before, after = _declared(old), _declared(new)
+    return freed_between(_of_plan(old), _of_plan(new), is_automatic=is_automatic)
+
+
+def freed_between(before: Declared, after: Declared, *, is_automatic: bool = False) -> list[str]:
+    """Return the keys of `before` whose values could act again under `after`.
+
+    A person gives a key up by a new name without a key. A change that `is_automatic` may not, since nobody has chosen it.
+    """
     old_keys, new_keys = (set().union(*keys.values()) for keys in (before, after))
     may_be_renamed = new_keys - old_keys or (is_automatic and after.keys() - before.keys())
     at_risk = [keys for owner, keys in before.items() if owner in after or may_be_renamed]
     return sorted(set().union(*at_risk) - new_keys)
 
 
-def _declared(spec: RunSpec) -> dict[str, set[str]]:
-    """Return the names and arguments of the business keys that each capability and tool server of the plan declares."""
-    keys: dict[str, set[str]] = {}
+def keys_of_type(kind: str, manifest: Mapping[str, Any], agent: str = "") -> Declared:
+    keys: Declared = {}
+    for name, declared in manifest["capabilities"].items():
+        key = declared.get("once_as") or f"{plain_type(kind)}.{name}"
+        by = ", ".join(declared.get("once_per", ()))
+        keys[f"{agent}.{name}"] = {f"{key} by {by}"} if by else set()
+    return keys
+
+
+def _of_plan(spec: RunSpec) -> Declared:
+    keys: Declared = {}
     for agent, manifest in spec.manifests().items():
-        for name, declared in manifest["capabilities"].items():
-            key = declared.get("once_as") or f"{plain_type(spec.types[agent])}.{name}"
-            by = ", ".join(declared.get("once_per", ()))
-            keys[f"{agent}.{name}"] = {f"{key} by {by}"} if by else set()
+        keys |= keys_of_type(spec.types[agent], manifest, agent)
     for entry in parse(spec.plan_source, spec.plan_file).agents.values():
         if entry.use == TOOL_SERVER:
             server, tools = entry.config["name"], entry.config.get("once_per", {})

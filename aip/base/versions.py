@@ -167,7 +167,7 @@ class Behaviours:
         "An application does not start if it imports another module in place of the one beside its plan; older versions warn."
     )
     keeps_business_keys: bool = _row(
-        "An update or a release that removes a `once_per`, or replaces it, as by a new name, is refused. "
+        "An update, an upgrade or a release that removes a `once_per`, or replaces it, as by a new name, is refused. "
         "A failing update that has added one is not rolled back."
     )
     holds_unfit_releases: bool = _row(

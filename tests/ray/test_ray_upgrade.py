@@ -15,7 +15,7 @@ from aip.actors.clients.shard import ShardClient
 from aip.client import Platform
 from aip.client.deployment.upgrade import upgrade
 from aip.client.local import whoami
-from aip.errors import AgentFailed, NotFound, PlatformUnavailable
+from aip.errors import AgentFailed, AIPError, NotFound, PlatformUnavailable, UsageError
 from aip.governance.audit import entries
 
 pytestmark = pytest.mark.ray
@@ -45,6 +45,16 @@ class Ledger(aip.Agent):
     @aip.capability
     async def tell(self, target: str, amount: int, ctx: aip.Context) -> None:
         await ctx.tell(target, "add", {"amount": amount})
+"""
+
+CASHIER = """
+import aip
+
+
+class Cashier(aip.Agent, api_version="aip/v3"):
+    @aip.capability(effect=True%s)
+    async def refund(self, order: str) -> int:
+        return %d
 """
 
 SECOND = (
@@ -128,6 +138,25 @@ class Until:
             if not self._left:
                 raise Interrupted
         return await self._platform.peers.request_with_retry(name, method, payload, timeout_s)
+
+
+def test_no_upgrade_and_no_rollback_frees_a_business_key(platform, tmp_path: Path) -> None:
+    def write(key: str, edition: int) -> None:
+        (tmp_path / "cashiers.py").write_text(CASHIER % (key, edition))
+
+    write("", 1)
+    cashier = platform.deploy(tmp_path, "cashiers:Cashier/ada")
+    assert platform.call(cashier, "refund", {"order": "A16"}) == 1
+    write(", once_per='order'", 2)
+    with pytest.raises(UsageError, match=r"cannot be watched.*cashier\.refund by order"):
+        platform.upgrade(tmp_path, "cashiers:Cashier", watch_s=60)
+    platform.upgrade(tmp_path, "cashiers:Cashier")
+    assert platform.call(cashier, "refund", {"order": "A17"}) == 2
+    write("", 3)
+    for options in {"back": True}, {}:
+        with pytest.raises(AIPError, match=r"done once under cashier\.refund by order"):
+            platform.upgrade(tmp_path, "cashiers:Cashier", **options)
+    assert platform.call(cashier, "refund", {"order": "A17"}) == 2
 
 
 @pytest.mark.slow

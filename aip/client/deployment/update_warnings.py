@@ -4,13 +4,17 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from aip.actors.records.declared_keys import freed_keys
+from aip.actors.records.declared_keys import freed_between, freed_keys, keys_of_type
 from aip.actors.records.run_spec import RunSpec, read_spec
 
 from ...base.ids import name_of
+from ...base.versions import Behaviours, stated_in
+from ...errors import UsageError
 from ...runtime.transcripts.transcript import StepsDiverged
 
 if TYPE_CHECKING:
+    from aip.actors.records.deployed_types import TypeRecord
+
     from ..connection import Connection
 
 SEARCHED_MAX = 1_000  # The number of scheduled messages among which the timers are searched.
@@ -57,9 +61,27 @@ def kind_warnings(old: RunSpec, new: RunSpec) -> list[str]:
 
 def check_business_keys(old: RunSpec, new: RunSpec, subject: str) -> None:
     """Raise `StepsDiverged` if `new` replaces a business key of `old`, or keeps its work without it (semantics E15)."""
-    if lost := freed_keys(old, new):
+    _refuse_freed(freed_keys(old, new), subject)
+
+
+def check_keys_of_types(
+    old: TypeRecord, new: TypeRecord, behaviours: Behaviours, *, is_watched: bool = False
+) -> None:
+    """Do as `check_business_keys` for agents outside of runs. An upgrade that `is_watched` may also be undone by AIP."""
+    if stated_in(new.manifest, behaviours).keeps_business_keys:
+        before, after = (keys_of_type(version.name, version.manifest) for version in (old, new))
+        _refuse_freed(freed_between(before, after), new.name)
+        if is_watched and (added := freed_between(after, before, is_automatic=True)):
+            raise UsageError(
+                f"{new.name} cannot be watched, since a rollback would lose its new business key {'; '.join(added)}",
+                hint="add the key in an upgrade without --watch",
+            )
+
+
+def _refuse_freed(keys: list[str], subject: str) -> None:
+    if keys:
         raise StepsDiverged(
-            f"{subject} would no longer find what was done once under {'; '.join(lost)}, and could do that again",
+            f"{subject} would no longer find what was done once under {'; '.join(keys)}, and could do that again",
             hint="keep `once_per` with its arguments, also in a rollback, and the names of a tool and its server; "
             "give a renamed capability or class its old name as `once_as`; to give a key up, let the capability or server "
             "take a new name without a key, or run an application's release with `aip deployment pin`",

@@ -37,6 +37,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import msgspec
 
+from aip.actors.records.deployed_types import TypeRecord
 from aip.actors.records.pool import PoolSpec, is_sandboxed
 from aip.actors.records.run_spec import RunSpec, read_spec, renamed
 from aip.actors.runs.service_update import updated
@@ -55,6 +56,7 @@ from ...results.runs import RunView, TaskView
 from ...runtime.state.version_routing import ALL
 from ...storage.settings import DEFAULT_LIMITS, Home
 from .build import invalid, prepare, read_plan, single
+from .update_warnings import check_keys_of_types
 
 if TYPE_CHECKING:
     from ..connection import Connection
@@ -131,6 +133,11 @@ def upgrade(
     # Prepare the new versions of all classes before upgrading any, so that an error in one class changes nothing.
     standing = platform.get(platform.shard.standing())
     versions = [_version(platform.home, folder, name, pools, project, standing) for name in entries]
+    known = _type_records(platform)
+    for new in versions:
+        record = TypeRecord(new.kind, new.spec.pool, new.manifests[new.kind], time.time())
+        for old in [kind for kind in new.older if kind in standing and kind in known][:1]:
+            check_keys_of_types(known[old], record, new.spec.behaviours, is_watched=watch is not None)
     charges = [platform.get(platform.shard.versions(new.kind, new.older, share)) for new in versions]
     rows = [
         _upgrade(platform, version, charge, pools, share, watch, by)
@@ -168,9 +175,20 @@ def take_back(
             f"{entry or folder} has no upgrade that could be rolled back",
             hint="a rollback is possible until a day after all agents have moved; after that, upgrade to the older code",
         )
+    known, behaviours = (
+        _type_records(platform),
+        {kind: pool.behaviours for pool in pools for kind in pool.types},
+    )
+    for new, old in previous.items():
+        if new in known and old in known:
+            check_keys_of_types(known[new], known[old], behaviours[new])
     rows = [_take_back(platform, pools, new, old, before, by) for new, old in previous.items()]
     _await_idle(platform, rows, drain)
     return rows
+
+
+def _type_records(platform: Connection) -> dict[str, TypeRecord]:
+    return {record.name: record for record in platform.get(platform.registry.manifests())}
 
 
 def _pools_of(platform: Connection, project: str) -> list[PoolSpec]:
