@@ -125,6 +125,8 @@ class RegistryResolver:
         if "/" not in root:
             return await self._broker.is_open(tenant, root, asker)
         run, task, unit, _ = root.split("/")
+        if asker.startswith(f"{run}/{task}/{unit}/"):  # A retry of the item must not wait for itself.
+            return None
         try:
             return await RunClient(self._peers, run, brings_back=True).is_open(task, int(unit))
         except AIPError as error:  # A run that cannot answer may go on later.

@@ -449,6 +449,31 @@ def test_a_retry_of_half_done_work_ends_and_does_not_wait_for_its_own_key(tmp_pa
     assert office.paid("t7-07") == [900]
 
 
+@pytest.mark.parametrize("is_fresh", [True, False])
+@pytest.mark.parametrize("carrier", ["message", "task"])
+def test_only_a_retry_that_keeps_its_records_finishes_half_done_work(office, carrier, is_fresh):
+    platform, arguments = office.platform, {"month": (month := f"{carrier}-{is_fresh}")}
+    (broken := office.root / f"broken-{month}").touch()
+    if carrier == "message":
+        office.ended(first := platform.send("pm.account/t9", arguments, "collect"))
+        broken.unlink()
+        end = office.ended(platform.retry_message(first, fresh=is_fresh)["message"])
+    else:
+        task = {"agent": "account", "capability": "collect", "with": arguments}
+        agents = {"account": {"use": "landlord:Account", "key": "t9"}}
+        plan = {"apiVersion": "aip/v3", "kind": "Plan", "metadata": {"name": "rent"}}
+        (file := office.app / "rent.json").write_text(
+            json.dumps(plan | {"agents": agents, "tasks": {"pay": task}})
+        )
+        run = platform.submit(file, {})
+        until(lambda: platform.run(run)["finished_at_s"])
+        broken.unlink()
+        platform.retry(run, "pay", fresh=is_fresh)
+        end = until(lambda: (view := platform.run(run))["finished_at_s"] and view["tasks"]["pay"])
+    assert (end.get("error") or {}).get("code") == (AlreadyDone.code if is_fresh else None)
+    assert (office.root / "ledger").read_text().count(month) == 1
+
+
 def test_work_that_a_crash_has_cut_off_is_held_if_once_per_is_then_removed(tmp_path):
     office, source = Office(tmp_path), (APP / "landlord.py").read_text()
     call = ASK.format(call="'pm.till/any', 'refund', {'order': 'x'}, idempotency_key='k'")

@@ -286,7 +286,7 @@ async def _state(turn: CellTurn, request: Request, claim: Claim, asked: Claim) -
     if not is_own:
         known = await cell.services.is_open(turn.envelope.tenant, claim.root, asked.root)
         is_open = is_open if known is None else known
-        # The request may come from a retry of the holder's message.
+        # The request may come from a retry of the holder's message or task.
         is_own = known is None and not claim.root.startswith(CALL_ROOT)
     if is_own and not is_open and now < asked.since_s + SAME_WORK_S:
         # The holder belongs to this very work. If that still wants the first call, it makes it again now.
