@@ -993,13 +993,18 @@ class Platform(LocalConnection, PlatformAPI):
             target: `module:Class` in that folder, or `module:Class/key`. The key in the returned address defaults to `any`.
             isolation: Where the instances run, like `isolation` in a plan. By default they share a cell with other agents.
         """
+        from aip.actors.records.deployed_types import TypeRecord
+
         from ..orchestration.plan import Isolation
         from .deployment.build import single
+        from .deployment.update_warnings import check_keys_of_deployment
 
         entry, _, key = target.partition("/")
         spec, manifests = single(self.home, Path(folder), entry, isolation or Isolation.CELL)
+        kind = next(iter(spec.types))
+        check_keys_of_deployment(self, TypeRecord(kind, spec.pool, manifests[kind], time.time()))
         self.get(self.orchestrator.declare_pool(spec, manifests))
-        return f"{next(iter(spec.types))}/{key or 'any'}"
+        return f"{kind}/{key or 'any'}"
 
     def upgrade(
         self,

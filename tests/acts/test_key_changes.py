@@ -16,7 +16,7 @@ import aip
 from aip.actors.records.declared_keys import freed_keys
 from aip.actors.records.run_spec import read_spec
 from aip.client.deployment.build import prepare
-from aip.client.deployment.update_warnings import check_business_keys
+from aip.client.deployment.update_warnings import check_business_keys, kind_warnings
 from aip.storage.settings import Home
 
 # The class, the capability and its key.
@@ -73,6 +73,7 @@ def test_a_change_is_refused_if_and_only_if_it_would_pay_again(shop, tmp_path, o
     gives_key_up = DECLARATIONS[new][1] != DECLARATIONS[old][1] and not DECLARATIONS[new][2]
     assert bool(freed_keys(*versions, is_automatic=True)) == pays_again
     assert bool(freed_keys(*versions)) == (pays_again and not gives_key_up)
+    assert bool(kind_warnings(*versions)) == (pays_again and DECLARATIONS[new][1] == DECLARATIONS[old][1])
 
 
 @pytest.mark.matrix(first=1)

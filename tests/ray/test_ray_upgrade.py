@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import concurrent.futures
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -140,7 +141,7 @@ class Until:
         return await self._platform.peers.request_with_retry(name, method, payload, timeout_s)
 
 
-def test_no_upgrade_and_no_rollback_frees_a_business_key(platform, tmp_path: Path) -> None:
+def test_no_upgrade_rollback_or_deployment_frees_a_business_key(platform, tmp_path: Path) -> None:
     def write(key: str, edition: int) -> None:
         (tmp_path / "cashiers.py").write_text(CASHIER % (key, edition))
 
@@ -148,15 +149,17 @@ def test_no_upgrade_and_no_rollback_frees_a_business_key(platform, tmp_path: Pat
     cashier = platform.deploy(tmp_path, "cashiers:Cashier/ada")
     assert platform.call(cashier, "refund", {"order": "A16"}) == 1
     write(", once_per='order'", 2)
-    with pytest.raises(UsageError, match=r"cannot be watched.*cashier\.refund by order"):
-        platform.upgrade(tmp_path, "cashiers:Cashier", watch_s=60)
+    for options in {"watch_s": 60}, {"share": 50}:
+        with pytest.raises(UsageError, match=r"cannot be a canary.*cashier\.refund by order"):
+            platform.upgrade(tmp_path, "cashiers:Cashier", **options)
     platform.upgrade(tmp_path, "cashiers:Cashier")
     assert platform.call(cashier, "refund", {"order": "A17"}) == 2
     write("", 3)
-    for options in {"back": True}, {}:
+    for change in partial(platform.upgrade, back=True), platform.upgrade, platform.deploy:
         with pytest.raises(AIPError, match=r"done once under cashier\.refund by order"):
-            platform.upgrade(tmp_path, "cashiers:Cashier", **options)
-    assert platform.call(cashier, "refund", {"order": "A17"}) == 2
+            change(tmp_path, "cashiers:Cashier")
+        for address in cashier, "cashier/ada":
+            assert platform.call(address, "refund", {"order": "A17"}) == 2
 
 
 @pytest.mark.slow

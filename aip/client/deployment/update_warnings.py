@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 from aip.actors.records.declared_keys import freed_between, freed_keys, keys_of_type
 from aip.actors.records.run_spec import RunSpec, read_spec
 
-from ...base.ids import name_of
-from ...base.versions import Behaviours, stated_in
+from ...base.ids import base_type, name_of
+from ...base.versions import UNSTATED, Behaviours, stated_in
 from ...errors import UsageError
 from ...runtime.transcripts.transcript import StepsDiverged
 
@@ -39,8 +39,9 @@ def kind_warnings(old: RunSpec, new: RunSpec) -> list[str]:
     """Return a warning for each capability that can no longer read the records of its work (semantics W36, E15)."""
     before, after = (
         {
-            f"{agent}.{name}": [declared.get(term) for term in ("effect", "durable", "once_per", "once_as")]
+            f"{agent}.{name}": (declared.get("effect"), declared.get("durable"), keys[f"{agent}.{name}"])
             for agent, manifest in spec.manifests().items()
+            for keys in [keys_of_type(spec.types[agent], manifest, agent)]
             for name, declared in manifest["capabilities"].items()
         }
         for spec in (old, new)
@@ -52,10 +53,10 @@ def kind_warnings(old: RunSpec, new: RunSpec) -> list[str]:
         for name, (was, now) in changed.items()
         if was[0] != now[0] or bool(now[1]) < bool(was[1])
     ] + [
-        f"{name} has changed its `once_per=` or `once_as=`, so a value that it has done may act again; "
+        f"{name} has changed its `once_per=` or the name of its key, so a value that it has done may act again; "
         "keep both as they were, with the same order, or make sure that no old value comes again"
         for name, (was, now) in changed.items()
-        if was[2] and was[2:] != now[2:]
+        if was[2] and was[2] != now[2]
     ]
 
 
@@ -65,17 +66,30 @@ def check_business_keys(old: RunSpec, new: RunSpec, subject: str) -> None:
 
 
 def check_keys_of_types(
-    old: TypeRecord, new: TypeRecord, behaviours: Behaviours, *, is_watched: bool = False
+    old: TypeRecord, new: TypeRecord, behaviours: Behaviours, *, is_canary: bool = False
 ) -> None:
-    """Do as `check_business_keys` for agents outside of runs. An upgrade that `is_watched` may also be undone by AIP."""
+    """Do as `check_business_keys` for agents outside of runs. If `new` `is_canary`, `old` goes on beside it."""
     if stated_in(new.manifest, behaviours).keeps_business_keys:
         before, after = (keys_of_type(version.name, version.manifest) for version in (old, new))
         _refuse_freed(freed_between(before, after), new.name)
-        if is_watched and (added := freed_between(after, before, is_automatic=True)):
+        if is_canary and (added := freed_between(after, before, is_automatic=True)):
             raise UsageError(
-                f"{new.name} cannot be watched, since a rollback would lose its new business key {'; '.join(added)}",
-                hint="add the key in an upgrade without --watch",
+                f"{new.name} cannot be a canary, since the other agents would ignore its new business key {'; '.join(added)}",
+                hint="add the key in an upgrade without --share and --watch",
             )
+
+
+def check_keys_of_deployment(platform: Connection, new: TypeRecord) -> None:
+    """Do as `check_keys_of_types` for a class that is deployed without an upgrade, since its plain name then leads to `new`."""
+    if stated_in(new.manifest).keeps_business_keys:
+        standing = platform.get(platform.shard.standing())
+        versions = [
+            record
+            for record in platform.get(platform.registry.manifests())
+            if record.name in standing and base_type(record.name) == base_type(new.name)
+        ]
+        if versions:
+            check_keys_of_types(versions[-1], new, UNSTATED)
 
 
 def _refuse_freed(keys: list[str], subject: str) -> None:

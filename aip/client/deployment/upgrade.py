@@ -137,7 +137,7 @@ def upgrade(
     for new in versions:
         record = TypeRecord(new.kind, new.spec.pool, new.manifests[new.kind], time.time())
         for old in [kind for kind in new.older if kind in standing and kind in known][:1]:
-            check_keys_of_types(known[old], record, new.spec.behaviours, is_watched=watch is not None)
+            check_keys_of_types(known[old], record, new.spec.behaviours, is_canary=share < ALL)
     charges = [platform.get(platform.shard.versions(new.kind, new.older, share)) for new in versions]
     rows = [
         _upgrade(platform, version, charge, pools, share, watch, by)
