@@ -216,6 +216,7 @@ with aip.embed("plan.yaml") as platform, TestClient(web) as browser:
 """
 
 
+@pytest.mark.nightly
 def test_the_console_needs_only_the_extra_web(python: Path, tmp_path: Path) -> None:
     install(next(python.parents[2].glob("*.whl")), tmp_path / "venv", "web")
     with tempfile.TemporaryDirectory(prefix="aip-slim-") as place:

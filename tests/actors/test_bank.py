@@ -514,6 +514,7 @@ def activate_rule(client: Client, tmp_path: Path, rule: str) -> Awaitable[Any]:
 FULL = "total: {of: args.n, by: person}, when: total > 3, then: deny"
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("capability", ["offer.buy", "echo.echo"])
 @pytest.mark.parametrize(
     ("rule", "repeated"),
@@ -530,6 +531,7 @@ async def test_only_a_plain_denial_refuses_the_repeat_of_a_paid_key(
     assert (await client.ask("statement", project="beta"))["usd_micro"] == 96
 
 
+@pytest.mark.nightly
 async def test_a_repeat_and_a_refused_key_count_in_no_total(client: Client, order, tmp_path) -> None:
     assert await order("a", arguments={"n": 3}) == 4
     await activate_rule(client, tmp_path, f"capability: offer.buy, {FULL}")
@@ -587,6 +589,7 @@ async def test_an_ambiguous_offer_sells_nothing_until_it_names_its_plan(
     assert await shop("echo", "2") == {"answer": 7, "usd_micro": 4}
 
 
+@pytest.mark.nightly
 async def test_a_purchase_without_funds_counts_in_no_total(client: Client, order, tmp_path) -> None:
     (folder := tmp_path / "rules").mkdir()
     rule = "{capability: offer.buy, total: {of: args.n, by: person}, when: total > 3, then: deny}"

@@ -42,6 +42,7 @@ class Depot(aip.Agent):
         assert await asyncio.gather(*trips) == [1] * trucks
 
 
+@pytest.mark.matrix(first=1)
 @pytest.mark.parametrize("trucks", [1_000, 10_000])
 async def test_first_calls_share_their_ray_calls_and_syncs(trucks, tmp_path, monkeypatch):
     async with processes(tmp_path, 1, monkeypatch) as made:

@@ -143,6 +143,7 @@ async def test_a_policy_that_comes_while_an_effect_waits_decides_again(
         assert not any("may_have_acted" in detail for _, detail in stopped)
 
 
+@pytest.mark.matrix(first=1)
 @pytest.mark.parametrize(("first", "written"), [("a", ["a"]), ("z", ["a", "b"])])
 async def test_a_new_denial_stops_an_effect_that_has_the_name_of_its_capability(
     tmp_path, monkeypatch, first, written

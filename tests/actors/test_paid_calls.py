@@ -181,6 +181,7 @@ async def test_an_answer_that_the_gateway_did_not_send_can_be_fetched(
     assert shop.moved() == (2_000, 2_000)
 
 
+@pytest.mark.matrix(first=1)
 @pytest.mark.parametrize(
     ("rule", "status"),
     [

@@ -122,6 +122,7 @@ def test_a_removed_service_leaves_no_byte(app: TestApplication, how: str) -> Non
     assert files_with(home) == set()
 
 
+@pytest.mark.nightly
 def test_a_message_leaves_the_journal_of_an_idle_broker_after_its_time(
     app: TestApplication, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -61,6 +61,7 @@ def test_the_second_work_that_books_one_effect_is_warned(office: Office, name: s
         assert ("the update 'book'" in warning, "secret" in warning) == (True, False)
 
 
+@pytest.mark.nightly
 def test_work_is_warned_of_other_work_and_not_of_its_own_attempt_before_a_crash(office: Office):
     names = [name for name in cells("crash") if CELLS[name][0] != "unlisted_mcp"]
     drivers = {name: Driver(office, CELLS[name][0], name) for name in names}

@@ -436,6 +436,7 @@ def hasty(monkeypatch: pytest.MonkeyPatch) -> None:
 TIME_LIMITS = ["pydantic", "openai", "node", "middleware", "cancel", "mcp"]
 
 
+@pytest.mark.matrix
 @pytest.mark.usefixtures("hasty")
 @pytest.mark.parametrize("happened", [True, False])
 @pytest.mark.parametrize("kind", TIME_LIMITS)

@@ -390,6 +390,7 @@ def test_rules_are_checked_explained_signed_and_rolled_back(typed: Type, folder:
     assert typed("policy explain --call shop.refund --exit-code").exit_code == 0
 
 
+@pytest.mark.nightly
 def test_a_misspelt_capability_in_a_rule_is_a_warning(typed: Type, folder: Path) -> None:
     (folder / "rules.yaml").write_text("rules:\n- {capability: clerk.reads, then: deny}")
     shutil.copytree(
@@ -399,6 +400,7 @@ def test_a_misspelt_capability_in_a_rule_is_a_warning(typed: Type, folder: Path)
     assert "did you mean `clerk.read`?" in typed("policy reload rules.yaml").stderr
 
 
+@pytest.mark.nightly
 def test_rules_alone_are_checked_without_a_comparison_of_the_engines(
     typed: Type, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

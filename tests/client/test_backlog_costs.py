@@ -84,6 +84,7 @@ class Lodge(ExitStack):
         self.platform.send("topic/news", {"name": "all"})
 
 
+@pytest.mark.matrix(first=2)
 @pytest.mark.parametrize("cause", ["pause", "restart", "kill_order", "pausing_order", "timers", "topic"])
 def test_each_message_of_a_backlog_is_handled_once_and_waits_at_no_cost(tmp_path, monkeypatch, cause):
     counts, deliver, wake = Counter(), Broker.deliver, Pools.wake

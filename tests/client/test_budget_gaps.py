@@ -24,6 +24,7 @@ def labelled(name, data):
     return {"metadata": {"name": name, "labels": {"data": data}}}
 
 
+@pytest.mark.matrix(first=3)
 @pytest.mark.parametrize(
     ("service", "scheduled", "task", "expected"),
     [

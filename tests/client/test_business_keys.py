@@ -395,6 +395,7 @@ def test_an_effect_under_an_older_key_is_found_after_its_capability_gets_once_pe
     assert office.paid("x") == [10]
 
 
+@pytest.mark.matrix(first=1)
 @pytest.mark.parametrize("older", ["order", "ctx.key(order, across_runs=True)"])
 def test_an_effect_under_an_older_key_of_the_same_value_is_found_by_ctx_once(tmp_path, older):
     office, source = Office(tmp_path), (APP / "landlord.py").read_text()
@@ -518,6 +519,7 @@ def test_the_tool_of_an_mcp_server_happens_once_in_all_runs(office):
     assert [office.paid(f"wire-{order}") for order in (1, 2, 3)] == [[10], [10], []]
 
 
+@pytest.mark.matrix(first=1)
 @pytest.mark.parametrize(
     "call", ["'pm.till/any', 'refund', {'order': 't1-05'}", "'pm.account/t1', 'collect', {'month': '05'}"]
 )

@@ -81,6 +81,7 @@ def cancelled(shop, order):
     assert shop.ledger(order) == ["charge", "hold", "release", "refund"]
 
 
+@pytest.mark.matrix(first=1)
 @pytest.mark.parametrize("story", [retried_by_the_task, retried_by_hand, cancelled])
 def test_a_crash_between_two_records_changes_no_outcome(tmp_path, monkeypatch, story, thorough):
     for records in range(0 if thorough else STRIDE, 200, 1 if thorough else STRIDE):

@@ -165,6 +165,7 @@ def test_a_closed_platform_leaves_no_threads_or_files_behind(tmp_path, plan_with
     assert_collected(lambda: [*open_files(tmp_path), *set(threading.enumerate()) - threads])
 
 
+@pytest.mark.nightly
 def test_cells_and_runs_that_end_leave_nothing_behind_and_start_again_without_ray(
     tmp_path, plan_with_endpoint, monkeypatch
 ):

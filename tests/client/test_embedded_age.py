@@ -104,6 +104,7 @@ def audited_cells(platform):
     return {producer for producer in producers if producer.startswith("cell-")}
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("restarts", [0, 2])
 def test_code_that_is_submitted_again_after_its_removal_answers_and_is_audited(shop, tmp_path, restarts):
     for number in range(restarts):
@@ -209,6 +210,7 @@ with aip.embed(plan, home=sys.argv[1]) as platform:
 """
 
 
+@pytest.mark.nightly
 def test_earlier_code_that_is_submitted_after_a_cancellation_gets_its_keyed_agents_back(tmp_path):
     (program := tmp_path / "app/shop.py").parent.mkdir()
     for version in ("old", "new", "old"):

@@ -4,6 +4,7 @@ import signal
 import subprocess
 import sys
 
+import pytest
 from embedded_workers import DESK, EMBED, release, start, until, write  # noqa: F401
 
 POISON = """
@@ -29,6 +30,7 @@ def test_a_message_that_ends_each_holder_is_named_and_fails(tmp_path, start):  #
     assert worker.ask("sent[0]") in worker.log
 
 
+@pytest.mark.nightly
 def test_a_frozen_holder_is_named_by_the_other_workers_and_the_doctor(tmp_path, start):  # noqa: F811
     folder = release(tmp_path / "app", "one")
     holder, other = start(folder), start(folder)

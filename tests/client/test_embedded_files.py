@@ -126,6 +126,7 @@ def test_a_named_file_makes_a_release_and_a_module_that_is_missed_is_named(tmp_p
     assert "WARNING" not in new.log
 
 
+@pytest.mark.nightly
 def test_a_module_outside_the_plans_folder_makes_a_release(tmp_path, start):
     (folder := release(tmp_path / "app", "one")).joinpath("ai").mkdir()
     (folder / "plan.yaml").rename(folder / "ai" / "plan.yaml")
@@ -139,6 +140,7 @@ def test_a_module_outside_the_plans_folder_makes_a_release(tmp_path, start):
     assert "set PYTHONPATH to its folder" in " ".join(up.stderr.split())
 
 
+@pytest.mark.nightly
 def test_an_upgraded_package_makes_a_release(tmp_path, start):
     environment = f"import site; site.getsitepackages = lambda: [{str(tmp_path)!r}]"
     (package := tmp_path / "billing-1.0.dist-info").mkdir()
@@ -218,6 +220,7 @@ tasks:
     assert run in caplog.text
 
 
+@pytest.mark.nightly
 def test_a_start_warns_of_a_capability_that_cannot_read_its_earlier_records(tmp_path):
     till = "import aip\nclass Till(aip.Agent):\n    @aip.capability({})\n    async def pay(self) -> None: ..."
     program = "import aip\nwith aip.embed('plan.yaml', home='../home'): pass"
@@ -229,6 +232,7 @@ def test_a_start_warns_of_a_capability_that_cannot_read_its_earlier_records(tmp_
         assert ("till.pay has changed its `effect=` or `durable=`" in done.stderr) == is_warned
 
 
+@pytest.mark.nightly
 def test_a_command_submits_another_plan_of_the_folder_until_the_code_changes(tmp_path, start):
     files = {"job.yaml": JOB, "job-rules.yaml": "rules: []", "jobs.py": CLERK, "texts/greeting.txt": "hello"}
     worker = start(folder := write(release(tmp_path / "app", "one"), files | {"media/scan.pdf": ""}))

@@ -116,6 +116,7 @@ def until_reopened(home, earlier):
         time.sleep(0.05)
 
 
+@pytest.mark.nightly
 @needs_namespaces
 def test_each_command_in_another_container_works_or_names_the_cause(site):
     (site.app / "plan.yaml").write_text(

@@ -3,6 +3,8 @@
 import subprocess
 import sys
 
+import pytest
+
 QUOTES = """
 import dataclasses, sys, time
 import aip
@@ -83,6 +85,7 @@ def test_a_class_of_the_main_module_is_the_same_when_that_file_is_imported(tmp_p
     assert [done.stdout for done in runs] == ["imported\n", *["imported\nTrue\n"] * 2], runs
 
 
+@pytest.mark.nightly
 def test_earlier_tools_need_the_hooks_and_a_tool_server_ends_with_the_platform(tmp_path):
     (folder := tmp_path / "app").mkdir()
     (folder / "clock.py").write_text(CLOCK)

@@ -63,6 +63,7 @@ def test_gevent_is_refused_with_the_cure(tmp_path, start, before):
     assert "-k gthread" in start(folder, "required=False", before=f"{before}\n{PATCH}").ask()
 
 
+@pytest.mark.nightly
 def test_a_holder_that_gevent_patches_later_gives_way_and_a_pure_client_is_warned(tmp_path, start):
     pytest.importorskip("gevent")
     patched, plain = start(folder := release(tmp_path / "app", "one")), start(folder)

@@ -51,6 +51,7 @@ def call(platform, order):
         platform.call(f"shop.clerk/{order}", kind, arguments, idempotency_key=order)
 
 
+@pytest.mark.matrix(first=1)
 @pytest.mark.parametrize("names", [NAMES, [*NAMES, NAMES[0]]], ids=["renamed", "renamed back"])
 def test_no_act_is_repeated_after_a_class_is_renamed(release, tmp_path, names):
     for earlier in names[:-2]:

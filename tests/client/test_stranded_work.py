@@ -207,6 +207,7 @@ def test_under_v3_a_durable_call_goes_on_by_itself_after_a_crash_and_only_then(s
     shop.platform.cancel(run)
 
 
+@pytest.mark.nightly
 def test_a_call_that_has_ended_waits_or_is_repeated_is_not_listed(shop):
     shop.open(ended := "ended")
     shop.call("durable", order=ended)
@@ -409,6 +410,7 @@ def test_a_call_whose_service_has_ended_is_not_continued_in_the_next(shop):
     assert "has ended" in shop.typed("stranded", "continue", shop.calls()["stall"]["id"], exit_code=2)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("kind", ["plain", "durable"])
 def test_a_call_that_was_repeated_with_other_arguments_stays_listed_and_is_not_continued(shop, kind):
     order = shop.call(kind, idempotency_key=f"corrected {kind}")
@@ -433,6 +435,7 @@ def test_tasks_child_plans_and_callees_know_the_planned_time_and_messages_do_not
         assert before - 1 <= datetime.fromisoformat(text).timestamp() <= time.time()
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("key", ["A17", "ada.lovelace@example.com"])
 def test_a_row_is_found_by_each_name_of_its_agent_and_is_in_its_history(shop, key):
     shop.call("plain", order=key)

@@ -141,6 +141,7 @@ def run(program: str, app: Path, code: Path) -> None:
     assert ran.returncode == 0, ran.stderr[-4_000:]
 
 
+@pytest.mark.matrix(first=1)
 @pytest.mark.parametrize(("version", "is_edited"), [("v2", False), ("v1", True)])
 def test_states_effects_timers_and_waiting_work_of_twins_go_on(tmp_path, release, version, is_edited):
     app = write_bank(tmp_path / "app", "agents", version=version).parent
@@ -166,6 +167,7 @@ assert len(Path(LEDGER).read_text().splitlines()) == 1
 """
 
 
+@pytest.mark.nightly
 def test_a_twins_waiting_work_that_has_recorded_its_own_address_goes_on(tmp_path, release):
     app = write_bank(tmp_path / "app", "agents").parent
     run(SIGNING, app, release)

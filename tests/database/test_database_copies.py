@@ -139,6 +139,7 @@ def test_a_copy_fires_no_schedule_and_a_move_loses_none(machines, own_database):
     worker.stop()
 
 
+@pytest.mark.nightly
 def test_an_unnamed_copy_of_an_older_version_only_warns_and_a_declared_move_is_silent(machines, own_database):
     original = machines.database = own_database()
     with_waiting_refund(machines).stop()

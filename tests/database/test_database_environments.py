@@ -50,6 +50,7 @@ def test_a_named_state_refuses_other_workers_before_any_download(machines):
     assert [holder.holds, holder.ask("call('add')")] == [True, "1"]
 
 
+@pytest.mark.nightly
 def test_an_existing_state_is_named_by_a_command_once_all_its_workers_have_the_name(machines):
     old = machines.start("a")
     new = machines.start("b", **PRODUCTION)
@@ -67,6 +68,7 @@ def test_an_existing_state_is_named_by_a_command_once_all_its_workers_have_the_n
     assert new.ask("call('add')") == "1"
 
 
+@pytest.mark.nightly
 def test_a_data_directory_takes_a_name_too_and_keeps_it_in_a_database(machines):
     plain = {"AIP_DATABASE_URL": ""}
     machines.start("a", **plain, **PRODUCTION).stop()

@@ -62,6 +62,7 @@ def sessions_of(administrator):
     ]
 
 
+@pytest.mark.nightly
 def test_a_full_database_is_named_everywhere_and_requests_fail_with_its_error(machines):
     holder, follower = machines.start("a", program=IMPATIENT), machines.start("b", program=IMPATIENT)
     assert follower.ask("call('pay', invoice=1)") == "paid 1"

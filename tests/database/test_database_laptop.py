@@ -76,6 +76,7 @@ def name_of(worker):
     return f"process {worker.process.pid} on {socket.gethostname()}"
 
 
+@pytest.mark.nightly
 def test_a_laptop_operates_the_platform_with_and_without_a_holder(machines, tmp_path):
     machines.code(till=TILL + MORE)
     holder = machines.start("a")

@@ -132,6 +132,7 @@ def test_the_preceding_release_resumes_and_newer_work_goes_on_when_its_code_retu
     assert changes(machines) == ["start", "fallback", "start"]
 
 
+@pytest.mark.nightly
 def test_a_rollback_to_code_without_a_business_key_runs_only_if_it_is_pinned(machines):
     till = (
         TILL + "\n    @aip.capability(effect=True, KEY)\n    async def repay(self, order: int) -> None: ...\n"
@@ -194,6 +195,7 @@ def test_a_pinned_release_runs_at_once_and_alone(machines, host):
     assert changes(machines, **variables) == ["start", "pin", *pins, pins[0], "start", pins[1]]
 
 
+@pytest.mark.nightly
 def test_a_pinned_data_directory_is_imported_only_after_its_pin_has_ended(machines):
     plain = {"AIP_DATABASE_URL": ""}
     worker = machines.start("a", **plain)

@@ -119,6 +119,7 @@ async def test_the_hint_of_an_export_drops_only_the_tables_of_aip(own_database):
     await connection.close()
 
 
+@pytest.mark.nightly
 def test_workers_run_in_a_database_with_sql_ascii_and_serializable_transactions(
     machines, own_database, administrator
 ):
@@ -130,6 +131,7 @@ def test_workers_run_in_a_database_with_sql_ascii_and_serializable_transactions(
     assert "aip.database" not in first.log + second.log
 
 
+@pytest.mark.nightly
 def test_an_idle_holder_sends_at_most_three_statements_a_second(machines):
     holder = machines.start("a", program=COUNTED)
     time.sleep(1)
@@ -139,6 +141,7 @@ def test_an_idle_holder_sends_at_most_three_statements_a_second(machines):
     assert 0 < int(holder.ask("len(statements)")) <= 3 * (time.monotonic() - began_s)
 
 
+@pytest.mark.nightly
 def test_neither_a_worker_nor_a_command_takes_a_copy_for_its_original(machines, own_database, administrator):
     original = machines.database = own_database()
     machines.start("a").stop()

@@ -101,6 +101,7 @@ def test_all_that_a_follower_acknowledges_outlasts_the_holders_disk(machines, mo
     assert UNDONE not in web.log
 
 
+@pytest.mark.nightly
 def test_staff_use_the_console_on_any_machine_and_across_a_takeover(machines, model):
     open_shop(machines, model)
     holder, second, third = (

@@ -216,12 +216,12 @@ async def test_a_callee_whose_call_has_timed_out_cleans_up_when_its_caller_retur
 
     async def program(ctx):
         with suppress(aip.errors.DeadlineExceeded):
-            await ctx.call("airline/a", "book", {"how": "runs"}, timeout_s=30)
+            await ctx.call("airline/a", "book", {"how": "runs"}, timeout_s=5)
 
     async with airlines() as p:
         calling = asyncio.create_task(attempt(p, program, capability=capability))
         await begun[-1].wait()
-        await p.clock.reach(p.clock() + 31)
+        await p.clock.reach(p.clock() + 6)
         await calling
         assert book == ["hold", "release"]
 

@@ -150,6 +150,7 @@ async def in_an_effect(self, ctx):
 BETWEEN = ["", "deposit", "restart", "deposit restart", "restart deposit"]
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("second", BETWEEN)
 @pytest.mark.parametrize("first", BETWEEN)
 @pytest.mark.parametrize(

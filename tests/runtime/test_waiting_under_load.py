@@ -234,6 +234,7 @@ def test_a_written_limit_passes_in_a_queue_and_opens_no_circuit(queue, cells, li
     virtual(story())
 
 
+@pytest.mark.matrix(first=1)
 @pytest.mark.parametrize(("work", "cells"), [("load", 3), ("pay", 1), ("order", 1)])
 async def test_time_in_the_queue_for_a_thread_does_not_use_up_a_default_deadline(work, cells):
     async with Fleet(cells, LIMITS.but(threads_max=1, call_timeout_s=3.0)) as fleet:

@@ -6,6 +6,7 @@ import json
 import signal
 import time
 
+import pytest
 from django_shop_kit import until
 
 SECRET = b"replace-this-with-the-carriers-secret"
@@ -31,6 +32,7 @@ def test_its_tests_and_commands_pass_on_postgresql_and_leave_the_data_directory_
     shop.run("-m", "aip", "plan", "check", "plan.yaml")
 
 
+@pytest.mark.nightly
 def test_a_complaint_that_found_no_platform_is_sent_by_celery_and_a_webhook_arrives_under_wsgi(shop):
     shop.install("one")
     shop.fill()
