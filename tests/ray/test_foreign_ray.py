@@ -188,6 +188,7 @@ def test_a_platform_comes_works_and_goes_and_ray_stays(
     assert Path(administrator.environment["RAY_AUTH_TOKEN_PATH"]).read_text() == TOKEN
 
 
+@pytest.mark.nightly
 def test_a_platform_ends_with_the_ray_that_carried_it(administrator: Administrator, home: Home) -> None:
     """The last of the module: it takes the Ray away."""
     record = launcher.start(home, ray_head.LaunchOptions(address=administrator.address))

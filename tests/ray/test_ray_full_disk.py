@@ -20,6 +20,7 @@ from aip.storage.settings import Home
 pytestmark = [pytest.mark.ray, pytest.mark.apart, pytest.mark.slow]
 
 
+@pytest.mark.nightly
 @pytest.mark.timeout(900)
 def test_work_waits_on_a_full_disk_and_continues_after_space_is_freed(tmp_path: Path) -> None:
     (disk := tmp_path / "disk").mkdir()

@@ -268,6 +268,7 @@ def test_a_link_to_the_file_of_another_conversation_opens_nothing(payables: Paya
     manager.sdk.decide_approval(row["id"], False)
 
 
+@pytest.mark.nightly
 def test_a_plan_shows_no_steps_by_default_and_the_history_has_pages(payables: Payables) -> None:
     manager, text = payables.manager, payables.plan.read_text()
     rows = [payables.ask() for _ in range(3)]

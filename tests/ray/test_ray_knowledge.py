@@ -134,6 +134,7 @@ def test_an_update_replaces_passages_and_kill_9_loses_none(platform, plan, typed
     platform.cancel(run)
 
 
+@pytest.mark.nightly
 def test_skipped_documents_are_reported_at_submission_and_later(platform, plan, typed):
     edit(plan, "name: library", "name: gaps")
     (plan.parent / "handbook/empty.txt").touch()

@@ -75,6 +75,7 @@ def sign_on(company: Company, name: str) -> httpx2.Response:
     return ask(company, "POST", "/console/sign-on/keys", body=body)
 
 
+@pytest.mark.nightly
 def test_a_group_gives_the_role_and_sign_out_ends_the_key(company: Company) -> None:
     key = sign_on(company, "ada").json()["key"]
     about = ask(company, "GET", "/about", key).json()

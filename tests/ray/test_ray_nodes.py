@@ -79,6 +79,7 @@ def test_each_node_reports_its_metrics_and_process_costs(cluster: Platform, pair
     assert len(set(cluster.exporters().values())) == 3
 
 
+@pytest.mark.nightly
 def test_status_lists_every_node_without_waiting_for_a_frozen_one(
     cluster: Platform, pair: tuple[str, str]
 ) -> None:
@@ -307,6 +308,7 @@ def test_a_lost_node_costs_no_checkpoint(cluster: Platform, pair: tuple[str, str
     assert node_of(cluster, here) != lost
 
 
+@pytest.mark.nightly
 def test_a_run_that_needs_a_larger_node_says_so_and_waits_for_one_alone(cluster, tmp_path, caplog) -> None:
     (tmp_path / "agents.py").write_text(
         "import aip\n\n\nclass Large(aip.Agent):\n"

@@ -97,6 +97,7 @@ def lose_control_node(home: Home) -> Path:
     return home.root.rename(home.root.with_name("lost"))
 
 
+@pytest.mark.nightly
 def test_each_member_has_its_own_node_and_leadership_can_be_transferred(aip: CommandLine) -> None:
     members = whole(aip)
     assert len({row["node"] for row in members.values()}) == 3

@@ -54,6 +54,7 @@ def processes_of(platform, runs):
     return {found.get(f"run-{run}") for run in runs}
 
 
+@pytest.mark.nightly
 def test_further_runs_start_no_process_and_do_not_change_membership(platform):
     finish(platform, held(platform, 1))
     before, epoch = pids(platform), platform.status()["epoch"]

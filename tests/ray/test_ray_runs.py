@@ -301,6 +301,7 @@ def test_held_run_frees_its_process_and_resumes_on_the_decision(platform, waitin
     assert last(platform.watch(run))["outputs"] == {"total": 2}
 
 
+@pytest.mark.nightly
 def test_timer_wakes_a_passivated_run(platform, waiting):
     run = waiting.for_the_clock
     until(lambda: platform.run(run)["state"] == "succeeded")

@@ -181,6 +181,7 @@ def test_disallowed_tool_is_refused_at_submission_and_at_run_time(platform, fold
     assert view["outputs"] == {"told": "capability.unknown"}
 
 
+@pytest.mark.nightly
 def test_a_call_ends_at_its_timeout_and_the_server_serves_on(platform, folder):
     path = folder / "marks"
     tasks = (

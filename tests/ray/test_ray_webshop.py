@@ -211,6 +211,7 @@ def test_the_shop_moves_to_ray_as_the_guide_says(tmp_path):
         refund_to_the_clerk(shop, lambda: (launcher.stop(shop.home), connect(shop.home, start=True).close()))
 
 
+@pytest.mark.nightly
 def test_the_shops_own_tests_pass_and_its_migrations_match_its_models(shop):
     shop.run("pytest")
     shop.run("alembic", "check")
