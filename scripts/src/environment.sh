@@ -12,15 +12,15 @@ print_help() {
 
 find_python() {
   local name
-  for name in ${AIP_PYTHON:-} python3 python3.14 python3.13 python3.12 python3.11; do
+  for name in ${AIP_PYTHON:-} python3 python3.14; do
     if command -v "$name" >/dev/null 2>&1 &&
-       "$name" -c 'import sys; sys.exit(not ((3, 11) <= sys.version_info < (3, 15)))' 2>/dev/null; then
+       "$name" -c 'import sys; sys.exit(sys.version_info[:2] != (3, 14))' 2>/dev/null; then
       command -v "$name"; return
     fi
   done
   # uv also knows the interpreters that it has installed itself.
-  if has_uv && uv python find --system --no-project '>=3.11,<3.15' 2>/dev/null; then return; fi
-  echo "aip: needs Python 3.11 to 3.14 on the PATH (or AIP_PYTHON=/path/to/python)" >&2
+  if has_uv && uv python find --system --no-project 3.14 2>/dev/null; then return; fi
+  echo "aip: needs Python 3.14 on the PATH (or AIP_PYTHON=/path/to/python)" >&2
   return 1
 }
 
@@ -53,9 +53,7 @@ install_with_pip() {
   # What the interpreter bundles differs between distributors, also under one version: the locked pip replaces that one.
   "$2/bin/python" -u -m pip install --progress-bar off --disable-pip-version-check --require-hashes --no-deps --only-binary :all: \
     --force-reinstall -r "$3" | show_progress "$3"
-  [ "${PIPESTATUS[0]}" = 0 ] || return
-  # Python 3.11 bundles setuptools as well.
-  grep -q '^setuptools==' "$3" || "$2/bin/python" -m pip uninstall -qq --yes setuptools
+  return "${PIPESTATUS[0]}"
 }
 
 install_locked() {
