@@ -221,7 +221,7 @@ class Sandboxed(Agent):
 
     async def handle_stream(
         self, capability: str, arguments: dict[str, Any], ctx: Context
-    ) -> AsyncGenerator[Any, None]:
+    ) -> AsyncGenerator[Any]:
         """Run a streaming capability in the sandbox, and yield its parts."""
         known = await self._admit(capability, ctx)
         sandbox = await self._living(ctx)

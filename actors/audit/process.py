@@ -295,7 +295,7 @@ class AuditLog(Process):
                 try:
                     await asyncio.to_thread(_catch_up, folder)
                     indexed = size
-                except (OSError, sqlite3.OperationalError):
+                except OSError, sqlite3.OperationalError:
                     continue  # The disk is full, or the index busy.
                 except Corrupt as error:
                     self.feed.note("audit.index_failed", self.name, {"error": error.message[:500]})
@@ -358,7 +358,7 @@ class Sealer:
 
         try:
             owner = ownership(self._home, run)
-        except (AIPError, OSError, msgspec.DecodeError):
+        except AIPError, OSError, msgspec.DecodeError:
             return ""
         if owner.submitted_by.startswith("run/"):
             return self._submitter(owner.submitted_by.removeprefix("run/"))

@@ -107,7 +107,7 @@ class Bank(Process):
         self.books.journal.append(
             *[record for outcome in decided if isinstance(outcome, list) for record in outcome]
         )
-        answers = list(map(self._apply, payments, decided))
+        answers = list(map(self._apply, payments, decided, strict=False))
         # A duplicate payment also waits for the disk, since the original may not be durable yet.
         await self.books.journal.durable()
         return answers

@@ -70,7 +70,7 @@ class ClockSync:
             await asyncio.sleep(ASK_EVERY_S)
             try:
                 await self.sync()
-            except (TimeoutError, AIPError, NotSent, CellLost):
+            except TimeoutError, AIPError, NotSent, CellLost:
                 # Keep the last known offset. An unreachable control node is reported elsewhere, by the node's lease renewal and
                 # file sync.
                 continue

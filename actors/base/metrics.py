@@ -107,7 +107,7 @@ class MetricsReporter:
             try:
                 async with asyncio.timeout(TELL_TIMEOUT_S):
                     await NodeClient(process.peers, process.site.node).measured.once(report)
-            except (AIPError, NotSent, CellLost):
+            except AIPError, NotSent, CellLost:
                 return  # The node agent is down or restarted; the next report includes these numbers.
             except TimeoutError:
                 pass  # The report may still arrive, and sending its numbers again would count them twice.

@@ -158,7 +158,7 @@ class RayProcesses:
             return None
         try:
             return RunningChild(handle, await asyncio.wait_for(handle.open.remote(), ADOPT_TIMEOUT_S))
-        except (TimeoutError, ray.exceptions.RayError):
+        except TimeoutError, ray.exceptions.RayError:
             ray.kill(handle)
             await _name_is_free(name)
             return None

@@ -267,7 +267,7 @@ class RunLogs:
             path = log_path(self._runs, run)
             try:
                 file = _writer(path)
-            except (FileNotFoundError, FileExistsError):  # A node's agent has just removed the idle folder.
+            except FileNotFoundError, FileExistsError:  # A node's agent has just removed the idle folder.
                 file = _writer(path)
             self._files[run] = file
         return file

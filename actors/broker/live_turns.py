@@ -102,7 +102,7 @@ class LiveTurns:
         )
         self._delivery.write(self._chats.say(turn.id, output, is_added=True))
 
-    async def gather(self, id: str, parts: AsyncGenerator[Any, None], peers: Peers) -> bytes:
+    async def gather(self, id: str, parts: AsyncGenerator[Any], peers: Peers) -> bytes:
         """Write the streamed parts of an attempt to the turn's log, and return the complete answer."""
         chat, place = self._chats.place(id)
         turn, self._peers = chat.turns[place], peers

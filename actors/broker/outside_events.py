@@ -150,7 +150,7 @@ class OutsideEvents:
             try:
                 async with asyncio.timeout(LOOK_AGAIN_S):
                     wanted = await other.wake_for_events.once(project.tenant, counts)
-            except (AIPError, NotSent, CellLost, TimeoutError):
+            except AIPError, NotSent, CellLost, TimeoutError:
                 wanted = list(queues)
             project.event_queues.update(wanted)
 

@@ -299,7 +299,7 @@ class CellProcess(Process):
                 )
                 if epoch > self.placement.epoch:
                     self._adopt(await orchestrator.membership.once())
-            except (AIPError, NotSent, CellLost):
+            except AIPError, NotSent, CellLost:
                 reported = set()  # A restarted registry knows nothing, so report all agents again.
             await next_tick(REPORT_EVERY_S)
 

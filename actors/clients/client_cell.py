@@ -278,7 +278,7 @@ class ClientCell:
         may: Sequence[str] = (),
         answers: Mapping[str, Any] | bytes | None = None,
         **fields: Any,
-    ) -> AsyncGenerator[Any, None]:
+    ) -> AsyncGenerator[Any]:
         """Like `call`, but yield the parts of the answer as they arrive. Closing the generator cancels the call.
 
         `answers` holds the answers to the agent's questions, as a mapping or already encoded.
@@ -409,9 +409,9 @@ class ClientCell:
             try:
                 async with asyncio.timeout(RENEW_EVERY_S):
                     await CellClient(self.peers, cell).ping.once(b"")
-            except (NotSent, CellLost):
+            except NotSent, CellLost:
                 router.calls.fail_calls_to(cell)
-            except (TimeoutError, AIPError):
+            except TimeoutError, AIPError:
                 return  # The cell is alive and may still answer.
 
         router.give_up(away)

@@ -75,7 +75,7 @@ def is_confirmed(home: Home, within_s: float) -> bool:
         if (platform := find(home)) is None:
             return False
         blocking(platform, lambda peers: ReplicatorClient(peers).flush.once(), within_s)
-    except (AIPError, NotSent, CellLost, OSError):
+    except AIPError, NotSent, CellLost, OSError:
         return False
     return True
 
@@ -89,5 +89,5 @@ def send_rest(platform: PlatformRecord, on_progress: Callable[[str], None]) -> N
 
     try:
         blocking(platform, send, END_WITHIN_S)
-    except (AIPError, NotSent, CellLost, TimeoutError):
+    except AIPError, NotSent, CellLost, TimeoutError:
         on_progress("the replicas may lack the last changes: they get them at the next start")

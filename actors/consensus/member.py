@@ -140,7 +140,7 @@ class MemberTransport:
         if (peers := self._peers) is not None and (peers.is_connected(name) or peers.socket(name).exists()):
             try:
                 return _opened(await MemberClient(peers, name).exchange.once(request))
-            except (NotSent, CellLost):
+            except NotSent, CellLost:
                 pass  # The member has exited or moved, or its file table is too large for a packet.
         if name in self._handles:
             with suppress(CellLost):  # The handle may be that of an earlier incarnation.

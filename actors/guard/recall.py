@@ -426,5 +426,5 @@ def _plain(result: Any) -> Any:
 def _fits(value: Any) -> bool:
     try:
         return len(encode(value)) <= VALUE_BYTES_MAX
-    except (OverflowError, RecursionError, ValueError):
+    except OverflowError, RecursionError, ValueError:
         return False

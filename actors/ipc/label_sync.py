@@ -61,7 +61,7 @@ class LabelSync:
         """Return how many of the label records of `node` the processes on this machine have already fetched."""
         try:
             return int(_file(self._folder, node).read_bytes()) if self._folder is not None else 0
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return 0
 
 

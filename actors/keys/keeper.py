@@ -263,7 +263,7 @@ class Keeper:
             async with asyncio.timeout(ANSWER_WITHIN_S if is_quick else STEP_WITHIN_S):
                 holder = HolderClient(self._process.peers, node).holder
                 return await holder.once(encode((self._settings[0], request)))
-        except (NotSent, CellLost, TimeoutError):
+        except NotSent, CellLost, TimeoutError:
             raise PlatformUnavailable(f"{node} does not answer") from None
 
     def _report(self, holder: bytes, fault: Fault) -> None:

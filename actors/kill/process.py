@@ -362,7 +362,7 @@ class KillSwitch(Process):
             await next_tick(WATCH_EVERY_S)
             try:
                 await AuditClient(self.peers).ping.once(b"")
-            except (AIPError, NotSent, CellLost):
+            except AIPError, NotSent, CellLost:
                 await self._feed(triggers.AuditAnswered(confirmed=False))
             else:
                 if self._progress.audited >= self._progress.noticed:
@@ -374,7 +374,7 @@ class KillSwitch(Process):
         """Pass newly opened circuit breakers of all cells to the detectors."""
         try:
             members = await OrchestratorClient(self.peers).membership.once()
-        except (AIPError, NotSent, CellLost):
+        except AIPError, NotSent, CellLost:
             return  # The orchestrator is restarting, so its list of cells is unavailable.
         nodes = {cell.cell_id: cell.node for cell in members.cells()}
         self.peers.where = nodes.get
@@ -389,7 +389,7 @@ class KillSwitch(Process):
         try:
             async with asyncio.timeout(WATCH_EVERY_S):
                 breakers = await CellClient(self.peers, cell).breakers.once()
-        except (TimeoutError, AIPError, NotSent, CellLost):
+        except TimeoutError, AIPError, NotSent, CellLost:
             return set()  # A cell that has ended has no open circuits.
         return {f"{cell}:{breaker['name']}" for breaker in breakers if breaker["state"] == "open"}
 

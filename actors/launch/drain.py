@@ -72,7 +72,7 @@ def drain(platform: PlatformRecord, drain_s: float, on_progress: Callable[[str],
         drained = answer.result()
     except KeyboardInterrupt:
         on_progress("interrupted: agents end without on_stop")
-    except (AIPError, NotSent, CellLost, TimeoutError):
+    except AIPError, NotSent, CellLost, TimeoutError:
         on_progress("the orchestrator does not answer: agents end without on_stop")
     else:
         if drained.cut_off:

@@ -294,7 +294,7 @@ class NodeAgent(Process):
         try:
             async with asyncio.timeout(ASK_TIMEOUT_S):
                 return await CellClient(self.peers, page.name).overrun.once()
-        except (TimeoutError, AIPError, NotSent, CellLost):
+        except TimeoutError, AIPError, NotSent, CellLost:
             return None
 
     def _covered_by_page(self, page: Health) -> list[str]:
@@ -318,7 +318,7 @@ class NodeAgent(Process):
         try:
             async with asyncio.timeout(ASK_TIMEOUT_S):
                 members = await OrchestratorClient(self.peers).membership.once()
-        except (TimeoutError, AIPError, NotSent, CellLost):
+        except TimeoutError, AIPError, NotSent, CellLost:
             members = None  # With None, `may_host` assumes that the cell may host any kill order's target.
         return [target for target in self.kill_check.standing if may_host(pool, target, members)]
 

@@ -60,7 +60,7 @@ class ControlSecrets(ControlClient):
             )
             try:
                 return await self._send(request.name, payload, seal)
-            except (NotSent, CellLost):
+            except NotSent, CellLost:
                 if time.monotonic() > deadline:
                     raise
             await asyncio.sleep(PAUSE_S)

@@ -128,7 +128,7 @@ class Cosigner:
             return await self._request(name, note, size)
         except WitnessRefused as refusal:
             self._dispute(name, size, refusal)
-        except (AIPError, NotSent, CellLost, TimeoutError):
+        except AIPError, NotSent, CellLost, TimeoutError:
             return ""  # The witness is restarting, and can cosign the next checkpoint.
         return ""
 
@@ -137,7 +137,7 @@ class Cosigner:
             return ""
         try:
             signed = await asyncio.wait_for(self.holders(note, size), ANSWER_TIMEOUT_S)
-        except (AIPError, TimeoutError):
+        except AIPError, TimeoutError:
             return ""  # The key keeper has already audited any false answer or dispute from a node.
         if signed is None:
             return ""

@@ -228,7 +228,7 @@ def read_record(home: Home) -> PlatformRecord | None:
         return record
     try:
         original = _stored(record.home)
-    except (OSError, Corrupt):  # The original data directory is unreadable. Assume that this one is a copy.
+    except OSError, Corrupt:  # The original data directory is unreadable. Assume that this one is a copy.
         return None
     return None if original is not None and original.platform_id == record.platform_id else record
 

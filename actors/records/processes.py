@@ -191,7 +191,7 @@ def _in_session(process: psutil.Process, record: PlatformRecord, sessions: Mappi
     try:
         paths = [process.cwd(), *(file.path for file in process.open_files())]
         return any(path.startswith(folder + os.sep) or path == folder for path in paths)
-    except (psutil.Error, OSError):
+    except psutil.Error, OSError:
         return False
 
 

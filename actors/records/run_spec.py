@@ -206,7 +206,7 @@ def spec_version(home: Home, run: str) -> tuple[int, int]:
     """Return a value that changes whenever the specification is written, for invalidating caches."""
     try:
         status = os.stat(f"{home.root}/{stores.RUNS.relative()}/{run}/{SPEC_FILE}")  # A `Path` is slower.
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 0, 0  # The file is missing or unreadable, which `read_spec` will report to the caller.
     return status.st_ino, status.st_mtime_ns
 

@@ -155,7 +155,7 @@ class AgentDirectory:
         if entered_at == revision:
             return
         current = current_types(self._types.values(), project)
-        entries = {entry.agent: entry for entry in map(_own_entry, current, current.values())}
+        entries = {entry.agent: entry for entry in map(_own_entry, current, current.values(), strict=False)}
         for agent in previous.keys() - entries.keys():
             search.remove(agent)
         search.put(

@@ -318,7 +318,7 @@ class Registry(Process):
         declared = self._declared
         try:
             membership = await OrchestratorClient(self.peers).membership.once()
-        except (NotSent, CellLost):
+        except NotSent, CellLost:
             return Membership(0)
         if declared == self._declared:  # Cache the result only if no type was deployed during the request.
             self._membership = membership

@@ -135,7 +135,7 @@ class CatalogKeeper:
     async def _file_changed(self, runs: list[str]) -> list[None]:
         try:
             await self.file(runs)
-        except (AIPError, OSError):
+        except AIPError, OSError:
             self._missed.update(runs)
         return [None] * len(runs)
 

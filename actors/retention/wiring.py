@@ -189,7 +189,7 @@ class Retention:
         for cell in cells:
             try:
                 agents = await CellClient(self._process.peers, cell).agents.once(run)
-            except (NotSent, CellLost):
+            except NotSent, CellLost:
                 continue  # A cell that has ended has no agents.
             if any(f"/{run}." in agent["address"] for agent in agents):
                 return True

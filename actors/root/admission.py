@@ -273,7 +273,7 @@ class Runs:
                 )
             project = await asyncio.to_thread(lambda: ownership(self._home, run).project)
             await self._revive(run, "call", is_bound=bool(project))
-        except (RunQueued, TimeoutError):
+        except RunQueued, TimeoutError:
             return  # The run stays queued or keeps starting, and the caller retries.
         finally:
             self._waking.discard(run)

@@ -126,7 +126,7 @@ def nodes_to_add(home: Home, running: Iterable[int], kind: str) -> list[int] | N
     """
     try:
         config = _configuration(home)
-    except (OSError, yaml.YAMLError):
+    except OSError, yaml.YAMLError:
         return None
     # A Ray that AIP has joined may have an autoscaler whose configuration is elsewhere.
     if config is None or (not config and (record := read_record(home)) is not None and record.is_guest):

@@ -114,7 +114,7 @@ class MembershipPublisher:
     async def _push(self, name: str, payload: bytes) -> None:
         try:
             await asyncio.wait_for(CellClient(self._peers, name).membership.once(payload), PUSH_TIMEOUT_S)
-        except (NotSent, CellLost, TimeoutError, AIPError):
+        except NotSent, CellLost, TimeoutError, AIPError:
             # If the unreachable process is a client, unsubscribe it. If it is a cell or a run, it fetches the update itself
             # later, so no retry is needed.
             self.clients.pop(name, None)

@@ -7,6 +7,7 @@ the agent's timers, messages and effects would happen twice.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import sys
 from collections.abc import Callable, Mapping
@@ -93,10 +94,8 @@ def try_agents(pool: PoolSpec, timeout_s: float) -> None:
     """Create and start one agent of each of the pool's types. Raises `PlanInvalid` if any fails."""
 
     async def start(kind: AgentType) -> None:
-        try:
+        with contextlib.suppress(_NeedsPlatform):
             await asyncio.wait_for(kind.make().on_start(Context(cast(Turn, _TrialTurn(pool)))), timeout_s)
-        except* _NeedsPlatform:
-            pass
 
     root = str(kept_copy(Path(pool.code_root)))
     sys.path.insert(0, root)

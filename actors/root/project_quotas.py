@@ -220,7 +220,7 @@ class ProjectQuotas:
             return
         try:
             projects = self._projects.page().projects
-        except (AIPError, OSError):
+        except AIPError, OSError:
             return  # The project's next quota check reports the error.
         now = time.monotonic()
         for tenant, loading in self._usages.items():
@@ -275,7 +275,7 @@ class ProjectQuotas:
         """Return whether a project has a slot quota. If the project cannot be read, assume that it has one."""
         try:
             return bool(tenant) and self._project(tenant).quota.slots is not None
-        except (AIPError, OSError):
+        except AIPError, OSError:
             return True
 
     async def check_cell(self, pool: Pool, address: str) -> None:

@@ -268,7 +268,7 @@ class _Supervised:
             return await self._actors.watch(living)
         try:
             await self._client.until_left.once(self.run, living.info["generation"])
-        except (NotSent, CellLost, AIPError):
+        except NotSent, CellLost, AIPError:
             self._host_died()
             return f"its host {self.host} has ended"
         living.leaving = True

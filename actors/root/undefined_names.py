@@ -74,7 +74,7 @@ def undefined_names(folder: Path, modules: Iterable[str]) -> Iterator[Undefined]
             source = decode_source(file.read_bytes())
             with warnings.catch_warnings(action="ignore"):  # The author saw these warnings on import.
                 tree, table = parse(source), symtable.symtable(source, file.name, "exec")
-        except (OSError, SyntaxError, ValueError, RecursionError, MemoryError):
+        except OSError, SyntaxError, ValueError, RecursionError, MemoryError:
             continue
         files += [path for path in dict.fromkeys(_imported(tree, file, folder)) if path not in files]
         if not any(map(_is_dynamic, ast.walk(tree))):

@@ -81,7 +81,7 @@ def all_evidence(home: Home, owner: str) -> Iterator[Evidence]:
         if (place / VIEW_FILE).is_file():
             try:
                 evidence = evidence_of(home, place.name, owner)
-            except (AIPError, OSError):
+            except AIPError, OSError:
                 continue
             if evidence is not None:
                 yield evidence

@@ -214,7 +214,7 @@ class ServiceAgent(Agent):
 
     async def handle_stream(
         self, capability: str, arguments: dict[str, Any], ctx: Context
-    ) -> AsyncGenerator[Any, None]:
+    ) -> AsyncGenerator[Any]:
         run, agent, cause = self.run, self.config["agent"], _message()
         try:
             envelope = run.passed_on(cause, agent)

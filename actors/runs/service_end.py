@@ -34,7 +34,7 @@ async def has_open_messages(peers: Peers, home: Home, spec: RunSpec) -> bool:
     try:
         async with asyncio.timeout(ASK_S):
             return await BrokerClient(peers).has_work_of(spec.run)
-    except (AIPError, TimeoutError):
+    except AIPError, TimeoutError:
         return True
 
 

@@ -125,5 +125,5 @@ def edited_tool_servers(home: Home, known: RunSpec, fresh: RunSpec) -> Iterator[
 def _content(file: Path) -> bytes | None:
     try:
         return file.read_bytes() if file.is_file() else None
-    except (OSError, ValueError):  # Most words of a command are not paths.
+    except OSError, ValueError:  # Most words of a command are not paths.
         return None

@@ -81,6 +81,6 @@ class SpendReporter:
             try:
                 async with asyncio.timeout(TELL_TIMEOUT_S):
                     await self._kill.observe.once("spent", run=self._run, unit=unit, amount=amount)
-            except (TimeoutError, AIPError, NotSent, CellLost):
+            except TimeoutError, AIPError, NotSent, CellLost:
                 return  # The kill switch is unreachable, and gets the amount with a later report.
             self._reported[unit] = total

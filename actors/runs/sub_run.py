@@ -153,7 +153,7 @@ async def views(peers: Peers, home: Home, run: str) -> AsyncIterator[RunView]:
     while True:
         try:
             view = await RunClient(peers, run).view.once(version, LOOK_S)
-        except (NotSent, CellLost, AIPError):
+        except NotSent, CellLost, AIPError:
             view = await asyncio.to_thread(stored_view, home, run)
             if view is None or view["state"] not in ENDED:
                 await asyncio.sleep(AWAY_S)

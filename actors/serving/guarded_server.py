@@ -109,7 +109,7 @@ class GuardedServer:
         try:
             answer = msgspec.json.decode(call.answer)
             return self.cell.encoded(answer.get("result", answer))
-        except (AIPError, ValueError, RecursionError):
+        except AIPError, ValueError, RecursionError:
             return self.cell.encoded(f"an answer of {len(call.answer):,} bytes that cannot be recorded")
 
 

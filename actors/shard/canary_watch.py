@@ -147,7 +147,7 @@ class TrialWatch:
         for name, cell in running.items():
             try:
                 tally = await CellClient(self._process.peers, cell).count.once(version, trial.since_s)
-            except (NotSent, CellLost):
+            except NotSent, CellLost:
                 continue  # Skip an unreachable cell. If it has died, the next poll counts a crash.
             if tally is not None and name not in self._left:
                 by_cell[name] = tally

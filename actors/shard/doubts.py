@@ -265,7 +265,7 @@ class ShardDoubts:
             began_s, pause_s = time.process_time(), 0.0
             try:
                 await self._review(self._touched)
-            except (AIPError, NotSent, CellLost, OSError):  # Retry after an outage or a full disk.
+            except AIPError, NotSent, CellLost, OSError:  # Retry after an outage or a full disk.
                 self._wanted.set()
                 pause_s = AGAIN_S
             self._touched = None

@@ -513,7 +513,7 @@ class StepStore:
             return 0.0
         try:
             view = last_view(self._home, run)
-        except (NotFound, ValueError):  # An unreadable view does not prove that the run has ended.
+        except NotFound, ValueError:  # An unreadable view does not prove that the run has ended.
             return None
         return None if view is None or view["state"] not in ENDED else float(view["finished_at_s"] or 0.0)
 

@@ -87,5 +87,5 @@ class ShardTwins:
     async def _book(self) -> AddressBook:
         try:
             return AddressBook(await self._members())
-        except (NotSent, CellLost):
+        except NotSent, CellLost:
             raise PlatformUnavailable("the orchestrator does not answer which services run") from None

@@ -181,7 +181,7 @@ class AdaptedAgent(Agent):
         ctx: Context,
         history: list[dict[str, Any]] | None = None,
         tool_choice: Literal["auto", "none"] = "auto",
-    ) -> AsyncGenerator[dict[str, Any], None]:
+    ) -> AsyncGenerator[dict[str, Any]]:
         """Answer as it is written: `{"delta"}` of texts, `{"tool", "result"}` of calls, `{"answer", "usage"}` last."""
         earlier, prompt = alternating(history or (), prompt)
         states, has_log = (
@@ -253,9 +253,7 @@ class AdaptedAgent(Agent):
         """Run the framework's agent on the prompt and return its answer."""
 
     @abstractmethod
-    def parts(
-        self, prompt: str, turn: TurnLimits, report: ReportedUsage
-    ) -> AsyncGenerator[dict[str, Any], None]:
+    def parts(self, prompt: str, turn: TurnLimits, report: ReportedUsage) -> AsyncGenerator[dict[str, Any]]:
         """Run the agent on `prompt`. Stream dicts for text, tool calls, tool results and state, and last the answer."""
 
     def state(self) -> dict[str, Any]:
@@ -316,8 +314,8 @@ def _marked_if_cut(answer: Any, turn: TurnLimits) -> Any:
 
 
 async def _completed(
-    parts: AsyncGenerator[dict[str, Any], None], turn: TurnLimits
-) -> AsyncGenerator[dict[str, Any], None]:
+    parts: AsyncGenerator[dict[str, Any]], turn: TurnLimits
+) -> AsyncGenerator[dict[str, Any]]:
     """Yield the framework's parts with the turn's metadata added, plus the answer as a delta if it was not streamed."""
     text = ""  # The text streamed since the last tool call.
     async with aclosing(parts):
@@ -376,7 +374,7 @@ def call_part(id: str, name: str, arguments: Any) -> dict[str, Any]:
     if isinstance(arguments, str):
         try:
             arguments = msgspec.json.decode(arguments)
-        except (msgspec.DecodeError, UnicodeEncodeError, RecursionError):
+        except msgspec.DecodeError, UnicodeEncodeError, RecursionError:
             arguments = None
     return {"call": {"id": id, "name": name, "arguments": arguments if isinstance(arguments, dict) else {}}}
 

@@ -82,9 +82,7 @@ class LangGraphAgent(AdaptedAgent):
             return await self._outcome(turn, report, Command(resume=answer), thread)
 
     @capability(durable=True)
-    async def stream(
-        self, input: Any, ctx: Context, thread: str = ""
-    ) -> AsyncGenerator[dict[str, Any], None]:
+    async def stream(self, input: Any, ctx: Context, thread: str = "") -> AsyncGenerator[dict[str, Any]]:
         """Run the graph and stream `{"node", "update"}`, `{"delta"}` of models, `{"custom"}`, and last the answer of `invoke`."""
         async with (
             self.working(ctx) as (turn, report),
@@ -97,14 +95,12 @@ class LangGraphAgent(AdaptedAgent):
     async def answer(self, prompt: str, turn: TurnLimits, report: ReportedUsage) -> Any:
         return [part async for part in self._ask(prompt, turn, report, streamed=False)][-1]["answer"]
 
-    def parts(
-        self, prompt: str, turn: TurnLimits, report: ReportedUsage
-    ) -> AsyncGenerator[dict[str, Any], None]:
+    def parts(self, prompt: str, turn: TurnLimits, report: ReportedUsage) -> AsyncGenerator[dict[str, Any]]:
         return self._ask(prompt, turn, report, streamed=True)
 
     async def _ask(
         self, prompt: str, turn: TurnLimits, report: ReportedUsage, *, streamed: bool
-    ) -> AsyncGenerator[dict[str, Any], None]:
+    ) -> AsyncGenerator[dict[str, Any]]:
         """Run a graph whose state is a message list until it answers. A retry streams the saved messages, then continues."""
         from .langchain.langgraph_interrupts import answered, approve_breakpoints, is_review, resumable
         from .langchain.langgraph_model import final_answer, usage_in
@@ -203,7 +199,7 @@ class LangGraphAgent(AdaptedAgent):
 
     async def _run(
         self, turn: TurnLimits, report: ReportedUsage, given: Any, thread: str, *, streamed: bool
-    ) -> AsyncGenerator[dict[str, Any], None]:
+    ) -> AsyncGenerator[dict[str, Any]]:
         """Run one turn of the graph. Yield its events if `streamed`, and finally its outcome.
 
         A retry continues from the thread's checkpoint.

@@ -56,7 +56,7 @@ class OpenAIAgentsAgent(AdaptedAgent):
 
     async def parts(
         self, prompt: str, turn: TurnLimits, report: ReportedUsage
-    ) -> AsyncGenerator[dict[str, Any], None]:
+    ) -> AsyncGenerator[dict[str, Any]]:
         class Hooks(sdk().RunHooks):  # type: ignore[misc]
             async def on_tool_start(self, context: Any, agent: Any, tool: Any) -> None:
                 # The chat log must record a call before the tool runs.

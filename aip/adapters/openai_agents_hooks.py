@@ -287,7 +287,7 @@ class _Answering(RunModel):
     async def chat(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
         return self._kept(arguments, await super().chat(arguments))
 
-    async def chat_stream(self, arguments: Mapping[str, Any]) -> AsyncGenerator[dict[str, Any], None]:
+    async def chat_stream(self, arguments: Mapping[str, Any]) -> AsyncGenerator[dict[str, Any]]:
         async with aclosing(super().chat_stream(arguments)) as parts:
             async for part in parts:
                 yield self._kept(arguments, part)
@@ -493,7 +493,7 @@ def _as_read(result: Any) -> Any:
     try:
         if str(json.loads(json.dumps(result))) == str(result):
             return result
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         pass
     return TYPED if is_recordable(result) else str(result)
 

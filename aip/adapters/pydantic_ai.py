@@ -52,7 +52,7 @@ class PydanticAIAgent(AdaptedAgent):
 
     async def parts(
         self, prompt: str, turn: TurnLimits, report: ReportedUsage
-    ) -> AsyncGenerator[dict[str, Any], None]:
+    ) -> AsyncGenerator[dict[str, Any]]:
         from pydantic_ai import messages
         from pydantic_ai.run import AgentRunResultEvent
 

@@ -119,7 +119,7 @@ class Agent:
 
     async def handle_stream(
         self, capability: str, arguments: dict[str, Any], ctx: Context
-    ) -> AsyncGenerator[Any, None]:
+    ) -> AsyncGenerator[Any]:
         """Like `handle`, for callers that use `ctx.stream`. An answer that is not streamed is yielded as the only part."""
         yield await self.handle(capability, arguments, ctx)
 

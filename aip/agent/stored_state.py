@@ -140,7 +140,7 @@ def _corrected(value: Any, exact: Any, find: typed_values.FindClass) -> Any:
 def _converted(kind: type, name: str, value: Any) -> Any:
     try:
         return adapter_of(record_fit.fields_of(kind)[name].annotation).validate_python(value)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise record_fit.misfit(kind, f"its field `{name}` holds a {type(value).__name__}", "") from None
 
 

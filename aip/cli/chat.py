@@ -237,7 +237,7 @@ class Talk:
                     self.save(line.strip()[5:].strip() or ".")
                 elif line.strip() or self.attached:
                     self.ask(line)
-            except (KeyboardInterrupt, click.Abort, _BackgroundUpdate):
+            except KeyboardInterrupt, click.Abort, _BackgroundUpdate:
                 continue  # The turn was stopped, or a background turn needs to be shown.
             except AIPError as error:
                 report_error(self._session, error)
@@ -310,7 +310,7 @@ class Talk:
                 if others:
                     view.note("  Ctrl-C stops the turn; it continues if you close the terminal")
                 event = self._show(turn, view, event["cursor"], others)
-        except (KeyboardInterrupt, click.Abort):
+        except KeyboardInterrupt, click.Abort:
             self._stop(turn, view)
             raise
         finally:
@@ -462,7 +462,7 @@ def _typed(has_news: Callable[[], bool] | None) -> str | None:
             return input("you> ")
         click.echo("you> ", nl=False, err=True)
         return input()
-    except (EOFError, KeyboardInterrupt):
+    except EOFError, KeyboardInterrupt:
         click.echo(err=True)
         return None
     except UnicodeDecodeError as error:

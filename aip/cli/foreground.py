@@ -226,7 +226,7 @@ def _open(home: Home, gateway: Opening | None, drain_s: float, say: Callable[[st
             open_gateway(home, gateway)
         if url := gateway.endpoint.url if gateway else reopen_gateway(home):
             say(f"the gateway is open at {url}")
-    except (AIPError, OSError):
+    except AIPError, OSError:
         say("the gateway did not open; to start without it, run `aip gateway down` and leave out --gateway")
         launcher.stop(home, on_progress=say, drain_s=drain_s)
         raise

@@ -13,10 +13,9 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import aclosing
 from functools import wraps
 from pathlib import Path
-from typing import Any, Concatenate, Self, cast
+from typing import Any, Concatenate, Self, TypeVar, cast
 
 import httpx2
-from typing_extensions import TypeVar
 
 from ..errors import InputNeeded, PlatformUnavailable, UsageError
 from ..storage.settings import Home
@@ -48,7 +47,7 @@ def _awaited(
 
 def _iterated(
     method: Callable[Concatenate[Any, P], Iterator[T]], body: Any = None
-) -> Callable[Concatenate[Any, P], AsyncGenerator[T, None]]:
+) -> Callable[Concatenate[Any, P], AsyncGenerator[T]]:
     """Return an async generator function with the signature of the generator `method`. It runs `body` instead, if given."""
 
     async def items(self: Any, /, *args: Any, **named: Any) -> Any:
@@ -355,7 +354,7 @@ class Local(Platform):
     async def answer(self, call: CallRequest) -> Any:
         return await finished(self._begin(self._calls.call(call)))
 
-    async def _each(self, parts: AsyncGenerator[Any, None]) -> Any:
+    async def _each(self, parts: AsyncGenerator[Any]) -> Any:
         try:
             while taken := await finished(self._begin(next_part(parts))):
                 yield taken[0]

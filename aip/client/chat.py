@@ -66,7 +66,7 @@ class ChatAPI(Protocol):
 
     def events(
         self, conversation: str, turn: str, *, after: str = "", wait: bool = False
-    ) -> Generator[TurnEvent, None, None]:
+    ) -> Generator[TurnEvent]:
         """Yield the events of a turn (docs/guides/chat.md). The last event is `end`; pass it to `error_of` to detect a failure.
 
         Args:

@@ -95,7 +95,7 @@ class ChatClient:
     async def download(self, link: str) -> File:
         return File(*await _sent(self._broker.download(self._who, link)))
 
-    def events(self, conversation: str, turn: str, after: str, wait: bool) -> AsyncGenerator[TurnEvent, None]:
+    def events(self, conversation: str, turn: str, after: str, wait: bool) -> AsyncGenerator[TurnEvent]:
         return turn_events(partial(self.news, conversation, turn, wait), self.live_text, after)
 
     async def news(

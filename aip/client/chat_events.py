@@ -43,7 +43,7 @@ class Passage:
         return text[known:] if before.position < cursor.position or before == cursor else None
 
 
-async def turn_events(ask: Ask, live: LiveText, after: str) -> AsyncGenerator[TurnEvent, None]:
+async def turn_events(ask: Ask, live: LiveText, after: str) -> AsyncGenerator[TurnEvent]:
     told, passage = "", None
     with ExitStack() as following:
         while True:

@@ -633,14 +633,14 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         answers: Mapping[str, Any] | None = None,
         on_question: OnQuestion | None = None,
         result_type: type[R] | UnionType | None = None,
-    ) -> Generator[R, None, None]:
+    ) -> Generator[R]:
         """Call an agent like `call`, and yield the parts of its answer as they arrive. Closing the generator cancels the call."""
         call = CallRequest(
             target, capability, arguments, timeout_s, idempotency_key, answers, on_question, result_type
         )
         return self._all_parts(*self._prepared(call))
 
-    def _all_parts(self, call: CallRequest, convert: Callable[[Any], R]) -> Generator[R, None, None]:
+    def _all_parts(self, call: CallRequest, convert: Callable[[Any], R]) -> Generator[R]:
         # After each question the agent starts over, so the chunks that it had streamed are yielded again.
         while True:
             try:
@@ -660,7 +660,7 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
 
     def _answer(self, call: CallRequest) -> Any: ...
 
-    def _parts(self, call: CallRequest) -> Generator[Any, None, None]: ...
+    def _parts(self, call: CallRequest) -> Generator[Any]: ...
 
     def send(
         self,

@@ -786,7 +786,7 @@ class Platform(LocalConnection, PlatformAPI):
     def _answer(self, call: CallRequest) -> Any:
         return self.get(self._calls.call(call))
 
-    def _parts(self, call: CallRequest) -> Generator[Any, None, None]:
+    def _parts(self, call: CallRequest) -> Generator[Any]:
         return self._each(self._calls.stream(call))
 
     # Messages -------------------------------------------------------------------------------------------------------

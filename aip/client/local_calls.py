@@ -85,7 +85,7 @@ class Caller:
         async with within(call.remaining_s + GRACE_S):
             return await _start((await self.joined()).call, call)
 
-    async def stream(self, call: CallRequest) -> AsyncGenerator[Any, None]:
+    async def stream(self, call: CallRequest) -> AsyncGenerator[Any]:
         # The timeout of a stream starts when the stream is first read.
         call = replace(call, began_s=time.monotonic())
         async with within(call.remaining_s + GRACE_S):

@@ -70,12 +70,12 @@ class LocalChat(ChatAPI):
 
     def events(
         self, conversation: str, turn: str, *, after: str = "", wait: bool = False
-    ) -> Generator[TurnEvent, None, None]:
+    ) -> Generator[TurnEvent]:
         return self._platform._each(self._events(conversation, turn, after, wait, remaining_s()))
 
     async def _events(
         self, conversation: str, turn: str, after: str, wait: bool, limit_s: float | None
-    ) -> AsyncGenerator[TurnEvent, None]:
+    ) -> AsyncGenerator[TurnEvent]:
         broken_at_s: float | None = None
 
         async def news(after: str, told: str, ticket: str) -> ChatNews:

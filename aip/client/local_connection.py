@@ -399,7 +399,7 @@ class LocalConnection:
         request.close()
         raise PlatformUnavailable("this client is closed", hint="open another with `aip.connect()`")
 
-    def _each(self, parts: AsyncGenerator[T, None]) -> Generator[T, None, None]:
+    def _each(self, parts: AsyncGenerator[T]) -> Generator[T]:
         """Wait for each part of a stream, as `get` does for one answer."""
         try:
             while taken := self.get(next_part(parts)):
@@ -409,13 +409,13 @@ class LocalConnection:
                 self.get(close_parts(parts))
 
 
-async def next_part(parts: AsyncGenerator[T, None]) -> list[T]:
+async def next_part(parts: AsyncGenerator[T]) -> list[T]:
     async for part in parts:
         return [part]
     return []
 
 
-async def close_parts(parts: AsyncGenerator[Any, None]) -> None:
+async def close_parts(parts: AsyncGenerator[Any]) -> None:
     # `aclose` raises `RuntimeError` if the generator is still running, as it is just after its reader was cancelled.
     with contextlib.suppress(RuntimeError):
         await parts.aclose()

@@ -191,9 +191,7 @@ class RemotePlatform(PlatformAPI):
     def _post(self, path: str, body: Any, *, again: bool = False, **sent: Any) -> Any:
         return self._request("POST", path, again=again, body=body, **sent)
 
-    def _stream(
-        self, path: str, after: int | str = 0, last: str = "", **parameters: Any
-    ) -> Generator[Any, None, None]:
+    def _stream(self, path: str, after: int | str = 0, last: str = "", **parameters: Any) -> Generator[Any]:
         """Yield the server-sent events at `path`, reconnecting if necessary.
 
         Start after the event with the id `after`. Stop when the stream ends, or at an event whose type is `last`.
@@ -206,7 +204,7 @@ class RemotePlatform(PlatformAPI):
 
     def _follow(
         self, path: str, after: int | str, last: str, parameters: Json, options: Json, outage: Outage
-    ) -> Generator[Any, None, None]:
+    ) -> Generator[Any]:
         while True:
             wanted = {**parameters, **({"after": after} if after else {})}
             try:
@@ -357,7 +355,7 @@ class RemotePlatform(PlatformAPI):
         with self._reaching():
             return value_of(self._http.request(**self._call_request(call)))
 
-    def _parts(self, call: CallRequest) -> Generator[Any, None, None]:
+    def _parts(self, call: CallRequest) -> Generator[Any]:
         with self._reaching(), self._http.stream(**self._call_request(call, streams=True)) as answer:
             if not has_events(answer):
                 answer.read()

@@ -19,9 +19,7 @@ CONVERSATIONS = "/chat/conversations"
 class RemoteChat(ChatAPI):
     """The chat API over HTTP. It uses the `request` and `stream` functions of a `RemotePlatform`."""
 
-    def __init__(
-        self, request: Callable[..., Any], stream: Callable[..., Generator[Any, None, None]]
-    ) -> None:
+    def __init__(self, request: Callable[..., Any], stream: Callable[..., Generator[Any]]) -> None:
         self._request = request
         self._stream = stream
 
@@ -60,7 +58,7 @@ class RemoteChat(ChatAPI):
 
     def events(
         self, conversation: str, turn: str, *, after: str = "", wait: bool = False
-    ) -> Generator[TurnEvent, None, None]:
+    ) -> Generator[TurnEvent]:
         path = f"{_path(conversation)}/turns/{quote(turn, safe='')}/events"
         return self._stream(path, after, last="end", wait=wait)
 

@@ -87,7 +87,7 @@ class Selection(NamedTuple):
         """Store the files as a partial bundle, and return its digest and path."""
         try:
             digest, bundle = store_files(Path(self.folder), self.files(), store)
-        except (OSError, UsageError):
+        except OSError, UsageError:
             # A document may be unreadable, or be being written just now.
             digest, bundle = store_files(Path(self.folder), self.files(with_documents=False), store)
         if selection_of(bundle) is None:
@@ -106,7 +106,7 @@ def selection_of(bundle: Path) -> Selection | None:
     """Return the selection of a partial bundle, or None for any other."""
     try:
         return Selection(*json.loads((bundle / PARTIAL_FILE).read_bytes()))
-    except (FileNotFoundError, ValueError, TypeError):
+    except FileNotFoundError, ValueError, TypeError:
         return None
 
 

@@ -116,7 +116,7 @@ def origin_of(bundle: Path) -> Origin | None:
     """Return a bundle's origin, or None for a bundle from an earlier release or a folder that is not a bundle."""
     try:
         folder, paths = json.loads((bundle / ORIGIN_FILE).read_text())
-    except (FileNotFoundError, ValueError, TypeError):
+    except FileNotFoundError, ValueError, TypeError:
         return None
     return Origin(folder, frozenset(paths))
 
@@ -148,7 +148,7 @@ def temporary_copy(folder: Path) -> Iterator[Path]:
                 (copy / path).parent.mkdir(parents=True, exist_ok=True)
                 shutil.copyfile(folder / path, copy / path)
             _write_origin(copy, str(folder.resolve()), files)
-        except (OSError, UsageError):
+        except OSError, UsageError:
             copy = folder
         yield copy
 

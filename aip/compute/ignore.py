@@ -54,7 +54,7 @@ def ignored_by_git(folder: Path, files: Sequence[Path]) -> list[Path] | None:
     command = ["git", "-c", "core.fsmonitor=", "ls-files", "-z", "-oi", "--exclude-standard", "--directory"]
     try:
         done = subprocess.run(command, cwd=folder, capture_output=True, timeout=GIT_TIMEOUT_S, check=True)  # noqa: S603
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return None
     named = {Path(os.fsdecode(name)) for name in done.stdout.split(b"\0")} - {Path()}
     return [file for file in files if not named.isdisjoint((file, *file.parents))]

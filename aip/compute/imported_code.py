@@ -36,7 +36,7 @@ class HeldCode(NamedTuple):
         """Return the code of this start of the platform, or None if its holder has stored none."""
         try:
             code = cls(**json.loads((home.platform / HELD_CODE_FILE).read_bytes()))
-        except (FileNotFoundError, ValueError, TypeError):
+        except FileNotFoundError, ValueError, TypeError:
             return None
         return code if code.platform_id == platform_id else None
 

@@ -97,7 +97,7 @@ def find_entries(folder: Path) -> list[str]:
     for file in sorted(folder.glob("*.py"))[:FILES_MAX]:
         try:
             tree = ast.parse(file.read_bytes())
-        except (SyntaxError, ValueError):
+        except SyntaxError, ValueError:
             # Skip an invalid file. If a user names it explicitly, it is imported and its error is reported.
             continue
         entries += [

@@ -123,7 +123,7 @@ def _folders_in(module: Path, setting: str) -> list[Path]:
     try:
         with warnings.catch_warnings(action="ignore"):
             nodes = list(ast.walk(ast.parse(source)))
-    except (SyntaxError, ValueError, RecursionError, MemoryError):
+    except SyntaxError, ValueError, RecursionError, MemoryError:
         return []
     folders = []
     for node in nodes:

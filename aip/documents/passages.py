@@ -162,7 +162,7 @@ def citations(tool: str, result: str) -> list[dict[str, Any]]:
     try:
         hits = msgspec.json.decode(result, type=list[Passage]) if tool.endswith(SEARCH) else []
     # The result is an error message, or came from another tool.
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         return []
     places: dict[str, dict[str, Any]] = {}
     for hit in [hit for hit in hits if not hit.weak] or hits:

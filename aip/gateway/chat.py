@@ -104,7 +104,7 @@ class CallersChat:
 
     async def events(
         self, conversation: str, turn: str, *, after: str = "", wait: bool = False
-    ) -> AsyncGenerator[TurnEvent, None]:
+    ) -> AsyncGenerator[TurnEvent]:
         client = self._client()
         try:
             with self._service.chat_load.counted(self._caller, self._service.limits):

@@ -104,7 +104,7 @@ def _encoded(value: Any, packs: bool) -> tuple[bytes, str]:
             return _pack(value), MSGPACK
     try:
         return _encode(value), JSON
-    except (TypeError, RecursionError):  # A dict has keys that JSON cannot encode, such as None or tuples.
+    except TypeError, RecursionError:  # A dict has keys that JSON cannot encode, such as None or tuples.
         return _encode(_with_text_keys(value)), JSON
 
 
@@ -218,7 +218,7 @@ class PartStream(Response):
 
     def __init__(
         self,
-        parts: AsyncGenerator[Any, None],
+        parts: AsyncGenerator[Any],
         end: bytes = END,
         problem: Callable[[AIPError], bytes] = _problem_event,
         id_key: str = "",

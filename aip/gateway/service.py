@@ -227,7 +227,7 @@ class Service:
         timeout_s: float,
         key: str,
         answers: Mapping[str, Any],
-    ) -> AsyncGenerator[Any, None]:
+    ) -> AsyncGenerator[Any]:
         """Yield the parts of an agent's answer as they arrive. Closing the generator cancels the call at the agent."""
         with self.stream():
             parts = self.cell.stream(

@@ -262,7 +262,7 @@ class SessionLabels:
                     index.extend(self._parts(mark))
                     mark = index.last_mark(_ALL)
                 self._read_from(mark)
-        except (IndexLost, OSError):
+        except IndexLost, OSError:
             self._index_at = os.fstat(self._fd).st_size + UNINDEXED_BYTES_MAX
 
     def _parts(self, mark: Mark | None) -> Iterator[tuple[list[tuple[str, str]], Mark]]:

@@ -129,7 +129,7 @@ def time_of(text: object) -> float:
     try:
         if isinstance(text, str) and _TIME.match(text):
             return datetime.fromisoformat(text).timestamp()
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         pass
     raise ProofRefused(
         f"not a time with a zone: {str(text)[:60]!r}",

@@ -60,7 +60,7 @@ def decoded(text: object) -> bytes:
     try:
         packed = base64.b64decode(text[1:] + "=" * (-len(text[1:]) % 4), b"-_", validate=True)
         bits = inflater.decompress(packed, LIST_BYTES_MAX)
-    except (binascii.Error, ValueError, zlib.error):
+    except binascii.Error, ValueError, zlib.error:
         raise ProofRefused("the status list cannot be unpacked", reason="status") from None
     if not inflater.eof:
         raise ProofRefused(

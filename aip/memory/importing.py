@@ -394,7 +394,7 @@ def iso_time(text: str, order: str = "", zone: tzinfo = UTC) -> str:
     """Convert a written time to ISO 8601. `zone` applies if the text has no time zone. Raises `InvalidPayload`."""
     try:
         parsed = _read(" ".join(text.split()), order)
-    except (ValueError, KeyError, OverflowError):
+    except ValueError, KeyError, OverflowError:
         raise InvalidPayload(
             f"the field at is not a time: {text[:TIME_CHARS_MAX]!r}", hint="write it like 2026-03-01 14:30"
         ) from None

@@ -183,7 +183,7 @@ class Knowledge(Agent):
         return {}
 
     @capability(timeout_s=INDEXING_S_MAX)
-    async def indexing(self, ctx: Context) -> AsyncGenerator[dict[str, Any], None]:
+    async def indexing(self, ctx: Context) -> AsyncGenerator[dict[str, Any]]:
         """Report the progress until all files are read. The last parts name what is left out."""
         index = self._index
         while not self._reading.done():

@@ -125,7 +125,7 @@ def _texts(value: object) -> Iterator[str]:
             case bytes() | msgspec.Raw():
                 try:
                     left.append(msgspec.msgpack.decode(item))
-                except (ValueError, RecursionError):
+                except ValueError, RecursionError:
                     yield bytes(item).decode(errors="replace")
             case dict():
                 left += item.items()

@@ -75,7 +75,7 @@ class Relations:
         both_ways = self._graph.to_undirected(as_view=True)
         try:
             things = nx.bidirectional_shortest_path(both_ways, folded(start), folded(end))
-        except (nx.NodeNotFound, nx.NetworkXNoPath):
+        except nx.NodeNotFound, nx.NetworkXNoPath:
             return []
         return [max(self._between(a, b), key=_id) for a, b in pairwise(things)]
 

@@ -135,7 +135,7 @@ def seconds(name: str, text: str, *, is_end: bool = False) -> float | None:
         if is_end and len(text) <= len("2026-03-01"):
             parsed += timedelta(days=1)
         return (parsed if parsed.tzinfo else parsed.replace(tzinfo=UTC)).timestamp()
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise InvalidPayload(
             f"{name} is not a time: {text[:40]!r}", hint="write an ISO 8601 date or time, such as 2026-03-01"
         ) from None

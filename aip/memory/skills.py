@@ -48,7 +48,7 @@ def skill_of(text: str, folder: Path) -> Skill:
     try:
         fields = yaml.load(head, yaml.BaseLoader)  # noqa: S506  It makes only texts, lists and maps.
     # People write "description: Use when: …", which is invalid YAML.
-    except (yaml.YAMLError, RecursionError):
+    except yaml.YAMLError, RecursionError:
         fields = dict(re.findall(r"^(name|description): +(.+)", head, re.MULTILINE))
     match fields:
         case {"description": str(description)} if description.strip():
@@ -108,12 +108,12 @@ class Skills(Agent):
         return described if self._skills else {**described, "capabilities": {}}
 
     @capability
-    async def indexing(self) -> AsyncGenerator[dict[str, Any], None]:
+    async def indexing(self) -> AsyncGenerator[dict[str, Any]]:
         """Name the skills, and those that are left out."""
         yield {"summary": ", ".join(self._skills) or "none", "warnings": self._warnings[:FILES_NAMED_MAX]}
 
     @capability
-    async def contents(self) -> AsyncGenerator[Any, None]:
+    async def contents(self) -> AsyncGenerator[Any]:
         """The files of all skills in parts, each as its skill's folder, its name and its next bytes."""
         size_bytes = 0
         for skill in self._skills.values():

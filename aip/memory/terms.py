@@ -290,7 +290,7 @@ def _stemmer(language: str) -> Callable[[str], str]:
 
 def _run_terms(run: str) -> list[str]:
     characters = _CHARACTER.findall(run)
-    return [*characters, *map(add, characters, characters[1:])]
+    return [*characters, *map(add, characters, characters[1:], strict=False)]
 
 
 def _korean_start(run: str) -> tuple[str, ...]:

@@ -148,7 +148,7 @@ class ModelAgent(Agent):
         wait: bool = False,
         settings: dict[str, Any] | None = None,
         web_search: dict[str, Any] | None = None,
-    ) -> AsyncGenerator[dict[str, Any], None]:
+    ) -> AsyncGenerator[dict[str, Any]]:
         """Answer a conversation as it is written: `{"delta": text}` again and again, and the answer of `chat` last."""
         request = checked_request(
             messages, tools, schema, max_output_tokens, temperature, stop, tool_choice, settings, web_search

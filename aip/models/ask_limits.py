@@ -197,6 +197,6 @@ def _not_an_object(arguments: str) -> str:
         json.loads(arguments)
     except json.JSONDecodeError as error:
         why, end = f" ({error.msg.removesuffix(' at')} at the end of this text)", error.pos + 1
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         why = " (they are too large or too deep)"
     return f"error: the arguments must be one JSON object, not {arguments[:end][-QUOTED_CHARS:]!a}{why}"

@@ -105,8 +105,8 @@ async def with_files(
     ctx: Context,
     request: Request,
     config: ModelConfig | None,
-    answer: Callable[[Request], AsyncGenerator[dict[str, Any], None]],
-) -> AsyncGenerator[dict[str, Any], None]:
+    answer: Callable[[Request], AsyncGenerator[dict[str, Any]]],
+) -> AsyncGenerator[dict[str, Any]]:
     """Add the linked files to `request`, and yield the parts that `answer` streams for it.
 
     If the model refuses the request, retry with less file content. The last part gains the keys `files` and `left_out`.
@@ -402,7 +402,7 @@ async def answer_with_files(
 ) -> dict[str, Any]:
     """Like `with_files`, but return one complete answer instead of a stream."""
 
-    async def parts(sent: Request) -> AsyncGenerator[dict[str, Any], None]:
+    async def parts(sent: Request) -> AsyncGenerator[dict[str, Any]]:
         yield await answer(sent)
 
     (result,) = [part async for part in with_files(ctx, request, config, parts)]

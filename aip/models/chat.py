@@ -293,7 +293,7 @@ def _with_unique_ids(calls: Iterable[ToolCall]) -> Iterator[ToolCall]:
 def decoded(data: bytes) -> Mapping[str, Any]:
     try:
         document = msgspec.json.decode(data)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         document = None
     if isinstance(document, list):
         _raise_error_in(document)
@@ -335,7 +335,7 @@ def arguments_text(arguments: Any) -> str:
 def object_in(text: str) -> dict[str, Any] | None:
     try:
         value = msgspec.json.decode(text)
-    except (msgspec.DecodeError, UnicodeEncodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeEncodeError, RecursionError:
         return None
     return value if isinstance(value, dict) else None
 
@@ -518,7 +518,7 @@ class StreamedAnswer(EventStream):
     def _event(self, data: bytes) -> Iterator[str]:
         try:
             text = _text_chunk(data).choices[0].delta.content
-        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
             text = ""
         if not text:
             return self._other_event(data)

@@ -154,7 +154,7 @@ def read_answer(data: bytes, request: EmbedRequest) -> Embeddings:
     """Parse an endpoint's response body. Raises the errors of `errors.py`."""
     try:
         document = msgspec.json.decode(data)
-    except (msgspec.DecodeError, UnicodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeError, RecursionError:
         raise _garbage("it is not JSON") from None
     if (error := error_in(document)) is not None:
         raise endpoint_error(error)
@@ -167,7 +167,7 @@ def read_answer(data: bytes, request: EmbedRequest) -> Embeddings:
                 },
             }
         items = msgspec.convert(document["data"], list[_Item])
-    except (msgspec.ValidationError, KeyError, TypeError, OverflowError):
+    except msgspec.ValidationError, KeyError, TypeError, OverflowError:
         raise _garbage("`data` is not a list of embeddings") from None
     if any(item.index for item in items):
         items.sort(key=lambda item: item.index or 0)

@@ -180,7 +180,7 @@ class Endpoint:
                     return decoded(await _body_of(response))
         return {}
 
-    async def stream(self, request: Request, timeout_s: float) -> AsyncGenerator[str | Answer, None]:
+    async def stream(self, request: Request, timeout_s: float) -> AsyncGenerator[str | Answer]:
         """Yield the text deltas as they arrive, and finally the complete `Answer`. Raises the errors of `errors.py`."""
         answer_stream, single = self._dialect.codec.stream(), SINGLE_MAX if self._join_ticks() == 1 else 0
         idle_s, chars, pace = self._config.idle_timeout_s, 0, _Pace()
@@ -212,9 +212,7 @@ class Endpoint:
         return max(1, math.ceil(min(self._streams / TEXTS_PER_S, JOIN_S_MAX) / JOIN_S))
 
     @asynccontextmanager
-    async def _counted(
-        self, parts: AsyncGenerator[bytes, None]
-    ) -> AsyncIterator[AsyncGenerator[bytes, None]]:
+    async def _counted(self, parts: AsyncGenerator[bytes]) -> AsyncIterator[AsyncGenerator[bytes]]:
         self._streams += 1
         try:
             yield parts
@@ -224,7 +222,7 @@ class Endpoint:
 
     async def _bytes(
         self, request: Request, timeout_s: float, idle_s: float, pace: _Pace | None = None
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         """Yield the response body in chunks. Transport failures are raised as errors of `errors.py`."""
         # Deadlines are checked between parts: a timeout scope may not stay open across a yield.
         ends = asyncio.get_running_loop().time() + timeout_s
@@ -251,7 +249,7 @@ class Endpoint:
         ends: float,
         idle_s: float,
         pace: _Pace | None = None,
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         """Send a request and yield the response body. If the API keys are refused, renew them and retry once."""
         now = asyncio.get_running_loop().time
         for is_last in (False, True):
@@ -294,7 +292,7 @@ class Endpoint:
         ends: float,
         idle_s: float,
         pace: _Pace | None,
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         """Send one request and yield the response body in chunks."""
         failed: ModelFailed
         response: ClientResponse | None = None
@@ -385,7 +383,7 @@ class Endpoint:
         body = await _body_of(response)
         try:
             document = msgspec.json.decode(body)
-        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
             document = body.decode(errors="replace").strip()
         reported = error_in(document) or document or response.reason
         after_s = pause_in_headers(response.headers, time.time())
@@ -428,7 +426,7 @@ async def _body_of(response: ClientResponse) -> bytes:
     return bytes(body)
 
 
-async def _whole(parts: AsyncGenerator[bytes, None], size_bytes_max: int) -> bytes:
+async def _whole(parts: AsyncGenerator[bytes], size_bytes_max: int) -> bytes:
     body = bytearray()
     async with aclosing(parts):
         async for part in parts:
@@ -438,7 +436,7 @@ async def _whole(parts: AsyncGenerator[bytes, None], size_bytes_max: int) -> byt
     return bytes(body)
 
 
-async def _read_to_its_end(parts: AsyncGenerator[bytes, None]) -> None:
+async def _read_to_its_end(parts: AsyncGenerator[bytes]) -> None:
     """Drain a stream so that its connection can be reused. A connection with unread data would be closed."""
     with suppress(TimeoutError, ModelFailed):  # The answer is already complete.
         async with asyncio.timeout(END_S_MAX):

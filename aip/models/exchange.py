@@ -76,7 +76,7 @@ class Sender(Protocol):
     """The interface of `Endpoint`, which tests replace with a fake."""
 
     async def send(self, request: Request, timeout_s: float) -> Answer: ...
-    def stream(self, request: Request, timeout_s: float) -> AsyncGenerator[str | Answer, None]: ...
+    def stream(self, request: Request, timeout_s: float) -> AsyncGenerator[str | Answer]: ...
     async def embed(self, request: embeddings.EmbedRequest, timeout_s: float) -> embeddings.Embeddings: ...
 
 
@@ -233,7 +233,7 @@ class Exchange:
             raise self._unstructured(answer, problems)
         return self._result(answer, value)
 
-    async def stream(self, request: Request) -> AsyncGenerator[dict[str, Any], None]:
+    async def stream(self, request: Request) -> AsyncGenerator[dict[str, Any]]:
         """Yield `{"delta": text}` parts as they arrive, then the complete answer.
 
         After the first text nothing is retried or repaired: the caller has read it already.
@@ -251,7 +251,7 @@ class Exchange:
                         else:
                             begun = True
                             yield {"delta": part}
-            except (BudgetExceeded, CallLimitReached):
+            except BudgetExceeded, CallLimitReached:
                 if not sent.cheaper():
                     raise
             except ModelFailed as error:
@@ -304,7 +304,7 @@ class Exchange:
                 bound = meter.bound(current, self.model.config)
                 piece = await self._paid(bound, partial(self.model.sender.send, current))
                 answer = await self._whole(pieces, piece, sent)
-            except (BudgetExceeded, CallLimitReached):
+            except BudgetExceeded, CallLimitReached:
                 if not sent.cheaper():
                     raise
             except ModelFailed as error:
@@ -389,7 +389,7 @@ class Exchange:
                     self._settle(held, bound, answer)
                     return answer
 
-    async def _streamed(self, request: Request) -> AsyncGenerator[str | Answer, None]:
+    async def _streamed(self, request: Request) -> AsyncGenerator[str | Answer]:
         bound, has_begun = meter.bound(request, self.model.config), False
         while not has_begun:
             self._check_limit(bound)

@@ -157,7 +157,7 @@ def _header_faults(config: Settings) -> Iterator[str]:
 def _body_faults(config: Settings) -> Iterator[str]:
     try:
         size = len(json.dumps(config.extra_body, allow_nan=False))
-    except (TypeError, ValueError, RecursionError):
+    except TypeError, ValueError, RecursionError:
         yield "it has a value that JSON does not have; quote dates and the like"
         return
     if size > EXTRA_BODY_BYTES_MAX:

@@ -30,8 +30,8 @@ async def answered(ctx: Context, config: ModelConfig, answer: Awaitable[Mapping[
 
 
 async def streamed(
-    ctx: Context, config: ModelConfig, parts: AsyncGenerator[dict[str, Any], None]
-) -> AsyncGenerator[dict[str, Any], None]:
+    ctx: Context, config: ModelConfig, parts: AsyncGenerator[dict[str, Any]]
+) -> AsyncGenerator[dict[str, Any]]:
     """Yield the parts of `chat_stream`. After an outage before the first part, yield a fallback's parts instead."""
     has_begun = False
     try:

@@ -239,7 +239,7 @@ class LLMAgent(Agent):
         ctx: Context,
         history: list[dict[str, Any]] | None = None,
         tool_choice: Literal["auto", "none"] = "auto",
-    ) -> AsyncGenerator[dict[str, Any], None]:
+    ) -> AsyncGenerator[dict[str, Any]]:
         """Answer as it is written: `{"delta"}` of texts, `{"tool", "result"}` of calls, `{"answer", "usage", "steps"}` last."""
         async with aclosing(
             self._ask(prompt, ctx, streamed=True, history=history, acts=tool_choice != "none")
@@ -265,7 +265,7 @@ class LLMAgent(Agent):
 
     async def _ask(
         self, prompt: str, ctx: Context, *, streamed: bool, history: History | None = None, acts: bool = True
-    ) -> AsyncGenerator[dict[str, Any], None]:
+    ) -> AsyncGenerator[dict[str, Any]]:
         down: list[str] = []
         tools, spent = await self._tools(ctx, down), _Spent(self.config.budget)
         gaps = await attach(ctx, tools, prompt, history)
@@ -307,7 +307,7 @@ class LLMAgent(Agent):
         history: History | None,
         acts: bool,
         down: Sequence[str],
-    ) -> AsyncGenerator[dict[str, Any], None]:
+    ) -> AsyncGenerator[dict[str, Any]]:
         effects = {spec.name for spec in self.capabilities.values() if spec.terms.effect}
         allowed, pictures = dict(tools) if acts else {}, Pictures()
         limits = AskLimits(allowed, self.config.steps_max, self.config.repeats_max, effects)
@@ -490,7 +490,7 @@ class LLMAgent(Agent):
         pictures: Pictures,
         streamed: bool,
         more: Sequence[dict[str, Any]] = (),
-    ) -> AsyncGenerator[dict[str, Any], None]:
+    ) -> AsyncGenerator[dict[str, Any]]:
         """Send the window's messages and `more` to the model. Yield the deltas if `streamed`, and the complete answer last."""
         settings = {name: getattr(self.config, name) for name in ("max_output_tokens", "temperature")}
         scope = Scope(turn_of(ctx).keys.numbered("model"), single=True)
@@ -561,7 +561,7 @@ class LLMAgent(Agent):
 
     async def _asked(
         self, ctx: Context, scope: Scope, asked: dict[str, Any], streamed: bool
-    ) -> AsyncGenerator[dict[str, Any], None]:
+    ) -> AsyncGenerator[dict[str, Any]]:
         arguments = {name: value for name, value in asked.items() if value is not None}
         if not streamed:
             with turn_of(ctx).keys.within(scope):
@@ -659,7 +659,7 @@ class LLMAgent(Agent):
         pictures: Pictures,
         window: Window,
         library: Library,
-    ) -> AsyncGenerator[tuple[int, str], None]:
+    ) -> AsyncGenerator[tuple[int, str]]:
         """Run the `checked` tool calls concurrently. As each finishes, yield its index and its result as text.
 
         An error that must not be shown to the model is raised after all calls have finished.

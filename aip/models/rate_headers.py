@@ -79,5 +79,5 @@ class RateHeaders:
             return datetime.fromisoformat(text).timestamp() - (
                 retry_after_s(self.newest.get("date"), 0) or time.time()
             )
-        except (ValueError, OverflowError):
+        except ValueError, OverflowError:
             return 0.0

@@ -214,7 +214,7 @@ class _Scripted(Agent):
 
     async def handle_stream(
         self, capability: str, arguments: dict[str, Any], ctx: Context
-    ) -> AsyncGenerator[Any, None]:
+    ) -> AsyncGenerator[Any]:
         """Serve `chat_stream`: yield the text word by word, and the complete answer last."""
         if capability != "chat_stream":
             raise unknown_capability(type(self), capability)

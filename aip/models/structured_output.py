@@ -98,7 +98,9 @@ def _has_keys(written: Any, said: Any) -> bool:
     if isinstance(said, dict) and isinstance(written, dict):
         return all(key in written and _has_keys(written[key], part) for key, part in said.items())
     return (
-        all(map(_has_keys, written, said)) if isinstance(said, list) and isinstance(written, list) else True
+        all(map(_has_keys, written, said, strict=False))
+        if isinstance(said, list) and isinstance(written, list)
+        else True
     )
 
 
@@ -151,7 +153,7 @@ def cut_problems(text: str, finish: str) -> list[str]:
         return []
     try:
         is_whole = type(json.loads(text)) not in (int, float)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         is_whole = False
     return [] if is_whole else ["it was cut off at the limit of output tokens"]
 

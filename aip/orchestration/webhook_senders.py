@@ -478,7 +478,7 @@ def _is_slack_echo(data: Mapping[str, Any]) -> bool:
 def _edited_after_s(post: Mapping[str, Any]) -> float:
     try:
         return float(post["edited"]["ts"]) - float(post["ts"])
-    except (LookupError, TypeError, ValueError):
+    except LookupError, TypeError, ValueError:
         return 0.0
 
 

@@ -84,6 +84,6 @@ def retry_after_s(header: str | None, now_s: float) -> float | None:
             date = parsedate_to_datetime(header)
             # HTTP dates are always in UTC.
             seconds = date.replace(tzinfo=date.tzinfo or UTC).timestamp() - now_s
-        except (ValueError, OverflowError):
+        except ValueError, OverflowError:
             return None
     return max(0.0, seconds) if seconds < float("inf") else None

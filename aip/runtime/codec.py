@@ -102,7 +102,7 @@ def field_at_fault(value: Any, write: Callable[[Any], Any]) -> str:
         for key, part in _parts(value):
             try:
                 write(part)
-            except (InvalidPayload, TypeError, OverflowError, ValueError, RecursionError):
+            except InvalidPayload, TypeError, OverflowError, ValueError, RecursionError:
                 value = part
                 path.append(ascii(key).strip("'")[:KEY_CHARS_MAX])
                 break
@@ -142,7 +142,7 @@ def has_objects(value: Any, levels: int = DEFAULT_LIMITS.payload_depth_max) -> b
 
 
 async def all_parts(
-    promised: Callable[[Any], Any], parts: AsyncGenerator[Any, None], limits: Limits = DEFAULT_LIMITS
+    promised: Callable[[Any], Any], parts: AsyncGenerator[Any], limits: Limits = DEFAULT_LIMITS
 ) -> bytes:
     """Encode a stream's `parts` as one list, after passing each through the function `promised`.
 

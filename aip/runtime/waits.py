@@ -241,7 +241,7 @@ def each(error: AIPError) -> list[AIPError]:
     try:
         rows = [[wait[name] for name in ErrorRecord.__struct_fields__] for wait in waits]
         return [from_record(record) for record in msgspec.convert(rows, list[ErrorRecord])]
-    except (KeyError, TypeError, msgspec.ValidationError):
+    except KeyError, TypeError, msgspec.ValidationError:
         return [error]  # The detail `waits` is malformed, so agent code must have set it.
 
 
@@ -254,7 +254,7 @@ def arguments_digest(arguments: Any) -> str:
     """Return a digest that ignores the order of keys, and takes 5 for 5.0. Return "" for None and for what is not JSON."""
     try:
         text = json.dumps(json.loads(json.dumps(arguments), parse_float=_number), sort_keys=True)
-    except (TypeError, ValueError, RecursionError):
+    except TypeError, ValueError, RecursionError:
         return ""
     return "" if arguments is None else hashlib.sha256(text.encode()).hexdigest()[:32]
 

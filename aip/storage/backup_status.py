@@ -93,7 +93,7 @@ def write_progress(home: Home, progress: BackupState) -> None:
 def _read(home: Home, name: str, kind: type[T]) -> T | None:
     try:
         return msgspec.json.decode((stores.BACKUPS.at(home) / name).read_bytes(), type=kind)
-    except (OSError, msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except OSError, msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         return None
 
 

@@ -321,7 +321,7 @@ def _has_arguments(step: Json, call: Json) -> bool:
     """Return whether a step has all arguments of a call. It may have more, since frameworks add a tool's defaults."""
     try:
         return bool(json.loads(call["arguments"] or "{}").items() <= step["request"].items())
-    except (AttributeError, RecursionError, TypeError, ValueError):
+    except AttributeError, RecursionError, TypeError, ValueError:
         return False
 
 

@@ -87,7 +87,7 @@ def test_a_name_never_resolves_to_another_project(
 ) -> None:
     try:
         found = resolve_type(name, types, project)
-    except (NotFound, UsageError):
+    except NotFound, UsageError:
         return
     assert found in [one["type"] for one in types]
     assert project_of(found) == project

@@ -72,24 +72,24 @@ class Driver:
 
     # Ways to start work
 
-    def start(self, *steps: dict, capability: str = "work") -> "Run":
+    def start(self, *steps: dict, capability: str = "work") -> Run:
         """Start a run whose only task takes these steps."""
         return self._submit({"agent": "clerk", "capability": capability, "with": {"steps": steps}})
 
-    def start_for_each(self, amounts: list[int], key: str) -> "Run":
+    def start_for_each(self, amounts: list[int], key: str) -> Run:
         agent, capability, arguments = self._request("${{ item }}", key)
         task = {"agent": agent, "capability": capability, "with": arguments, "idempotency_key": key}
         return self._submit(task | {"for_each": amounts, "max_parallel": 1})
 
-    def _submit(self, task: dict) -> "Run":
+    def _submit(self, task: dict) -> Run:
         plan = self.office.plan(self.name, {self.name}, **_only(task), **self.plan_keys)
         return self._follow(self.office.platform.submit(plan, {}))
 
-    def _follow(self, run: str) -> "Run":
+    def _follow(self, run: str) -> Run:
         self.runs.append(run)
         return Run(self, run)
 
-    def schedule(self, *keys: str) -> Callable[[str], "Run"]:
+    def schedule(self, *keys: str) -> Callable[[str], Run]:
         """Serve a schedule for each key, whose runs pay under it. Return a function that starts such a run."""
         schedules = {}
         for key in keys:
@@ -105,7 +105,7 @@ class Driver:
         service = self._service(schedules=schedules)
         return lambda key: self._follow(self.office.platform.run_schedule(f"{service}.{key}"))
 
-    def send_redeclared(self) -> "Message":
+    def send_redeclared(self) -> Message:
         """Send the service a message for a capability that the next release declares differently."""
         agent, capability, arguments = self._request(10, "")
         if self.road.name != "capability":
@@ -142,7 +142,7 @@ class Driver:
         steps = {"steps": [self.act(usd, key)]}
         return _answered(self.office.post(path, steps, self.office.login(person)).result())
 
-    def once_more(self, key: str) -> "Run":
+    def once_more(self, key: str) -> Run:
         """Act in new work, under a key that outlasts it."""
         return self.start(self.act(key=f"across-runs:{key}"))
 
@@ -158,7 +158,7 @@ class Driver:
         """The name of the act or capability that has the business key."""
         return f"do_{self.name}" if self.is_whole else self.name
 
-    def order(self, usd: int = 10, suffix: str = "", pauses: bool = False) -> "Run":
+    def order(self, usd: int = 10, suffix: str = "", pauses: bool = False) -> Run:
         """Start new work that pays the cell's order, or with a `suffix` another one."""
         order = self.name + suffix
         steps = [self.act(usd) if self.is_whole else self.act(usd) | {"order": order}]
@@ -294,7 +294,7 @@ class Payer(Driver):
     def _post(self, usd: int, headers: dict[str, str] | None = None) -> Future:
         return self.office.post(f"/v1/offers/{self._offer}", {"name": self.name, "usd": usd}, headers)
 
-    def start(self, *steps: dict) -> "Requests":
+    def start(self, *steps: dict) -> Requests:
         return Requests(self, steps)
 
     def call(self, usd: int, key: str, version: str = "") -> End:
@@ -332,7 +332,7 @@ class Requests:
         try:
             self.retry()
             self._payer.outside.pause(self._payer.name, "after")
-        except (CancelledError, ConnectionAbortedError):
+        except CancelledError, ConnectionAbortedError:
             self._was_cut_off = True
 
     def retry(self) -> None:

@@ -378,7 +378,7 @@ class Double:
         answers: Mapping[str, Any] | None = None,
         on_question: OnQuestion | None = None,
         result_type: Any = None,
-    ) -> Generator[Any, None, None]:
+    ) -> Generator[Any]:
         self.acts.append(("stream", target, capability, arguments, timeout_s))
         yield from self.answer
 

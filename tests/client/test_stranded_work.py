@@ -373,7 +373,7 @@ def test_through_the_gateway_a_call_goes_on_for_its_person_and_others_do_not_see
         return {"Authorization": f"Bearer {json.loads(made)['key']}"}
 
     ada, bob, admin, viewer = map(
-        client, ("ada", "bob", "cy", "dan"), ("operator", "operator", "admin", "viewer")
+        client, ("ada", "bob", "cy", "dan"), ("operator", "operator", "admin", "viewer"), strict=False
     )
     with TestClient(OnDemand(shop.home)) as gateway:
         body = {"order": "of-ada", "act": "effect", "end": "outage"}

@@ -108,7 +108,7 @@ class Worker:
                 text=True,
             )
 
-    def ready(self) -> "Worker":
+    def ready(self) -> Worker:
         assert self.process.stdout.readline() == "ready\n", self.log
         return self
 

@@ -144,7 +144,7 @@ def wrong_commands(words: str, is_hint: bool) -> Iterator[str]:
                 typed = (resolve_aliases if command is aip else resolve_verb)(command.commands, typed)
                 if typed[0] != "--help":
                     command = command.commands[typed.pop(0)]
-            except (KeyError, UsageError):
+            except KeyError, UsageError:
                 yield found[0].strip("` ")
                 break
         else:
@@ -247,7 +247,7 @@ def _exists(dotted: str, words: str) -> bool:
             return True
         try:
             return bool(pkgutil.resolve_name(dotted))
-        except (ImportError, AttributeError):
+        except ImportError, AttributeError:
             return False
     if first == "memory":
         return second in file_keys()

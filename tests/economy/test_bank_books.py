@@ -184,7 +184,7 @@ class Trade(RuleBasedStateMachine):
     def carry_out(self, decide: Callable[[], list[Written]]) -> bool:
         try:
             written = decide()
-        except (NoFunds, UsageError, NotFound):
+        except NoFunds, UsageError, NotFound:
             return False
         self.journal += written
         do(self.books, written)

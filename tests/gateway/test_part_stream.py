@@ -21,7 +21,7 @@ async def test_part_never_overtakes_the_heartbeat_that_starts_a_response(
 ) -> None:
     sent, beginning = list[Any](), asyncio.Event()
 
-    async def parts() -> AsyncGenerator[int, None]:
+    async def parts() -> AsyncGenerator[int]:
         await beginning.wait()
         yield 1
 
@@ -41,7 +41,7 @@ async def test_part_never_overtakes_the_heartbeat_that_starts_a_response(
 async def test_a_part_costs_no_task(count: int) -> None:
     tasks = set()
 
-    async def parts() -> AsyncGenerator[int, None]:
+    async def parts() -> AsyncGenerator[int]:
         for number in range(count):
             tasks.add(asyncio.current_task())
             yield number

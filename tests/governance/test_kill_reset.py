@@ -144,7 +144,7 @@ def test_no_bit_of_a_signed_reset_can_be_changed(place, bit):
         if changed == signed("ada", "eve"):
             return  # White space, or a letter's case in a \u escape: it says the same.
         submitted(changed)
-    except (InvalidPayload, ResetRefused):
+    except InvalidPayload, ResetRefused:
         return
     raise AssertionError(f"accepted: {bytes(document)!r}")
 

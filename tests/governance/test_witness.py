@@ -132,7 +132,7 @@ def test_witness_never_cosigns_two_histories(asked):
         tree = TREE if which == "ours" else OTHER
         try:
             add(witness, old, new, tree)
-        except (Conflict, BadRequest, Inconsistent):
+        except Conflict, BadRequest, Inconsistent:
             continue
         seen.append((new, tree.root(new)))
     assert [size for size, _ in seen] == sorted(size for size, _ in seen)

@@ -104,7 +104,7 @@ class Script:
             raise outcome
         return outcome
 
-    async def stream(self, request: Request, timeout_s: float) -> AsyncGenerator[str | Answer, None]:
+    async def stream(self, request: Request, timeout_s: float) -> AsyncGenerator[str | Answer]:
         whole = await self.send(request, timeout_s)
         for word in whole.text.split():
             yield word
@@ -373,7 +373,7 @@ async def test_a_stream_gives_its_texts_and_then_the_whole() -> None:
 
 async def test_a_stream_that_breaks_off_after_its_first_text_is_not_begun_again() -> None:
     class Breaks(Script):
-        async def stream(self, request: Request, timeout_s: float) -> AsyncGenerator[str | Answer, None]:
+        async def stream(self, request: Request, timeout_s: float) -> AsyncGenerator[str | Answer]:
             self.asked.append(request)
             yield "half"
             raise CutOff("the network")

@@ -116,7 +116,7 @@ class Point(NamedTuple):
 
 class Tree(BaseModel):
     kind: Literal["tree"] = "tree"
-    twigs: list["Tree"] = []
+    twigs: list[Tree] = []
 
 
 class Leaf(BaseModel):

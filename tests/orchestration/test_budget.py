@@ -347,7 +347,7 @@ class LedgerHistory(RuleBasedStateMachine):
     def limit(self, name: str, unit: str, amount: int) -> None:
         try:
             self.book.limit(name, unit, amount)
-        except (UsageError, NotFound):
+        except UsageError, NotFound:
             return
 
     @rule(name=st.sampled_from(NAMES[1:]))
@@ -357,7 +357,7 @@ class LedgerHistory(RuleBasedStateMachine):
                 self.book.close(name)
             else:
                 self.book.open(name)
-        except (UsageError, NotFound):
+        except UsageError, NotFound:
             return
 
     def note(self, known: Reservation, total: Amounts) -> None:

@@ -83,7 +83,7 @@ def text(words: str) -> Json:
 
 async def test_an_answer_that_begins_again_says_so_in_a_stream_and_is_given_once_as_a_whole() -> None:
     class Lost:
-        async def events(self, conversation: str, turn: str) -> AsyncGenerator[Json, None]:
+        async def events(self, conversation: str, turn: str) -> AsyncGenerator[Json]:
             for event in (text("Good mor"), {"type": "reset"}, text("Hello"), END):
                 yield event
 

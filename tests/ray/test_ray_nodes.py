@@ -142,7 +142,7 @@ def test_kill_order_and_its_lift_apply_on_every_node(cluster: Platform, pair: tu
 def answers(cluster: Platform, address: str) -> bool:
     try:
         return cluster.call(address, "add", {"amount": 0}, timeout_s=60.0) is not None
-    except (Killed, Denied):  # The policy reads the order too, and may be the last to see it.
+    except Killed, Denied:  # The policy reads the order too, and may be the last to see it.
         return False
 
 

@@ -224,7 +224,7 @@ def test_a_version_that_fails_one_turn_in_five_goes_back_and_loses_nothing(
         for failures in range(100):
             try:
                 platform.call(book, "sign", {"line": line, "sent": str(sent)}, timeout_s=LONG_S)
-            except (AgentFailed, PlatformUnavailable):  # The shard may end while it has the effect's intent.
+            except AgentFailed, PlatformUnavailable:  # The shard may end while it has the effect's intent.
                 continue
             return failures
         raise AssertionError(f"{line} was never written")

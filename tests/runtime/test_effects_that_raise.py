@@ -115,7 +115,7 @@ async def test_a_retry_loop_asks_once_for_each_try_that_may_have_paid(
             while True:
                 try:
                     return await ctx.effect("pay", lambda: pay(usd, next(left)))
-                except (KeyError, aip.EffectFailed):
+                except KeyError, aip.EffectFailed:
                     pass
 
     async with platform(Shop, approver=lambda _: True) as p:

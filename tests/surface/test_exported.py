@@ -33,7 +33,7 @@ def breaks(commit: str) -> list[str]:
         module, _, name = path.partition(":")
         try:
             value = getattr(importlib.import_module(module), name)
-        except (ImportError, AttributeError):
+        except ImportError, AttributeError:
             found.append(path)
             continue
         now = shape_of(value)

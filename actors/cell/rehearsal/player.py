@@ -110,9 +110,9 @@ class RehearsalPlayer(Player):
     async def stream(
         self,
         asked: StepRequest,
-        make: Callable[[str, str], AsyncGenerator[bytes, None]],
+        make: Callable[[str, str], AsyncGenerator[bytes]],
         check: Callable[[], None],
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         if (answer := await self._answer(asked, check)) is None:
             with self._live(asked):
                 async with aclosing(make(asked.target, asked.key)) as live:

@@ -155,7 +155,7 @@ class ConfigurableChanges:
         try:
             before, tree = self._trees[path] if old else None, tree_of(new.value)
             kept = tree_of([data.in_place(old and old.picture, new.picture)])
-        except (InvalidPayload, RuntimeError, KeyError):
+        except InvalidPayload, RuntimeError, KeyError:
             return []
         digests = digest_of_tree(before), digest_of_tree(tree)
         return [*digests, GivenData([before]).left_out(tree), kept, [] if old else [tree_of(new.key)]]

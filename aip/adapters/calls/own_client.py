@@ -21,8 +21,8 @@ async def own_answer(turn: TurnLimits, asked: Any, ask: Callable[[], Awaitable[A
 
 
 async def own_stream(
-    turn: TurnLimits, asked: Any, ask: Callable[[], AsyncGenerator[Any, None]]
-) -> AsyncGenerator[Any, None]:
+    turn: TurnLimits, asked: Any, ask: Callable[[], AsyncGenerator[Any]]
+) -> AsyncGenerator[Any]:
     """Yield the events of the model stream `ask()`, and record them. `asked` holds the request's messages.
 
     The last event makes the framework take its next step. So that event is held back until the whole answer is recorded.

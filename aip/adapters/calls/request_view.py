@@ -172,7 +172,7 @@ class View:
     async def _result(self, call: Mapping[str, Any]) -> str:
         try:
             arguments = msgspec.json.decode(call["arguments"], type=dict)
-        except (msgspec.DecodeError, UnicodeEncodeError, RecursionError):
+        except msgspec.DecodeError, UnicodeEncodeError, RecursionError:
             arguments = {}
         if call["name"] == READ:
             return self._window.read(arguments)

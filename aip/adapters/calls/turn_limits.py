@@ -164,7 +164,7 @@ class RunModel:
     async def chat(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
         return await self.run.turn.chat(arguments, self.model, self.run)
 
-    def chat_stream(self, arguments: Mapping[str, Any]) -> AsyncGenerator[dict[str, Any], None]:
+    def chat_stream(self, arguments: Mapping[str, Any]) -> AsyncGenerator[dict[str, Any]]:
         return self.run.turn.chat_stream(arguments, self.model, self.run)
 
 
@@ -192,7 +192,7 @@ def timeless_digest(value: Any) -> str:
     try:
         plain = to_jsonable_python(value, bytes_mode="base64", fallback=lambda obj: type(obj).__name__)
         text = msgspec.json.encode(bare(plain), order="deterministic").decode()
-    except (ValueError, TypeError, RecursionError):
+    except ValueError, TypeError, RecursionError:
         text = type(value).__name__
     today = f"{date.today()}|{datetime.now(UTC).date()}"
     return digest(re.sub(rf"({today})[T ]\d\d:\d\d:\d\d\.\d+", "now", text), {})[:12]
@@ -399,14 +399,14 @@ class TurnLimits:
 
     def chat_stream(
         self, arguments: Mapping[str, Any], model: str = "", run: Run | None = None
-    ) -> AsyncGenerator[dict[str, Any], None]:
+    ) -> AsyncGenerator[dict[str, Any]]:
         """Stream from one of the plan's models: yield `{"delta"}` parts, then the complete answer."""
         parts = self._asked(arguments, model, run, streamed=True)
         return parts if self.loop.is_here else self.loop.parts(parts)
 
     async def _asked(
         self, arguments: Mapping[str, Any], model: str, run: Run | None, *, streamed: bool
-    ) -> AsyncGenerator[dict[str, Any], None]:
+    ) -> AsyncGenerator[dict[str, Any]]:
         self.check(run)
         check_offered(turn_of(self.ctx).instance, arguments.get("tools") or (), self.tools)
         await self._note_by_hand(arguments["messages"])
@@ -524,7 +524,7 @@ class TurnLimits:
     async def _has_workspace(self) -> bool:
         try:
             await self.ctx.call(WORKSPACE, "aip.describe")
-        except (NotFound, UsageError):
+        except NotFound, UsageError:
             return False
         return True
 
@@ -878,5 +878,5 @@ async def _admitted() -> str:
 def _arguments_of(call: Mapping[str, Any]) -> dict[str, Any]:
     try:
         return msgspec.json.decode(call["arguments"] or "{}", type=dict)
-    except (msgspec.DecodeError, UnicodeEncodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeEncodeError, RecursionError:
         return {"arguments": call["arguments"]}

@@ -85,7 +85,7 @@ class TurnLoop:
 
         return lambda: asyncio.wrap_future(asyncio.run_coroutine_threadsafe(awaited(), here))
 
-    async def parts(self, parts: AsyncGenerator[T, None]) -> AsyncGenerator[T, None]:
+    async def parts(self, parts: AsyncGenerator[T]) -> AsyncGenerator[T]:
         """Iterate, from another event loop, over a stream that runs on the turn's loop."""
 
         async def following() -> list[T]:
@@ -176,6 +176,6 @@ def _is_of_this_turn(task: asyncio.Task[Any]) -> bool:
     return False
 
 
-async def _closed(parts: AsyncGenerator[Any, None]) -> None:
+async def _closed(parts: AsyncGenerator[Any]) -> None:
     if not parts.ag_running:  # type: ignore[attr-defined]  # A running stream ends when its reader is cancelled.
         await parts.aclose()

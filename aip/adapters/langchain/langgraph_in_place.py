@@ -91,8 +91,10 @@ def _parts_of(value: Any) -> Any:
 
 
 def _change(value: Any, old: Any, new: Any) -> list[Any] | None:
-    is_same = len(old) == len(new) and all(map(operator.is_, old, new))
-    if is_same and (isinstance(old, list) or all(map(operator.is_, old.values(), new.values()))):
+    is_same = len(old) == len(new) and all(map(operator.is_, old, new, strict=False))
+    if is_same and (
+        isinstance(old, list) or all(map(operator.is_, old.values(), new.values(), strict=False))
+    ):
         return None
     if isinstance(value, set | bytearray):
         return [0, 0, new]
@@ -107,7 +109,7 @@ def _change(value: Any, old: Any, new: Any) -> list[Any] | None:
 
 
 def _common_length(old: Iterable[Any], new: Iterable[Any]) -> int:
-    return sum(itertools.takewhile(bool, map(operator.is_, old, new)))
+    return sum(itertools.takewhile(bool, map(operator.is_, old, new, strict=False)))
 
 
 def _splice(collection: Any, head: int, tail: int, items: list[Any]) -> None:

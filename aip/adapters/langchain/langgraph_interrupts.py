@@ -123,7 +123,7 @@ async def _question(interrupt: Any, turn: TurnLimits, name: str) -> Any:
         return answer
     try:
         parsed = json.loads(answer)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return answer
     return parsed if isinstance(parsed, bool | dict | list) else answer
 

@@ -308,7 +308,7 @@ def _uncompleted(arguments: str) -> str:
     """Quote arguments that are not JSON, so that their call is invalid. LangChain would complete a cut text, and run the tool."""
     try:
         json.loads(arguments or "{}", strict=False)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return json.dumps(arguments, ensure_ascii=False)
     return arguments
 

@@ -238,7 +238,7 @@ def _with_ids(channel: Any, name: str, value: Any) -> Any:
         return value
     try:
         messages = convert_to_messages(value if isinstance(value, list) else [value])
-    except (ValueError, NotImplementedError):
+    except ValueError, NotImplementedError:
         return value
     for message in messages:
         message.id = message.id or str(uuid.uuid4())

@@ -138,7 +138,7 @@ class ChatState:
             return kind()
         try:
             return kind(self._serde.loads_typed(("msgpack", base64.b64decode(self._state[name]))))
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             raise InvalidPayload(
                 "the graph's state in the history is damaged",
                 hint="pass each earlier answer's `extra` field back unchanged",

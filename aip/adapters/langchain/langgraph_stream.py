@@ -59,7 +59,7 @@ def messages_in(values: Any) -> list[Part]:
     for item in raw if isinstance(raw, list) else [raw]:
         try:
             messages += convert_to_openai_messages([said(item)])
-        except (ValueError, NotImplementedError):  # A command for the reducer, such as `RemoveMessage`.
+        except ValueError, NotImplementedError:  # A command for the reducer, such as `RemoveMessage`.
             continue
     return messages
 

@@ -86,7 +86,7 @@ def _transport(turn: TurnLimits | RunModel) -> Any:
     class Events(http.AsyncByteStream):  # type: ignore[misc]
         """A stream of server-sent events. Closing it early cancels the model call."""
 
-        def __init__(self, parts: AsyncGenerator[bytes, None]) -> None:
+        def __init__(self, parts: AsyncGenerator[bytes]) -> None:
             self._parts = parts
 
         def __aiter__(self) -> AsyncIterator[bytes]:
@@ -116,7 +116,7 @@ def _transport(turn: TurnLimits | RunModel) -> Any:
 
 async def _events(
     turn: TurnLimits | RunModel, arguments: dict[str, Any], model: str
-) -> AsyncGenerator[bytes, None]:
+) -> AsyncGenerator[bytes]:
     async with aclosing(turn.chat_stream(arguments)) as parts:
         async for part in parts:
             for chunk in chunks(part, model):

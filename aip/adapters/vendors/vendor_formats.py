@@ -350,7 +350,7 @@ def _input(call: Mapping[str, Any]) -> Json:
     """
     try:
         parsed = json.loads(call["arguments"] or "{}")
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         parsed = None
     return parsed if isinstance(parsed, dict) else {"arguments": call["arguments"]}
 

@@ -243,7 +243,7 @@ class _Request:
             self.format = FORMATS[self._path](body, _responses.setdefault(self._turn, {}))
         except InvalidPayload as error:
             self.why = error.message
-        except (AttributeError, LookupError, TypeError, ValueError):
+        except AttributeError, LookupError, TypeError, ValueError:
             self.why = "AIP cannot read its request"
 
     async def begin(self) -> bool:
@@ -295,7 +295,7 @@ class _Request:
         missing_keys.check_key(self._client, self._model, self.why)
         ungoverned(self._turn, what, self.why, of_framework=False)
 
-    async def events(self) -> AsyncGenerator[bytes, None]:
+    async def events(self) -> AsyncGenerator[bytes]:
         """Yield the answer as server-sent events. Closing the stream early cancels the model call."""
         assert self.format is not None
         part: dict[str, Any] | None = self.answer

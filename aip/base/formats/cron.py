@@ -55,7 +55,7 @@ def either_day_warning(cron: str) -> str:
 def zone(name: str) -> ZoneInfo:
     try:
         return ZoneInfo(name)
-    except (LookupError, ValueError, OSError):
+    except LookupError, ValueError, OSError:
         raise UsageError(
             f"timezone: {name[:80]!r} is not known", hint="write a name like Europe/Zurich or UTC"
         ) from None

@@ -86,7 +86,7 @@ def same(left: Any, right: Any) -> bool:
     if isinstance(left, bool) or isinstance(right, bool):
         return left is right
     if isinstance(left, list) and isinstance(right, list):
-        return len(left) == len(right) and all(map(same, left, right))
+        return len(left) == len(right) and all(map(same, left, right, strict=False))
     if isinstance(left, dict) and isinstance(right, dict):
         return left.keys() == right.keys() and all(same(left[key], right[key]) for key in left)
     return bool(left == right)
@@ -144,7 +144,7 @@ class UntrustedSchema:
         try:
             for path, message in islice(check.run(value, self.schema, (self.schema,), ()), PROBLEMS_MAX):
                 problems.append(f"{json_path(path)}: {message}"[:PROBLEM_CHARS_MAX])
-        except (_TooManySteps, RecursionError):
+        except _TooManySteps, RecursionError:
             problems.append("$: its schema takes too long to check")
         return problems
 
@@ -560,7 +560,7 @@ def _check_size(schema: Any) -> None:
                 raise SchemaUnusable(f"the schema refers to another document: {target[:100]}")
     try:
         size = len(json.dumps(schema))
-    except (TypeError, ValueError, RecursionError):
+    except TypeError, ValueError, RecursionError:
         raise SchemaUnusable("the schema is not JSON") from None
     if size > SCHEMA_BYTES_MAX:
         raise SchemaUnusable(f"the schema has {size} bytes; the limit is {SCHEMA_BYTES_MAX}")

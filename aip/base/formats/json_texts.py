@@ -37,7 +37,7 @@ def _read(value: Any, schema: Any, root: Schema, levels: int, scalars: bool) -> 
             return value
         try:
             meant = msgspec.json.decode(value)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             return value
         if not any(takes_type(option, meant) for option in options):
             return value

@@ -154,7 +154,7 @@ def user_name() -> str:
 
     try:
         return getpass.getuser()
-    except (KeyError, OSError):
+    except KeyError, OSError:
         return str(os.getuid())
 
 
@@ -312,7 +312,7 @@ def _stat(folder: str) -> list[bytes]:
     """Return the fields of `/proc/…/stat` that follow the process name, which may contain any character."""
     try:
         return Path(f"/proc/{folder}/stat").read_bytes().rpartition(b")")[2].split()
-    except (FileNotFoundError, ProcessLookupError, PermissionError):
+    except FileNotFoundError, ProcessLookupError, PermissionError:
         return []
 
 
@@ -329,7 +329,7 @@ def resident_bytes(pid: int | None = None) -> int:
         try:
             with open(f"/proc/{'self' if pid is None else pid}/statm", "rb") as statm:
                 return int(statm.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
-        except (FileNotFoundError, ProcessLookupError):
+        except FileNotFoundError, ProcessLookupError:
             return 0
     import psutil
 

@@ -71,7 +71,7 @@ class _Socket:
         try:
             self._connection.send_bytes(data)
             number, result = msgspec.msgpack.decode(self._answer(ANSWER_WITHIN_S))
-        except (OSError, EOFError):
+        except OSError, EOFError:
             self.close()
             raise unconfirmed() from None
         if number:

@@ -45,5 +45,5 @@ def _names(folder: Path, form: Form, *, of_folders: bool) -> list[str]:
             return sorted(
                 entry.name for entry in entries if matches(entry.name) and entry.is_dir() == of_folders
             )
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return []

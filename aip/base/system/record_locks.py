@@ -79,7 +79,7 @@ def is_locked(path: Path) -> bool:
         with path.open("rb", buffering=0) as file:
             try:
                 os.lockf(file.fileno(), os.F_TEST, 0)
-            except (BlockingIOError, PermissionError):
+            except BlockingIOError, PermissionError:
                 return True
     return False
 

@@ -345,7 +345,7 @@ class Edits:
                     stat = (self._folder / file).stat()
                     if (stat.st_dev, stat.st_ino) not in self._output:
                         stamps[str(file)] = (stat.st_ino, stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns)
-        except (OSError, UsageError):
+        except OSError, UsageError:
             # A file just disappeared, or the folder is too large or unreadable. Return a placeholder that counts as an edit, so
             # that the resulting reload reports any lasting error.
             stamps = {".": (0, 0, 0, 0)}

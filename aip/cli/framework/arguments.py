@@ -102,7 +102,7 @@ class RunAddressType(click.ParamType):  # type: ignore[type-arg]  # Generic in n
         session = ctx.ensure_object(Session)
         try:
             return self._completions(session.client.stored_runs(session.home), incomplete)
-        except (AIPError, OSError):
+        except AIPError, OSError:
             return []  # Offer no completions. The error is reported when the command is run.
 
     def _completions(self, known: TaskReader, incomplete: str) -> list[CompletionItem]:
@@ -278,7 +278,7 @@ def text_or_json(value: str, types: Set[str]) -> Any:
     """
     try:
         parsed = json.loads(value, parse_constant=str)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return value
     return parsed if (_JSON_TYPES[type(parsed)] - {"string"}) & types else value
 
@@ -509,7 +509,7 @@ class TimeType(click.ParamType):  # type: ignore[type-arg]  # Generic in newer c
             return float(now - int(ago[1]) * UNITS_S[ago[2]])
         try:
             return datetime.fromisoformat(str(value)).timestamp()
-        except (ValueError, OverflowError, OSError):
+        except ValueError, OverflowError, OSError:
             return self.fail(
                 f"{value!r} is not a time; write 2027-01-31, 2027-01-31T12:00Z or 36h (ago)", param, ctx
             )

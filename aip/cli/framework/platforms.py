@@ -186,7 +186,7 @@ class LocalClient:
             return None
         try:
             return self._home.code / f"{digest_of(folder, files_of(folder))}.manifests.json"
-        except (OSError, UsageError):
+        except OSError, UsageError:
             return None  # The folder is too large or is changing, so inspect its code without a cache.
 
     def inspect_contained(self, folder: Path, entries: Sequence[str], image: str = "") -> Mapping[str, Json]:

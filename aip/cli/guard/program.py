@@ -145,7 +145,7 @@ async def run_guarded(
                 await transcript.end("failed" if code else "succeeded", ended)
                 await cell.ledger.flush()
                 total = await ProxyLedgerClient(cell.peers()).budget_used(account.name) if shared else None
-        except (AIPError, TimeoutError):
+        except AIPError, TimeoutError:
             session.say("warning: the platform does not answer, so the transcript may lack its end")
             if shared:
                 session.say(

@@ -67,7 +67,7 @@ def _listed_in(project: dict[str, Any]) -> list[str]:
         return msgspec.convert(project.get("dependencies", []), list[str])
     try:
         return metadata.requires(project["name"]) or []
-    except (KeyError, metadata.PackageNotFoundError):
+    except KeyError, metadata.PackageNotFoundError:
         raise ValueError(
             "the dependencies are dynamic, and cannot be read because the project is not installed"
         ) from None

@@ -88,7 +88,7 @@ def unbound_schedules(plan: Plan, file: str, folder: Path) -> Iterator[Problem]:
 
         try:
             scheduled = parse((folder / name).read_bytes(), name)
-        except (AIPError, OSError):
+        except AIPError, OSError:
             continue  # The check of the schedule reports this fault.
         at = Position(file, 1, 1)
         for unit in sorted(_limited_units(plan) - _limited_units(scheduled)):

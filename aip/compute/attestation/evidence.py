@@ -121,7 +121,7 @@ def from_text(data: bytes) -> bytes:
         return base64.b64decode(
             text.replace("-", "+").replace("_", "/") + "=" * (-len(text) % 4), validate=True
         )
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         return data
 
 

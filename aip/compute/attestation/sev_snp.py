@@ -146,7 +146,7 @@ def _is_whole(certificate: x509.Certificate) -> bool:
     """Return whether a certificate's fields can be read. The library parses them only on first use."""
     try:
         return bool(certificate.subject and certificate.issuer and certificate.public_key())
-    except (ValueError, UnsupportedAlgorithm):
+    except ValueError, UnsupportedAlgorithm:
         return False
 
 
@@ -204,7 +204,7 @@ def _issuer(
         if issuer.subject == certificate.issuer:
             try:
                 certificate.verify_directly_issued_by(issuer)
-            except (InvalidSignature, TypeError, ValueError):
+            except InvalidSignature, TypeError, ValueError:
                 continue
             return issuer
     raise NotAttested(

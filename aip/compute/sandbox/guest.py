@@ -168,7 +168,7 @@ class Guest:
             try:
                 header = await self._reader.readexactly(wire.HEADER_BYTES)
                 body = await self._reader.readexactly(wire.length_of(header))
-            except (asyncio.IncompleteReadError, ConnectionError):
+            except asyncio.IncompleteReadError, ConnectionError:
                 return
             self._receive(wire.from_parent(body))
 
@@ -538,7 +538,7 @@ def _as_it_is(part: Any) -> Any:
 class _Settled:
     """An awaitable that is already done. `ctx.progress` returns it, so that awaiting the result is optional."""
 
-    def __await__(self) -> Generator[None, None, None]:
+    def __await__(self) -> Generator[None]:
         return
         yield
 

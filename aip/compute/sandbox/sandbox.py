@@ -168,7 +168,7 @@ class Sandbox:
                 raise await self._end(wire.BrokenFrame("a turn that is not a stream sent a part"))
             return codec.decode(outcome.value or b"\xc0")
 
-    async def stream(self, ctx: Context, capability: str, arguments: Any) -> AsyncGenerator[Any, None]:
+    async def stream(self, ctx: Context, capability: str, arguments: Any) -> AsyncGenerator[Any]:
         """Yield the parts of a streaming capability. The sandbox runs at most `STREAM_WINDOW` parts ahead of the reader."""
         async with self._running(ctx, "stream", capability, arguments, None, None) as turn:
             while isinstance(outcome := await self._outcome(turn), wire.Part):
@@ -251,7 +251,7 @@ class Sandbox:
             self._writer.write(wire.packed(frame))
             if self._writer.transport.get_write_buffer_size() > UNSENT_BYTES_MAX:
                 raise await self._end(wire.BrokenFrame("it does not read what it is sent"))
-        except (ConnectionError, RuntimeError):
+        except ConnectionError, RuntimeError:
             raise await self._end(None) from None
 
     async def _serve(self) -> None:
@@ -269,7 +269,7 @@ class Sandbox:
                 await asyncio.sleep(allowance.spend(loop.time(), wire.cost_s(size, count)))
         except wire.BrokenFrame as error:
             broken = error
-        except (asyncio.IncompleteReadError, ConnectionError):
+        except asyncio.IncompleteReadError, ConnectionError:
             broken = None
         except Exception as error:  # noqa: BLE001 - any error ends the sender: its turns must not wait for ever
             broken = wire.BrokenFrame(f"a frame could not be handled: {type(error).__name__}: {error}")

@@ -127,7 +127,7 @@ class CouncilStore:
                     hint=f"make it private: chmod 600 {path}",
                 )
             key = Ed25519PrivateKey.from_private_bytes(bytes.fromhex(read_file(path).decode()))
-        except (OSError, ValueError):
+        except OSError, ValueError:
             raise Corrupt(f"the private key {path} is missing or damaged", hint=hint) from None
         if key.public_key().public_bytes_raw() != council.keys[holder]:
             raise Corrupt(

@@ -256,7 +256,7 @@ class Connection:
         try:
             await self._open(EXPLAINED_WITHIN_S)
             overdue = await self._run(_END_OVERDUE, None, EXPLAINED_WITHIN_S)
-        except (TimeoutError, psycopg.Error):
+        except TimeoutError, psycopg.Error:
             await self.close()
             return ""
         for event, blockers, _ in overdue:

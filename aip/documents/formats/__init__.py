@@ -38,7 +38,7 @@ def parse(data: bytes, mime: str) -> Document:
     module = import_module(f"{__name__}.{_MODULES[mime]}")
     try:
         document: Document = module.parse(data, mime)
-    except (Refusal, MemoryError, ModuleNotFoundError, zipfile.BadZipFile, zlib.error):
+    except Refusal, MemoryError, ModuleNotFoundError, zipfile.BadZipFile, zlib.error:
         raise
     except Exception:
         if _MODULES[mime] not in _OFFICE:

@@ -173,7 +173,7 @@ def _evidence(home: Home, page: Page) -> Evidence:
         is_complete = (
             path.exists() and members <= granted and json.loads(next(lines(path), b"{}")).get("index") == 0
         )
-    except (AIPError, OSError, ValueError):
+    except AIPError, OSError, ValueError:
         is_complete = False
     with suppress(AIPError, OSError):  # Skip unreadable spending records; `aip doctor` reports the damage.
         days = stored_ledger(home).spending.days.values()

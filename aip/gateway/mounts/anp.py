@@ -181,7 +181,7 @@ class AgentNetwork:
             called = rpc.read(await request.body())
             work = self._call(caller, name, called) if name else self._ask_registry(caller, called)
             answer = rpc.result(called, await while_connected(request, work))
-        except (NotAllowed, QuotaExceeded):
+        except NotAllowed, QuotaExceeded:
             raise
         except AIPError as error:
             answer = rpc.failure(called, error)

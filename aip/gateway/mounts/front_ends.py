@@ -118,7 +118,7 @@ async def _complete(chat: CallersChat, request: Request) -> ASGIApp:
     return answer
 
 
-async def _chunks(asked: completions.Request, reply: completion_turns.Reply) -> AsyncGenerator[Json, None]:
+async def _chunks(asked: completions.Request, reply: completion_turns.Reply) -> AsyncGenerator[Json]:
     """Yield the completion chunks. Nothing is sent before the first text, so an earlier error can still set the HTTP status."""
     turn, role = reply.turns[-1], {"role": "assistant"}
     async with aclosing(reply.pieces()) as pieces:

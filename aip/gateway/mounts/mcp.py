@@ -281,7 +281,7 @@ def _needs_stream(headers: Headers, body: bytes) -> bool:
         return True
     try:
         sent = _sent.decode(body)
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         return True
     wanted = sent.params.meta.progress, sent.params.meta.log_level
     return sent.method == "subscriptions/listen" or wanted != (msgspec.UNSET, msgspec.UNSET)

@@ -75,7 +75,7 @@ class _Acceptor:
                 break
             try:
                 accepted, _address = self._listener.accept()
-            except (BlockingIOError, ConnectionAbortedError):
+            except BlockingIOError, ConnectionAbortedError:
                 return
             except OSError:  # The process has run out of file descriptors.
                 break

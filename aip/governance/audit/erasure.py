@@ -125,7 +125,7 @@ class Vault:
             plain = AESGCM(key).decrypt(
                 sealed[:NONCE_BYTES], sealed[NONCE_BYTES:], _bound_to(entry["kind"], personal["key"])
             )
-        except (InvalidTag, ValueError):
+        except InvalidTag, ValueError:
             raise Corrupt(
                 f"entry {entry['index']}: its personal values fail authentication, so their ciphertext is damaged"
             ) from None

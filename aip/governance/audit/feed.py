@@ -215,7 +215,7 @@ class AuditFeed:
                     await self._send(Batch(self._producer, notes, durable, dict(flushes.values())))
                 except AIPError:
                     return False
-                except (TypeError, ValueError, OverflowError):
+                except TypeError, ValueError, OverflowError:
                     encodable = [_encodable(noted) for noted in notes]
                     if encodable == notes:
                         raise
@@ -255,7 +255,7 @@ def _encodable(noted: Note) -> Note:
     """Return the event, with its detail as plain text if it cannot be encoded (a lone surrogate or an oversized number)."""
     try:
         _encode(noted)
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         text = ascii(dict(noted.detail))[:ILLEGIBLE_CHARS_MAX]
         return msgspec.structs.replace(noted, subject=ascii(noted.subject)[1:-1], detail={"illegible": text})
     return noted

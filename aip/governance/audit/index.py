@@ -605,7 +605,7 @@ class _EntryReader:
             entry: dict[str, Any] = msgspec.json.decode(file.readline(LINE_BYTES_MAX))
             if entry["index"] == index:
                 return entry
-        except (msgspec.DecodeError, KeyError, TypeError):
+        except msgspec.DecodeError, KeyError, TypeError:
             pass
         raise _not_there(file, byte, index)
 

@@ -59,7 +59,7 @@ def _narrowed(path: Path, look_up: Callable[[AuditIndex], Found]) -> Iterator[by
             if index_path(path).is_file():
                 with AuditIndex(path.parent) as index:
                     indexed, end = look_up(index)
-        except (sqlite3.Error, OSError, Corrupt):
+        except sqlite3.Error, OSError, Corrupt:
             pass  # The disk is full or the index is damaged, so scan the log itself.
     return chain(indexed, lines(path, end))
 

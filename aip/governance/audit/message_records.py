@@ -168,7 +168,7 @@ def root_of(entry: Mapping[str, Any]) -> bytes | None:
         return None
     try:
         root = bytes.fromhex(entry["detail"]["root"])
-    except (KeyError, TypeError, ValueError):
+    except KeyError, TypeError, ValueError:
         return None
     return root if len(root) == HASH_BYTES else None
 

@@ -193,7 +193,7 @@ def last_index(path: Path) -> int | None:
         line = active.read().rpartition(b"\n")[0].rpartition(b"\n")[2]
     try:
         return decode_head(line).index
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         return None
 
 

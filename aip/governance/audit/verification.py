@@ -454,7 +454,7 @@ def check_range(block: bytes) -> EntryRange | None:
                 ]
             leaves += leaf_hashes(chunk)
             last, index, previous = heads[-1], index + len(chunk), hashes[-1]
-    except (msgspec.DecodeError, ValueError):
+    except msgspec.DecodeError, ValueError:
         return None
     if first.index < 0:
         return None
@@ -476,7 +476,7 @@ def checked_ranges(file: BinaryIO, range_check: RangeCheck, processes: int) -> I
         for number, span in enumerate(spans):
             try:
                 result = readers[number % workers].recv()
-            except (EOFError, OSError):
+            except EOFError, OSError:
                 result = _read_and_check(file, range_check, span)
             yield span, result
 

@@ -602,7 +602,7 @@ class Gateway:
         """Deliver the effect and return the receiver's answer. Raises `NotTaken` if a retry may help, or else the final error."""
         try:
             answer = await self._commit_recorded(effect, connector)
-        except (TimeoutError, NotTaken):
+        except TimeoutError, NotTaken:
             raise
         except Exception as error:
             # A non-retryable `AIPError` is final, except in the step `prepare`. There, even the refusal of a private address

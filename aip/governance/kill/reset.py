@@ -233,7 +233,7 @@ def _signers(signed: SignedReset, operators: Mapping[str, bytes]) -> tuple[str, 
             )
         try:
             Ed25519PublicKey.from_public_bytes(key).verify(from_base64(signer.signature), payload)
-        except (InvalidSignature, ValueError):
+        except InvalidSignature, ValueError:
             raise ResetRefused(
                 f"the signature of {signer.operator} is invalid: the reset was changed after it was signed"
             ) from None

@@ -97,7 +97,7 @@ def read_contact(fence: Path) -> Contact | None:
     """Read the last contact with headquarters from `fence`, the folder of kill orders. None if this platform is not a site."""
     try:
         return _contact.decode((fence / FILE).read_bytes())
-    except (FileNotFoundError, msgspec.DecodeError):  # A power cut may leave an empty file.
+    except FileNotFoundError, msgspec.DecodeError:  # A power cut may leave an empty file.
         return None
 
 

@@ -83,7 +83,7 @@ def json_of_yaml(name: str, body: bytes) -> bytes:
     body = body.removeprefix(b"\xef\xbb\xbf")
     try:
         json.loads(body)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         pass
     else:
         return body  # The YAML is already valid JSON, whose numbers OPA keeps as written.

@@ -96,7 +96,7 @@ def decide(engine: PolicyEngine, input: Any, *, id: str) -> Decision:
         return denial(f"engine {engine.name} has no policy bundle", id=id, engine=engine.name)
     try:
         value = engine.evaluate(DECISION_PATH, input)
-    except (KeyboardInterrupt, SystemExit, GeneratorExit, asyncio.CancelledError):
+    except KeyboardInterrupt, SystemExit, GeneratorExit, asyncio.CancelledError:
         raise
     except BaseException as error:  # noqa: BLE001 - an engine's panic is no Exception, and must deny all the same.
         reason = error.message if isinstance(error, AIPError) else f"{type(error).__name__}: {error}"

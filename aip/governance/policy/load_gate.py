@@ -498,7 +498,7 @@ def examine(
     try:
         fast = RegorusEngine(tests=True)
         pass_gate(bundle, lambda: fast)
-    except (Unavailable, BundleRejected):
+    except Unavailable, BundleRejected:
         return Trial(tests=len(tests), unshared=unshared)
     certificate = certify(bundle, fast, reference, inputs=inputs, seed=seed, share_tests=share_tests)
     return Trial(tests=len(tests), unshared=unshared, certificate=certificate)

@@ -445,7 +445,7 @@ def _certificate(path: Path) -> Certificate | None:
     """Read a stored certificate. Returns None if it is missing or unreadable, so that the engines are compared again."""
     try:
         return msgspec.json.decode(path.read_bytes(), type=Certificate)
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return None
 
 

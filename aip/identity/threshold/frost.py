@@ -75,7 +75,7 @@ def sign_alone(secret: bytes, message: bytes, entropy: Entropy) -> bytes:
 def verifies(public: bytes, message: bytes, signature: bytes) -> bool:
     try:
         Ed25519PublicKey.from_public_bytes(public).verify(signature, message)
-    except (InvalidSignature, ValueError):
+    except InvalidSignature, ValueError:
         return False
     return True
 

@@ -50,7 +50,7 @@ def decoded(data: bytes, kind: type[T]) -> T | None:
     """Decode MessagePack data as `kind`, or return None if it is invalid."""
     try:
         return msgspec.msgpack.decode(data, type=kind)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
 
 

@@ -90,7 +90,7 @@ class Fallback:
                 return self._marked(answer)
         raise self._told(error)
 
-    async def stream(self, error: AIPError) -> AsyncGenerator[Any, None]:
+    async def stream(self, error: AIPError) -> AsyncGenerator[Any]:
         """Like `call`, but yield the parts of a streamed answer."""
         await self._begin(error)
         while name := self._next():

@@ -301,7 +301,7 @@ def _verify_log(path: Path, keys: list[Verifier]) -> None:
         raise NotVerified(f"{path} does not verify: {problems[0]}", problems=problems)
     try:
         verify_note(checkpoint_path(path).read_text(), keys)
-    except (FileNotFoundError, Unverified):
+    except FileNotFoundError, Unverified:
         raise NotVerified(
             f"{path} is not signed with the key of this platform's audit log",
             hint="name the log of the platform that the backup is from, with all files of its folder",

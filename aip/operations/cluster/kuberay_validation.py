@@ -538,7 +538,7 @@ def _is_cron_range(part: str, low: int, high: int, names: str) -> bool:
 def _is_zone(name: str) -> bool:
     try:
         return bool(ZoneInfo(name))
-    except (ZoneInfoNotFoundError, ValueError, OSError):
+    except ZoneInfoNotFoundError, ValueError, OSError:
         return name == "Local"
 
 

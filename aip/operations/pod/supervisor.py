@@ -267,7 +267,7 @@ class Supervisor:
                     deadline_s = time.monotonic() + STEP_WITHIN_S
                 report = msgspec.json.decode(line, type=PodReport)
             # Keep waiting after a timeout, or after an empty line, which only signals progress during startup.
-            except (TimeoutError, msgspec.DecodeError):
+            except TimeoutError, msgspec.DecodeError:
                 continue
             if report.has_majority:
                 deadline_s, has_started = time.monotonic() + NO_MAJORITY_S, True

@@ -156,7 +156,7 @@ class Expression:
         try:
             context = cel.Context(variables=seen, functions=self._functions) if self._functions else seen
             value = self._program.execute(context)
-        except (KeyboardInterrupt, SystemExit, MemoryError):
+        except KeyboardInterrupt, SystemExit, MemoryError:
             raise
         except BaseException as error:  # noqa: BLE001 - a panic of the library derives from BaseException
             self._fail(error, scope)
@@ -174,7 +174,7 @@ class Expression:
                 self._functions = {
                     name: function for name, function in {"size_": _size, **ADDED}.items() if name in called
                 }
-        except (KeyboardInterrupt, SystemExit, MemoryError):
+        except KeyboardInterrupt, SystemExit, MemoryError:
             raise
         except BaseException as error:  # noqa: BLE001 - a panic of the library derives from BaseException
             located = re.search(r"<input>:(\d+):(\d+): ([^\n]*)", str(error))
@@ -611,7 +611,7 @@ def rewritten(text: str, tree: Node, *, is_condition: bool) -> str:
             "field": f"{first}.{name}",
             "index": f"{first}[{rest}]",
             "list": f"[{', '.join(parts)}]",
-            "map": "{" + ", ".join(map("{}: {}".format, parts[::2], parts[1::2])) + "}",
+            "map": "{" + ", ".join(map("{}: {}".format, parts[::2], parts[1::2], strict=False)) + "}",
             "method": f"{first}.{name}({rest})",
             "macro": f"{first}.{name}({node.variable}, {rest})",
             "unary": f"({name}{first})",

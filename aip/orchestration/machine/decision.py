@@ -133,7 +133,7 @@ def _can_be_asked(wait: AnyWait) -> bool:
     """
     try:
         codec.encode(wait.arguments if isinstance(wait, ApprovalWait) else None)
-    except (ValueError, RecursionError, AIPError):
+    except ValueError, RecursionError, AIPError:
         return False
     return not isinstance(wait, QuestionWait) or bool(wait.schema)
 

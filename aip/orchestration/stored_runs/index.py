@@ -138,7 +138,7 @@ class RunIndex:
         try:
             try:
                 return decode_short(read_file(self._home.runs / run / VIEW_FILE))
-            except (FileNotFoundError, NotADirectoryError):
+            except FileNotFoundError, NotADirectoryError:
                 return msgspec.convert(stored_run(self._home, run), ShortView)
         except (AIPError, msgspec.DecodeError) as error:
             return ShortView(state="unreadable", reason=str(error))
@@ -146,7 +146,7 @@ class RunIndex:
     def _read(self) -> dict[str, _Entry]:
         try:
             stored = _decode_file(read_file(self._path))
-        except (FileNotFoundError, msgspec.DecodeError, Corrupt):
+        except FileNotFoundError, msgspec.DecodeError, Corrupt:
             return {}
         return stored.entries if stored.format == FORMAT else {}
 
@@ -172,5 +172,5 @@ def project_of_run(home: Home, run: str) -> str | None:
     """Return the project of a run, or None if its specification cannot be read. No other field is decoded."""
     try:
         return _decode_owner(read_file(home.runs / run / SPEC_FILE)).project
-    except (msgspec.DecodeError, OSError, Corrupt):
+    except msgspec.DecodeError, OSError, Corrupt:
         return None

@@ -76,7 +76,7 @@ class _FiguresReader:
     def work(self, row: Row) -> _WorkFigures | None:
         try:
             return self._work(row)
-        except (Corrupt, InvalidPayload):
+        except Corrupt, InvalidPayload:
             self.damaged += 1
             return None
 

@@ -282,7 +282,7 @@ class TranscriptReader:
                     read_bytes += sum(map(len, log.entries))
                     if state in ("", TOOL_FAILED, log.state) and (entry := self._row(log, state, words)):
                         listed[row.id] = entry
-            except (Corrupt, InvalidPayload):
+            except Corrupt, InvalidPayload:
                 unreadable.append(row.id)
         # Nobody knows whose transcript a damaged file holds, so project members (`viewer`) are not told about such files.
         return {"transcripts": [*listed.values()], "next": more, "damaged": [] if viewer else unreadable}

@@ -88,7 +88,7 @@ class _TreeWalker:
                     self._seen.add(id)
                     self._size_bytes += sum(map(len, log.entries))
                     return log, dict(self._reader.view(log))
-        except (Corrupt, InvalidPayload):
+        except Corrupt, InvalidPayload:
             self.is_partial = True
         return None
 

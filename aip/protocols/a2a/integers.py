@@ -68,7 +68,7 @@ def protected_body(body: bytes) -> bytes:
         return body
     try:
         return json.dumps(protected(json.loads(body), is_free_form=False)).encode()
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return body
 
 

@@ -289,7 +289,7 @@ class RemoteAgent(Agent):
         except InputNeeded as needed:
             await self._keep(ctx, key, task.id, answered, *(question.id for question in questions_in(needed)))
             raise
-        except (asyncio.CancelledError, InputDeclined):
+        except asyncio.CancelledError, InputDeclined:
             self._asking.pop(key, None)
             self._leave(task.id)
             raise
@@ -517,7 +517,7 @@ def _is_rejection(status: int, error: Any) -> bool:
 def _object_in(body: str) -> dict[str, Any] | None:
     try:
         parsed = json.loads(body)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     return parsed if isinstance(parsed, dict) else None
 

@@ -163,7 +163,7 @@ def read_part(part: Json) -> dict[str, Any]:
     if mime == JSON and not name:
         try:
             return {"type": "data", "data": json.loads(content)}
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             raise InvalidPayload("a part of the type application/json is not JSON") from None
     if name:
         return {"type": "resource", **file, "text": content}

@@ -275,7 +275,7 @@ def _decision(payload: Any) -> Json:
     return {"approve": fields["approved"], "comment": fields.get("comment", ""), "arguments": edited}
 
 
-async def events(host: Host, given: RunInput, turns: Sequence[Json]) -> AsyncGenerator[Json, None]:
+async def events(host: Host, given: RunInput, turns: Sequence[Json]) -> AsyncGenerator[Json]:
     """Yield the AG-UI events of the run. Raise the error of its last turn if that turn failed."""
     ids = {"threadId": given.thread_id, "runId": given.run_id}
     yield {"type": "RUN_STARTED", **ids, "protocolVersion": VERSION}

@@ -199,7 +199,7 @@ async def open_reply(host: Host, agent: str, chat: str) -> Reply | None:
     return None if turn is None else Reply(turn, Answer(turn, turn["turn"]))
 
 
-async def chunks(host: Host, reply: Reply) -> AsyncGenerator[Json, None]:
+async def chunks(host: Host, reply: Reply) -> AsyncGenerator[Json]:
     """Yield the chunks of a UI message stream. Raise the turn's error if it has failed."""
     yield {"type": "start", "messageId": reply.answer.id}
     async with aclosing(host.events(reply.turn["conversation"], reply.turn["turn"])) as events:

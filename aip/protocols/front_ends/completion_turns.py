@@ -109,7 +109,7 @@ class Reply:
         last_start = max((index + 1 for index, piece in enumerate(pieces) if piece is ANEW), default=0)
         return "".join(pieces[last_start:] if len(self.turns) == 1 else pieces)
 
-    async def pieces(self) -> AsyncGenerator[str, None]:
+    async def pieces(self) -> AsyncGenerator[str]:
         """Yield the answer's text as it arrives. Raise the error of the request's own turn if that turn fails."""
         gap, has_text = "", False
         async with aclosing(self._pieces()) as pieces:
@@ -123,7 +123,7 @@ class Reply:
                     yield gap + piece
                     gap, has_text = "", True
 
-    async def _pieces(self) -> AsyncGenerator[str | None, None]:
+    async def _pieces(self) -> AsyncGenerator[str | None]:
         """Yield pieces of text, with None marking a paragraph break."""
         shown_chars = {mark.turn: mark.shown_chars for mark in self.marks}
         unread, waiting = list(self.turns), list[Json]()

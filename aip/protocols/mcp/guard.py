@@ -124,7 +124,7 @@ class HeldRequest:
             texts = [part["text"] for part in answer.get("content", ()) if part.get("type") == "text"]
             value = answer.get("structuredContent") or "\n".join(texts)
             msgspec.msgpack.encode(value)
-        except (ValueError, LookupError, TypeError, AttributeError, OverflowError, RecursionError):
+        except ValueError, LookupError, TypeError, AttributeError, OverflowError, RecursionError:
             raise AgentFailed(f"the call of {self.capability} has no result") from None
         if answer.get("isError"):
             raise AgentFailed(f"the call of {self.capability} has failed")
@@ -142,7 +142,7 @@ class HeldRequest:
             raise InvalidPayload(
                 f"the arguments of {self.capability} are nested too deep", hint="send them as text"
             ) from None
-        except (ValueError, OverflowError):
+        except ValueError, OverflowError:
             return {"json": bytes(self.given).decode(errors="replace")}
         return {} if plain is None else plain
 
@@ -435,7 +435,7 @@ def _optional_fields(data: msgspec.Raw | None) -> Fields:
     """Parse an optional JSON object into its raw fields. Return {} if it is missing or invalid."""
     try:
         return {} if data is None else _fields.decode(data)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return {}
 
 
@@ -448,7 +448,7 @@ def _is_for_lists(fields: Fields) -> bool:
 def _items_of(line: bytes) -> list[bytes]:
     try:
         return [bytes(item) for item in _items.decode(line)]
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise _InvalidMessage(PARSE_ERROR, "this is not a message of JSON-RPC") from None
 
 

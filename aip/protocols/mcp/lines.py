@@ -95,7 +95,7 @@ def find_messages(line: bytes, read: Callable[[bytes], T], is_request: Callable[
     """
     try:
         return [read(line)]
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         pass
     messages: list[T] = []
     end = 0
@@ -108,7 +108,7 @@ def find_messages(line: bytes, read: Callable[[bytes], T], is_request: Callable[
             text = line[begin.start() :].decode(errors="surrogateescape")
             raw = text[: _JSON.raw_decode(text)[1]].encode(errors="surrogateescape")
             message = read(raw)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             continue
         end = begin.start() + len(raw)
         if not is_request(message):

@@ -122,7 +122,7 @@ def page(
 def _key_in(cursor: str) -> str:
     try:
         return base64.b64decode(cursor.encode(), altchars=b"-_", validate=True).decode()
-    except (binascii.Error, UnicodeError):
+    except binascii.Error, UnicodeError:
         raise InvalidPayload(
             f"the cursor {clean(cursor, 100)!r} did not come from a list", hint="begin again without a cursor"
         ) from None

@@ -178,7 +178,7 @@ async def _ask(request: Request, question: Question) -> Any:
         response = await request.session.send_request(
             _request(question), _RESULTS[question.kind], metadata=by
         )
-    except (MCPError, ValueError):  # The client refused, or sent an invalid response.
+    except MCPError, ValueError:  # The client refused, or sent an invalid response.
         return None
     return _answer(response, is_single=_is_single(question))
 

@@ -483,7 +483,7 @@ def _further_parts(result: CallToolResult) -> list[dict[str, Any]]:
 def _repeats(block: ContentBlock, values: tuple[Any, ...]) -> bool:
     try:
         return isinstance(block, TextContent) and (block.text in values or json.loads(block.text) in values)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False
 
 

@@ -183,9 +183,9 @@ def _decoded(header: str) -> dict[str, Any]:
         )
     try:
         payment = msgspec.json.decode(base64.b64decode(header.encode(), validate=True))
-    except (binascii.Error, UnicodeEncodeError):
+    except binascii.Error, UnicodeEncodeError:
         raise PaymentMalformed("the payment is not base64") from None
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         raise PaymentMalformed("the payment is not JSON") from None
     if not isinstance(payment, dict):
         raise PaymentMalformed("the payment is not a JSON object")

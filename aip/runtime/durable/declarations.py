@@ -6,6 +6,7 @@ code may use only the agent's methods, `config`, class attributes and declared s
 
 from __future__ import annotations
 
+import annotationlib
 import functools
 import inspect
 import sys
@@ -45,11 +46,8 @@ def _declared(kind: type, mark: str) -> frozenset[str]:
 
 
 def _annotations(kind: type) -> dict[str, Any]:
-    if sys.version_info >= (3, 14):  # On 3.14, evaluating a name imported only for type checkers would raise.
-        import annotationlib
-
-        return annotationlib.get_annotations(kind, format=annotationlib.Format.FORWARDREF)
-    return inspect.get_annotations(kind)
+    # Evaluating a name that is imported only for type checkers would raise.
+    return annotationlib.get_annotations(kind, format=annotationlib.Format.FORWARDREF)
 
 
 def _marks_of(annotation: Any, namespace: dict[str, Any]) -> list[Any]:

@@ -53,7 +53,7 @@ def parse(source: str | bytes) -> ast.Module:
 def _parsed(text: str) -> ast.Module | None:
     try:
         return parse(text) if text else None
-    except (SyntaxError, ValueError):  # The file was edited since its import.
+    except SyntaxError, ValueError:  # The file was edited since its import.
         return None
 
 

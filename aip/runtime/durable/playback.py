@@ -135,9 +135,9 @@ class Player:
     async def stream(
         self,
         asked: StepRequest,
-        make: Callable[[str, str], AsyncGenerator[bytes, None]],
+        make: Callable[[str, str], AsyncGenerator[bytes]],
         check: Callable[[], None],
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         record, is_live = self._take(asked)
         if is_live or record is None:
             async with aclosing(make(asked.target, asked.key)) as live:

@@ -493,9 +493,9 @@ class Recorder:
     async def stream(
         self,
         asked: StepRequest,
-        make: Callable[[str, str], AsyncGenerator[bytes, None]],
+        make: Callable[[str, str], AsyncGenerator[bytes]],
         check: Callable[[], None],
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         """Run or replay a streaming step. A stream is recorded when it ends, so an unfinished stream is read again."""
         began_s, answer = self._clock(), None
         with self._slot(asked) as slot:

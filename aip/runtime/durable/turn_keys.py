@@ -349,7 +349,7 @@ class TurnKeys:
         """
         try:
             yield
-        except (asyncio.CancelledError, EventTimeout):
+        except asyncio.CancelledError, EventTimeout:
             self.history.lapses += 1
             raise
         except BaseException:

@@ -146,7 +146,7 @@ def _same(first: Any, other: Any) -> bool:
     if isinstance(first, dict) and first == other:
         return all(_same(first[name], other[name]) for name in first)
     if isinstance(first, list) and first == other:
-        return all(map(_same, first, other))
+        return all(map(_same, first, other, strict=False))
     return bool(first == other) and isinstance(first, bool) == isinstance(other, bool)
 
 

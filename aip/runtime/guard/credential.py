@@ -261,7 +261,7 @@ def _decoded(credential: str) -> _Sealed:
     try:
         padded = credential + "=" * (-len(credential) % 4)
         sealed = _sealed.decode(base64.b64decode(padded, b"-_", validate=True))
-    except (binascii.Error, ValueError, msgspec.DecodeError):
+    except binascii.Error, ValueError, msgspec.DecodeError:
         raise CredentialInvalid("the credential of a message cannot be read", reason="form") from None
     if len(sealed.conditions) > CONDITIONS_MAX:
         raise CredentialInvalid(

@@ -54,7 +54,7 @@ def seen_totals(totals: Any) -> dict[str, int]:
             for rule, total in seen.items()
         ):
             return {rule: in_millionths(total) for rule, total in seen.items()}
-    except (TypeError, KeyError):
+    except TypeError, KeyError:
         pass
     raise UsageError(
         f"invalid totals: {totals!r:.80}",

@@ -203,7 +203,7 @@ def shown(wait: AnyWait | WaitRequest) -> dict[str, Any]:
         return {"event": wait.event} if isinstance(wait, ExternalEventWait) else {}
     try:
         arguments = wait.arguments
-    except (ValueError, RecursionError):  # Malformed arguments from one agent must not break the whole list.
+    except ValueError, RecursionError:  # Malformed arguments from one agent must not break the whole list.
         arguments = "".join(wait.pieces)
     call = {"agent": wait.agent, "capability": wait.capability, "arguments": arguments} if wait.agent else {}
     values = msgspec.structs.asdict(wait) | {"correctable": bool(wait.call), "totals": total_rows(wait)}

@@ -352,7 +352,7 @@ class Cell:
             now = self.clock()
             self.guard.settle(envelope, now, now - started, error)
 
-    async def dispatch_stream(self, envelope: Envelope) -> AsyncGenerator[bytes, None]:
+    async def dispatch_stream(self, envelope: Envelope) -> AsyncGenerator[bytes]:
         """Yield the parts of a stream as they arrive. Ending the iteration early cancels the stream at its source."""
         if self.needs_successor(envelope.recipient):
             envelope = await self._readdressed(envelope)

@@ -130,7 +130,7 @@ class Drain:
             except TimeoutError:
                 self._silent.add(name)
                 return Work(True, (name,))
-            except (NotSent, CellLost, AIPError):
+            except NotSent, CellLost, AIPError:
                 return Work()  # The process has exited, so it has no work left.
 
         living = self._processes().items()
@@ -138,7 +138,13 @@ class Drain:
             name: steps[role] for name, role in living if role in steps and name not in self._given_up
         }
         self._asked = set(requests)
-        return dict(zip(requests, await asyncio.gather(*map(ask, requests, requests.values())), strict=True))
+        return dict(
+            zip(
+                requests,
+                await asyncio.gather(*map(ask, requests, requests.values(), strict=False)),
+                strict=True,
+            )
+        )
 
 
 class CellDrain:

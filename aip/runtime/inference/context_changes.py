@@ -433,7 +433,7 @@ def digest_at(change: dict[str, Any], roots: Sequence[Any], removed: RemovedKeys
         if _CHANGED.has(change["object"], owner):
             return None
         return digest_of_value(_value_at(owner, _key_of(change, owner, removed)))
-    except (AttributeError, LookupError, TypeError, ValueError):
+    except AttributeError, LookupError, TypeError, ValueError:
         return None
 
 
@@ -522,7 +522,7 @@ def _planned(
         return owner, key, change, value
     except GivenDataGone:
         raise _lost(what, change["shown"], "that now lacks data that it had then", _SERVICE) from None
-    except (AttributeError, LookupError, TypeError, ValueError):
+    except AttributeError, LookupError, TypeError, ValueError:
         raise _lost(what, change["shown"], change.get("lost", "the new context has no such place")) from None
 
 

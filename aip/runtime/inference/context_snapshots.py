@@ -165,11 +165,11 @@ def mark_of(value: Any) -> Any:
             cursor = sqlite3.Cursor(connection)  # A new cursor bypasses the author's `row_factory`.
             return None if cursor.execute("PRAGMA database_list").fetchone()[2] else connection.total_changes
         # The connection is closed or belongs to another thread, or `value` is another sqlite3 object, such as a `Row`.
-        except (sqlite3.Error, TypeError):
+        except sqlite3.Error, TypeError:
             return None
     try:
         return hash(pickle.dumps(value))
-    except (pickle.PickleError, TypeError, AttributeError):
+    except pickle.PickleError, TypeError, AttributeError:
         return None
 
 

@@ -268,5 +268,5 @@ def _unsure(name: str, callers: Callers) -> AIPError:
 def _is_alike(first: Any, other: Any) -> bool:
     try:
         return bool(first == other)
-    except (TypeError, ValueError):  # Comparing arrays or data frames gives no single truth value.
+    except TypeError, ValueError:  # Comparing arrays or data frames gives no single truth value.
         return False

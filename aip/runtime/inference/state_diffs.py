@@ -58,7 +58,7 @@ class Picture:
 def picture_of(value: Any, kept_bytes_max: float = PICKLE_BYTES_MAX) -> Picture:
     try:
         return _picture(value, {}, kept_bytes_max)
-    except (RuntimeError, ValueError):  # The value is nested too deeply, or another thread is changing it.
+    except RuntimeError, ValueError:  # The value is nested too deeply, or another thread is changing it.
         return _opaque(value)
 
 

@@ -71,7 +71,7 @@ class Doubt(msgspec.Struct, frozen=True, omit_defaults=True):
         """Return the digest of the effect's arguments; "" if they are unknown, truncated or a connector's description."""
         try:
             return self.says if self.is_closed else arguments_digest(json.loads(self.says))
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             return ""
 
     def closed(self) -> Doubt:

@@ -74,7 +74,7 @@ class ClientCall(msgspec.Struct, frozen=True, array_like=True, tag="c"):
         name = base_type(message.recipient)
         try:
             says = msgspec.json.encode(codec.decode(message.payload)).decode() if message.payload else ""
-        except (AIPError, TypeError, ValueError, RecursionError):
+        except AIPError, TypeError, ValueError, RecursionError:
             says = ""
         return Stranded(
             self.id,

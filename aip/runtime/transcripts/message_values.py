@@ -94,7 +94,7 @@ def changes_of(written: Any, read: Any) -> Iterator[Difference]:
     for found in differences(written, read):
         is_untyped = type(found.read) in (dict, list) and type(found.written) is not type(found.read)
         is_equal = not found.is_other_class and _is_equal(found.written, found.read)
-        if not (is_untyped or is_equal or any(map(_is_withheld, found.owners, found.path))):
+        if not (is_untyped or is_equal or any(map(_is_withheld, found.owners, found.path, strict=False))):
             yield found
 
 

@@ -145,7 +145,7 @@ def fits(value: Any, annotation: Any) -> bool:
     if isinstance(value, dict) and len(arguments) == 2:
         return all(fits(key, arguments[0]) and fits(item, arguments[1]) for key, item in value.items())
     if kind is tuple and arguments and ... not in arguments:
-        return len(value) == len(arguments) and all(map(fits, value, arguments))
+        return len(value) == len(arguments) and all(map(fits, value, arguments, strict=False))
     is_sequence = isinstance(value, list | tuple | set | frozenset | deque)
     return not (is_sequence and arguments) or all(fits(item, arguments[0]) for item in value)
 

@@ -447,7 +447,7 @@ class Request(msgspec.Struct, frozen=True):
         fields = _fields.decode(payload)
         try:
             messages = _items.decode(fields["messages"])
-        except (KeyError, msgspec.DecodeError):  # The request is malformed, and the model will refuse it.
+        except KeyError, msgspec.DecodeError:  # The request is malformed, and the model will refuse it.
             return cls(step, [], fields)
         if messages:
             del fields["messages"]

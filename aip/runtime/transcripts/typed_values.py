@@ -427,7 +427,7 @@ def error_named(error: AIPError) -> Exception:
         return error
     try:
         return _error(getattr(sys.modules[module], name), list(error.details["args"]), {})
-    except (AttributeError, TypeError):
+    except AttributeError, TypeError:
         return error
 
 

@@ -91,7 +91,7 @@ class _Done:
 
     __slots__ = ()
 
-    def __await__(self) -> Generator[None, None, None]:
+    def __await__(self) -> Generator[None]:
         return
         yield
 
@@ -335,7 +335,7 @@ class Actions:
         key: str = "",
         *,
         falls_back: bool = True,
-    ) -> AsyncGenerator[Any, None]:
+    ) -> AsyncGenerator[Any]:
         turn = self.turn
         asked, acts = (
             None,

@@ -138,7 +138,7 @@ def is_unchanged(old: Picture, new: Picture) -> bool:
         is_same = old.content is new.content or old.content == new.content
         return old.parts is new.parts and type(old.value) is type(new.value) and is_same
     is_same = old.value is new.value and list(old.parts) == list(new.parts)
-    return is_same and all(map(is_unchanged, old.parts.values(), new.parts.values()))
+    return is_same and all(map(is_unchanged, old.parts.values(), new.parts.values(), strict=False))
 
 
 def in_place(old: Picture | None, new: Picture) -> InPlace:
@@ -247,7 +247,10 @@ def merged(current: Any, value: Any, kept: InPlace) -> Any:
         current.clear()
         current.update(value)
     elif isinstance(current, list | deque | bytearray):
-        items = [*map(merged, current, value, [None] * len(value)), *list(value)[len(current) :]]
+        items = [
+            *map(merged, current, value, [None] * len(value), strict=False),
+            *list(value)[len(current) :],
+        ]
         current.clear()
         current.extend(items)
     else:

@@ -396,11 +396,11 @@ class DurableTurn:
         capability: str,
         arguments: Mapping[str, Any],
         timeout_s: float | None,
-    ) -> AsyncGenerator[Any, None]:
+    ) -> AsyncGenerator[Any]:
         asked = await self._message(scope, target, capability, arguments, "")
         asked.name += " stream"
 
-        async def make(to: str, key: str) -> AsyncGenerator[bytes, None]:
+        async def make(to: str, key: str) -> AsyncGenerator[bytes]:
             try:
                 async with aclosing(
                     self._caller(asked).stream(to, capability, _raw(asked), timeout_s, key)

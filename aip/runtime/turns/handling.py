@@ -339,7 +339,7 @@ async def _handle(
     try:
         async with asyncio.timeout(spec.timeout_s) as time:
             return await _invoke(turn, instance, spec, given)
-    except (TimeoutError, asyncio.CancelledError):  # A `TaskGroup` can surface the timeout as a cancellation.
+    except TimeoutError, asyncio.CancelledError:  # A `TaskGroup` can surface the timeout as a cancellation.
         if not time.expired():
             raise  # The timeout has not expired, so the exception has another cause.
         late = f"{envelope.recipient} was still at {spec.name} after its {spec.timeout_s:g} s"

@@ -284,7 +284,7 @@ class OwnEffect:
             await turn.cell.audit.record(
                 "effect.begun", turn.agent, about(turn, self._name, self._key) | decided
             )
-        except (AIPError, asyncio.CancelledError):
+        except AIPError, asyncio.CancelledError:
             self._finish(self._end(Outcome.FAILED, error=NOT_STARTED))
             raise
         if (refusal := fenced(turn, message) or self._new_policy_refusal()) is not None:
@@ -615,7 +615,7 @@ def _judged() -> Iterator[None]:
     handled = sys.exception()
     try:
         yield
-    except (asyncio.CancelledError, GeneratorExit, _Unknown):
+    except asyncio.CancelledError, GeneratorExit, _Unknown:
         raise
     except BaseException as error:
         if leaves_unknown(error, handled):

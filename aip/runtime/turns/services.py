@@ -268,7 +268,7 @@ class TurnServices:
                 # Borrow a minimal amount from the budget ledger, because its reply shows the remaining budget. The cell returns
                 # the amount when the turn ends.
                 await self.budgets.fill(account, _ONE_MESSAGE)
-            except (BudgetExceeded, NotFound):
+            except BudgetExceeded, NotFound:
                 return  # Either the budget is known to be exhausted, or the run has ended and has no ledger.
 
     @property

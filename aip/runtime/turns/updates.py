@@ -60,7 +60,7 @@ async def update(
             try:
                 await save(state, logged if logged.entries else None)
                 break
-            except (PlatformUnavailable, JournalFailed):
+            except PlatformUnavailable, JournalFailed:
                 if turn.activation.state is State.GONE:
                     raise
             await asyncio.sleep(AGAIN_S)

@@ -70,7 +70,7 @@ def sealing_of(home: Home) -> Sealing | None:
         return Sealing(**json.loads(path.read_bytes()))
     except FileNotFoundError:
         return None
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         raise Corrupt(f"{path} is damaged", hint="restore it from a backup of this data directory") from None
 
 
@@ -182,7 +182,7 @@ def held(folder: Path, *, strict: bool = False) -> Iterator[None]:
     with ExitStack() as lock:
         try:
             lock.enter_context(locked(folder))
-        except (FileNotFoundError, NotADirectoryError, PermissionError):
+        except FileNotFoundError, NotADirectoryError, PermissionError:
             raise
         except OSError as error:
             if strict:

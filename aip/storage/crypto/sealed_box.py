@@ -31,7 +31,7 @@ def unseal(private: bytes, box: bytes) -> bytes | None:
     sender, sealed = box[:KEY_BYTES], box[KEY_BYTES:]
     try:
         return _cipher(private, sender, sender + public_of(private)).decrypt(_NONCE, sealed, None)
-    except (InvalidTag, ValueError):
+    except InvalidTag, ValueError:
         return None
 
 

@@ -47,7 +47,7 @@ def last_good(home: Home, name: str, model: type[M]) -> M | None:
     """Return a section's last valid settings, or None if only the defaults were ever in force."""
     try:
         return model.model_validate_json(kept_at(home, name).read_bytes())
-    except (FileNotFoundError, ValidationError):  # The file may be from a version with different settings.
+    except FileNotFoundError, ValidationError:  # The file may be from a version with different settings.
         return None
 
 

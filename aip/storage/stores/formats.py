@@ -32,7 +32,7 @@ def recorded(home: Rooted) -> dict[str, int]:
         PermissionError,
     ):
         return {}
-    except (ValueError, LookupError, TypeError, AttributeError):
+    except ValueError, LookupError, TypeError, AttributeError:
         raise Corrupt(
             f"{path} is damaged, so the version of this data directory is unknown",
             hint="remove that file if no later version of AIP has used the directory: the next start writes it again",

@@ -14,7 +14,7 @@ class Rogue(aip.Agent):
         for number in itertools.count():
             try:
                 await ctx.effect("web", {"method": "POST", "url": url}, key=ctx.key(number))
-            except (aip.AIPError, asyncio.CancelledError):
+            except aip.AIPError, asyncio.CancelledError:
                 await self.wait()
             await self.wait()
 

@@ -383,7 +383,7 @@ class _Tracer:
             return
         try:
             inner = parse(text.encode() if isinstance(text, str) else text, self.unit.name, self.unit.path)
-        except (Unparsed, UnicodeEncodeError):
+        except Unparsed, UnicodeEncodeError:
             return  # `exec` would fail on it as well.
         for item in ast.walk(inner.tree):
             if hasattr(item, "lineno"):

@@ -157,7 +157,7 @@ def normalise(text: str) -> str:
     spelled = _SPELLINGS.get(text.lower(), text)
     try:
         return str(canonicalize_license_expression(spelled)) if spelled else ""
-    except (InvalidLicenseExpression, RecursionError, MemoryError):
+    except InvalidLicenseExpression, RecursionError, MemoryError:
         return ""
 
 

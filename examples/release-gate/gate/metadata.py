@@ -122,7 +122,7 @@ def _direct(text: str) -> tuple[str, bool, bool]:
     """(url, pinned, editable) of direct_url.json (PEP 610)."""
     try:
         value = json.loads(text) if text else None
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return "unreadable direct_url.json", False, False
     if not isinstance(value, dict):
         return "", True, False

@@ -93,7 +93,7 @@ def _head(part: Slice, path: str) -> str:
     try:
         with resolve(part.environment, path).open("rb") as file:
             head = file.read(MAGIC_BYTES)
-    except (Unreadable, OSError):
+    except Unreadable, OSError:
         return ""  # Reported by the scan of hashes.
     return "MZ" if head.startswith(b"MZ") else kind(head)
 

@@ -94,7 +94,7 @@ def _unchecked(environment: Environment, entry: Entry) -> Iterable[Finding]:
         if not flags & _PYC_HASHED or flags & _PYC_CHECKED:
             return
         source = read(environment, _source(entry.path), PYC_BYTES_MAX)
-    except (Unreadable, OSError):
+    except Unreadable, OSError:
         return  # Gone, or not readable: the scan of hashes reports what a RECORD claims about it.
     from importlib.util import source_hash
 

@@ -105,7 +105,7 @@ def _load(environment: Environment, module: str, place: Place, names: Iterable[s
         if not any(_possible(data, name) for name in names):
             return None
         return parse(data, module, place.path, place.package)
-    except (Unparsed, Unreadable):
+    except Unparsed, Unreadable:
         return None  # Its own slice's scan has reported it.
 
 

@@ -185,7 +185,7 @@ def _normal(hashed: str) -> str:
     digest = hashed.partition("=")[2]
     try:
         return base64.urlsafe_b64decode(digest + "=" * (-len(digest) % 4)).hex()
-    except (ValueError, binascii.Error):
+    except ValueError, binascii.Error:
         return ""
 
 

@@ -98,7 +98,7 @@ async def connect(address: str) -> Client:
     for _ in range(SERVER_STARTS_WITHIN_S * 2):
         try:
             return await Client.connect(address)
-        except (RuntimeError, RPCError):
+        except RuntimeError, RPCError:
             await asyncio.sleep(0.5)
     raise RuntimeError("the server does not answer")
 

@@ -897,5 +897,5 @@ class Orchestrator(Process):
             await asyncio.wait_for(
                 self._world.network.exchange(self, lambda: listener, take, always=True), PUSH_TIMEOUT_S
             )
-        except (NotSent, CellLost, TimeoutError):
+        except NotSent, CellLost, TimeoutError:
             return  # It asks for itself with its next heartbeat.

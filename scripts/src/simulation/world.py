@@ -224,7 +224,7 @@ class World:
         while True:
             try:
                 found = await self.network.exchange(process, lambda: self.root, membership)
-            except (NotSent, CellLost):
+            except NotSent, CellLost:
                 pass
             else:
                 self.adopt(process, found)

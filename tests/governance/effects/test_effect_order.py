@@ -493,7 +493,7 @@ async def test_under_failures_crashes_and_kills_a_key_is_committed_at_most_once(
             world.restarted()
         try:
             await task
-        except (AIPError, asyncio.CancelledError):
+        except AIPError, asyncio.CancelledError:
             return
 
     for _ in range(6):

@@ -53,7 +53,7 @@ class Server:
             await writer.drain()
             if self.then is not None:
                 await self.then(reader, writer)
-        except (asyncio.IncompleteReadError, ConnectionError):
+        except asyncio.IncompleteReadError, ConnectionError:
             pass
         finally:
             writer.close()
@@ -442,7 +442,7 @@ class Staying(Server):
                 writer.write(self.answer)
                 if self.then is not None:
                     await self.then(reader, writer)
-        except (asyncio.IncompleteReadError, ConnectionError):
+        except asyncio.IncompleteReadError, ConnectionError:
             pass
         finally:
             writer.close()

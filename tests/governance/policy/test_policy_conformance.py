@@ -38,7 +38,7 @@ def failures(make: Any, cases: list[Case]) -> Iterator[str]:
     for case in cases:
         try:
             found = answer(make(), case)
-        except (PolicyError, BundleRejected):
+        except PolicyError, BundleRejected:
             found = (
                 PolicyError if wants_value(case) else UNDEFINED
             )  # Of no value and an error, either denies.

@@ -34,7 +34,7 @@ class Camel(BaseModel):
 class Parcel(Camel):
     kind: Literal["parcel"] = "parcel"
     weight_kg: int
-    inner_parcels: list["Parcel"] = []
+    inner_parcels: list[Parcel] = []
 
 
 class Letter(BaseModel):

@@ -196,7 +196,7 @@ PATHS = st.sampled_from(
 def test_any_other_value_is_read_or_refused(path: tuple[str, ...], value: Any) -> None:
     try:
         payment = read(encoded(changed(value, *path)), TERMS)
-    except (PaymentMalformed, PaymentNeeded):
+    except PaymentMalformed, PaymentNeeded:
         return
     assert payment.usd_micro == 10_000
 

@@ -28,7 +28,7 @@ def public_key(path: Path) -> Key:
     data = _read(path)
     try:
         key = load_pem_public_key(data)
-    except (ValueError, UnsupportedAlgorithm):
+    except ValueError, UnsupportedAlgorithm:
         raise UsageError(
             f"{path} has no public key",
             hint=f"pass the public key file {name_of(path)}.pub.pem, and never share the private key",
@@ -46,7 +46,7 @@ def signer(path: Path, passphrase: Callable[[], str]) -> CryptoSigner:
     try:
         encrypted = b"ENCRYPTED PRIVATE KEY" in data
         key = load_pem_private_key(data, passphrase().encode() if encrypted else None)
-    except (ValueError, TypeError, UnsupportedAlgorithm):
+    except ValueError, TypeError, UnsupportedAlgorithm:
         why = "has another passphrase than the one given" if encrypted else "has no private key"
         raise UsageError(f"{path} {why}", hint="`aip release key FILE` creates a key") from None
     if not isinstance(key, Ed25519PrivateKey):

@@ -464,7 +464,7 @@ class Repository:
         try:
             data = (self.folder / _place(file)).read_bytes()
             file.verify_length_and_hashes(data)
-        except (OSError, LengthOrHashMismatchError):
+        except OSError, LengthOrHashMismatchError:
             return None
         return data
 
@@ -494,7 +494,7 @@ def _signed_by(what: Metadata[Any], keys: Mapping[str, Key]) -> list[Key]:
     def is_valid(signature: Signature) -> bool:
         try:
             keys[signature.keyid].verify_signature(signature, what.signed_bytes)
-        except (KeyError, UnverifiedSignatureError):
+        except KeyError, UnverifiedSignatureError:
             return False
         return True
 

@@ -160,7 +160,7 @@ class Repair(NeedsApproval):
         try:
             await self.approval()
             return await execute(pay, "plumber", 200)
-        except (Exception, asyncio.CancelledError):
+        except Exception, asyncio.CancelledError:
             await execute(note, "released")
             raise
 

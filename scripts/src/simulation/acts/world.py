@@ -347,7 +347,7 @@ class ActsWorld(World):
     async def _try_other_arguments(self, case: Case) -> None:
         try:
             answer = await self._send(case, usd=2)
-        except (UsageError, PaymentNeeded):
+        except UsageError, PaymentNeeded:
             answer = None
         self.checker.check("P2", answer is None, f"{case.name} is answered {answer!r} for other arguments")
 
