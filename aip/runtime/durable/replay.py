@@ -208,7 +208,7 @@ class Records:
         step = next((record for record in near if not self._is_removed(record)), None)
         if step is None or not asked.is_loose or self.lent(asked):
             return None
-        is_edited = not self.is_unchanged(step)
+        is_edited = not self.is_unchanged(step) or _is_compiled_anew(step, asked)
         is_other_code = step.begun.digest[:CODE_BYTES] != asked.digest[:CODE_BYTES]
         if step.may_have_acted and (self.is_strict or (is_other_code and not is_edited)):
             return None
@@ -405,6 +405,14 @@ def _is_equal(step: Step, asked: Identity) -> bool:
         or step.begun.values is None
         or _held(step.begun.values) == _held(asked.origin.values)
     )
+
+
+def _is_compiled_anew(step: Step, asked: Identity) -> bool:
+    """Return whether the same line requests the step from other bytecode, as under another Python. That counts as an edit."""
+    then, now = step.begun.values, asked.origin.values
+    if then is None or now is None or not (then.code and now.code):
+        return False
+    return then.where == now.where and then.code[:VALUE_BYTES] != now.code[:VALUE_BYTES]
 
 
 def _is_same_item(step: Step, asked: Identity, is_other_code: bool) -> bool:
