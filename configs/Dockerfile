@@ -2,8 +2,8 @@
 #
 #   docker build -f configs/Dockerfile -t aip:0.1.0 .
 #
-# BASE may be any Debian with Python 3.11 to 3.14 and its venv. Nodes of one cluster use one image: Ray wants the same Python everywhere.
-ARG BASE=python:3.11-slim-bookworm
+# BASE may be any Debian with Python 3.14 and its venv. Nodes of one cluster use one image: Ray wants the same Python everywhere.
+ARG BASE=python:3.14-slim-bookworm
 
 FROM ${BASE}
 # libatomic1: the policy engine links against it. rsync: `ray up` brings files into the container with it. wget: KubeRay's probes.

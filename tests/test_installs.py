@@ -29,7 +29,8 @@ pytestmark = [pytest.mark.index, pytest.mark.timeout(1_800)]
 
 UV = find_uv_bin()
 PYTHON = os.environ.get("AIP_PYTHON", os.path.realpath(sys.executable))
-SYSTEM_PYTHON = "/usr/bin/python3"  # Root's own interpreter may be in a folder that other users cannot enter.
+# Root's own interpreter may be in a folder that other users cannot enter.
+SYSTEM_PYTHON = shutil.which("python3.14", path="/usr/local/bin:/usr/bin") or PYTHON
 EXTRAS = ("analysis", "azure", "bedrock", "documents", "embed", "openai", "otel", "releases", "tee", "vertex")
 FRAMEWORKS = ("langgraph", "openai-agents", "pydantic-ai")
 PYTEST = ("pytest", "pytest-asyncio", "pytest-timeout", "hypothesis", "mcp-server-time")
@@ -271,7 +272,7 @@ def test_uvx_starts_it_from_an_sdist(project: Project, source: Path) -> None:
 def test_poetry_run_starts_it(project: Project, wheel: Path) -> None:
     project.environment["POETRY_VIRTUALENVS_IN_PROJECT"] = "true"
     poetry = UV, "tool", "run", "poetry"
-    project.run(*poetry, "init", "--no-interaction", "--python", ">=3.11,<3.15")
+    project.run(*poetry, "init", "--no-interaction", "--python", ">=3.14,<3.15")
     project.run(*poetry, "env", "use", PYTHON)
     project.run(*poetry, "add", wheel)
     project.check_assistant(*poetry, "run", "aip")

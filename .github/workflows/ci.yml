@@ -20,7 +20,9 @@ jobs:
       - uses: actions/checkout@v5
         with: {fetch-depth: 0, persist-credentials: false}
       - uses: actions/setup-python@v6
-        with: {python-version: "3.11"}
+        with: {python-version-file: .python-version}
+      - uses: actions/setup-node@v5
+        with: {node-version: "26"}
       - name: Allow the user namespaces of sandboxes
         run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: .ci/run

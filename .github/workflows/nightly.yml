@@ -46,33 +46,25 @@ jobs:
       - uses: actions/checkout@v5
         with: {fetch-depth: 0, persist-credentials: false}
       - uses: actions/setup-python@v6
-        with: {python-version: "3.11"}
-      - if: matrix.part == 'conformance'
-        uses: actions/setup-node@v5
-        with: {node-version: "22"}
+        with: {python-version-file: .python-version}
+      - uses: actions/setup-node@v5
+        with: {node-version: "26"}
       - if: matrix.part == 'conformance'
         run: sudo apt-get update -qq && sudo apt-get install -qq faketime
       - name: Allow the user namespaces of sandboxes
         run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: .ci/nightly ${{ matrix.part }}
 
-  linux:
-    name: .ci/run on ${{ matrix.os }}, Python ${{ matrix.python }}
-    runs-on: ${{ matrix.os }}
+  arm:
+    runs-on: ubuntu-24.04-arm
     timeout-minutes: 90
-    strategy:
-      fail-fast: false
-      matrix:
-        include:
-          - {os: ubuntu-24.04, python: "3.13"}
-          - {os: ubuntu-24.04, python: "3.14"}
-          - {os: ubuntu-24.04-arm, python: "3.12"}
     steps:
       - uses: actions/checkout@v5
         with: {fetch-depth: 0, persist-credentials: false}
       - uses: actions/setup-python@v6
-        with:
-          python-version: ${{ matrix.python }}
+        with: {python-version-file: .python-version}
+      - uses: actions/setup-node@v5
+        with: {node-version: "26"}
       - name: Allow the user namespaces of sandboxes
         run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: .ci/run
@@ -84,7 +76,7 @@ jobs:
       - uses: actions/checkout@v5
         with: {persist-credentials: false}
       - uses: actions/setup-python@v6
-        with: {python-version: "3.12"}
+        with: {python-version-file: .python-version}
       # The other tests need Linux.
       - run: scripts/test tests/base/test_system.py tests/ray/test_ray_macos.py
       - run: scripts/aip submit examples/hello/plan.yaml && scripts/aip down

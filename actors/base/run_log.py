@@ -20,7 +20,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import contextvars
-import gc
 import io
 import json
 import logging
@@ -385,7 +384,4 @@ def tell_in_own_context(loop: asyncio.AbstractEventLoop, told: dict[str, Any]) -
 
 def context_of(task: Any) -> contextvars.Context:
     """Return a copy of a task's context, or an empty context for a plain future."""
-    if hasattr(task, "get_context"):  # Python 3.12
-        return task.get_context().copy()  # type: ignore[no-any-return]
-    contexts = (referent for referent in gc.get_referents(task) if isinstance(referent, contextvars.Context))
-    return next(contexts, contextvars.Context()).copy()
+    return task.get_context().copy() if isinstance(task, asyncio.Task) else contextvars.Context()

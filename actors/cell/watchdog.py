@@ -19,7 +19,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import gc
 import logging
 import math
 import os
@@ -27,7 +26,7 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 
 from aip.runtime.hosting.host import Host
 from aip.runtime.turns.handling import perform
@@ -40,22 +39,6 @@ PAUSE_S = (
     2.0
 )
 EXIT_BLOCKED = 77
-
-
-@contextlib.contextmanager
-def _without_collections() -> Iterator[None]:
-    """Keep the garbage collector from running, since a finalizer may let other threads go on.
-
-    Python 3.11 may collect while it makes the object for another thread's frame. If that frame returns meanwhile, the object
-    points to freed memory and the process crashes. If the thread ends, `sys._current_frames` deadlocks.
-    """
-    was_enabled = gc.isenabled()
-    gc.disable()
-    try:
-        yield
-    finally:
-        if was_enabled:
-            gc.enable()
 
 
 class Hold:
@@ -159,7 +142,6 @@ class Watchdog:
         with contextlib.suppress(SystemExit, KeyboardInterrupt):  # A callback may end the loop again.
             self._loop.run_forever()
 
-    @_without_collections()
     def _blocking_agent(self) -> tuple[str, str]:
         """Return the agent whose turn or start is on the loop's stack, and its current source line."""
         frame = sys._current_frames().get(self._loop_thread)

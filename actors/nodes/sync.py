@@ -388,9 +388,7 @@ def _unpack(packed: bytes, place: Path) -> None:
     fresh = Path(tempfile.mkdtemp(prefix=".new-", dir=place.parent))
     try:
         with tarfile.open(fileobj=io.BytesIO(packed)) as archive:
-            # Debian 12's Python 3.11.2 has no filters. The control node made this archive, from a folder without links.
-            archive.extraction_filter = getattr(tarfile, "data_filter", None)
-            archive.extractall(fresh)  # noqa: S202 - see above
+            archive.extractall(fresh, filter="data")
         make_readable(fresh)
         os.replace(fresh, place)
     finally:

@@ -17,7 +17,6 @@ from pathlib import Path
 from typing import NamedTuple
 
 from aip.errors import PlanInvalid
-from aip.runtime.durable.introspection import parse
 from aip.storage.settings import Home
 
 from ..records.pool import is_sandboxed
@@ -73,7 +72,7 @@ def undefined_names(folder: Path, modules: Iterable[str]) -> Iterator[Undefined]
             left_bytes -= size_bytes
             source = decode_source(file.read_bytes())
             with warnings.catch_warnings(action="ignore"):  # The author saw these warnings on import.
-                tree, table = parse(source), symtable.symtable(source, file.name, "exec")
+                tree, table = ast.parse(source), symtable.symtable(source, file.name, "exec")
         except OSError, SyntaxError, ValueError, RecursionError, MemoryError:
             continue
         files += [path for path in dict.fromkeys(_imported(tree, file, folder)) if path not in files]

@@ -337,7 +337,8 @@ class WorkspaceBackend(SandboxBackendProtocol):
             )
         return merged
 
-    async def agrep(
+    # deepagents offers `ignore_case` only if a backend takes it, and its earlier releases have no such parameter.
+    async def agrep(  # type: ignore[override]
         self, pattern: str, path: str | None = None, glob: str | None = None, *, max_count: int | None = None
     ) -> GrepResult:
         matches, is_cut = list[GrepMatch](), False
@@ -378,7 +379,7 @@ class WorkspaceBackend(SandboxBackendProtocol):
     edit = _blocking(aedit)
     delete = _blocking(adelete)
     glob = _blocking(aglob)
-    grep = _blocking(agrep)
+    grep = _blocking(agrep)  # type: ignore[arg-type]
     upload_files = _blocking(aupload_files)
     download_files = _blocking(adownload_files)
 

@@ -80,7 +80,7 @@ from ..storage.stores.table import readable
 from .doctor_backups import check_backups
 from .twins import stored_conflicts
 
-PYTHONS = ((3, 11), (3, 14))  # The oldest and newest supported versions, as in pyproject.toml.
+PYTHON = (3, 14)  # The supported version, as in pyproject.toml.
 RAY_VERSION = "2.61"  # Pinned, because ray_head.py depends on this version's session folder and start hook.
 # Warn if importing Ray takes longer. It takes about 0.4 s on a machine from 2020, and each actor does it.
 RAY_IMPORT_WARN_S = 1.2
@@ -310,10 +310,9 @@ def _finding(check: str, text: str, is_ok: bool, hint: str, status: Status = Sta
 
 
 def _python(facts: Facts) -> Finding:
-    first, last = PYTHONS
     text = f"Python {facts.python[0]}.{facts.python[1]}"
-    hint = f"use Python {first[0]}.{first[1]} to {last[0]}.{last[1]}"
-    return _finding("python", text, first <= facts.python <= last, hint, Status.FAIL)
+    hint = f"use Python {PYTHON[0]}.{PYTHON[1]}"
+    return _finding("python", text, facts.python == PYTHON, hint, Status.FAIL)
 
 
 def _installation(facts: Facts) -> list[Finding]:

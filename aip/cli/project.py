@@ -131,7 +131,7 @@ def show(session: Session, name: str) -> None:
         for key in page.keys.values()
         if key.project == name
     ]
-    result = _plain(project) | {"use": use, "keys": keys}
+    result: dict[str, Any] = _plain(project) | {"use": use, "keys": keys}
 
     def write(line: str) -> None:
         session.write(text.line(line))

@@ -343,7 +343,8 @@ class JobPlatform:
         self._job.stop()
 
     def logs(self, run_id: str, task: str | None = None, follow: bool = False) -> Iterator[LogLine]:
-        return iter(self._end.get("logs", {}).get(task, ()))
+        lines: list[LogLine] = self._end.get("logs", {}).get(task, [])
+        return iter(lines)
 
     def events(self, run_id: str, after: int = 0, follow: bool = False) -> Iterator[RunEvent]:
         return iter([{"event": "run_moved", "by": self._end.get("moved_by", "")}])

@@ -115,7 +115,7 @@ class AgentSearch:
     def lost_longest(self, now_s: float) -> str:
         """Return the external agent that has sent no heartbeat for the longest time, or "" if all still count as alive."""
         agent, row = min(self._rows.items(), key=lambda item: self._seen_s[item[1]], default=("", -1))
-        return "" if not agent or _liveness(now_s - self._seen_s[row]) else agent
+        return "" if not agent or _liveness(now_s - self._seen_s[[row]])[0] else agent
 
     def find(
         self, words: str, capability: str, limit: int, now_s: float, reputation: Callable[[str], float]
@@ -164,4 +164,5 @@ def _hit(entry: Entry, score: float, **factors: float) -> FoundAgent:
 def _liveness(age_s: Ages) -> Ages:
     """Return the liveness scores for the given ages of the last heartbeats."""
     missed = np.maximum(0, age_s - LATE_S) // HEARTBEAT_S
-    return np.array(LIVENESS)[np.minimum(missed, len(LIVENESS) - 1).astype(np.intp)]
+    scores: Ages = np.array(LIVENESS)[np.minimum(missed, len(LIVENESS) - 1).astype(np.intp)]
+    return scores

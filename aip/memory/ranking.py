@@ -104,7 +104,7 @@ def context(
         - IMPERSONAL * (kind & FIRST_PERSON == 0)
         - ADDRESSING * (kind & SECOND_PERSON > 0)
     )
-    return np.where(sessions > 0, scores, 0).astype(np.float32)
+    return np.array(np.where(sessions > 0, scores, 0), np.float32)
 
 
 def speaker_lift(named: Sequence[Named], around: Rows, words: Words, traits: Traits) -> Scores:

@@ -55,7 +55,7 @@ def load(name: str) -> Reranker | None:
         order = np.argsort([len(text) for text in texts], kind="stable")
         for start in range(0, len(texts), BATCH_TEXTS):
             batch = order[start : start + BATCH_TEXTS]
-            scores[batch] = model.run([(question, texts[index]) for index in batch])[0][:, 0]
+            scores[batch] = model.run([(question, texts[index]) for index in batch.tolist()])[0][:, 0]
         return scores
 
     return rerank

@@ -54,7 +54,7 @@ class Turns:
             turn = order.pop(bisect_left(order, (at_s, item.id), key=self._key))
             if not order:
                 del self._orders[session]
-            self._link(self._before[turn], self._after[turn])
+            self._link(int(self._before[turn]), int(self._after[turn]))
             for column in (self.rows, self.at_s, self.sessions, self._before, self._after):
                 column[turn] = NONE
             self._free.append(turn)

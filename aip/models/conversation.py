@@ -119,7 +119,7 @@ class Conversation:
             self.summary, self.room_bytes = state.get("summary", ""), state.get("room_bytes", 0)
             self.cleared_at_s = state.get("cleared_at_s", 0.0)
             for frame in reversed(state["turns"]):
-                turn = [*msgspec.msgpack.decode(zlib.decompress(frame)), {}, {}][:4]
+                turn: list[Any] = [*msgspec.msgpack.decode(zlib.decompress(frame)), {}, {}][:4]
                 self._append(msgspec.convert(turn, Exchange), frame)
             kept = state.get("kept", len(state["turns"]))
             while len(self._turns) > kept:

@@ -204,7 +204,7 @@ class Threads:
             try:
                 return context.run(job)
             except StopIteration as error:
-                # A future cannot hold `StopIteration`: before Python 3.12, its awaiter would hang.
+                # A future cannot hold `StopIteration`.
                 raise RuntimeError("the function raised StopIteration") from error
             finally:
                 del self._at_work[work]

@@ -1,6 +1,6 @@
 """Builds configs/Dockerfile with buildah, and hands the image to the cluster, without a daemon or a registry.
 
-The base is Debian with its own Python, made by debootstrap. Layers stay in the cache, and the cluster receives only those
+The base is Debian made by debootstrap, with conda-forge's Python. Layers stay in the cache, and the cluster receives only those
 that it lacks.
 """
 
@@ -21,7 +21,8 @@ from k8s_node import PAUSE
 from k8s_programs import CACHE, DEBIAN, LIBRARIES, Say, environment, run
 
 STORE = CACHE / "images"
-BASE = "localhost/base:bookworm"
+BASE = "localhost/base:bookworm-3.14"
+PYTHON = "/opt/python"  # Debian's own is too old.
 BUILT = "localhost/aip:built"
 POLICY = f"--signature-policy={DEBIAN}/etc/containers/policy.json"
 ISOLATED = ("unshare", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc", "--propagation=private")
@@ -54,10 +55,21 @@ def build_bases(say: Say) -> None:
             build(PAUSE, context, dockerfile)
         if BASE not in present:
             say("making a Debian for the image (once; some minutes)")
-            options = ("--variant=minbase", "--include=python3,python3-venv", "bookworm", context / "root")
+            options = ("--variant=minbase", "bookworm", context / "root")
             run(*ISOLATED, "debootstrap", *options, env={**os.environ, **environment()})
             shutil.rmtree(context / "root" / "var" / "cache" / "apt" / "archives")
-            path = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+            place = ("-p", f"{context}/root{PYTHON}", "--relocate-prefix", PYTHON, "--always-copy")
+            run(
+                "micromamba",
+                "create",
+                "-qy",
+                *place,
+                "--override-channels",
+                "-c",
+                "conda-forge",
+                "python=3.14",
+            )
+            path = f"{PYTHON}/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
             dockerfile.write_text(f"FROM scratch\nCOPY root /\nENV PATH={path} LANG=C.UTF-8\n")
             build(BASE, context, dockerfile)
 

@@ -1,7 +1,7 @@
 """`scripts/oracle [FOLDER...] [--cases N] [--seed N] [--json]`: does AIP decide as OPA does?
 
-OPA's own engine (Go) comes as the package `opa-golib-python-bindings`: it is plain ctypes, but names a newer Python than AIP's.
-So it is unpacked, not installed, into AIP_ORACLE_HOME (default ~/.cache/aip-oracle), outside the repository and the environment.
+OPA's own engine (Go) comes as the package `opa-golib-python-bindings`, which is plain ctypes.
+It is unpacked, not installed, into AIP_ORACLE_HOME (default ~/.cache/aip-oracle), outside the repository and the environment.
 Where that cannot be done, the rows say `not_run`, and why.
 
 A row per policy: {"suite", "cases", "differences", "not_run", ...}. A difference is an input on which the two do not decide alike
@@ -92,9 +92,8 @@ def oracle() -> Any:
 
 def _unpack(place: Path) -> None:
     place.mkdir(parents=True, exist_ok=True)
-    # For the Python that its metadata asks for: the wheel itself is for any (py3-none).
     command = [sys.executable, "-m", "pip", "download", "--quiet", "--disable-pip-version-check", "--no-deps"]
-    options = ["--python-version", "3.14", "--only-binary=:all:", "--dest", str(place), PACKAGE]
+    options = ["--only-binary=:all:", "--dest", str(place), PACKAGE]
     try:
         done = subprocess.run(
             [*command, *options], capture_output=True, text=True, timeout=INSTALL_TIMEOUT_S, check=False

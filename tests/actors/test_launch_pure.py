@@ -505,7 +505,7 @@ def test_process_costs_report_memory_and_cpu(home: Home, tree: Tree) -> None:
 # The doctor
 
 HEALTHY = doctor.Facts(
-    python=(3, 12),
+    python=(3, 14),
     ray_version="2.61.0",
     ray_import_s=0.5,
     ray_import_error="",
@@ -562,7 +562,7 @@ def test_a_healthy_machine_passes_all_doctor_checks() -> None:
 @pytest.mark.parametrize(
     ("facts", "check", "status"),
     [
-        ({"python": (3, 10)}, "python", "fail"),
+        ({"python": (3, 13)}, "python", "fail"),
         ({"python": (3, 15)}, "python", "fail"),
         ({"ray_version": None}, "ray", "fail"),
         ({"ray_version": "2.6.0"}, "ray", "fail"),

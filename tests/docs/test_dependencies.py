@@ -103,7 +103,7 @@ def provider_of(module: str) -> str:
 @cache
 def imported() -> dict[str, set[str]]:
     """The product's files by the distributions that they import."""
-    ours = {"aip", "actors", "annotationlib", *sys.stdlib_module_names}
+    ours = {"aip", "actors", *sys.stdlib_module_names}
     found = defaultdict(set)
     for path in [*(ROOT / "aip").rglob("*.py"), *(ROOT / "actors").rglob("*.py")]:
         for module in imports_of(path.read_text()):

@@ -235,7 +235,7 @@ class Connection:
         if self._connection is not None:
             return
         # In a database whose encoding is SQL_ASCII, the driver would otherwise return texts as bytes.
-        options = self.database.options | {"client_encoding": "utf8"}
+        options: dict[str, Any] = self.database.options | {"client_encoding": "utf8"}
         connection = self._connection = await AsyncConnection.connect(
             autocommit=True, prepare_threshold=None, **options
         )

@@ -92,7 +92,9 @@ def _audited(request: Request, read: Callable[[TranscriptReader], object]) -> Re
 async def transcripts(request: Request) -> Response:
     reader, limit = _reader(request), int_parameter(request, "limit", LISTED)
     names = "run", "task", "message", "search", "rating"
-    named = work_parameters(request) | {name: request.query_params.get(name, "") for name in names}
+    named: dict[str, Any] = work_parameters(request) | {
+        name: request.query_params.get(name, "") for name in names
+    }
     page, caller = (
         await asyncio.to_thread(lambda: reader.transcripts(limit=limit, **named)),
         request.state.caller,

@@ -17,7 +17,7 @@ the shared bucket of all unauthenticated clients still stops it.
 from __future__ import annotations
 
 from functools import lru_cache
-from ipaddress import ip_address, ip_network
+from ipaddress import IPv4Address, ip_address, ip_network
 
 from starlette.types import Scope
 
@@ -115,7 +115,7 @@ def _counted_address(host: str) -> str:
         address = ip_address(host)
     except ValueError:
         return "unknown"  # A proxy may report any text. All such clients share one limit.
-    if address.version == 4:
+    if isinstance(address, IPv4Address):
         return str(address)
     if address.ipv4_mapped is not None:
         return str(address.ipv4_mapped)

@@ -221,7 +221,9 @@ def is_allowed(address: Address, private: Sequence[Network]) -> bool:
     address = _embedded_ipv4(address)
     if any(address in network for network in private if network.version == address.version):
         return True
-    if address.version == 6 and (address.teredo or address.scope_id or address not in _UNICAST):
+    if isinstance(address, ipaddress.IPv6Address) and (
+        address.teredo or address.scope_id or address not in _UNICAST
+    ):
         return False
     return address.is_global and not address.is_multicast and not address.is_reserved
 

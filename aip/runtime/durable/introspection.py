@@ -7,7 +7,6 @@ parsed source to decide how to replay.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import functools
 import gc
 import sys
@@ -22,7 +21,6 @@ if TYPE_CHECKING:
 CODE_BYTES = 8
 FILES_MAX = 64  # The maximum number of files whose syntax trees are cached.
 CODES_MAX = 4_096  # The maximum number of functions whose analysis is cached.
-PARSES_MAX = 10
 
 T = TypeVar("T")
 
@@ -39,20 +37,12 @@ def by_class(function: Callable[[type], T]) -> Callable[[type], T]:
     return functools.lru_cache(CODES_MAX)(function)
 
 
-def parse(source: str | bytes) -> ast.Module:
-    """Call `ast.parse` with retries: Python 3.11 can fail if another thread parses at the same time (CPython 106905)."""
-    import ast
-
-    for _ in range(PARSES_MAX - 1):
-        with contextlib.suppress(SystemError):
-            return ast.parse(source)
-    return ast.parse(source)
-
-
 @functools.lru_cache(FILES_MAX)
 def _parsed(text: str) -> ast.Module | None:
+    import ast
+
     try:
-        return parse(text) if text else None
+        return ast.parse(text) if text else None
     except SyntaxError, ValueError:  # The file was edited since its import.
         return None
 
@@ -138,7 +128,7 @@ def guarded_lines(function: CodeType, file: str) -> list[tuple[range, set[str]]]
     import linecache
 
     try:
-        module = parse("".join(linecache.getlines(file)))
+        module = ast.parse("".join(linecache.getlines(file)))
     except SyntaxError:  # The file was edited since its import.
         return None
     blocks = []

@@ -21,7 +21,7 @@ from collections.abc import Callable, Mapping
 from datetime import date, datetime, time, timedelta, timezone
 from enum import Enum
 from types import FrameType, MemberDescriptorType
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 
@@ -393,7 +393,6 @@ def unpack_error(data: bytes) -> Exception:
 
 
 def _error(kind: Any, args: list[Any], record: Mapping[str, Any]) -> Exception:
-    error: Exception
     if "problems" in record:
         from pydantic_core import PydanticCustomError
 
@@ -405,8 +404,7 @@ def _error(kind: Any, args: list[Any], record: Mapping[str, Any]) -> Exception:
             }
             for problem in json.loads(record["problems"])
         ]
-        error = kind.from_exception_data(*args, problems)
-        return error
+        return cast(Exception, kind.from_exception_data(*args, problems))
     if "group" in record:
         args.append([unpack_error(inner) for inner in record["group"]])
     base: Any = next((cls for cls in kind.__mro__ if cls.__module__ == "builtins"), object)
@@ -417,7 +415,7 @@ def _error(kind: Any, args: list[Any], record: Mapping[str, Any]) -> Exception:
     except TypeError:  # The class comes from an extension module, or has two built-in bases.
         error = kind.__new__(kind, *args)
     base.__init__(error, *args)
-    return error
+    return cast(Exception, error)
 
 
 def error_named(error: AIPError) -> Exception:

@@ -470,10 +470,7 @@ class CellTurn:
             raise self.stopped
 
     async def uncancel(self) -> None:
-        """Clear any pending cancellation of this turn's task, because the same task runs later turns (D1).
-
-        In Python 3.11 and 3.12, a `TaskGroup` with a failed task also leaves a pending cancellation.
-        """
+        """Clear any pending cancellation of this turn's task, because the same task runs later turns (D1)."""
         task = self.task
         if task is None or not task.cancelling() or self.cell.tasks.ended:
             return

@@ -43,7 +43,7 @@ class Outcome:
     def wrong(self) -> list[tuple[int, str, str, str]]:
         """The seed, the piece, the cause and the text of each fault."""
         pieces = self.application.pieces
-        return [(pieces[id].seed, id, *rest) for kind, id, *rest in self.lines if kind == "wrong"]
+        return [(pieces[id].seed, id, rest[0], rest[1]) for kind, id, *rest in self.lines if kind == "wrong"]
 
     def summary(self, against: str | None) -> Iterator[str]:
         application = self.application
