@@ -384,4 +384,4 @@ def tell_in_own_context(loop: asyncio.AbstractEventLoop, told: dict[str, Any]) -
 
 def context_of(task: Any) -> contextvars.Context:
     """Return a copy of a task's context, or an empty context for a plain future."""
-    return task.get_context().copy() if isinstance(task, asyncio.Task) else contextvars.Context()
+    return task.get_context().copy() if hasattr(task, "get_context") else contextvars.Context()

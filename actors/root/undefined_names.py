@@ -119,6 +119,8 @@ def _missing(tree: ast.Module, module: symtable.SymbolTable) -> Iterator[tuple[s
         for symbol in table.get_symbols()
         if (table is module or symbol.is_declared_global()) and (symbol.is_assigned() or symbol.is_imported())
     }
+    # The tables miss the `:=` of a comprehension at the top level.
+    defined |= {node.target.id for node in ast.walk(tree) if isinstance(node, ast.NamedExpr)}
     lines: dict[str, int] = {}
     for table in tables:
         for symbol in table.get_symbols() if isinstance(table, symtable.Function) else ():

@@ -15,7 +15,7 @@ from starlette.applications import Starlette
 from starlette.exceptions import HTTPException
 from starlette.middleware import Middleware
 from starlette.requests import ClientDisconnect, Request
-from starlette.responses import HTMLResponse, Response
+from starlette.responses import HTMLResponse, JSONResponse, Response
 from starlette.routing import Match, Route, Router
 from starlette.types import ASGIApp, Receive, Scope, Send
 
@@ -145,6 +145,7 @@ def application(
             *identity_routes(home, url),
             *console.PAGES,
             *hooks.HOOK_ROUTES,
+            Route(OPENAPI, description),
             Route(DOCUMENTATION, documentation),
             *metadata.routes(),
             *(route for protocol in mounted for route in protocol.routes()),
@@ -177,7 +178,7 @@ def application(
             Exception: _internal_error,
         },
         lifespan=lifespan,
-        openapi_url=OPENAPI,
+        openapi_url=None,  # FastAPI's own route needs its middleware, and does not answer HEAD.
         docs_url=None,  # FastAPI's own page loads scripts from another host.
         redoc_url=None,
         redirect_slashes=False,
@@ -185,6 +186,11 @@ def application(
     )
     app.state.service, app.state.tokens = service, tokens
     return app
+
+
+async def description(request: Request) -> Response:
+    prefix = request.scope.get("root_path", "").rstrip("/")
+    return JSONResponse(request.app.openapi() | ({"servers": [{"url": prefix}]} if prefix else {}))
 
 
 async def documentation(request: Request) -> Response:

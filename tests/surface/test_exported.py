@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib
 import json
+from enum import EnumType
 from pathlib import Path
 from typing import Any
 
@@ -38,6 +39,8 @@ def breaks(commit: str) -> list[str]:
             continue
         now = shape_of(value)
         for member, call in then.items():
+            if member == "()" and isinstance(value, EnumType):
+                continue  # Its call is Python's own, whose signature changes between versions.
             if member not in now and not hasattr(value, member):
                 found.append(f"{path}.{member}")
             elif call and callable(function := getattr(value, member, value)):

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import hashlib
 import json
-from typing import Any, Protocol, runtime_checkable
+from typing import Any, Protocol, cast
 
 import msgspec
 
@@ -89,7 +89,6 @@ class Doubt(msgspec.Struct, frozen=True, omit_defaults=True):
         return {**detail, "tenant": self.project} if self.project else detail
 
 
-@runtime_checkable
 class Doubts(Protocol):
     async def doubt_effect(self, doubt: Doubt, is_audited: bool) -> str:
         """List an effect as in doubt, unless its outcome is recorded. Return its existing or new id; "" if the list is full."""
@@ -106,9 +105,9 @@ def doubt_id(unique: str) -> str:
 async def report(ledger: object, doubt: Doubt, *, is_audited: bool = False) -> EffectInDoubt:
     """List an effect as in doubt, if the ledger supports that. Return the `EffectInDoubt` for its work to raise."""
     id = ""
-    if isinstance(ledger, Doubts):
+    if hasattr(ledger, "doubt_effect"):  # Unlike `isinstance` with a protocol, this sees through a proxy.
         try:
-            id = await ledger.doubt_effect(doubt, is_audited)
+            id = await cast(Doubts, ledger).doubt_effect(doubt, is_audited)
         except AIPError:
             # The shard is unavailable, so use an id that is not in its list of effects in doubt. When the shard is back, the
             # run or broker finds the id missing and retries the work. That retry reports the effect again.

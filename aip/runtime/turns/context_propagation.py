@@ -3,7 +3,7 @@
 The context variable `CURRENT` holds the running turn. Logs and prints are attributed to that turn (`actors/base/run_log.py`).
 Python propagates context variables only to asyncio tasks. Threads, pools and subprocesses behave like this by default:
 
-    threading.Thread                            begins with an empty context (before Python 3.14)
+    threading.Thread                            begins with an empty context
     ThreadPoolExecutor, ProcessPoolExecutor,    a worker keeps the context of its first job
     multiprocessing.Pool, ThreadPool
     subprocesses                                inherit the cell's stdout and stderr, which go to one log for all runs
@@ -31,7 +31,7 @@ import sys
 from collections.abc import Callable, Coroutine, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
-from contextvars import ContextVar, Token
+from contextvars import ContextVar, Token, copy_context
 from dataclasses import dataclass, field
 from threading import Thread, Timer
 from types import MethodType
@@ -101,9 +101,14 @@ def _starting(start: Callable[[Any], None], variable: ContextVar[Any]) -> Callab
 
         def inheriting(thread: Thread) -> None:
             vars(thread).pop("run", None)  # Break the reference cycle through this function.
-            # Never reset these: `threading.excepthook` needs them after `run`.
             _set({**place, variable: value})
-            run()
+            try:
+                run()
+            except BaseException:
+                # Python calls `threading.excepthook` outside the thread's context, and the hook's output belongs to the turn.
+                if report := vars(thread).get("_invoke_excepthook"):
+                    vars(thread)["_invoke_excepthook"] = functools.partial(copy_context().run, report)
+                raise
 
         if value is not None and thread.ident is None:
             # It must be a bound method, because Sentry unbinds `run` and calls it with the thread.
