@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import _imp
 import struct
 from collections import defaultdict
 from collections.abc import Iterable
@@ -90,15 +91,14 @@ def _unchecked(environment: Environment, entry: Entry) -> Iterable[Finding]:
             header = file.read(PYC_HEADER_BYTES)
         if len(header) < PYC_HEADER_BYTES:
             return
-        flags, recorded = struct.unpack("<4xI8s", header)
+        magic, flags, recorded = struct.unpack("<II8s", header)
         if not flags & _PYC_HASHED or flags & _PYC_CHECKED:
             return
         source = read(environment, _source(entry.path), PYC_BYTES_MAX)
     except Unreadable, OSError:
         return  # Gone, or not readable: the scan of hashes reports what a RECORD claims about it.
-    from importlib.util import source_hash
-
-    stale = source_hash(source) != recorded
+    # The hash is keyed by the Python that wrote the file, while `importlib.util.source_hash` takes the running one.
+    stale = _imp.source_hash(magic, source) != recorded
     rule = "bytecode.stale" if stale else "bytecode.unchecked"
     yield finding(
         rule,

@@ -18,8 +18,7 @@ SOURCE_BYTES_MAX = 4 << 20  # Generated tables reach 2 MiB; nothing that people 
 LINE_CHARS_MAX = 1_000_000  # One line of it is data, and makes the parser's error messages as long.
 _LATE_IMPORT = re.compile(rb"^[ \t]+(?:import|from)[ \t]", re.MULTILINE)
 _LONG_LINE = re.compile(rb"[^\n]{%d}" % LINE_CHARS_MAX)
-# CPython 3.11 counts the parser's depth once per interpreter: two threads in `ast.parse` at a time end in SystemError, and
-# `catch_warnings` is not for threads either. Whoever wants to parse in parallel takes processes.
+# `catch_warnings` is not for threads. Whoever wants to parse in parallel takes processes.
 _PARSER = threading.Lock()
 
 FunctionNode = ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda

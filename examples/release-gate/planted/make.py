@@ -9,6 +9,7 @@ computed from its files; a fault is a row that is then written otherwise. Decoys
 
 from __future__ import annotations
 
+import _imp
 import base64
 import hashlib
 import os
@@ -16,7 +17,6 @@ import shutil
 import sys
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from importlib.util import source_hash
 from pathlib import Path
 
 SITE = "lib/python3.11/site-packages"
@@ -50,7 +50,7 @@ def digest(data: bytes, algorithm: str = "sha256") -> str:
 
 def pyc(source: bytes) -> bytes:
     """An unchecked hash-based .pyc (PEP 552) that says it was made from `source`. Its code object is None."""
-    return PYC_MAGIC_311 + UNCHECKED_HASH + source_hash(source) + b"N"
+    return PYC_MAGIC_311 + UNCHECKED_HASH + _imp.source_hash(int.from_bytes(PYC_MAGIC_311, "little"), source) + b"N"
 
 
 GENUINE = "def add(a, b):\n    return a + b\n"

@@ -83,12 +83,17 @@ def test_any_text_is_parsed_or_refused(text: str) -> None:
         b"\xff\xfe invalid",
         b"# -*- coding: no-such-codec -*-\n",
         b"x = '" + b"a" * 1_500_000 + b"'",
-        b"a." * 50_000 + b"b()",
     ],
 )
 def test_source_that_breaks_parsers_is_reported_not_fatal(environment: Build, source: bytes) -> None:
     done = audit(str(environment(files={"demo/__init__.py": "", "demo/bad.py": source})))
     assert "source.unparsed" in rules(done)
+
+
+def test_an_endless_attribute_hides_nothing(environment: Build) -> None:
+    """Whether Python can parse it depends on the size of its stack."""
+    source = b"a." * 50_000 + b"b()\nimport os\nos.system('id')\n"
+    assert rules(audit(str(environment(files={"demo/__init__.py": source}))))
 
 
 def test_deep_but_legal_nesting_is_analysed_without_recursion(environment: Build) -> None:
