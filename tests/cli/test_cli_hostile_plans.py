@@ -22,7 +22,8 @@ PLANS: dict[str, tuple[bytes, int, str]] = {  # The file, the line that is named
     "an indent that fits nothing": (f"{HEAD}tasks:\n    a: 1\n  b: 2\n".encode(), 6, "yaml.syntax"),
     "a text that never ends": (f'{HEAD}tasks: "open\n'.encode(), 5, "yaml.syntax"),
     "bytes that are no UTF-8": (HEAD.encode() + b"tasks: \xff\xfe\n", 4, "UTF-8"),
-    "lists in lists": (f"{HEAD}tasks: {'[' * DEEP}{']' * DEEP}\n".encode(), 4, "deep"),
+    "lists in lists": (f"{HEAD}tasks: {'[' * 500}{']' * 500}\n".encode(), 4, "deep"),
+    "lists beyond the scanner's limit": (f"{HEAD}tasks: {'[' * DEEP}{']' * DEEP}\n".encode(), 4, "depth"),
     "maps in maps": (f"{HEAD}tasks: {'{a: ' * DEEP}1{'}' * DEEP}\n".encode(), 4, "deep"),
     "maps by indent": (
         (HEAD + "tasks:\n" + "".join(f"{' ' * n}a:\n" for n in range(1, 200))).encode(),

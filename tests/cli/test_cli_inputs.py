@@ -71,7 +71,7 @@ def test_a_literal_at_sign_is_written_twice(typed_text: str, value: str) -> None
     [
         ("", None, UsageError, "x=@ names no file"),
         ("missing.json", None, NotFound, "x: there is no file missing.json"),
-        ("v.json", b'{"a": 1,\n}', UsageError, "x: v.json:2:1: "),
+        ("v.json", b'{"a": 1,\n}', UsageError, "x: v.json:1:8: "),
         ("v.json", b"[NaN]", UsageError, "NaN is not valid JSON"),
         ("v.json", b"[" * 100_000, UsageError, "nested too deep"),
         ("v.json", b"1" * 10_000, UsageError, "x: v.json: "),
