@@ -88,9 +88,9 @@ class Place(msgspec.Struct, frozen=True):
 
     def trust(self) -> ssl.SSLContext:
         """Return a TLS context that trusts `ca`, or else the system's authorities, and presents `certificate`."""
-        import ssl
+        from ..base.system.tls import trusting
 
-        context = ssl.create_default_context(cafile=self.ca or None)
+        context = trusting(self.ca)
         if self.certificate:
             context.load_cert_chain(self.certificate, self.certificate_key or None)
         return context

@@ -23,7 +23,7 @@ PLANS: dict[str, tuple[bytes, int, str]] = {  # The file, the line that is named
     "a text that never ends": (f'{HEAD}tasks: "open\n'.encode(), 5, "yaml.syntax"),
     "bytes that are no UTF-8": (HEAD.encode() + b"tasks: \xff\xfe\n", 4, "UTF-8"),
     "lists in lists": (f"{HEAD}tasks: {'[' * 500}{']' * 500}\n".encode(), 4, "deep"),
-    "lists beyond the scanner's limit": (f"{HEAD}tasks: {'[' * DEEP}{']' * DEEP}\n".encode(), 4, "depth"),
+    "lists beyond the scanner's limit": (f"{HEAD}tasks: {'[' * DEEP}{']' * DEEP}\n".encode(), 4, "deep"),
     "maps in maps": (f"{HEAD}tasks: {'{a: ' * DEEP}1{'}' * DEEP}\n".encode(), 4, "deep"),
     "maps by indent": (
         (HEAD + "tasks:\n" + "".join(f"{' ' * n}a:\n" for n in range(1, 200))).encode(),

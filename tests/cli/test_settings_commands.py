@@ -54,7 +54,7 @@ def shown(typed: Type) -> dict[str, dict[str, Any]]:
         ("- kill", "1:1", "the file must be a map of sections", ""),
         ("a: &a [*a]", "1:8", "aliases are not supported", ""),
         ("kill: " + "[" * 500, "1:26", "nested deeper than 20", ""),
-        ("kill: " + "[" * 100_000, "1:1006", "nesting depth", ""),
+        ("kill: " + "[" * 100_000, "1:1006", "nest", ""),
         ("kill: !!python/name:os.system {}", "1:7", "could not determine a constructor", ""),
     ],
 )

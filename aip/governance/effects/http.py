@@ -38,6 +38,7 @@ from pydantic import BaseModel, ConfigDict, Field, field_validator, model_valida
 
 from ...base.formats.amounts import duration_s
 from ...base.system.ownership import owned
+from ...base.system.tls import trusting
 from ...runtime.envelope import Envelope
 from .connector import ConnectorConfig, EffectFailed, NotAllowed, Prepared, Request, json_body
 from .destination import (
@@ -387,7 +388,7 @@ class WebClient:
     def _trust(self) -> ssl.SSLContext:
         """Return the TLS context. It is cached, since loading the system's certificate authorities takes about 20 ms."""
         if self._context is None:
-            self._context = ssl.create_default_context(cafile=self._config.ca_file or None)
+            self._context = trusting(self._config.ca_file)
         return self._context
 
 

@@ -28,6 +28,7 @@ from typing import Any, ClassVar, Literal
 
 from pydantic import Field, field_validator, model_validator
 
+from ...base.system.tls import trusting
 from .connector import ConnectorConfig, EffectFailed, NotAllowed, Prepared, Request
 from .destination import is_loopback
 from .vault import Vault, check_reference
@@ -257,9 +258,7 @@ class _Session(smtplib.SMTP):
 
     def __init__(self, config: SmtpConfig) -> None:
         super().__init__(local_hostname=config.hello, timeout=config.timeout_s)
-        self.trust = (
-            None if config.tls == "none" else ssl.create_default_context(cafile=config.ca_file or None)
-        )
+        self.trust = None if config.tls == "none" else trusting(config.ca_file)
         self._implicit = config.tls == "implicit"
         self._host: str = config.host  # `starttls` verifies the certificate against this name.
 

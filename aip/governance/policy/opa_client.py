@@ -29,7 +29,6 @@ from __future__ import annotations
 import asyncio
 import importlib
 import re
-import ssl
 from collections.abc import Callable
 from typing import Annotated, Any, Protocol
 from urllib.parse import urlsplit
@@ -39,6 +38,7 @@ from pydantic import AfterValidator, Field, model_validator
 
 from ...base.system.extras import require
 from ...base.system.ownership import owned_client
+from ...base.system.tls import trusting
 from ...errors import Refused, Unavailable
 from ...storage.settings import Home
 from ...storage.settings.file import Section, section
@@ -211,7 +211,7 @@ async def connect(
         require("opa", "the client of OPA")
         raise Unavailable("the client of OPA is not installed", hint=f"pip install {PACKAGE}") from error
     try:
-        context = await asyncio.to_thread(ssl.create_default_context, cafile=settings.ca_file or None)
+        context = await asyncio.to_thread(trusting, settings.ca_file)
     except OSError as error:  # This includes `SSLError`.
         raise Unavailable(
             f"the CA file {settings.ca_file} cannot be trusted, since it failed to load: {error.strerror or error}"

@@ -6,7 +6,6 @@ A replacement includes the `resourceVersion` that was read, so one of two concur
 from __future__ import annotations
 
 import os
-import ssl
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +13,7 @@ import httpx2
 
 from aip.actors.launch.volume import IN_POD
 
+from ...base.system.tls import trusting
 from ...errors import PlatformUnavailable, UsageError
 
 ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
@@ -28,7 +28,7 @@ class Api:
     def __init__(self, url: str, account: Path = ACCOUNT) -> None:
         self._account = account
         self._namespace = (account / "namespace").read_text().strip()
-        trusted = ssl.create_default_context(cafile=account / "ca.crt")
+        trusted = trusting(account / "ca.crt")
         # Ignore the environment's proxy settings, which are meant for addresses outside the cluster.
         self._client = httpx2.AsyncClient(
             base_url=url, verify=trusted, timeout=ANSWER_WITHIN_S, trust_env=False

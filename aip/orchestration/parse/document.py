@@ -293,6 +293,8 @@ def _from_yaml(error: yaml.YAMLError, text: str, file: str) -> Problem:
         mark = error.problem_mark or error.context_mark
         line, column = (mark.line + 1, mark.column + 1) if mark else (1, 1)
         message = ", ".join(part for part in (error.context, error.problem) if part)
+        if "maximum nesting depth" in message:  # The scanner reads ahead, and so meets its own limit first.
+            return Problem("yaml.depth", file, line, column, "nested too deeply")
         # A key that lacks its colon continues on the next line, and libyaml reports only that next line.
         first = min(line - 1, error.context_mark.line + 1 if error.context_mark else line)
         lines = text.split("\n")
