@@ -73,7 +73,7 @@ def stored_request(platform: Platform, field: str, value: str) -> str:
 
 def answer_of(platform: Platform, message: str) -> Any:
     view = until(lambda: (shown := platform.message(message))["ended_at"] and shown)
-    assert view["state"] == "done", view
+    assert view["state"] == "done", json.dumps(view)
     return view["answer"]
 
 

@@ -7,6 +7,13 @@ from aip.errors import InputNeeded
 from aip.runtime.durable.recorder import StepsDiverged
 from aip.runtime.inference import fingerprints, values
 
+RECORDED_UNDER_3_11 = {
+    "lambda: note('a', 5)": "2a18e6599c7eb7bd",
+    "lambda: note('a', 7)": "07f8c9a15779a352",
+    "lambda: note(book[1:3], 900, 1.0, True)": "8458d75871e30424",
+    "lambda: note('a', usd=5)": "919d95c96a8d210e",
+}
+
 
 def change_the_compiler(monkeypatch):
     code_digest, code_name = values._code_digest, fingerprints._code_name
@@ -52,3 +59,8 @@ async def test_another_item_does_not_take_the_record_of_the_first(monkeypatch):
     with pytest.raises(StepsDiverged):
         await finish_under_another_python(for_other_items, monkeypatch)
     assert book == ["a"]
+
+
+@pytest.mark.parametrize(("source", "recorded"), RECORDED_UNDER_3_11.items())
+def test_a_function_has_the_fingerprint_that_was_recorded(source, recorded):
+    assert fingerprints.fingerprint(eval(source))[:8].hex() == recorded

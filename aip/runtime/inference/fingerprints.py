@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import dis
 import functools
 import hashlib
+import inspect
 import sys
 from collections import deque
 from collections.abc import Iterator, Mapping
@@ -83,12 +85,21 @@ def _code_name(code: Any) -> str:
         return str(getattr(code, "__qualname__", type(code).__qualname__))
     if "<" not in code.co_qualname:
         return code.co_qualname
-    return repr(
-        [
-            code.co_names,
-            *(list(_words(constant, DEPTH_MAX)) for constant in code.co_consts if constant is not None),
-        ]
-    )
+    return repr([code.co_names, *(list(_words(constant, DEPTH_MAX)) for constant in _constants(code))])
+
+
+@functools.lru_cache(CODES_MAX)
+def _constants(code: CodeType) -> list[Any]:
+    """Return a function's constants in the order of their first use, as records from Python 3.11 have them.
+
+    `co_consts` lacks small integers, which are part of their instructions, and has whole slices in place of their bounds.
+    """
+    used = [code.co_consts[0]] if code.co_flags & inspect.CO_HAS_DOCSTRING else []
+    for instruction in dis.get_instructions(code):
+        if instruction.opname in ("LOAD_CONST", "LOAD_SMALL_INT"):
+            value = instruction.argval
+            used += [value.start, value.stop, value.step] if isinstance(value, slice) else [value]
+    return list({(type(value), repr(value)): value for value in used if value is not None}.values())
 
 
 def _words(value: Any, depth: int) -> Iterator[str]:
