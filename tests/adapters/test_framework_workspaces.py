@@ -164,7 +164,7 @@ async def test_a_crash_leaves_no_tool_of_a_deep_agent_in_doubt(
     assert results(model.requests[-1])[-1].startswith("aa\n\n")
 
 
-@pytest.mark.parametrize("number", [2, 3, 6])
+@pytest.mark.parametrize("number", [2, 3, 5])
 async def test_a_crash_while_a_deep_agent_stores_its_history_is_survived(number: int) -> None:
     backend = WorkspaceBackend()
     middleware = SummarizationMiddleware(

@@ -45,6 +45,7 @@ HOOKS = {
     "langgraph.pregel._loop": "langchain.langgraph_hooks:install_loops",
     "langgraph.pregel._runner": "langchain.langgraph_hooks:install_nodes",
     "langgraph.pregel.main": "langchain.langgraph_rewind:install",
+    "langsmith.run_helpers": "langchain.langsmith_order:install",
 }
 # An attribute that identifies each library, to tell it from a module of the same name such as a user's `agents.py`.
 SIGNATURES = {
