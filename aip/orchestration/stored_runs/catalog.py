@@ -21,6 +21,7 @@ from contextlib import closing, contextmanager, suppress
 from enum import StrEnum
 from pathlib import Path
 from typing import Any, NamedTuple
+from urllib.parse import quote
 
 from ...base.system.listing import run_ids
 from ...base.system.ownership import owned
@@ -241,7 +242,8 @@ def reading(home: Home, *, exact: bool = True) -> Iterator[RunCatalog | None]:
     With `exact=False`, accept a catalog that is out of date because runs were copied in or deleted by hand.
     """
     try:
-        uri = f"{(home.root / FILE).absolute().as_uri()}?mode=ro"
+        # `Path.as_uri` would import the HTTP client, which slows short commands down.
+        uri = f"file://{quote(bytes((home.root / FILE).absolute()))}?mode=ro"
         connection = sqlite3.connect(uri, uri=True, timeout=BUSY_S, isolation_level=None)
     except sqlite3.Error:
         yield None

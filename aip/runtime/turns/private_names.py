@@ -69,6 +69,7 @@ OPTIONAL_NAMES = (
     "freezegun.api:_should_use_real_time",
     "anthropic:Anthropic._copy_and_prepare",
     "langchain_openai:ChatOpenAI._use_responses_api",
+    "langsmith.run_helpers:_setup_run",
 )
 
 
