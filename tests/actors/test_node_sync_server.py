@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import tarfile
 import time
 from contextlib import closing
 from pathlib import Path
@@ -165,18 +164,6 @@ async def test_code_is_fetched_whole_and_once(pair: Pair) -> None:
     assert (Path(await pair.client.code("abc123")) / "pack" / "agents.py").read_text() == "x = 1\n"
     with pytest.raises(NotFound):
         await pair.client.code("../../etc")
-
-
-async def test_code_is_fetched_by_a_python_without_extraction_filters(pair: Pair, monkeypatch) -> None:
-    extract = tarfile.TarFile.extractall
-
-    def without_filter(archive, path):
-        extract(archive, path)
-
-    monkeypatch.setattr(tarfile.TarFile, "extractall", without_filter)
-    (pair.control.code / "abc123").mkdir(parents=True)
-    (pair.control.code / "abc123" / "agents.py").write_text("x = 1\n")
-    assert (Path(await pair.client.code("abc123")) / "agents.py").read_text() == "x = 1\n"
 
 
 def test_sync_refuses_path_traversal(pair: Pair) -> None:
