@@ -64,3 +64,8 @@ async def test_another_item_does_not_take_the_record_of_the_first(monkeypatch):
 @pytest.mark.parametrize(("source", "recorded"), RECORDED_UNDER_3_11.items())
 def test_a_function_has_the_fingerprint_that_was_recorded(source, recorded):
     assert fingerprints.fingerprint(eval(source))[:8].hex() == recorded
+
+
+def test_a_number_that_is_too_long_to_print_has_a_fingerprint():
+    small, large = (eval(f"lambda: note(0x{digit * 5_000})") for digit in "12")
+    assert fingerprints.fingerprint(small) != fingerprints.fingerprint(large)

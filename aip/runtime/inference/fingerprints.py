@@ -95,11 +95,16 @@ def _constants(code: CodeType) -> list[Any]:
     `co_consts` lacks small integers, which are part of their instructions, and has whole slices in place of their bounds.
     """
     used = [code.co_consts[0]] if code.co_flags & inspect.CO_HAS_DOCSTRING else []
-    for instruction in dis.get_instructions(code):
+    try:
+        instructions = list(dis.get_instructions(code))
+    except ValueError:  # `dis` cannot print a number with thousands of digits.
+        instructions, used = [], list(code.co_consts)
+    for instruction in instructions:
         if instruction.opname in ("LOAD_CONST", "LOAD_SMALL_INT"):
             value = instruction.argval
             used += [value.start, value.stop, value.step] if isinstance(value, slice) else [value]
-    return list({(type(value), repr(value)): value for value in used if value is not None}.values())
+    distinct = {(type(value), *_words(value, DEPTH_MAX)): value for value in used if value is not None}
+    return list(distinct.values())
 
 
 def _words(value: Any, depth: int) -> Iterator[str]:
