@@ -26,8 +26,9 @@ def install(module: ModuleType) -> None:
 
     @functools.wraps(to_thread)
     async def in_order(*arguments: Any, **keywords: Any) -> Any:
-        turn, starts = current_turn(), getattr(module, "_setup_run", None)
-        if turn is None or turn.keys.adapter is None or not any(one is starts for one in arguments[:2]):
+        turn, start_trace = current_turn(), getattr(module, "_setup_run", None)
+        starts_trace = any(argument is start_trace for argument in arguments[:2])
+        if turn is None or turn.keys.adapter is None or not starts_trace:
             return await to_thread(*arguments, **keywords)
         queues = _QUEUES.setdefault(turn.keys.adapter, {})
         async with queues.setdefault(asyncio.get_running_loop(), asyncio.Lock()):
