@@ -3,6 +3,7 @@
 launcher       starts, finds and stops the platform of a data directory; `boot` starts its actors
 ray_head       the command and the environment of `ray start --head`
 fork_server    Ray's head with a fork server, which forks actor processes (`worker`) and inspections (`forked_inspection`)
+dashboard      Ray's dashboard without the module that contacts other hosts
 external_ray   a platform on a Ray that another program started
 local_nodes    further Ray nodes as processes of this machine, started here or by Ray's autoscaler (`node_provider`)
 step           work that runs after Ray starts and before the actors do, for `replicas` and `keys`

@@ -40,7 +40,7 @@ from ..records.platform import (
     autoscaler_file,
     connect_environment,
 )
-from . import worker
+from . import dashboard, worker
 
 # This example has the largest possible pid, so it is the longest socket path.
 SESSION_EXAMPLE = "session_2026-01-01_00-00-00_000000_4194304/sockets/plasma_store"
@@ -311,6 +311,7 @@ def trim_head(ray_params: Any, head: bool) -> None:
     utils.get_dashboard_dependency_error = lambda: None
     prepare_node(ray_params)
     _end_with_raylet()
+    dashboard.keep_private(ray_params, head)
     if not ray_params.include_dashboard:
         # With `--include-dashboard=false`, Ray still starts the dashboard process to report usage, and waits 2 s for it. This
         # patch prevents that. If Ray renames `start_api_server`, the patch has no effect, and startup is merely slower.

@@ -52,6 +52,7 @@ RAY_COMMANDS = (
     ("gcs/gcs_server", "control store"),
     ("raylet/raylet", "raylet"),
     ("autoscaler/v2/monitor.py", "autoscaler"),
+    ("launch.dashboard", "dashboard"),
     ("dashboard/dashboard.py", "dashboard"),
     ("ray-dashboard-", "dashboard"),
     ("dashboard/agent.py", "dashboard agent"),

@@ -65,6 +65,8 @@ spec:
                   value: /var/lib/aip
                 - name: RAY_USAGE_STATS_ENABLED
                   value: '0'
+                - name: RAY_START_HOOK
+                  value: aip.actors.launch.dashboard.keep_private
                 - name: RAY_health_check_timeout_ms
                   value: '3000'
                 - name: RAY_health_check_period_ms
@@ -141,6 +143,8 @@ spec:
                     value: /var/lib/aip
                   - name: RAY_USAGE_STATS_ENABLED
                     value: '0'
+                  - name: RAY_START_HOOK
+                    value: aip.actors.launch.dashboard.keep_private
                   - name: RAY_health_check_timeout_ms
                     value: '3000'
                   - name: RAY_health_check_period_ms
@@ -191,6 +195,8 @@ spec:
                     value: /var/lib/aip
                   - name: RAY_USAGE_STATS_ENABLED
                     value: '0'
+                  - name: RAY_START_HOOK
+                    value: aip.actors.launch.dashboard.keep_private
                   - name: RAY_health_check_timeout_ms
                     value: '3000'
                   - name: RAY_health_check_period_ms

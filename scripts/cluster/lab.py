@@ -24,7 +24,7 @@ from typing import Any
 import psutil
 from hosts import HOME, Host, Hosts
 
-from aip.operations.cluster.node import PORT, SILENCE
+from aip.operations.cluster.node import NO_REPORTS, PORT, SILENCE
 
 ROOT = Path(__file__).resolve().parents[2]
 TOKEN = "a-token-for-hosts-that-nobody-else-reaches"
@@ -108,7 +108,7 @@ class Lab:
             "PYTHONPATH": str(ROOT),
             "RAY_AUTH_MODE": "token",
             "RAY_AUTH_TOKEN_PATH": f"{HOME}/token",
-            "RAY_USAGE_STATS_ENABLED": "0",
+            **NO_REPORTS,
             **SILENCE,
         }
 

@@ -22,6 +22,7 @@ from aip.actors.records.processes import is_alive, owned_processes
 from aip.cli import doctor
 from aip.client import connect
 from aip.errors import PlatformUnavailable
+from aip.operations.cluster.node import NO_REPORTS
 from aip.storage.settings import Home
 
 pytestmark = [pytest.mark.ray, pytest.mark.apart, pytest.mark.slow]
@@ -49,7 +50,7 @@ class Administrator:
             **clean,
             "RAY_AUTH_MODE": "token",
             "RAY_AUTH_TOKEN_PATH": str(token),
-            "RAY_USAGE_STATS_ENABLED": "0",
+            **NO_REPORTS,
             "RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S": "0",
         }
         for _ in range(3):  # Ray gives itself 30 s for a start, which on a busy machine is not enough.

@@ -258,7 +258,7 @@ def _container(spec: ClusterSpec, name: str, *, cpu: str, memory: str) -> Json:
     )
     environment = {
         "AIP_HOME": HOME,
-        "RAY_USAGE_STATS_ENABLED": "0",
+        **node.NO_REPORTS,
         **node.SILENCE,
         **node.OPEN_METRICS,
         **node.ENDED_KEPT,

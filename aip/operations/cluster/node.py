@@ -30,6 +30,8 @@ SILENCE = {
     "RAY_health_check_period_ms": "2000",
     "RAY_health_check_failure_threshold": "4",
 }
+# The first variable alone would leave Ray's requests to its makers and to the clouds' metadata addresses.
+NO_REPORTS = {"RAY_USAGE_STATS_ENABLED": "0", "RAY_START_HOOK": "aip.actors.launch.dashboard.keep_private"}
 # Serve metrics without authentication, or Prometheus would send Ray's token unencrypted. That token can run code on any node.
 OPEN_METRICS = {"RAY_AUTH_SKIP_METRICS": "1"}
 # Ray remembers up to 100,000 dead actors and workers by default, and each run adds one. Lower these limits to save memory.
@@ -60,7 +62,7 @@ def environment(spec: ClusterSpec) -> dict[str, str]:
     variables = {
         "RAY_AUTH_MODE": "token",
         "RAY_AUTH_TOKEN_PATH": f"{secrets}/token",
-        "RAY_USAGE_STATS_ENABLED": "0",
+        **NO_REPORTS,
         # At Ray's default niceness of 15, any busy program on the host would starve the kill switch's lease.
         "RAY_worker_niceness": "0",
         **SILENCE,

@@ -35,6 +35,9 @@ def measure(actors: int = 0) -> BareStart:
         int(TIMEOUT_S)
     )  # Ray's own limit fails on a busy machine.
     with tempfile.TemporaryDirectory(prefix="ray-", ignore_cleanup_errors=True) as folder:
+        # Without this file in the home folder, Ray's dashboard asks the metadata addresses of three clouds.
+        Path(folder, "ray_bootstrap_config.yaml").write_text("{}")
+        environment["HOME"] = folder
         began = time.perf_counter()
         with subprocess.Popen(
             [sys.executable, str(Path(__file__)), folder, str(actors)],
