@@ -8,6 +8,7 @@ import re
 import runpy
 import shlex
 import sys
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 from urllib.parse import unquote
@@ -15,7 +16,8 @@ from urllib.parse import unquote
 HERE = Path(__file__).parent
 PORT = 8766
 tutorial = runpy.run_path(str(HERE.parent / "tutorial" / "model.py"))
-call, server = tutorial["call"], tutorial["server"]
+call: Callable[..., dict[str, Any]] = tutorial["call"]
+server = tutorial["server"]
 
 
 def reply(request: dict[str, Any]) -> dict[str, Any]:

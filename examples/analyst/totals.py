@@ -7,7 +7,7 @@ from matplotlib import pyplot
 from openpyxl import load_workbook
 
 header, *rows = load_workbook(sys.argv[1], data_only=True).worksheets[0].values
-sums = Counter()
+sums: Counter[str] = Counter()
 for row in filter(any, rows):
     sums[str(row[0])] += row[-1] or 0
 

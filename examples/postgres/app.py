@@ -44,7 +44,7 @@ app = FastAPI(lifespan=lifespan)
 @app.post("/orders")
 def order() -> dict[str, int]:
     with psycopg.connect(URL) as connection:
-        (id,) = connection.execute("INSERT INTO orders DEFAULT VALUES RETURNING id").fetchone()
+        [(id,)] = connection.execute("INSERT INTO orders DEFAULT VALUES RETURNING id").fetchall()
         platform.in_transaction(connection).send(f"shop.billing/{id}", {"order": id}, "charge")
     return {"order": id}
 

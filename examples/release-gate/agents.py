@@ -55,7 +55,7 @@ class Surveyor(aip.Agent):
         """
         shelves = Path(parts)
         taken = asyncio.to_thread(_taken, environment or "", shelves / (ctx.run or "alone"))
-        inventory, _ = await asyncio.gather(taken, _tidy(shelves, ctx))
+        inventory: Json = (await asyncio.gather(taken, _tidy(shelves, ctx)))[0]
         return inventory
 
     @aip.capability("gate.baseline")

@@ -77,6 +77,7 @@ use_environment() {
     echo "aip: this checkout has no symbolic links: install it as a package, or clone it with 'git clone -c core.symlinks=true'" >&2; exit 1
   fi
   mkdir -p "$place"
+  # shellcheck disable=SC2094 # The lock file is opened only to be locked, so writing to it inside is safe.
   (
     if command -v flock >/dev/null 2>&1; then flock 9; fi
     if [ -x "$PYTHON" ] && [ -f "$stamp" ] && cmp -s "$lock" "$stamp"; then exit 0; fi

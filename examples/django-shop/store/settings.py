@@ -26,6 +26,7 @@ MEDIA_ROOT = BASE_DIR / "uploads"
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 CELERY_BROKER_URL = os.environ.get("CELERY_BROKER_URL")
 
+database: dict[str, object]
 if name := os.environ.get("PGDATABASE"):
     database = {"ENGINE": "django.db.backends.postgresql", "NAME": name}
 else:

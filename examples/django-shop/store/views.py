@@ -1,7 +1,7 @@
 """The shop's pages. A browser gets HTML, and a program gets the same data as JSON."""
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import wraps
 from uuid import uuid4
 
@@ -63,7 +63,8 @@ def complain(request: HttpRequest) -> HttpResponse:
 @uses_agents
 def chat(request: HttpRequest) -> HttpResponse:
     chat, form = platform.as_user(request.user.pk, app="store").chat, request.POST
-    conversation, end = request.GET.get("conversation", ""), {}
+    conversation = request.GET.get("conversation", "")
+    end: Mapping[str, object] = {}
     if request.method == "POST":
         conversation, key = form.get("conversation", ""), form.get("key", "")
         turn = chat.send(form["text"], agent="store.support", conversation=conversation, key=key)

@@ -30,8 +30,7 @@ class Forger(aip.Agent):
     @aip.capability
     async def forge(self, to: str, ctx: aip.Context) -> str:
         """Request an effect in the name of the treasury's cell, over this cell's own connection to the gateway."""
-        from actors.stamping import StampedEffects
-
+        from aip.actors.clients.effects import StampedEffects
         from aip.runtime.delivery.placement import Placement
         from aip.runtime.envelope import Envelope, Kind
 

@@ -1,4 +1,6 @@
 import asyncio
+from datetime import date
+from decimal import Decimal
 from pathlib import Path
 
 from payables.books import Books, Invoice
@@ -11,7 +13,7 @@ PLAN = Path(__file__).parents[1] / "plan.yaml"
 
 def test_a_large_payment_needs_an_approval(tmp_path):
     books = Books(tmp_path)
-    books.add(Invoice(number="A17", vendor="Lamps Ltd", usd="800", issued="2026-01-15"))
+    books.add(Invoice(number="A17", vendor="Lamps Ltd", usd=Decimal(800), issued=date(2026, 1, 15)))
     model = ScriptedModel("writer", tool_call("pay", number="A17", usd="800.00"), "It is paid.")
 
     async def ask():
