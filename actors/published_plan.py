@@ -40,6 +40,7 @@ from pydantic import BaseModel, ConfigDict
 from aip.agent import Agent, Context
 from aip.base.formats.json_schema import violations
 from aip.base.ids import RUN, council_of, new_id, plain_type
+from aip.base.shield import shield
 from aip.errors import (
     AIPError,
     DeadlineExceeded,
@@ -137,7 +138,7 @@ class PublishedPlan(Agent):
         else:
             submitted = asyncio.ensure_future(self._submit(arguments, ctx))
         try:
-            return await self._outcome_in_time(await asyncio.shield(submitted), wait.seconds, ctx)
+            return await self._outcome_in_time(await shield(submitted), wait.seconds, ctx)
         except asyncio.CancelledError:
             # Cancel the run too, unless a shutdown or deadline ended this turn.
             if not self._is_leaving and ctx.remaining_s > 0:

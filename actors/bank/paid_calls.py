@@ -30,6 +30,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from aip import secret
+from aip.base.shield import shield
 from aip.economy.bank import Entry, Settlement, account_of
 from aip.errors import AIPError, NotFound, UsageError
 from aip.governance.effects.proxy import Proxy
@@ -173,7 +174,7 @@ class PaidCalls:
 
         The settlement continues even if the request is cancelled.
         """
-        outcome = await asyncio.shield(self._settle(id, is_first=is_first))
+        outcome = await shield(self._settle(id, is_first=is_first))
         if outcome.state is State.REFUSED:
             raise PaymentNeeded(
                 f"the payment was not settled: {outcome.word}",

@@ -24,6 +24,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from aip import documents
+from aip.base.shield import shield
 from aip.base.system.listing import folders_in
 from aip.compute.workspace.steps import StepLog
 from aip.documents.view import View, view_of
@@ -158,7 +159,7 @@ class PeopleFiles:
         if (future := views[key]).done():
             return future.result()
         try:
-            return await asyncio.shield(future)
+            return await shield(future)
         finally:
             # A failure is not cached, since a busy machine may have caused it.
             if not future.done() or future.exception() or future.result().problem:

@@ -31,6 +31,7 @@ from aip.base.ids import (
     unversioned,
     well_known,
 )
+from aip.base.shield import shield
 from aip.errors import AIPError, ApprovalNeeded, NotFound, PlatformUnavailable, from_record, to_record
 from aip.message import is_message
 from aip.messaging import Message, NewMessage, addressed
@@ -118,7 +119,7 @@ class TypeCache:
         """
         if self._reading is None or self._has_begun:
             self._reading, self._has_begun = asyncio.ensure_future(self._read_after(self._reading)), False
-        await asyncio.shield(self._reading)
+        await shield(self._reading)
 
     async def _read_after(self, before: asyncio.Future[None] | None) -> None:
         if before is not None and not before.done():

@@ -14,6 +14,7 @@ from typing import Any, NotRequired, TypedDict, final
 import msgspec
 
 from aip.base.ids import new_id
+from aip.base.shield import shield
 from aip.economy.bank import Payment
 from aip.errors import AIPError, ErrorRecord, from_record
 from aip.results.bank import BalanceView, BooksCheck, Doubt, Receipt, Sold, Statement
@@ -79,7 +80,7 @@ class BankClient(OnDemandClient):
             if self._is_started:
                 with suppress(AIPError):  # The bank may have exited, which also ends the sale.
                     give_up = self.give_up.within(RESTART_S)
-                    await asyncio.shield(give_up(order["offer"], order["buyer"], order["key"]))
+                    await shield(give_up(order["offer"], order["buyer"], order["key"]))
             raise
         return sold
 

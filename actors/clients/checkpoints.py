@@ -7,6 +7,7 @@ from typing import Any, cast
 
 import msgspec
 
+from aip.base.shield import shield
 from aip.errors import AIPError, from_record
 from aip.runtime.batcher import MESSAGE_BYTES_MAX, Batcher
 from aip.runtime.journal.disk_space import with_room
@@ -117,7 +118,7 @@ class ShardCheckpoints:
         return (await self._submit(FindEffect(agent, incarnation, key, default, syncs))).grant
 
     async def end_effect(self, agent: str, incarnation: int, key: str, result: bytes | None) -> None:
-        await asyncio.shield(await self._ends.submit((agent, key, result)))
+        await shield(await self._ends.submit((agent, key, result)))
 
     async def count_tries(
         self, agent: str, incarnation: int, key: str, at_least: int, syncs: bool = True

@@ -19,6 +19,7 @@ import msgspec
 
 from aip.base.formats.amounts import unit_of
 from aip.base.ids import PROJECT_PAYS
+from aip.base.shield import shield
 from aip.errors import AIPError, BudgetExceeded, ErrorRecord, NotFound, from_record, to_record
 from aip.orchestration.budget import (
     MESSAGE_COST,
@@ -377,7 +378,7 @@ class LedgerClient:
             await self._ask(account, None)
         for released in filter(None, releases):
             # Ignore `NotFound`: the run has ended, and has already charged the reservation in full.
-            if (failed := await asyncio.shield(released)) and failed.code != NotFound.code:
+            if (failed := await shield(released)) and failed.code != NotFound.code:
                 raise from_record(failed)
 
     def _ask(self, account: str, need: Amounts | None) -> asyncio.Future[None]:

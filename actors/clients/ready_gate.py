@@ -6,6 +6,7 @@ import asyncio
 import time
 from collections.abc import Callable
 
+from aip.base.shield import shield
 from aip.errors import AIPError, DeadlineExceeded, from_record, to_record
 from aip.runtime.delivery.placement import Membership
 
@@ -64,7 +65,7 @@ class ReadyGate:
         """Return the orchestrator's reason to refuse new work, or None. Concurrent callers share one request."""
         if self._asking is None:
             self._asking = asyncio.ensure_future(self._ask())
-        return await asyncio.shield(self._asking)
+        return await shield(self._asking)
 
     async def is_disk_full(self) -> bool:
         """Ask the orchestrator whether the disk is full, after a write has failed for lack of space."""

@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from aip.base.ids import ANY, type_of
+from aip.base.shield import shield
 from aip.base.system.extras import require
 from aip.base.versions import UNSTATED
 from aip.errors import AIPError, NotFound, from_record, to_record
@@ -91,7 +92,7 @@ class RegistryResolver:
         if plan is None or name not in plan:  # An update may have just added the agent.
             if run not in self._asking:
                 self._asking[run] = asyncio.create_task(self._ask(run))
-            result = await asyncio.shield(self._asking[run])
+            result = await shield(self._asking[run])
             if isinstance(result, AIPError):
                 raise from_record(to_record(result))
             plan = result
@@ -159,7 +160,7 @@ class RegistryResolver:
             asking = self._answers.setdefault(run, {})[method] = asyncio.create_task(
                 self._ask_run(run, method)
             )
-        result = await asyncio.shield(asking)
+        result = await shield(asking)
         if isinstance(result, NotFound):
             return after_end
         if isinstance(result, AIPError):

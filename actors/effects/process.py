@@ -21,6 +21,7 @@ import msgspec
 
 from aip import secret
 from aip.base.ids import KEY, type_of
+from aip.base.shield import shield
 from aip.errors import AIPError, NotFound, from_record
 from aip.governance.effects.commit_barrier import CommitPage
 from aip.governance.effects.configuration import (
@@ -108,7 +109,7 @@ class RunGrants:
             future = asyncio.ensure_future(asyncio.to_thread(self._read, run))
             self._known[run] = version, future
         try:
-            return future.result() if future.done() else await asyncio.shield(future)
+            return future.result() if future.done() else await shield(future)
         except AIPError:
             self._known.pop(run, None)
             raise

@@ -35,6 +35,7 @@ from typing import cast
 
 import msgspec
 
+from aip.base.shield import shield
 from aip.errors import ErrorRecord, NotFound, from_record, to_record
 from aip.runtime.delivery.peer_identity import (
     CHALLENGE_BYTES,
@@ -321,7 +322,7 @@ class Connection(_PacketProtocol):
     async def exchange(self, method: str, payload: bytes) -> bytes:
         if self._challenged is not None:
             # Shielded, since any of the waiting callers may be cancelled.
-            await asyncio.shield(self._challenged)
+            await shield(self._challenged)
         if self.closed:
             raise NotSent(self.path)
         self._count += 1

@@ -34,6 +34,7 @@ from weakref import WeakValueDictionary
 
 import msgspec
 
+from aip.base.shield import shield
 from aip.errors import AIPError, PlatformUnavailable, UsageError, from_record, to_record
 from aip.runtime.backoff import Backoff
 from aip.runtime.delivery.peer_identity import PeerNotAuthenticated, PeerProver
@@ -228,7 +229,7 @@ class Peers:
                 Connection.connect(self.socket(name), self._prover), context=Context()
             )
             opening.add_done_callback(lambda opened: self._keep(name, opened))
-        connection = await asyncio.shield(opening)
+        connection = await shield(opening)
         self._connections[name] = connection
         self._check_not_abandoned()
         return connection

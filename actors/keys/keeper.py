@@ -27,6 +27,7 @@ from functools import partial
 import msgspec
 from msgspec.structs import replace
 
+from aip.base.shield import shield
 from aip.base.system.private_file import shred
 from aip.consensus.settings import folder_of, settings_of
 from aip.errors import AIPError, NotFound, PlatformUnavailable, UsageError
@@ -284,7 +285,7 @@ class Keeper:
     async def _finish_change(
         self, action: str, holders: int, without: Sequence[str], by: str
     ) -> list[KeyRow]:
-        return await asyncio.shield(self._change(action, holders, without, by))
+        return await shield(self._change(action, holders, without, by))
 
     async def _change(self, action: str, holders: int, without: Sequence[str], by: str) -> list[KeyRow]:
         """Perform `action` ("spread", "refresh" or "replace"), and return a status row for each key that got new shares."""

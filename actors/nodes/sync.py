@@ -37,6 +37,7 @@ from typing import Any
 import msgspec
 
 from aip.base.ids import KEY
+from aip.base.shield import shield
 from aip.base.system import BOOT_CLOCK
 from aip.base.system.listing import files_in
 from aip.base.system.ownership import owned
@@ -346,7 +347,7 @@ class NodeSyncClient:
             if fetching is None:
                 fetching = self._fetching[digest] = asyncio.ensure_future(self._fetch(digest, place))
                 fetching.add_done_callback(lambda _: self._fetching.pop(digest, None))
-            await asyncio.shield(fetching)
+            await shield(fetching)
         return str(place)
 
     async def _fetch(self, digest: str, place: Path) -> None:

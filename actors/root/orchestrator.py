@@ -33,6 +33,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from aip.base.shield import shield
 from aip.base.system.database_health import age_of, problem_of
 from aip.errors import AIPError
 from aip.governance.kill.nodes import NodeReports
@@ -557,7 +558,7 @@ class Orchestrator(Process):
     async def _drain(self, finish_s: float) -> Drained:
         if self._drained is None:
             self._drained = self.task(self._drain_all(finish_s))
-        return await asyncio.shield(self._drained)
+        return await shield(self._drained)
 
     async def _drain_all(self, finish_s: float) -> Drained:
         async def ask(name: str, step: Step) -> Work:

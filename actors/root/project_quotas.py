@@ -31,6 +31,7 @@ from typing import Any
 import msgspec
 
 from aip.base.ids import pool_of, project_account, project_of_pool
+from aip.base.shield import shield
 from aip.base.system.listing import run_ids
 from aip.errors import AIPError, ErrorRecord, NotFound, to_record
 from aip.governance.projects import (
@@ -102,7 +103,7 @@ class ProjectQuotas:
             loading = self._usages[tenant] = asyncio.ensure_future(
                 asyncio.to_thread(tally_of, self._home, tenant)
             )
-        usage = await asyncio.shield(loading)
+        usage = await shield(loading)
         usage.of_today = self.ledger.state.of_run
         return usage
 

@@ -24,6 +24,7 @@ import asyncio
 import time
 from collections.abc import Callable
 
+from aip.base.shield import shield
 from aip.base.system.database_health import stall_of
 from aip.errors import AIPError, PlatformUnavailable, from_record, to_record
 from aip.governance.audit.log_writer import LogHeld
@@ -84,7 +85,7 @@ class Readiness:
             await asyncio.wait([self._looking])
         if self._looking is None or self._looking.done():
             self._looking = self._root.task(self._look())
-        await asyncio.shield(self._looking)
+        await shield(self._looking)
 
     def audit_log_changed(self) -> None:
         self._publish()

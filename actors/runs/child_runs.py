@@ -27,6 +27,7 @@ from collections import Counter
 
 import msgspec
 
+from aip.base.shield import shield
 from aip.errors import AgentFailed, AIPError, NotFound, UsageError
 from aip.governance.kill.fence import Lineage
 from aip.orchestration.machine import run_messages as msg
@@ -73,7 +74,7 @@ class ChildRuns:
             return await self._clean_up(start, spent)
         try:
             beginning = self._beginning[start.idempotency_key] = active.task(self._begin_or_fail(start))
-            child = await asyncio.shield(beginning)
+            child = await shield(beginning)
             if isinstance(child, AIPError):
                 raise child
             view = await self._wait(start, child)

@@ -15,6 +15,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field
 
+from aip.base.shield import shield
 from aip.base.system import open_files_max
 from aip.errors import AIPError, PlatformUnavailable
 from aip.runtime.delivery.peer_identity import PeerIdentity
@@ -207,7 +208,7 @@ class RunHost(_WithRuns):
                 )
             hosted = self._hosted[run] = _Hosted(generation, asyncio.get_running_loop().create_future())
             self.task(self._host(run, hosted))
-        await asyncio.shield(hosted.begun)
+        await shield(hosted.begun)
         return hosted.generation
 
     async def _host(self, run: str, hosted: _Hosted) -> None:

@@ -35,6 +35,7 @@ from typing import Any, ClassVar
 import msgspec
 
 from aip.agent import Agent, Context
+from aip.base.shield import shield
 from aip.base.system.forwarding import is_mirror, only_at_holder
 from aip.errors import AIPError, ApprovalNeeded, PlatformUnavailable, Refused
 from aip.governance.audit import Batch
@@ -316,7 +317,7 @@ class GuardCell:
             return
         if self._reaching is None or self._reaching.done():
             self._reaching = asyncio.create_task(self._join_or_start())
-        await asyncio.shield(self._reaching)
+        await shield(self._reaching)
 
     async def _keep_joined(self) -> None:
         """Join the platform, and keep renewing the lease. A stopped platform is restarted by the next call, not by this loop."""

@@ -17,6 +17,7 @@ from typing import Any
 
 import msgspec
 
+from aip.base.shield import shield
 from aip.errors import ErrorRecord
 from aip.runtime.durable.recorder import STEP_BYTES_MAX
 from aip.runtime.durable.step_numbering import STEPS_MAX
@@ -76,7 +77,7 @@ class Part:
         number = self._number = self._number + 1
         name = f"{target}.{capability}"
         begun = StepBegun(number, time.time(), "call", name, b"", target, capability, request=arguments)
-        await asyncio.shield(self.write(begun))
+        await shield(self.write(begun))
         return number
 
     def end_step(self, number: int, result: bytes | None, error: ErrorRecord | None) -> None:

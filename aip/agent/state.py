@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from ..base.shield import shield
 from ..errors import AIPError, InvalidPayload, UsageError
 from ..runtime import codec
 from ..runtime.durable.arguments import with_arguments
@@ -146,7 +147,7 @@ async def _commit(
         unlock(None)
         raise
     commit.add_done_callback(unlock)
-    await asyncio.shield(commit)
+    await shield(commit)
     return packed
 
 

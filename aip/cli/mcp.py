@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from ..base.shield import shield
 from ..errors import NotFound, UsageError
 from .framework.arguments import AMOUNT
 from .framework.command import CommandGroup
@@ -254,7 +255,7 @@ async def _guard(session: Session, name: str, budget: Mapping[str, int], command
     opening = asyncio.create_task(opened())
 
     async def dispatch(call: HeldRequest) -> None:
-        server = opening.result() if opening.done() else await asyncio.shield(opening)
+        server = opening.result() if opening.done() else await shield(opening)
         await server.dispatch(call, relay.conversation.client)
 
     try:

@@ -17,6 +17,7 @@ from typing import Any, Concatenate, Self, TypeVar, cast
 
 import httpx2
 
+from ..base.shield import shield
 from ..errors import InputNeeded, PlatformUnavailable, UsageError
 from ..storage.settings import Home
 from . import remote, retrying_http
@@ -141,7 +142,7 @@ class AsyncPlatform:
         client, self._opened = self._client, None
         self._threads.shutdown(wait=False, cancel_futures=True)
         connections = [client._pools.close_in_this_loop()] if isinstance(client, Remote) else []
-        await asyncio.shield(asyncio.gather(asyncio.to_thread(client.close), *connections))
+        await shield(asyncio.gather(asyncio.to_thread(client.close), *connections))
 
     @property
     def _client(self) -> Local | Remote:
@@ -360,7 +361,7 @@ class Local(Platform):
                 yield taken[0]
         finally:
             if not self._is_closed:
-                await asyncio.shield(asyncio.wrap_future(self._begin(close_parts(parts))))
+                await shield(asyncio.wrap_future(self._begin(close_parts(parts))))
 
 
 class Remote(remote.RemotePlatform):

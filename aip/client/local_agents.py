@@ -25,6 +25,7 @@ from aip.actors.launch import launcher
 from aip.actors.launch.detached import start_detached
 from aip.actors.records.deployed_types import TypeRecord, current_types, deployed_types
 from aip.actors.records.platform import PlatformRecord, check_client_version
+from aip.base.shield import shield
 
 from ..base.ids import base_type, check_address, escaped
 from ..compute.inspection import find_entries
@@ -161,7 +162,7 @@ class LocalAgents:
         """Join the platform, starting it if necessary. Concurrent callers wait for the same attempt."""
         if self._joining is None or self._joining.done():
             self._joining = asyncio.ensure_future(self._join())
-        return await asyncio.shield(self._joining)
+        return await shield(self._joining)
 
     async def _runs(self) -> bool:
         return launcher.find(self._home) is not None

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 from aip.actors.base.host import EMBEDDED
 from aip.actors.records.platform import PlatformRecord
 from aip.actors.records.running import find
+from aip.base.shield import shield
 
 from ..base.system.database_health import refuse_if_stalled, unless_stalled
 from ..base.system.extras import require
@@ -169,7 +170,7 @@ class _Routes:
                 wanted,
             )
             self._catching_up: Batcher[None, None] = Batcher(self._catch_up, lambda _: 0)
-        return await asyncio.shield(self._gateway)
+        return await shield(self._gateway)
 
 
 async def _under_wsgi(app: ASGIApp, scope: Scope, receive: Receive, send: Send) -> None:

@@ -16,6 +16,7 @@ from pydantic import Field
 
 from ..agent import Agent, Context, capability
 from ..base.ids import project_of
+from ..base.shield import shield
 from ..documents import LeftOut, Unreadable, mime_of
 from ..documents.document import SCAN, in_words
 from ..documents.folder import OF_OWNER, documents_in, warnings_of
@@ -81,7 +82,7 @@ class Knowledge(Agent):
             continue
 
     async def _ready(self, ctx: Context) -> None:
-        await asyncio.shield(self._reading)
+        await shield(self._reading)
         # A warning needs a run to be logged to, and this agent may have started outside any run. So log the warnings at the
         # first call from a run.
         if ctx.run and not self._has_warned:

@@ -13,6 +13,7 @@ import os
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+from ...base.shield import shield
 from ...errors import PlatformUnavailable, UsageError
 from ...storage.settings import DatabaseSettings, Home
 
@@ -145,7 +146,7 @@ class Embedded:
 
         opening = asyncio.ensure_future(asyncio.to_thread(self.open))
         try:
-            self._client = AsyncPlatform((await asyncio.shield(opening)).home, lazy=True)
+            self._client = AsyncPlatform((await shield(opening)).home, lazy=True)
         except asyncio.CancelledError:
             await asyncio.gather(opening, return_exceptions=True)
             await asyncio.to_thread(self.close)
@@ -156,4 +157,4 @@ class Embedded:
         try:
             await self._client.__aexit__()
         finally:
-            await asyncio.shield(asyncio.to_thread(self.close))
+            await shield(asyncio.to_thread(self.close))

@@ -37,6 +37,7 @@ import msgspec
 from ...agent import Context, turn_of
 from ...base.formats.uri_template import UriTemplate
 from ...base.ids import check_capability
+from ...base.shield import shield
 from ...base.versions import ApiVersion
 from ...errors import AIPError, InvalidPayload, PlanInvalid, to_record
 from ...runtime import codec
@@ -137,7 +138,7 @@ class Sandbox:
         await self._send(wire.Load(entry, config, agent))
         try:
             async with asyncio.timeout(timeout_s):
-                loaded = await asyncio.shield(self._loaded)
+                loaded = await shield(self._loaded)
         except TimeoutError:
             self.abandon()
             raise SandboxLost(f"importing {entry} did not end within {timeout_s:g} s") from None
@@ -318,7 +319,7 @@ class Sandbox:
         """Kill the process and return an error that explains why. If called several times, the first reason is kept."""
         if self._ending is None:
             self._ending = asyncio.ensure_future(self._finish(broken))
-        return await asyncio.shield(self._ending)
+        return await shield(self._ending)
 
     async def _finish(self, broken: wire.BrokenFrame | None) -> SandboxLost:
         lost = await self._process.ended()

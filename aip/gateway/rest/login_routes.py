@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from starlette.requests import Request
 from starlette.responses import Response
 
+from ...base.shield import shield
 from ...base.system.extras import lacks
 from ...errors import NotFound, UsageError
 from ...runtime.guard.question import LOGIN_FIELD
@@ -51,7 +51,7 @@ async def begin(request: Request) -> Response:
 
 async def finish(request: Request) -> Response:
     storage, body = _named(request), await read_body(request, Callback, CALLBACK_BYTES_MAX)
-    await asyncio.shield(storage.finish(body.code, body.state, body.iss, service_of(request).record))
+    await shield(storage.finish(body.code, body.state, body.iss, service_of(request).record))
     await _resume(request, storage)
     return json_response(storage.row())
 

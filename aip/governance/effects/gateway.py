@@ -53,6 +53,7 @@ from typing import Any, Protocol
 
 import msgspec
 
+from ...base.shield import shield
 from ...errors import (
     AIPError,
     DeadlineExceeded,
@@ -325,7 +326,7 @@ class Gateway:
             raise self._redacted(await self._report(effect)) from None
         except asyncio.CancelledError:
             if effect.committed and effect.step is not Step.RECORD:
-                await asyncio.shield(self._report(effect))
+                await shield(self._report(effect))
             raise
 
     async def send_kept(self, kept: KeptEffect, credential: str) -> None:
@@ -496,11 +497,11 @@ class Gateway:
             ledger, repeat = self._ledger_of_kept, True
         written = asyncio.ensure_future(self._begin(effect, ledger, repeat))
         try:
-            return await asyncio.shield(written)
+            return await shield(written)
         except asyncio.CancelledError:
             grant = await written
             if grant.status == "go":
-                await asyncio.shield(self._end(effect, Outcome.FAILED))
+                await shield(self._end(effect, Outcome.FAILED))
             raise
 
     @staticmethod
@@ -673,7 +674,7 @@ class Gateway:
             if effect.kept:
                 ended.add_done_callback(self._recorded)
                 return result
-            await asyncio.shield(ended)
+            await shield(ended)
         except AIPError as error:
             why = f"it was done, and that could not be recorded: {error.message}"
             self._note(effect, ENDINGS[Outcome.UNKNOWN].audited_as, why=why)
@@ -697,7 +698,7 @@ class Gateway:
         self._note(effect, ending.audited_as, why=why, code=getattr(error, "code", ""))
         effect.keeps_amounts = False
         try:
-            await asyncio.shield(self._end(effect, outcome))
+            await shield(self._end(effect, outcome))
         except AIPError as lost:
             # The effect did not happen, but that could not be stored. Its record still says "begun", so its outcome counts as
             # unknown, which is the safe assumption.
@@ -709,7 +710,7 @@ class Gateway:
     def _end(self, effect: _Effect, outcome: Outcome, result: bytes = codec.NIL) -> asyncio.Future[None]:
         """Start recording the effect's outcome in the ledger.
 
-        Await the returned future with `asyncio.shield`, so that cancelling the caller does not cancel the write.
+        Await the returned future with `shield`, so that cancelling the caller does not cancel the write.
         """
         stamp, ledger = effect.stamp, self._ledger_of_kept if effect.kept else self._ledger
         stored = effect_table.ended(effect.asked, outcome, result)

@@ -31,6 +31,7 @@ from mcp.shared.dispatcher import ProgressFnT
 from mcp_types.version import MODERN_PROTOCOL_VERSIONS
 from pydantic import TypeAdapter, ValidationError
 
+from ...base.shield import shield
 from ...errors import AgentLost, AIPError, DeadlineExceeded, InvalidPayload
 from ...runtime.unknown_outcome import UNKNOWN
 from ...storage.settings import VERSION
@@ -142,7 +143,7 @@ class Connection:
         self._owner = asyncio.create_task(self._run(), name=f"tools.{self._config.name}")
         try:
             async with asyncio.timeout(self._config.start_timeout_s):
-                await asyncio.shield(self._opened)
+                await shield(self._opened)
         except TimeoutError:
             await self.close()
             raise self._lost(

@@ -54,6 +54,7 @@ from mcp.shared.auth import (
 )
 from pydantic import AnyUrl, BaseModel, ValidationError
 
+from ...base.shield import shield
 from ...base.system.private_file import locked
 from ...errors import AgentFailed, AIPError, Corrupt, UsageError
 from ...secret import PREFIX, file_of, in_file, keep_in_file
@@ -209,12 +210,7 @@ class StoredLogin(httpx2.Auth):
             error: AIPError = login_needed(response, self._storage.reference)
             try:
                 # On a 401, renew the tokens once. `shield` keeps a cancellation from losing the newly issued refresh token.
-                if (
-                    again
-                    and tokens
-                    and response.status_code == 401
-                    and await asyncio.shield(self._renew(tokens))
-                ):
+                if again and tokens and response.status_code == 401 and await shield(self._renew(tokens)):
                     continue
             except LoginFailed as failed:
                 error = failed

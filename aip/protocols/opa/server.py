@@ -40,6 +40,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
+from ...base.shield import shield
 from ...governance.policy import bundle as bundles, rollout
 from ...governance.policy.bundle import BUNDLE_BYTES_MAX, MODULE_BYTES_MAX, Bundle
 from ...governance.policy.decision import BundleRejected
@@ -268,7 +269,7 @@ class EngineThread:
         work = asyncio.get_running_loop().run_in_executor(self._thread, self._call, act)
         work.add_done_callback(self._done)
         try:
-            value, error = await asyncio.wait_for(asyncio.shield(work), DEADLINE_S)
+            value, error = await asyncio.wait_for(shield(work), DEADLINE_S)
         except TimeoutError:
             raise Rejected(503, INTERNAL, f"not answered within {DEADLINE_S:.0f} s") from None
         finally:

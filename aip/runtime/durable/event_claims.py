@@ -25,6 +25,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from itertools import islice
 from typing import Any, NamedTuple
 
+from ...base.shield import shield
 from ...errors import AIPError
 from .. import codec
 from ..transcripts.transcript import Step, Transcript
@@ -91,7 +92,7 @@ class EventClaims:
         # cannot reach the broker before the claim.
         request = self._requests[wait] = asyncio.ensure_future(make(target, key))
         request.add_done_callback(lambda _: self._forget_request(wait, request))
-        return await asyncio.shield(request)
+        return await shield(request)
 
     def _forget_request(self, wait: EventWait, request: asyncio.Future[Any]) -> None:
         self._requests.pop(wait, None)
@@ -126,7 +127,7 @@ class EventClaims:
     async def _release_abandoned(self) -> None:
         while waits := list(islice(self._abandoned, RELEASED_MAX)):
             if self._written is not None:
-                await asyncio.shield(self._written)
+                await shield(self._written)
             if requests := [self._requests[wait] for wait in waits if wait in self._requests]:
                 await asyncio.wait(requests)
             await self._release(waits)

@@ -30,6 +30,7 @@ from typing import Any, NoReturn, cast
 
 import msgspec
 
+from ...base.shield import shield
 from ...errors import (
     MAY_HAVE_ACTED,
     AgentLost,
@@ -349,7 +350,7 @@ class Recorder:
                 if self.trace.spans is not None:
                     self.trace.spans.close(error)
             if state != "interrupted":
-                await asyncio.shield(written)
+                await shield(written)
                 is_recorded = True
         if is_recorded or has_unwound:
             await self._event_claims.release()
@@ -689,7 +690,7 @@ class Recorder:
             begun = self._numbering.begin(slot, asked)
             self._calls.cancelled.pop((slot.asked.family, begun.key), None)
             if (written := self._write_ahead(slot, asked)) is not None:
-                await asyncio.shield(written)
+                await shield(written)
                 # An effect's intent and an update's checkpoint commit the earlier records anyway.
                 if asked.kind in ("call", "tell"):
                     await self._steps.committed()

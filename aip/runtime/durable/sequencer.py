@@ -37,6 +37,7 @@ from dataclasses import dataclass, field
 from itertools import takewhile
 from typing import TYPE_CHECKING, Any, Literal, Protocol
 
+from ...base.shield import shield
 from ...errors import AIPError, Cancelled, Sleeping
 from .. import waits
 from ..ports import Clock, RunningTurn
@@ -301,7 +302,7 @@ class Sequencer:
                 written.add_done_callback(self._poke)
             await self._wait(slot)
         if written is not None:
-            await asyncio.shield(written)
+            await shield(written)
 
     async def park(self, slot: Slot, error: AIPError, for_s: float | None = None) -> None:
         """Block the step in `slot` until the attempt ends, or for `for_s` seconds.

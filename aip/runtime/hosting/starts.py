@@ -6,6 +6,7 @@ import asyncio
 from typing import TYPE_CHECKING, Protocol, cast
 
 from ...base.ids import project_of
+from ...base.shield import shield
 from ...errors import (
     Fenced,
     PlatformUnavailable,
@@ -65,7 +66,7 @@ class Starts:
             if (loading := self._imports.get(kind.name)) is None:
                 loading = self._imports[kind.name] = asyncio.ensure_future(self._import(activation))
                 loading.add_done_callback(lambda _: self._imports.pop(kind.name))
-            await asyncio.shield(loading)  # Agents of one type share a single import.
+            await shield(loading)  # Agents of one type share a single import.
         force, until = False, cell.clock() + PREDECESSOR_WAIT_S
         while (granted := await self._ask_incarnation(activation, force)).held_by:
             # Wait until this cell's list of live cells is recent enough, since an older list might omit the cell that holds the

@@ -14,6 +14,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any
 
+from ...base.shield import shield
 from ...errors import ApprovalNeeded, from_record, to_record
 from ..guard.approval import in_durable_work
 from ..guard.question import decode_answers
@@ -49,7 +50,7 @@ async def in_order(
             verdict.set_result(wait or (before.result() if before else None))
 
     async def act() -> Any:
-        wait = await asyncio.shield(before) if before else None
+        wait = await shield(before) if before else None
         decide()
         if wait is not None:
             raise from_record(to_record(wait))

@@ -12,6 +12,7 @@ from typing import Any, cast
 import msgspec
 
 from ...base.ids import CALLER, call_root, pool_of, sender_of
+from ...base.shield import shield
 from ...errors import AIPError, InputNeeded
 from ..durable.attempt_bounds import state_after
 from ..envelope import WAITED_S_MAX, Kind
@@ -46,19 +47,19 @@ async def before_call(turn: CellTurn) -> None:
                 (LABEL, f"{turn.whole.envelope.id} {call_root(turn.idempotency_key)}"),
             )
             turn.envelope = msgspec.structs.replace(turn.envelope, labels=(*labels[:-1], label, *labels[-1:]))
-        await asyncio.shield(recorded)
+        await shield(recorded)
     turn.may_record_call = False
 
 
 async def before_act(turn: CellTurn) -> None:
     """Mark the client's call that has led to this turn, if one has, as having acted."""
     if not turn.envelope.chain and (recorded := _recorded(turn, has_acted=True)) is not None:
-        await asyncio.shield(recorded)
+        await shield(recorded)
         attempt = turn.whole.envelope.id
     else:
         attempt = turn.labels.get(LABEL, "").partition(" ")[0]
     if attempt and turn.cell.steps is not None:
-        await asyncio.shield(cast(CallRecorder, turn.cell.steps).record_call(CallActed(attempt)))
+        await shield(cast(CallRecorder, turn.cell.steps).record_call(CallActed(attempt)))
 
 
 async def report_end(turn: CellTurn, error: AIPError | None) -> None:
@@ -72,7 +73,7 @@ async def report_end(turn: CellTurn, error: AIPError | None) -> None:
         ended = CallEnded(ended.attempt, error.code, turn.cell.clock() + grace_s)
     turn.client_call = False
     with suppress(AIPError):  # The call is then listed after its deadline, which loses nothing.
-        await asyncio.shield(cast(CallRecorder, turn.cell.steps).record_call(ended))
+        await shield(cast(CallRecorder, turn.cell.steps).record_call(ended))
 
 
 def _recorded(part: CellTurn, *, has_acted: bool) -> asyncio.Future[Any] | None:

@@ -15,6 +15,7 @@ from uuid import UUID
 import msgspec
 
 from ...base.ids import ANY, CALL_ROOT, CALLER, ONCE, UNDOABLE, call_root, key_as_written, plain_type
+from ...base.shield import shield
 from ...errors import (
     AIPError,
     AlreadyDone,
@@ -193,9 +194,7 @@ async def claimed(turn: CellTurn, request: Request, *, cancels: bool = False) ->
     except BaseException as raised:
         if taken.record is None and not cell.tasks.ends(raised, turn.task):
             waits = _goes_on(turn, turn.stopped or raised)
-            await asyncio.shield(
-                cell.tasks.start(_leave(turn, leave(None, waits, cell.clock() + GRACE_S * waits)))
-            )
+            await shield(cell.tasks.start(_leave(turn, leave(None, waits, cell.clock() + GRACE_S * waits))))
         raise
     else:
         if taken.result is not None:

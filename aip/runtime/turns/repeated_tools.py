@@ -30,6 +30,7 @@ from fnmatch import fnmatchcase
 from typing import Any
 
 from ...base.ids import TOOLS_ONCE_PER, capability_name
+from ...base.shield import shield
 from ...errors import MAY_HAVE_ACTED, AIPError, EffectInDoubt, Killed, UsageError
 from .. import codec
 from ..agent_error import agent_error
@@ -158,7 +159,7 @@ async def check_first_attempt(turn: CellTurn, tool: str) -> None:
         return
     if turn.keys.has_begun_tools is None:  # Concurrent tools share one check.
         turn.keys.has_begun_tools = turn.cell.tasks.start(_note_tools(turn))
-    if isinstance(had_begun := await asyncio.shield(turn.keys.has_begun_tools), AIPError):
+    if isinstance(had_begun := await shield(turn.keys.has_begun_tools), AIPError):
         raise had_begun
     if had_begun:
         raise StepsDiverged(
