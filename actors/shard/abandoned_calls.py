@@ -7,6 +7,7 @@ import logging
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 
+from aip.base.time_scale import scaled
 from aip.errors import AgentLost, AIPError, Fenced
 from aip.runtime import stranded
 from aip.runtime.delivery.placement import Membership
@@ -22,7 +23,7 @@ from ..clients.shard import ShardClient
 from ..ipc.request import handles
 from .step_store import StepStore
 
-REVIEW_EVERY_S = 2.0
+REVIEW_EVERY_S = scaled(2.0)
 EXPIRE_EVERY_S = 3_600.0  # The interval of reviews while all recorded calls are listed.
 CRASHES = (AgentLost.code, Fenced.code)  # With any other cause, the client has given up or has got an error.
 CONTINUED_BY = "platform"  # The audit log has this in place of a person.

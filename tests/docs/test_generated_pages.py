@@ -12,6 +12,9 @@ import pytest
 import yaml
 
 import aip
+from aip.base.time_scale import scaled
+from aip.client.embedded import succession
+from aip.consensus.postgres import lease
 from aip.errors import AIPError
 from aip.storage.settings.file import SECTIONS
 
@@ -27,7 +30,10 @@ def pages() -> Any:
 @pytest.mark.parametrize(
     "name", ["api", "commands", "errors", "limits", "metrics", "plan-keys", "settings", "stores"]
 )
-def test_a_generated_page_is_current(pages: Any, name: str) -> None:
+def test_a_generated_page_is_current(pages: Any, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    # The page of limits has the real lengths of the timers that tests shorten.
+    for module, timer in (lease, "LEASE_S"), (succession, "VACANT_AFTER_S"):
+        monkeypatch.setattr(module, timer, getattr(module, timer) / scaled(1))
     assert pages.page(f"{name}.md") == (REFERENCE / f"{name}.md").read_text(encoding="utf-8"), (
         "run scripts/generate/reference"
     )

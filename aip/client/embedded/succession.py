@@ -20,6 +20,7 @@ import time
 from collections.abc import Callable
 from typing import Protocol
 
+from ...base.time_scale import scaled
 from ...errors import UsageError
 from ...storage.environment_name import TEST_ENVIRONMENT
 from ..worker_roster import (
@@ -38,8 +39,9 @@ from ..worker_roster import (
 )
 
 # How long the newest release may be without workers, as during recycling, before the workers of older releases stop waiting.
-VACANT_AFTER_S = 10.0
-FALL_BACK_AFTER_S = 30.0  # This leaves half of a request's wait for a takeover.
+VACANT_AFTER_S = scaled(10.0)
+# This leaves half of a request's wait for a takeover.
+FALL_BACK_AFTER_S = scaled(30.0)
 
 
 class Shared(Protocol):

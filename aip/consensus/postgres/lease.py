@@ -12,13 +12,14 @@ from typing import Any, NamedTuple, cast
 
 import msgspec
 
+from ...base.time_scale import scaled
 from ...errors import ErrorRecord, PlatformUnavailable, from_record, to_record
 from .database import Connection, DatabaseUnavailable
 from .deployment import COLUMN, GUARDED_FORMAT, PLAIN_FORMAT, Deployment, decode
 
-LEASE_S = 10.0
-MARGIN_S = 2.0
-RENEW_EVERY_S = 1.0
+LEASE_S = scaled(10.0)
+MARGIN_S = scaled(2.0)
+RENEW_EVERY_S = scaled(1.0)
 RENEWED_WITHIN_S = 3.0  # A renewal that takes longer is repeated on a new connection.
 UNSETTLED_MAX = 3  # The most earlier holders that the row names. A further one replaces the last.
 HELD, EXPIRED, RELEASED = "held", "expired", "released"

@@ -28,13 +28,15 @@ import msgspec
 from msgspec.structs import replace
 
 from ...base.ids import base_type, key_as_written
+from ...base.time_scale import scaled
 from ...errors import AgentLost, AIPError
 from .. import codec
 from ..guard.conversations import conversation_owner
 from ..new_message import NewMessage
 from ..stranded import KEPT_S, Stranded
 
-GRACE_S = 5.0  # How long a client has to repeat a call that was cut off, or to hand one over that waits.
+# How long a client has to repeat a call that was cut off, or to hand one over that waits.
+GRACE_S = scaled(5.0)
 QUESTION_GRACE_S = 3_600.0  # The same for a call that has asked its client a question.
 OVERDUE_S = 60.0  # A call that has not reported its end so long after its deadline counts as cut off.
 PAYLOAD_BYTES_MAX = (

@@ -130,6 +130,7 @@ cannot be set. The [gateway](../operate/gateway.md) and [effects](../guides/effe
 | `AIP_HOME` | the data directory, which holds the platform's state; also `--home` |
 | `AIP_PYTHON` | the Python with which `scripts/aip` makes its environment |
 | `AIP_VENV` | the folder of that environment; by default `.venv` in the checkout, and `.venv-dev` for the tests |
+| `AIP_TIME_SCALE` | only for AIP's own tests: a factor from 0.1 to 1 that shortens the database's lease and some grace periods |
 | `AIP_CLOUD_ORIGINS` | further origins that may get [cloud credentials](../guides/models.md#use-azure-vertex-or-bedrock) |
 | `NO_COLOR` | turns colours off |
 | `OTEL_EXPORTER_OTLP_ENDPOINT` and the other `OTEL_…` | where `aip run trace --export` [sends spans](../guides/debugging.md) |
