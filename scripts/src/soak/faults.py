@@ -146,7 +146,8 @@ class Faults:
         faults = [Fault(kind, name) for name in self._of_aip() for kind in ("kill", "freeze")]
         self.inject([Fault("outage", str(OUTAGE_S)), *self.rng.sample(faults, len(faults))], until_s)
 
-    def afterwards(self) -> None:
+    def afterwards(self, count: int | None) -> None:
+        """Inject `count` of the last faults, or else all."""
         names = self._of_aip()
         faults = [Fault("kill", name) for name in names] + [Fault("outage", str(OUTAGE_S))]
         faults += [fault for name in names if (fault := Fault("freeze", name)) not in self.done]
@@ -155,7 +156,9 @@ class Faults:
             *(Fault("kill", name) for name in OF_RAY),
             *(Fault("freeze", name) for name in RAYS_SERVERS),
         ]
-        self.inject([*self.rng.sample(faults, len(faults)), *of_ray])
+        faults = [*self.rng.sample(faults, len(faults)), *of_ray]
+        chosen = faults if count is None else self.rng.sample(faults, min(count, len(faults)))
+        self.inject(fault for fault in faults if fault in chosen)
 
     def inject(self, faults: Iterable[Fault], until_s: float = math.inf) -> None:
         """Inject one fault after the other, each when both loads have recovered from the last. Raises `Failed`."""

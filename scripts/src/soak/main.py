@@ -52,7 +52,7 @@ def _faults(context: click.Context, _option: click.Parameter, given: Sequence[st
     help="Check that a platform under a steady load and faults loses no work, repeats none, heals itself, and stops growing.\n\n"
     "No figure of the last quarter of the time may be over 10 % above that of the second. Logs and journals need a quarter "
     "of an hour to reach their limits at the rate 1, so a short test fails on them.",
-    epilog="\b\nExamples:\n  scripts/soak --minutes 60 --seed 7\n  scripts/soak --minutes 0\n"
+    epilog="\b\nExamples:\n  scripts/soak --minutes 60 --seed 7\n  scripts/soak --minutes 0 --last-faults 6\n"
     "  scripts/soak --fault kill:broker --fault freeze:gateway --fault outage:20\n"
     "  scripts/soak --restores 20 --embedded\n  scripts/soak --life 8 --embedded\n  scripts/soak --machines 20\n"
     "  scripts/soak --machines 1 --fault partial\n  scripts/soak --machines 1 --fault outage:30 --fault release",
@@ -65,7 +65,10 @@ def _faults(context: click.Context, _option: click.Parameter, given: Sequence[st
     help="The time in which growth is measured; 0 leaves that out. The last faults take half an hour more.",
 )
 @click.option(
-    "--growth-only", is_flag=True, help="Leave out the last faults, which `--minutes 0` runs alone."
+    "--last-faults",
+    type=click.IntRange(0),
+    metavar="COUNT",
+    help="Only so many of the last faults, which --seed chooses. By default each happens once.",
 )
 @click.option(
     "--rate",
@@ -119,7 +122,7 @@ def _faults(context: click.Context, _option: click.Parameter, given: Sequence[st
 @click.option("--keep", is_flag=True, help="Leave the folder behind, with all samples in work/samples.jsonl.")
 def main(
     minutes: float,
-    growth_only: bool,
+    last_faults: int | None,
     rate: float,
     seed: int,
     only: list[Any],  # Each is a `Fault`, or a name with --machines.
@@ -135,8 +138,8 @@ def main(
         raise click.UsageError(
             "choose one of --restores, --life, --machines and --fault; only the last two go together"
         )
-    if growth_only and (not minutes or restores or life or machines or only):
-        raise click.UsageError("--growth-only needs --minutes above 0, and excludes the other forms")
+    if last_faults is not None and (restores or life or machines or only):
+        raise click.UsageError("--last-faults excludes --restores, --life, --machines and --fault")
     if (as_json or mutant) and not machines:
         raise click.UsageError("--json and --mutant need --machines")
     if embedded and not (restores or life):
@@ -156,7 +159,7 @@ def main(
                 passed = live(user, life, rate, seed, embedded)
         else:
             with fresh_user(here=True, keep=keep) as user:
-                passed = soak(user, 0.0 if only else minutes * 60, rate, seed, only, growth_only)
+                passed = soak(user, 0.0 if only else minutes * 60, rate, seed, only, last_faults)
     except (Failed, subprocess.TimeoutExpired) as error:
         raise click.ClickException(str(error)) from None
     click.echo(f"{sum(passed)} of {len(passed)} checks passed", err=as_json)
@@ -185,7 +188,7 @@ def live(user: User, rounds: int, rate: float, seed: int, is_embedded: bool) -> 
 
 
 def soak(
-    user: User, duration_s: float, rate: float, seed: int, only: Sequence[Fault], growth_only: bool
+    user: User, duration_s: float, rate: float, seed: int, only: Sequence[Fault], last_faults: int | None
 ) -> list[bool]:
     samples: list[Sample] = []
     with _under_load(user, rate, seed) as faults:
@@ -202,8 +205,8 @@ def soak(
             samples = meter.samples
         if only:
             faults.inject(only)
-        elif not growth_only:
-            faults.afterwards()
+        else:
+            faults.afterwards(last_faults)
     click.echo(f"faults: {dict(Counter(one.kind for one in faults.done.elements()))}")
     click.echo(f"repeated requests: {dict(faults.load.repeats + faults.payables.repeats)}")
     passed = list(_judge_growth(samples, duration_s, faults)) if duration_s else []
