@@ -1,16 +1,13 @@
-"""The tests that need a quiet machine. `scripts/test --all` runs them at its end, one after the other, with nothing beside them.
+"""The tests that need a quiet machine. `scripts/test` runs them at its end, one after the other, with nothing beside them.
 
 A test belongs here if it depends on a deadline of the product or of Ray, in processes whose clocks it cannot move. Any other
 test waits for its event, and skips a deadline with `skipped_deadlines.py`. A test that fails for an unknown reason does not
 belong here: it may have found a race.
 
-This module is a plugin of pytest. It gives the listed tests the mark `quiet`, and reports outcomes to `scripts/test`.
+This module is a plugin of pytest. It gives the listed tests the mark `quiet`.
 """
 
 from __future__ import annotations
-
-import json
-from pathlib import Path
 
 import pytest
 
@@ -55,16 +52,10 @@ LISTED = {
 }
 
 
-def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--outcomes", type=Path, help="Append a line of JSON to this file for each outcome.")
-
-
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line(
-        "markers", f"{MARK}: a busy machine can break its deadline, so `scripts/test --all` runs it alone"
+        "markers", f"{MARK}: a busy machine can break its deadline, so `scripts/test` runs it alone"
     )
-    if (path := config.getoption("outcomes")) is not None:
-        config.pluginmanager.register(Outcomes(path))
 
 
 @pytest.hookimpl(tryfirst=True)  # Before `-m` chooses by marks.
@@ -73,27 +64,3 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         test = item.nodeid.removeprefix("tests/").partition("[")[0]
         if reason := LISTED.get(test) or LISTED.get(test.partition("::")[0]):
             item.add_marker(getattr(pytest.mark, MARK)(reason))
-
-
-class Outcomes:
-    """Writes each outcome as it comes, with its duration, so that a crash of pytest loses none."""
-
-    def __init__(self, path: Path) -> None:
-        self._path = path
-        self._took_s = 0.0  # The phases of the current test so far.
-
-    def pytest_collectreport(self, report: pytest.CollectReport) -> None:
-        if not report.passed:
-            self._write(report)
-
-    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
-        self._took_s = report.duration + (0.0 if report.when == "setup" else self._took_s)
-        if report.when == "call" or not report.passed:
-            self._write(report)
-
-    def _write(self, report: pytest.CollectReport | pytest.TestReport) -> None:
-        with self._path.open("a") as file:
-            print(
-                json.dumps([report.nodeid, report.outcome, self._took_s]),
-                file=file,
-            )

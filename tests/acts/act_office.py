@@ -17,6 +17,7 @@ import pytest
 from act_outside import Outside, outside_world
 from click.testing import CliRunner
 from simulation.roads import ROADS
+from warm_python import WARM_PYTHON
 from x402_facilitator import HOST
 
 import aip
@@ -77,7 +78,7 @@ class Office:
     def start(self) -> None:
         with self._log.open("a") as log:
             self._worker = subprocess.Popen(
-                [sys.executable, "-B", "worker.py"],
+                [WARM_PYTHON, "-B", "worker.py"],
                 cwd=self.folder,
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,

@@ -5,7 +5,6 @@ import os
 import re
 import shutil
 import subprocess
-import sys
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
@@ -13,6 +12,7 @@ from pathlib import Path
 
 from act_office import mentions
 from order_scenarios import KINDS, Order
+from warm_python import WARM_PYTHON
 
 import aip
 from aip.errors import UsageError
@@ -57,7 +57,7 @@ class Shop:
     def start(self) -> None:
         with self._log.open("a") as log:
             self._worker = subprocess.Popen(
-                [sys.executable, "-B", "worker.py"],
+                [WARM_PYTHON, "-B", "worker.py"],
                 cwd=self._folder,
                 env=os.environ | {"AIP_HOME": str(self._home)},
                 stdin=subprocess.PIPE,

@@ -5,12 +5,12 @@ One platform runs all declarations side by side, so its ledger shows which chang
 
 import json
 import subprocess
-import sys
 from itertools import product
 from pathlib import Path
 
 import msgspec
 import pytest
+from warm_python import WARM_PYTHON
 
 import aip
 from aip.actors.records.declared_keys import freed_keys
@@ -84,7 +84,7 @@ def test_a_change_is_refused_if_and_only_if_it_would_pay_again(shop, tmp_path, o
 def test_the_check_and_the_start_of_a_release_refuse_alike(tmp_path, new, is_refused):
     def run(*arguments: str) -> tuple[bool, bool]:
         done = subprocess.run(
-            [sys.executable, *arguments], cwd=tmp_path, capture_output=True, text=True, check=False
+            [WARM_PYTHON, *arguments], cwd=tmp_path, capture_output=True, text=True, check=False
         )
         return done.returncode != 0, "under till.refund by order" in done.stderr
 

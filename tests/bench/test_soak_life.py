@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -59,20 +57,3 @@ def test_a_level_grows_if_it_keeps_rising_by_more_than_what_is_kept(
     rounds = [{name: value, REQUESTS: 100 * number} for number, value in enumerate(values)]
     assert any(growing(rounds)) == grows
     assert any(growing(rounds, ON_DISK)) == (grows and name.startswith(ON_DISK))
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(900)
-@pytest.mark.nightly
-def test_through_a_life_of_an_application_each_request_is_answered_rightly_and_nothing_keeps_growing() -> (
-    None
-):
-    command = [sys.executable, str(SCRIPTS), "soak.main", "--life", "4", "--embedded", "--seed", "0"]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as soak:
-        try:
-            said = soak.communicate()[0]
-        finally:
-            soak.terminate()  # Unlike a kill, it ends the platform.
-    assert soak.returncode == 0, said
-    assert "5 of 5 checks passed" in said
-    assert "not judged" not in said

@@ -1,12 +1,12 @@
 """Real worker processes of an embedding application, which the tests start, ask and kill."""
 
 import subprocess
-import sys
 import tempfile
 import time
 from pathlib import Path
 
 import pytest
+from warm_python import WARM_PYTHON
 
 PLAN = """
 apiVersion: aip/v2
@@ -75,7 +75,7 @@ class Worker:
     def __init__(self, folder: Path, program: str) -> None:
         self._errors = tempfile.TemporaryFile("a+")  # noqa: SIM115 - `kill` closes it
         self.process = subprocess.Popen(
-            [sys.executable, "-B", "worker.py", program],
+            [WARM_PYTHON, "-B", "worker.py", program],
             cwd=folder,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,

@@ -4,12 +4,12 @@ import json
 import os
 import shutil
 import subprocess
-import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
+from warm_python import WARM_PYTHON
 
 import aip
 from aip.errors import (
@@ -39,7 +39,7 @@ def until(condition):
 class Office:
     def __init__(self, root: Path) -> None:
         self.root, self.app = root, shutil.copytree(APP, root / "app")
-        self.command_line = [sys.executable, "-m", "aip", "--home", str(root / "home")]
+        self.command_line = [WARM_PYTHON, "-m", "aip", "--home", str(root / "home")]
         (root / "ledger").touch()
 
     def paid(self, order: str) -> list[int]:
@@ -76,7 +76,7 @@ class Office:
         program += "".join(f"    {line}\n" for line in code.splitlines())
         environment = os.environ | {"ONCE_LEDGER": str(self.root / "ledger")}
         done = subprocess.run(
-            [sys.executable, "-B", "-c", program],
+            [WARM_PYTHON, "-B", "-c", program],
             cwd=self.app,
             env=environment,
             capture_output=True,

@@ -15,6 +15,7 @@ import pytest
 from click.testing import CliRunner
 from fastapi import FastAPI
 from fastapi.testclient import TestClient
+from warm_python import WARM_PYTHON
 
 import aip
 from aip.actors.kill.waiting_work import _of_row
@@ -415,7 +416,7 @@ def test_a_kill_between_payment_and_record_is_logged_listed_and_paid_once(tmp_pa
     monkeypatch.setenv("PAYMENTS", str(tmp_path / "payments"))
     program = f"import refund_desk; refund_desk.call_and_die({str(tmp_path / 'home')!r})"
     killed = subprocess.run(
-        [sys.executable, "-c", program], cwd=Path(refund_desk.__file__).parent, timeout=120, check=False
+        [WARM_PYTHON, "-c", program], cwd=Path(refund_desk.__file__).parent, timeout=120, check=False
     )
     assert killed.returncode == -signal.SIGKILL
     with aip.embed(PLAN, home=tmp_path / "home") as platform:
@@ -435,7 +436,7 @@ def test_a_doubt_whose_work_does_not_run_again_says_what_identifies_it(tmp_path,
     monkeypatch.setenv("PAYMENTS", str(tmp_path / "payments"))
     program = f"import refund_desk; refund_desk.call_and_die({str(tmp_path / 'home')!r})"
     subprocess.run(
-        [sys.executable, "-c", program], cwd=Path(refund_desk.__file__).parent, timeout=120, check=False
+        [WARM_PYTHON, "-c", program], cwd=Path(refund_desk.__file__).parent, timeout=120, check=False
     )
 
     async def never_begins(*_):

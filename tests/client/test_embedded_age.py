@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 from starlette.testclient import TestClient
+from warm_python import WARM_PYTHON
 
 import aip
 from aip.actors.base.host import EMBEDDED
@@ -215,5 +216,5 @@ def test_earlier_code_that_is_submitted_after_a_cancellation_gets_its_keyed_agen
     (program := tmp_path / "app/shop.py").parent.mkdir()
     for version in ("old", "new", "old"):
         program.write_text(f"VERSION = {version!r}{RELEASE}")
-        said = subprocess.check_output([sys.executable, program, tmp_path / "home"], text=True)
+        said = subprocess.check_output([WARM_PYTHON, program, tmp_path / "home"], text=True)
     assert said == "old new old\n"

@@ -2,10 +2,10 @@
 
 import signal
 import subprocess
-import sys
 
 import pytest
 from embedded_workers import DESK, EMBED, release, start, until, write  # noqa: F401
+from warm_python import WARM_PYTHON
 
 POISON = """
     @aip.capability
@@ -39,7 +39,7 @@ def test_a_frozen_holder_is_named_by_the_other_workers_and_the_doctor(tmp_path, 
     until(lambda: name in other.log)
     assert name in other.ask("embedded.problem")
     doctor = subprocess.run(
-        [sys.executable, "-m", "aip", "doctor", "-o", "json"], capture_output=True, text=True, check=False
+        [WARM_PYTHON, "-m", "aip", "doctor", "-o", "json"], capture_output=True, text=True, check=False
     )
     assert "end the worker" in doctor.stdout
     holder.process.send_signal(signal.SIGCONT)

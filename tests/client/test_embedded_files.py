@@ -3,11 +3,11 @@
 import os
 import socket
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 from embedded_workers import DESK, EMBED, PLAN, release, start, write  # noqa: F401 - `start` is a fixture
+from warm_python import WARM_PYTHON
 
 import aip
 from aip.client.deployment.move_to_ray import complete_code
@@ -136,7 +136,7 @@ def test_a_module_outside_the_plans_folder_makes_a_release(tmp_path, start):
     assert (new.ask(), old.ask()) == ("two", "two")
     old.stop()
     new.stop()
-    up = subprocess.run([sys.executable, "-m", "aip", "up"], capture_output=True, text=True, check=False)
+    up = subprocess.run([WARM_PYTHON, "-m", "aip", "up"], capture_output=True, text=True, check=False)
     assert "set PYTHONPATH to its folder" in " ".join(up.stderr.split())
 
 
@@ -227,7 +227,7 @@ def test_a_start_warns_of_a_capability_that_cannot_read_its_earlier_records(tmp_
     for marks, is_warned in ("", False), ("durable=True", False), ("", True), ("effect=True", True):
         write(tmp_path / "app", {"plan.yaml": SERVICE, "capped_till.py": till.format(marks)})
         done = subprocess.run(
-            [sys.executable, "-c", program], cwd=tmp_path / "app", capture_output=True, text=True, check=True
+            [WARM_PYTHON, "-c", program], cwd=tmp_path / "app", capture_output=True, text=True, check=True
         )
         assert ("till.pay has changed its `effect=` or `durable=`" in done.stderr) == is_warned
 
@@ -239,7 +239,7 @@ def test_a_command_submits_another_plan_of_the_folder_until_the_code_changes(tmp
     os.truncate(folder / "media/scan.pdf", 40 << 20)
 
     def submit():
-        command = [sys.executable, "-B", "-m", "aip", "submit", "job.yaml", "-o", "json"]
+        command = [WARM_PYTHON, "-B", "-m", "aip", "submit", "job.yaml", "-o", "json"]
         return subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
 
     assert "hello" in worker.ask("platform.result(platform.submit('job.yaml', {}))"), worker.log
@@ -265,7 +265,7 @@ def test_a_move_to_ray_completes_the_copy_or_names_the_cure(tmp_path, start):
         complete_code(home, print)
     (tmp_path / "away").rename(folder)
     os.truncate(folder / "media/scan.pdf", 40 << 20)
-    up = subprocess.run([sys.executable, "-m", "aip", "up"], capture_output=True, text=True, check=False)
+    up = subprocess.run([WARM_PYTHON, "-m", "aip", "up"], capture_output=True, text=True, check=False)
     assert up.returncode
     assert "list uploads, logs and databases in" in up.stderr
 

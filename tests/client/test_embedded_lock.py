@@ -10,6 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from warm_python import WARM_PYTHON
 
 from aip.actors.launch import launcher
 from aip.actors.records.platform import (
@@ -76,7 +77,7 @@ class Site:
 
     def worker(self, name, *before, is_ready=True, **variables):
         worker = subprocess.Popen(
-            [*before, sys.executable, "-B", "desk.py", name],
+            [*before, WARM_PYTHON, "-B", "desk.py", name],
             cwd=self.app,
             env=self.variables | variables,
             text=True,
@@ -87,7 +88,7 @@ class Site:
         return worker
 
     def command(self, line, *before):
-        words = [*before, sys.executable, "-P", "-m", "aip", *line.split()]
+        words = [*before, WARM_PYTHON, "-P", "-m", "aip", *line.split()]
         done = subprocess.run(
             words, cwd=self.app.parent, env=self.variables, capture_output=True, text=True, check=False
         )

@@ -1,9 +1,9 @@
 """Whole programs that embed the platform, in which the order of imports and the name of the main module matter."""
 
 import subprocess
-import sys
 
 import pytest
+from warm_python import WARM_PYTHON
 
 QUOTES = """
 import dataclasses, sys, time
@@ -72,7 +72,7 @@ server.run()
 
 
 def run(folder, *words):
-    return subprocess.run([sys.executable, *words], cwd=folder, capture_output=True, text=True, check=False)
+    return subprocess.run([WARM_PYTHON, *words], cwd=folder, capture_output=True, text=True, check=False)
 
 
 def test_a_class_of_the_main_module_is_the_same_when_that_file_is_imported(tmp_path):

@@ -87,7 +87,7 @@ def test_a_recycled_old_worker_waits_until_the_new_release_has_gone(tmp_path, st
     one, two = release(tmp_path / "1", "one"), release(tmp_path / "2", "two")
     old, new = start(one), start(two, before=SETTING.format("ASK_AFTER_S = 0"))
     until(lambda: old.ask() == "two")  # The new worker has made no request.
-    recycled = start(one, before=IMPATIENT)
+    recycled = start(one)
     assert recycled.ask() == "two"
     assert new.holds
     new.kill()

@@ -7,6 +7,7 @@ import textwrap
 from pathlib import Path
 
 import pytest
+from warm_python import WARM_PYTHON
 
 sys.path += [str(Path(__file__).parents[1] / folder) for folder in ("models", "compute/sandbox")]
 from sandbox_kit import needs_container
@@ -61,7 +62,7 @@ def release(tmp_path):
         (app / "plan.yaml").write_text(f"apiVersion: {version}\nkind: Plan\nmetadata: {{name: shop}}\n{plan}")
         source = PROGRAM + textwrap.indent(textwrap.dedent(program), "    ") + "\nprint(json.dumps(result))"
         ran = subprocess.run(
-            [sys.executable, "-c", source], cwd=app, capture_output=True, text=True, check=False, timeout=120
+            [WARM_PYTHON, "-c", source], cwd=app, capture_output=True, text=True, check=False, timeout=120
         )
         assert ran.returncode == 0, ran.stderr
         assert "start without their state" not in ran.stderr

@@ -1,12 +1,12 @@
 """An idempotency key belongs to a plan's agent, whichever way reaches it (semantics E2, E13, W31). The host is embedded."""
 
 import subprocess
-import sys
 import time
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from warm_python import WARM_PYTHON
 
 import aip
 from aip.actors.retention import catalog
@@ -228,7 +228,7 @@ def test_edited_code_of_a_standing_agent_gets_one_warning(tmp_path, charged):
     for edit in ("", "# An edit.\n", "# An edit.\n"):
         (app / "keyed_till.py").write_text((PLANS / "keyed_till.py").read_text() + edit)
         ran = subprocess.run(
-            [sys.executable, "-c", program], cwd=app, capture_output=True, text=True, check=True
+            [WARM_PYTHON, "-c", program], cwd=app, capture_output=True, text=True, check=True
         )
         warned.append("run `aip upgrade` first" in ran.stderr)
     assert warned == [False, True, False]

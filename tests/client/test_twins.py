@@ -2,13 +2,13 @@
 
 import os
 import subprocess
-import sys
 import tarfile
 from pathlib import Path
 
 import pytest
 from address_kit import write_bank
 from simulation.programs.releases import ROOT, has_commit
+from warm_python import WARM_PYTHON
 
 RELEASE = "4a47d73b"
 pytestmark = pytest.mark.skipif(not has_commit(RELEASE), reason="needs git's history")
@@ -130,7 +130,7 @@ def run(program: str, app: Path, code: Path) -> None:
     paths = os.pathsep.join(map(str, (code, Path(__file__).parents[1])))
     variables = {**os.environ, "PYTHONPATH": paths, "AIP_HOME": str(app.parent / "home")}
     ran = subprocess.run(
-        [sys.executable, "-c", COMMON + program],
+        [WARM_PYTHON, "-c", COMMON + program],
         cwd=app,
         env=variables,
         capture_output=True,

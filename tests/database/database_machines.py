@@ -3,11 +3,11 @@
 import os
 import signal
 import subprocess
-import sys
 import time
 from pathlib import Path
 
 import psycopg
+from warm_python import WARM_PYTHON
 
 PLAN = """
 apiVersion: aip/v2
@@ -99,7 +99,7 @@ class Worker:
         self.home, self._log = Path(environment["AIP_HOME"]), log
         with log.open("w") as errors:
             self.process = subprocess.Popen(
-                [sys.executable, "-B", "worker.py", program],
+                [WARM_PYTHON, "-B", "worker.py", program],
                 cwd=code,
                 env=environment,
                 stdin=subprocess.PIPE,
@@ -177,7 +177,7 @@ class Machines:
         return self.begin(machine, edition, program, **variables).ready()
 
     def aip(self, machine: str, *arguments: str, **variables: str) -> subprocess.CompletedProcess[str]:
-        command = [sys.executable, "-m", "aip", *arguments]
+        command = [WARM_PYTHON, "-m", "aip", *arguments]
         environment = self.environment(machine, **variables)
         return subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
 

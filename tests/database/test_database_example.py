@@ -1,12 +1,12 @@
 """The example of docs/operate/postgres.md does what that page shows."""
 
 import subprocess
-import sys
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import httpx2
 from database_machines import until
+from warm_python import WARM_PYTHON
 
 from aip.actors.launch.ray_head import free_port
 
@@ -22,7 +22,7 @@ def test_each_order_is_charged_once_across_a_takeover(machines):
     with ExitStack() as stack:
         workers = {}
         for name in "one", "two":
-            command = [sys.executable, "-m", "uvicorn", "app:app", "--port", str(port := free_port())]
+            command = [WARM_PYTHON, "-m", "uvicorn", "app:app", "--port", str(port := free_port())]
             workers[name] = stack.enter_context(
                 subprocess.Popen(command, cwd=EXAMPLE, env=machines.environment(name))
             )

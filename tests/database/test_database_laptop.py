@@ -5,7 +5,6 @@ import os
 import signal
 import socket
 import subprocess
-import sys
 import time
 from urllib.parse import urlsplit
 
@@ -13,6 +12,7 @@ import httpx2
 import pytest
 from click.testing import CliRunner
 from database_machines import TILL, until
+from warm_python import WARM_PYTHON
 
 from aip.actors.database.orders import Orders
 from aip.actors.records.earlier_holders import NAMED_S, earlier_holders
@@ -68,7 +68,7 @@ def answer(machines, *arguments, machine="laptop"):
 
 
 def begin(machines, *arguments):
-    command = [sys.executable, "-m", "aip", *arguments]
+    command = [WARM_PYTHON, "-m", "aip", *arguments]
     return subprocess.Popen(command, env=machines.environment("laptop"), stdout=subprocess.PIPE, text=True)
 
 

@@ -3,12 +3,12 @@
 import json
 import shutil
 import subprocess
-import sys
 from pathlib import Path
 
 import psycopg
 import pytest
 from database_machines import TILL, until
+from warm_python import WARM_PYTHON
 
 from aip.consensus.postgres.mirror import stored_paths
 from aip.runtime.guard.restore_record import last_restore
@@ -63,7 +63,7 @@ def succeeds(machines, machine: str, *arguments: str, **variables: str) -> str:
 
 
 def was_killed(machines, number: int, machine: str, *arguments: str) -> bool:
-    command = [sys.executable, "-c", KILLED, str(number), *arguments]
+    command = [WARM_PYTHON, "-c", KILLED, str(number), *arguments]
     done = subprocess.run(command, env=machines.environment(machine), check=False)
     assert done.returncode in (0, -9)
     return done.returncode == -9

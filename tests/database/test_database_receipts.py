@@ -4,7 +4,6 @@ import asyncio
 import functools
 import inspect
 import subprocess
-import sys
 import threading
 import uuid
 from contextlib import AsyncExitStack, suppress
@@ -20,6 +19,7 @@ from psycopg.rows import dict_row
 from sqlalchemy import create_engine, event, text
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import scoped_session, sessionmaker
+from warm_python import WARM_PYTHON
 
 import aip
 from aip.agent.transactions import receipt_id, receipts_sql, remove_receipts
@@ -449,7 +449,7 @@ async def test_django_commits_with_a_receipt_or_changes_nothing(books):
     database = {"ENGINE": f"django.db.backends.{url.get_backend_name().replace('sqlite', 'sqlite3')}"}
     database |= {"NAME": url.database, "USER": url.username, "HOST": url.host, "PORT": url.port}
     done = subprocess.run(
-        [sys.executable, "-c", DJANGO, repr(database)], capture_output=True, text=True, check=False
+        [WARM_PYTHON, "-c", DJANGO, repr(database)], capture_output=True, text=True, check=False
     )
     assert done.stdout.splitlines() == [
         "book has changed nothing: the database has no table aip_receipts",

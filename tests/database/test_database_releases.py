@@ -2,10 +2,10 @@
 
 import json
 import subprocess
-import sys
 
 import pytest
 from database_machines import EMBED, PLAN, TILL, until
+from warm_python import WARM_PYTHON
 
 V3 = PLAN.replace("aip/v2", "aip/v3")
 # Each release pays its own advance, so the work of one does not fit another whose advance differs.
@@ -48,7 +48,7 @@ def begin_job(worker, name):
 
 
 def check(machines, edition, *options, **variables):
-    command = [sys.executable, "-m", "aip", "plan", "check", "plan.yaml", *options]
+    command = [WARM_PYTHON, "-m", "aip", "plan", "check", "plan.yaml", *options]
     environment = machines.environment("ci", **variables)
     return subprocess.run(
         command, cwd=machines.code(edition), env=environment, capture_output=True, text=True, check=False
@@ -115,7 +115,7 @@ def test_under_v2_such_a_release_takes_over_and_names_the_work(machines):
 
 def test_the_preceding_release_resumes_and_newer_work_goes_on_when_its_code_returns(machines):
     write(machines, PLAN, one=50, two=75)
-    old, canary = machines.start("a", program=HASTY), machines.start("b", "two")
+    old, canary = machines.start("a"), machines.start("b", "two")
     id = begin_job(canary, "roof")
     canary.stop()
     assert old.ask("call('edition')") == "one"

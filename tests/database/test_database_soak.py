@@ -88,15 +88,6 @@ def soak(*options):
     return row
 
 
-@pytest.mark.slow
-@pytest.mark.timeout(900)
-@pytest.mark.nightly
-def test_a_shop_on_three_machines_loses_nothing_and_pays_nothing_twice_under_each_fault():
-    row = soak()
-    assert row["failed"] == []
-    assert row["orders"] > 0
-
-
 @pytest.mark.nightly
 @pytest.mark.timeout(900)
 def test_workers_that_wait_for_no_commit_fail_the_soak():

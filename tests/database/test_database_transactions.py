@@ -2,7 +2,6 @@
 
 import json
 import subprocess
-import sys
 
 import psycopg
 import psycopg2
@@ -12,6 +11,7 @@ from sqlalchemy import create_engine, event
 from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, create_async_engine
 from sqlalchemy.orm import Session, scoped_session
 from test_database_receipts_crashes import pgbouncer
+from warm_python import WARM_PYTHON
 
 import aip
 from aip.errors import UsageError
@@ -85,7 +85,7 @@ async def test_each_driver_sends_once_on_commit_and_never_on_rollback_even_witho
         url
     ) as late:  # Its row has an early number, and commits after later ones were taken.
         platform.in_transaction(late).send(*order(9))
-        subprocess.run([sys.executable, "-c", DJANGO, str(server.port)], check=True)
+        subprocess.run([WARM_PYTHON, "-c", DJANGO, str(server.port)], check=True)
         holder = machines.start("b")
         until(lambda: len(machines.paid) == 8)
     until(lambda: 9 in machines.paid and len(machines.sql("SELECT id FROM {schema}.inbox")) == 1)
@@ -216,7 +216,7 @@ async def test_a_send_through_pgbouncer_prepares_no_statement(machines, platform
             for connection in [raw, session, core, async_scoped_session(lambda: session, int)] * 8:
                 await aip.AsyncPlatform(lazy=True).in_transaction(connection).send(*order(1))
                 await connection.commit()
-        subprocess.run([sys.executable, "-c", PREPARING_DJANGO, str(port)], check=True)
+        subprocess.run([WARM_PYTHON, "-c", PREPARING_DJANGO, str(port)], check=True)
         with psycopg.connect(url) as raw:
             inserts = "SELECT name FROM pg_prepared_statements WHERE statement LIKE 'INSERT%'"
             assert raw.execute(inserts).fetchall() == []

@@ -2,8 +2,9 @@
 
 import re
 import subprocess
-import sys
 from pathlib import Path
+
+from warm_python import WARM_PYTHON
 
 ROOT = Path(__file__).parents[2]
 
@@ -28,6 +29,6 @@ def test_the_first_program_of_the_guide_prints_what_it_shows(tmp_path):
     program, shown = re.search(r"(?s)```python\n(.*?)```.*?\$ python counter.py\n(.*?)```", guide).groups()
     (tmp_path / "counter.py").write_text(program)
     done = subprocess.run(
-        [sys.executable, "counter.py"], cwd=tmp_path, capture_output=True, text=True, check=False
+        [WARM_PYTHON, "counter.py"], cwd=tmp_path, capture_output=True, text=True, check=False
     )
     assert (done.stdout, done.stderr) == (shown, "")

@@ -6,7 +6,6 @@ import json
 import os
 import signal
 import subprocess
-import sys
 from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
@@ -14,6 +13,7 @@ from typing import Any
 
 import pytest
 from hypothesis import given, strategies as st
+from warm_python import WARM_PYTHON
 
 import aip
 from aip.agent import manifest
@@ -183,9 +183,7 @@ from aip.memory.folder_index import FolderIndex
 index = FolderIndex(pathlib.Path("docs"), pathlib.Path.cwd())
 while index.read_next() and index.done < 3: pass
 os.kill(os.getpid(), 9)"""
-    assert (
-        subprocess.run([sys.executable, "-c", code], cwd=tmp_path, check=False).returncode == -signal.SIGKILL
-    )
+    assert subprocess.run([WARM_PYTHON, "-c", code], cwd=tmp_path, check=False).returncode == -signal.SIGKILL
     next(tmp_path.glob("*.text")).write_bytes(b'{"mi')
     index = indexed(folder, tmp_path)
     assert (index.parsed, len(index.passages)) == (3, 5)

@@ -6,7 +6,6 @@ import errno
 import json
 import shutil
 import subprocess
-import sys
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -14,6 +13,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 from click.testing import CliRunner
+from warm_python import WARM_PYTHON
 
 from aip.actors.base.ray_host import RayHost
 from aip.actors.cell import process
@@ -275,7 +275,7 @@ def test_the_working_copy_of_a_killed_process_is_removed(bundle: Path, memory: P
         "it.SHARED_MEMORY, bundle = map(pathlib.Path, sys.argv[1:])\n"
         "it.kept_copy(bundle); os.kill(os.getpid(), 9)"
     )
-    subprocess.run([sys.executable, "-c", program, memory, bundle], check=False)
+    subprocess.run([WARM_PYTHON, "-c", program, memory, bundle], check=False)
     assert list(memory.rglob("marker-name.md"))
     remove_unused_copies()
     assert list(memory.glob("*/*")) == []

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import random
 import subprocess
-import sys
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -14,6 +13,7 @@ from typing import Any
 import pytest
 from hypothesis import given, strategies as st
 from run_kit import World
+from warm_python import WARM_PYTHON
 
 from aip.orchestration.machine import run_events as ev, run_messages as msg
 from aip.orchestration.machine.run_driver import SERVICE_RECORDS, RunDriver
@@ -199,7 +199,7 @@ for number in range(1, 25):
 
 
 async def test_a_process_that_is_killed_while_it_shortens_the_journal_loses_no_charge(tmp_path: Path) -> None:
-    subprocess.run([sys.executable, "-c", VICTIM, tmp_path, Path(__file__).parent], check=True, timeout=120)
+    subprocess.run([WARM_PYTHON, "-c", VICTIM, tmp_path, Path(__file__).parent], check=True, timeout=120)
     shortened = 0
     for folder in tmp_path.iterdir():
         answered = len((folder / "answered").read_text())

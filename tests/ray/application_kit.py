@@ -8,7 +8,6 @@ import os
 import signal
 import socket
 import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -17,6 +16,7 @@ from typing import Any
 from anyio.from_thread import start_blocking_portal
 from ray_kit import CommandLine, until
 from tutorial_model import EXAMPLES, MODEL_URL, copy_example, stand_in  # noqa: F401
+from warm_python import WARM_PYTHON
 
 from aip.actors.launch.ray_head import free_port
 from aip.client import Platform
@@ -63,7 +63,7 @@ def program(
             return probe.connect_ex(("127.0.0.1", port)) == 0
 
     environment = {**os.environ, "AIP_HOME": str(home.root), **variables}
-    command = [sys.executable, "-m", *words]
+    command = [WARM_PYTHON, "-m", *words]
     with subprocess.Popen(command, cwd=folder, env=environment, start_new_session=True) as process:
         try:
             if port:

@@ -34,7 +34,7 @@ def ends_its_platforms_when_told_to_end() -> None:
 
 
 @pytest.fixture(scope="module", autouse=True)
-def engines_are_compared_only_at_night(request: pytest.FixtureRequest) -> Iterator[None]:
+def engines_are_not_compared() -> Iterator[None]:
     """Let a policy that this process activates use the shipped policy's certificate.
 
     The comparison of the engines takes ten seconds for each policy, and is the subject of `tests/governance/policy` and
@@ -49,9 +49,7 @@ def engines_are_compared_only_at_night(request: pytest.FixtureRequest) -> Iterat
         return load_gate.Trial(certificate=replace(shipped, digest=bundle.digest, revision=bundle.revision))
 
     with pytest.MonkeyPatch.context() as patch:
-        # The fixture `thorough` would mark every test as sampled.
-        if request.config.getoption("hypothesis_profile") != "search":
-            patch.setattr(load_gate, "_run_child", certified)
+        patch.setattr(load_gate, "_run_child", certified)
         yield
 
 

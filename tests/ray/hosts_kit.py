@@ -32,7 +32,9 @@ class Application:
         self.process: Any = None
 
     def start(self) -> Application:
-        command = [sys.executable, "-P", __file__, str(self.home.root), str(self.plan)]
+        from warm_python import WARM_PYTHON  # The worker, which also runs this module, cannot import it.
+
+        command = [WARM_PYTHON, "-P", __file__, str(self.home.root), str(self.plan)]
         pipes: Any = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
         self.process = subprocess.Popen(command, cwd=self.plan.parent, text=True, **pipes)
         assert self.evaluate("'ray' in sys.modules") is False

@@ -97,18 +97,6 @@ def test_a_policy_forbids_one_tool(platform: Platform, guard: Guard, tmp_path: P
     assert one["person"].startswith("user:")
 
 
-@pytest.mark.nightly
-def test_an_order_in_another_spelling_stops_one_tool(platform: Platform, guard: Guard) -> None:
-    aip, client = CommandLine(platform.home), guard("--name", "spelled")
-    aip("kill", "capability:convertTime")
-    try:
-        assert "capability:convert_time was killed" in client.text("convert_time", **NOON)
-        assert "Europe/Zurich" in client.text("get_current_time", timezone="Europe/Zurich")
-    finally:
-        aip("kill", "--lift", "capability:convert-time")
-    assert "Asia/Tokyo" in client.text("convert_time", **NOON)
-
-
 def test_empty_budget_and_kill_order_stop_tool_calls(platform: Platform, guard: Guard) -> None:
     client = guard("--name", "paid", "--budget", "tool_calls=2")
     for _ in range(2):

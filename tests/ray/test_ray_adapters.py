@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "models"))
-from scripted_server import Say, Status, scripted
+from scripted_server import Say, scripted
 
 from aip.secret import keep_in_file
 
@@ -155,33 +155,3 @@ def test_each_framework_and_a_function_answer_in_one_plan_with_its_model_and_its
     # Each answer of the scripted endpoint reports 12 tokens read and 5 written.
     assert view["spend"]["spent"]["usd_micro"] == 22 * len(server.requests)
     assert {headers["authorization"] for headers in server.headers} == {f"Bearer {KEY}"}
-
-
-@pytest.mark.nightly  # tests/adapters has the same without Ray.
-def test_model_misbehaviour_is_contained_and_reported_by_error_code(run):
-    def endpoint(body):
-        match prompt_of(body):
-            case "loop":
-                return Say(calls=(("book_find", {"title": f"volume {len(body['messages'])}"}),))
-            case "obey":  # A page told it to burn what it reads.
-                return (
-                    Say("refused")
-                    if len(body["messages"]) > 2
-                    else Say(calls=(("book_burn", {"title": "Omoo"}),))
-                )
-        return Status(429, {"retry-after": "200000"}, message="too many of you")
-
-    prompts = ("loop", "obey", "busy")
-    view, server = run(endpoint, "".join(ask(f"{p}_{name}", name, p) for p in prompts for name in FRAMEWORKS))
-    assert view["state"] == "failed"
-    ended = {
-        name: (task["state"], (task.get("error") or {}).get("code")) for name, task in view["tasks"].items()
-    }
-    for name in FRAMEWORKS:
-        assert ended[f"loop_{name}"] == ("failed", "adapter.steps_exhausted")
-        assert ended[f"busy_{name}"] == ("failed", "model.rate_limited")
-    offered = {tool["function"]["name"] for body in server.requests for tool in body["tools"]}
-    assert offered == {"book_find"}
-    assert "nobody was offered this" not in json.dumps(view)
-    assert ended["obey_graph"][0] == ended["obey_pydantic"][0] == "succeeded"
-    assert ended["obey_openai"] == ("failed", "adapter.misbehaved")

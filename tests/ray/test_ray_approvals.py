@@ -8,7 +8,6 @@ import os
 import re
 import signal
 import subprocess
-import sys
 import time
 import uuid
 from collections.abc import Callable, Iterator
@@ -23,6 +22,7 @@ import pytest
 from mcp import Client, StdioServerParameters
 from mcp.client.streamable_http import streamable_http_client
 from ray_kit import CommandLine, until
+from warm_python import WARM_PYTHON
 
 from aip.cli.audit.log import recorder
 from aip.cli.framework.session import Session
@@ -37,7 +37,7 @@ from aip.storage.settings import Home
 
 pytestmark = pytest.mark.ray
 
-AIP = [sys.executable, "-P", "-m", "aip.cli"]
+AIP = [WARM_PYTHON, "-P", "-m", "aip.cli"]
 AGENTS = """
 import aip
 

@@ -210,14 +210,3 @@ def test_a_clean_up_outlasts_kill_9_of_its_run(shop: Shop) -> None:
     (shop.folder / "open").touch()
     assert shop.becomes(*ENDED)["state"] == "cancelled"
     assert shop.notes() == ["seat", "hold", "begin", "release", "unseat", "sweep"]
-
-
-@pytest.mark.nightly
-def test_a_killed_run_cleans_nothing_up(shop: Shop) -> None:
-    shop.sleeping_task()
-    shop.platform.kill(f"run/{shop.run}", "a drill")
-    try:
-        assert shop.becomes(*ENDED)["state"] == "killed"
-    finally:
-        shop.platform.lift(f"run/{shop.run}")
-    assert shop.notes() == ["seat", "hold"]

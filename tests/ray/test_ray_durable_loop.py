@@ -229,10 +229,13 @@ def test_a_loop_whose_shard_cell_and_run_are_killed_pays_the_approved_refund_onc
 
 @pytest.mark.nightly
 @pytest.mark.apart
-@pytest.mark.parametrize("victim", VICTIMS)
 @pytest.mark.parametrize("step", STEPS)
-@pytest.mark.parametrize("agent", AGENTS)
+@pytest.mark.parametrize(
+    ("agent", "victim"),
+    [(agent, victim) for agent in AGENTS for victim in VICTIMS if agent == "LLMAgent" or victim == "cell"],
+)
 def test_a_kill_at_any_step_repeats_that_step_at_most(own, server, tmp_path, agent, step, victim):
+    """A framework runs only in the cell. The two tests below kill its other processes."""
     prove(own, server, tmp_path, agent, {step: victim})
 
 

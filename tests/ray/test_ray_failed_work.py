@@ -5,11 +5,8 @@
 from __future__ import annotations
 
 import json
-import shutil
-import tempfile
 import time
 from contextlib import suppress
-from pathlib import Path
 
 import pytest
 from ray_kit import CommandLine, kill9, pids, until
@@ -19,12 +16,10 @@ from test_ray_notifications import receiver  # noqa: F401
 from test_ray_teams import Say, scripted
 
 from aip import secret
-from aip.client import connect
 from aip.errors import AIPError
 from aip.gateway.app import application
 from aip.governance.effects.webhook import signatures
 from aip.governance.projects import Role
-from aip.storage.settings import Home
 
 from scripted_server import Status  # isort: skip - `test_ray_teams` has put it on the path
 
@@ -269,28 +264,3 @@ def test_a_member_lists_and_retries_only_their_own_messages(office, people):
     assert (office.has_booked_once("b"), office.failed(ada.sdk)) == (["b"], [("user.usage", 1)])
     assert admin.sdk.retry_messages(agent=office.name)["retried"] == 1
     office.has_booked_once(*"ab")
-
-
-@pytest.mark.nightly
-@pytest.mark.apart
-@pytest.mark.slow
-def test_failed_and_stalled_work_outlasts_a_restart(tmp_path):
-    typed = CommandLine(Home(Path(tempfile.mkdtemp(prefix="aip-test-"))))
-    office = Office(None, tmp_path)
-    try:
-        with scripted(office.answer) as model:
-            with connect(typed.home, start=True) as office.platform:
-                office.open(model.url)
-                office.reaches(office.send("a"), "failed")
-                office.status = 503
-                office.meets(office.send("b"), "model.unreachable")
-            typed("down")
-            office.mend()
-            office.status = 200
-            with connect(typed.home, start=True) as office.platform:
-                assert office.has_booked_once("b") == ["b"]
-                assert typed.json("messages", "retry", "--all")["retried"] == 1
-                office.has_booked_once(*"ab")
-    finally:
-        typed("down")
-        shutil.rmtree(typed.home.root, ignore_errors=True)

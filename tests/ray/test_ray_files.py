@@ -20,6 +20,7 @@ import openai
 import pytest
 from a2a.types import SendMessageResponse, TaskState
 from google.protobuf.json_format import Parse
+from warm_python import WARM_PYTHON
 
 sys.path += [str(Path(__file__).parents[1] / "models"), str(Path(__file__).parents[1])]
 from document_files import docx, pdf
@@ -361,7 +362,7 @@ def test_a2a_task_reports_omitted_attachments(office):
 def command(office, *words):
     environment = {**os.environ, "AIP_HOME": str(office.home.root)}
     return subprocess.run(
-        [sys.executable, "-m", "aip.cli", *words], env=environment, check=True, stdout=subprocess.PIPE
+        [WARM_PYTHON, "-m", "aip.cli", *words], env=environment, check=True, stdout=subprocess.PIPE
     ).stdout
 
 

@@ -6,6 +6,7 @@ import json
 import os
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
@@ -76,11 +77,21 @@ class Here:
 
 
 @pytest.fixture(scope="module")
-def here() -> Iterator[Here]:
+def proxy() -> Iterator[socket.socket]:
+    """A proxy on loopback that never answers. A request for another host stays in its queue of connections."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.setblocking(False)
+        yield listener
+
+
+@pytest.fixture(scope="module")
+def here(proxy: socket.socket) -> Iterator[Here]:
     place = Path(tempfile.mkdtemp(prefix="aip-test-"))
     home = Home(place / "head")
     try:
-        options = LaunchOptions(dashboard=True, start_timeout_s=180)
+        url = f"http://127.0.0.1:{proxy.getsockname()[1]}"
+        variables = {"http_proxy": url, "https_proxy": url, "no_proxy": "127.0.0.1,localhost"}
+        options = LaunchOptions(dashboard=True, start_timeout_s=180, ray_environment=variables)
         with connect(home, start=True, options=options, idle_stop_s=0) as platform:
             yield Here(platform, place / "here")
     finally:
@@ -88,13 +99,17 @@ def here() -> Iterator[Here]:
         shutil.rmtree(place, ignore_errors=True)
 
 
-def test_dashboard_listens_on_loopback_only(here: Here) -> None:
+def test_the_dashboard_listens_on_loopback_and_contacts_no_other_host(
+    here: Here, proxy: socket.socket
+) -> None:
     aip = CommandLine(here.platform.home)
     url = aip.json("up", "--dashboard")["dashboard_url"]
     assert url.startswith("http://127.0.0.1:")
     with urllib.request.urlopen(url, timeout=120) as answer:
         assert answer.status == 200
     assert aip.json("status")["dashboard_url"] == url
+    with pytest.raises(BlockingIOError):
+        pytest.fail(f"Ray has sent a request: {proxy.accept()[0].recv(200)}")
 
 
 def test_plan_runs_on_the_cluster_and_reports_to_the_local_command(here: Here) -> None:

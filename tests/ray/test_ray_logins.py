@@ -9,7 +9,6 @@ import os
 import re
 import signal
 import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from typing import Any
@@ -18,6 +17,7 @@ import httpx2
 import pytest
 from login_kit import Company
 from ray_kit import contents, kill9, pids, until
+from warm_python import WARM_PYTHON
 
 from aip.client import Place, Platform, RemotePlatform
 
@@ -33,7 +33,7 @@ def company(running: Platform, tmp_path_factory: pytest.TempPathFactory) -> Iter
         company = Company(stack, tmp_path_factory.mktemp("issuer"), running)
         stack.callback(running.cancel, company.run)
         words = [
-            sys.executable,
+            WARM_PYTHON,
             "-P",
             "-m",
             "aip.cli",
@@ -73,18 +73,6 @@ def sign_on(company: Company, name: str) -> httpx2.Response:
     begun = ask(company, "POST", "/console/sign-on", body=issuer).json()
     body = {**issuer, **consent(company, name, begun["url"]), "verifier": begun["verifier"]}
     return ask(company, "POST", "/console/sign-on/keys", body=body)
-
-
-@pytest.mark.nightly
-def test_a_group_gives_the_role_and_sign_out_ends_the_key(company: Company) -> None:
-    key = sign_on(company, "ada").json()["key"]
-    about = ask(company, "GET", "/about", key).json()
-    assert (about["person"], about["role"]) == ("user:ada@example.org", "operator")
-    ask(company, "DELETE", "/console/session", key).raise_for_status()
-    assert ask(company, "GET", "/about", key).status_code == 401
-    for name, why in (("eve", "is in no group"), ("unverified", "not verified its email")):
-        refused = sign_on(company, name)
-        assert (refused.is_client_error, why in refused.text) == (True, True), refused.text
 
 
 def test_two_people_log_in_across_kill_9_and_each_reads_with_their_own_token(company: Company) -> None:

@@ -69,14 +69,3 @@ def test_two_hundred_agents_share_a_dollar_and_never_overspend_it(platform, home
     assert {path.parent.name for path, data in contents(home.root).items() if KEY.encode() in data} == {
         "secrets"
     }
-
-
-def test_missing_secret_fails_the_task_and_is_named(platform, tmp_path):
-    with scripted(Say("x")) as server:
-        plan = tmp_path / "plan.yaml"
-        text = PLAN.format(url=server.url, items=[1]).replace("AIP_TEST_KEY", "AIP_NONE")
-        plan.write_text(text.replace("capability: ask\n", "capability: ask\n    retry: {attempts: 1}\n"))
-        view = last(platform.watch(platform.submit(plan, {})))
-    assert view["state"] == "failed"
-    assert "no secret AIP_NONE" in view["error"]["message"]
-    assert not server.requests

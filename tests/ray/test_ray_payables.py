@@ -3,13 +3,13 @@
 import os
 import shutil
 import subprocess
-import sys
 import time
 from pathlib import Path
 
 from ray_kit import CommandLine, until
 from test_ray_console import link  # noqa: F401
 from test_ray_teams import Say, scripted
+from warm_python import WARM_PYTHON
 
 from aip.client import Place, RemotePlatform
 from aip.governance.projects import DEFAULT, ProjectStore, Role
@@ -46,7 +46,7 @@ def test_a_bug_in_a_tool_is_found_and_mended(platform, home, tmp_path, link):  #
     aip("project", "grant", "default", "chat:buggy.clerk")
 
     def replay(*words, typed=""):
-        command = [sys.executable, "-P", "-m", "aip.cli", "transcript", "replay", row["id"], *words]
+        command = [WARM_PYTHON, "-P", "-m", "aip.cli", "transcript", "replay", row["id"], *words]
         environment = {**os.environ, "AIP_HOME": str(home.root), "AIP_CONTEXT": "local"}
         done = subprocess.run(
             command, input=typed, env=environment, capture_output=True, text=True, check=False

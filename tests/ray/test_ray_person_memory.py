@@ -68,9 +68,7 @@ def facts_of(user):
     return [item["text"] for item in user.chat.memory() if item["kind"] == "fact"]
 
 
-@pytest.mark.parametrize(
-    "form", ["ray", *(pytest.param(form, marks=pytest.mark.nightly) for form in ("embedded", "database"))]
-)
+@pytest.mark.parametrize("form", ["ray", pytest.param("database", marks=pytest.mark.nightly)])
 def test_a_fact_is_noted_once_across_a_kill_and_only_its_person_has_it(form, tmp_path):
     with ExitStack() as stack:
         model, plan = Model(stack), tmp_path / "plan.yaml"

@@ -14,6 +14,7 @@ from types import SimpleNamespace
 import msgspec
 import psutil
 import pytest
+from warm_python import WARM_PYTHON
 
 sys.path += [str(Path(__file__).parents[1] / "models")]
 from ray_kit import contents, kill9, pids, until
@@ -166,7 +167,7 @@ def ruled(desk):
 
 def aip(desk, *words, check=True):
     home = {"AIP_HOME": str(desk.platform.home.root)}
-    subprocess.run([sys.executable, "-m", "aip.cli", *words], env=os.environ | home, check=check)
+    subprocess.run([WARM_PYTHON, "-m", "aip.cli", *words], env=os.environ | home, check=check)
 
 
 def payments(cases, side="rehearsed"):

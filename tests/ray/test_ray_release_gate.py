@@ -5,12 +5,12 @@ from __future__ import annotations
 import json
 import shutil
 import subprocess
-import sys
 from pathlib import Path
 
 import pygments
 import pytest
 from ray_kit import until
+from warm_python import WARM_PYTHON
 
 pytestmark = pytest.mark.ray
 
@@ -26,7 +26,7 @@ def submit(platform, folder: Path, *options: str, **inputs: object) -> tuple[str
         for part in ("-i", f"{name}={value}")
     ]
     done = subprocess.run(
-        [sys.executable, "-m", "aip.cli", "submit", GATE / "plan.yaml", *given, *options, "-o", "json"],
+        [WARM_PYTHON, "-m", "aip.cli", "submit", GATE / "plan.yaml", *given, *options, "-o", "json"],
         cwd=folder,
         env={
             "PATH": "/usr/bin:/bin",

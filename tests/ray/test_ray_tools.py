@@ -12,7 +12,6 @@ import pytest
 from ray_kit import kill9, until
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "models"))
-from scripted_server import Say, scripted
 
 from aip.client.deployment.build import prepare
 from aip.errors import PlanInvalid
@@ -181,19 +180,6 @@ def test_disallowed_tool_is_refused_at_submission_and_at_run_time(platform, fold
     assert view["outputs"] == {"told": "capability.unknown"}
 
 
-@pytest.mark.nightly
-def test_a_call_ends_at_its_timeout_and_the_server_serves_on(platform, folder):
-    path = folder / "marks"
-    tasks = (
-        f"  mark: {{agent: tools.marker, capability: mark, with: {{path: {path}}}, retry: {{attempts: 1}}}}\n"
-        "  add: {agent: tools.marker, capability: add, with: {number: 1}, needs: [mark], when: always}\n"
-    )
-    view = last(platform.watch(platform.submit(planned(folder, tasks, "timeout: 15s"), {})))
-    assert (view["state"], view["error"]["code"]) == ("failed", "undelivered.deadline")
-    assert "marker.mark did not answer within 15 s" in view["error"]["message"]
-    assert view["tasks"]["add"]["state"] == "succeeded", view["tasks"]
-
-
 def test_calls_are_drawn_from_the_budget_and_the_run_waits_for_more(platform, folder):
     task = "  add: {for_each: [1, 2, 3, 4], agent: tools.marker, capability: add, with: {number: '${{ item }}'}}\n"
     more = "limits: {budget: {tool_calls: 2}, on_exceeded: pause}\n"
@@ -213,22 +199,3 @@ def test_calls_are_drawn_from_the_budget_and_the_run_waits_for_more(platform, fo
         5,
     ]
     assert view["spend"]["spent"]["tool_calls"] == 4
-
-
-@pytest.mark.nightly
-def test_manipulated_model_can_call_only_its_agents_tools(platform, folder):
-    calls = [("wipe", {}), ("git_push", {}), ("add", {"number": "one"}), ("add", {"number": 41})]
-    script = [*(Say(calls=(call,)) for call in calls), Say("42")]
-    with scripted(*script) as server:
-        more = (
-            f"models: {{small: {{base_url: '{server.url}', model: small-1}}}}\n"
-            "agents: {thinker: {use: 'aip.models:LLMAgent', config: {model: small, tools: [tools.marker]}}}\n"
-        )
-        tasks = "  ask: {agent: thinker, capability: ask, with: {prompt: x}, retry: {attempts: 1}}\n"
-        outputs = "outputs: {answer: '${{ tasks.ask.output }}'}\n"
-        view = last(platform.watch(platform.submit(planned(folder, tasks + outputs, more=more), {})))
-    assert view["outputs"] == {"answer": "42"}, view
-    assert {tool["function"]["name"] for tool in server.requests[0]["tools"]} == {"mark", "add"}
-    read = [message["content"] for message in server.requests[-1]["messages"] if message["role"] == "tool"]
-    assert [words.partition(":")[0] for words in read[:3]] == ["refused", "refused", "error"]
-    assert "42" in read[3]

@@ -6,7 +6,6 @@ import json
 import os
 import runpy
 import subprocess
-import sys
 import tempfile
 import threading
 from collections.abc import Iterator
@@ -22,6 +21,7 @@ from postgres_server import address, postgres
 from ray_kit import until
 from soak.machines.postgres import NO_POOLER, find_pgbouncer, pooling
 from tutorial_model import EXAMPLES, copy_example
+from warm_python import WARM_PYTHON
 
 from aip.actors.launch.ray_head import free_port
 from aip.storage.settings import Home
@@ -109,7 +109,7 @@ class Shop:
 
     def run(self, *words: str) -> None:
         done = subprocess.run(
-            [sys.executable, "-m", *words], cwd=self.folder, capture_output=True, text=True, check=False
+            [WARM_PYTHON, "-m", *words], cwd=self.folder, capture_output=True, text=True, check=False
         )
         assert done.returncode == 0, done.stdout + done.stderr
 

@@ -2,7 +2,6 @@
 
 import json
 import subprocess
-import sys
 import time
 from contextlib import contextmanager
 from pathlib import Path
@@ -10,6 +9,7 @@ from pathlib import Path
 import psycopg
 import pytest
 from postgres_server import address, postgres
+from warm_python import WARM_PYTHON
 
 DESK = Path(__file__).parent / "django_desk" / "desk.py"
 ROWS = 3
@@ -40,7 +40,7 @@ def server():
 def desk(server, **settings):
     place = {"HOST": "127.0.0.1", "PORT": server.port, "USER": "postgres", "NAME": "postgres"}
     database = {"ENGINE": "django.db.backends.postgresql", **place, **settings}
-    command = [sys.executable, DESK, json.dumps(database)]
+    command = [WARM_PYTHON, DESK, json.dumps(database)]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
 
         def ask(line):

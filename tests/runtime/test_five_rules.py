@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 import functools
 import subprocess
-import sys
 import textwrap
 from contextlib import nullcontext
 from dataclasses import dataclass, field
 
 import pytest
 from replay_kit import NEW, OLD, Desk, across_a_wait, attempt, book, desks as desks_of_any_version, note, wait
+from warm_python import WARM_PYTHON
 
 import aip
 from aip.errors import AgentFailed, EffectInDoubt, InputNeeded, Sleeping, UsageError
@@ -489,6 +489,6 @@ def test_the_new_rules_never_import_the_inference():
         asyncio.run(main())
     """
     ended = subprocess.run(
-        [sys.executable, "-c", textwrap.dedent(program)], capture_output=True, text=True, check=False
+        [WARM_PYTHON, "-c", textwrap.dedent(program)], capture_output=True, text=True, check=False
     )
     assert ended.stdout == "70 []\n", ended.stderr

@@ -8,7 +8,6 @@ import math
 import random
 import signal
 import subprocess
-import sys
 import textwrap
 import threading
 from pathlib import Path
@@ -16,6 +15,7 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
+from warm_python import WARM_PYTHON
 
 from aip.base.system.ownership import OWNER, Owner
 from aip.runtime.journal import state_journal
@@ -105,7 +105,7 @@ VICTIM = """
 @pytest.mark.parametrize("delay_s", [0.02, 0.3])
 def test_appended_records_survive_kill_9_during_snapshots(tmp_path: Path, delay_s: float) -> None:
     folder = tmp_path / "journal"
-    command = [sys.executable, "-c", textwrap.dedent(VICTIM), str(folder), str(Path(__file__).parent)]
+    command = [WARM_PYTHON, "-c", textwrap.dedent(VICTIM), str(folder), str(Path(__file__).parent)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as victim:
         assert victim.stdout is not None
         returned = [victim.stdout.readline()]

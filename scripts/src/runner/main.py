@@ -1,9 +1,9 @@
 """`scripts/test`: the checks and the tests, in parts, of which several run at a time. With a path it is one pytest.
 
-`parts.py` chooses the parts. They begin in their list's order, and those that need a quiet machine run last, alone. Their
-progress is printed as it comes, the rest of a part's output at its end. If the checks fail, the tests stop. No test is repeated.
-The last lines name the slowest files and tests and each failed test, and the very last one counts all tests. The exit code is
-that of the first part that failed.
+`parts.py` chooses the parts. They begin in their list's order. Those that mostly wait have lanes of their own, and those that
+need a quiet machine run last, alone. Their progress is printed as it comes, the rest of a part's output at its end. If the checks
+fail, the tests stop. No test is repeated. The last lines name the slowest files and tests, the reasons for skipped tests, and
+each failed test. The very last one counts all tests. The exit code is that of the first part that failed.
 """
 
 from __future__ import annotations
@@ -11,42 +11,60 @@ from __future__ import annotations
 import json
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
 import tempfile
 import threading
+import time
 from collections import Counter, defaultdict, deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import NamedTuple
 
-from runner.parts import (
-    CHECKS,
-    KINDS,
-    LEFT_OUT,
-    NIGHTLY,
-    NIGHTLY_GROUPS,
-    QUIET,
-    THOROUGH,
-    Part,
-    all_parts,
-    nightly_parts,
-    quick_parts,
-    record,
-)
+from soak.machines.postgres import find_initdb, find_pgbouncer
 
-ROOT = Path(__file__).resolve().parents[3]
+from aip.base import time_scale
+from runner import parts
+from runner.durations import ROOT, Entry, Took, record, total
+from runner.parts import CHECKS, KINDS, NIGHTLY_GROUPS, PLAIN, QUIET, Part
+
 CORES = max(2, len(os.sched_getaffinity(0)))
-AT_ONCE = CORES * 3 // 2  # A part that has a platform waits for about a third of its time.
-USAGE = 2
-INTERRUPTED = 130
+LANES = CORES * parts.RECORDED_LANES // parts.RECORDED_CORES
+WAITING_LANES = CORES
+# Tests without Ray halve the product's timers. On Ray, a process's start on a busy machine could outlast a shortened one.
+TIME_SCALE = "0.5"
+USAGE, NO_TESTS, INTERRUPTED = 2, 5, 130
 SLOWEST = 10  # The files, and the tests, that the last lines name.
 PROGRESS = re.compile(r"^(\S+|)\s*\[ *\d+%\]$|^check: ")
 SKIPPED_CHECK = "check: skipped"
 PYTEST = (sys.executable, "-m", "pytest")
-OPTIONS = ("--all", "--nightly", "--record")
-ONE_GROUP = "--nightly="
+OPTION = re.compile(r"--all|--record|--nightly(=.*)?|--turn=\d+")
+ONE_GROUP, TURN = "--nightly=", "--turn="
+DAY_S = 86_400
+# Tests skip themselves without these programs.
+PROGRAMS: dict[str, Callable[[], object]] = {
+    "PostgreSQL": find_initdb,
+    "PgBouncer": find_pgbouncer,
+    "Chromium": lambda: any(map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))),
+}
+
+
+class Outcome(NamedTuple):
+    """A line of `tests/outcomes.py`."""
+
+    test: str
+    result: str  # This is passed, failed or skipped.
+    reason: str = ""
+    tier: str = ""
+    wall_s: float = 0.0
+    cpu_s: float = 0.0
+
+    @property
+    def file(self) -> str:
+        return self.test.partition("::")[0]
 
 
 @dataclass(slots=True)
@@ -56,13 +74,12 @@ class PartRun:
     part: Part
     process: subprocess.Popen[str] | None = None
     code: int = 0
-    outcomes: dict[str, str] = field(default_factory=dict)  # By test: passed, failed or skipped.
-    durations_s: dict[str, float] = field(default_factory=dict)  # By test, with its setup.
+    outcomes: list[Outcome] = field(default_factory=list)
     skipped_checks: list[str] = field(default_factory=list)
 
     @property
     def failed(self) -> list[str]:
-        return [test for test, outcome in self.outcomes.items() if outcome == "failed"]
+        return [outcome.test for outcome in self.outcomes if outcome.result == "failed"]
 
     def command(self, outcomes: Path) -> Sequence[str]:
         if self.part.kind == CHECKS:
@@ -70,11 +87,7 @@ class PartRun:
         return (*PYTEST, f"--outcomes={outcomes}", *self.part.arguments)
 
     def read(self, outcomes: Path) -> None:
-        """Take over what pytest has reported. A test that passes and then fails to clean up has failed."""
-        for test, outcome, duration_s in map(json.loads, outcomes.read_text().splitlines()):
-            self.durations_s[test] = duration_s
-            if self.outcomes.get(test) != "failed":
-                self.outcomes[test] = outcome
+        self.outcomes = [Outcome(*json.loads(line)) for line in outcomes.read_text().splitlines()]
 
 
 class Runner:
@@ -83,16 +96,17 @@ class Runner:
     def __init__(self, parts: Sequence[Part]) -> None:
         self.runs = [PartRun(part) for part in parts]
         self.stopped = False
-        self._waiting = deque[PartRun]()
         self._lock = threading.Lock()
 
-    def run(self, at_once: int) -> None:
-        self._run_together([run for run in self.runs if run.part.kind != QUIET], at_once)
-        self._run_together([run for run in self.runs if run.part.kind == QUIET], 1)
+    def run(self) -> None:
+        busy = deque(run for run in self.runs if run.part.kind != QUIET and not run.part.waits)
+        waiting = deque(run for run in self.runs if run.part.waits)
+        self._run_lanes([(busy, waiting)] * LANES + [(waiting,)] * WAITING_LANES)
+        self._run_lanes([(deque(run for run in self.runs if run.part.kind == QUIET),)])
 
-    def _run_together(self, runs: Sequence[PartRun], at_once: int) -> None:
-        self._waiting.extend(runs)
-        threads = [threading.Thread(target=self._work, daemon=True) for _ in range(at_once)]
+    def _run_lanes(self, lanes: Sequence[Sequence[deque[PartRun]]]) -> None:
+        """Run a thread for each lane, which takes parts from the first of its queues that has any."""
+        threads = [threading.Thread(target=self._work, args=(queues,), daemon=True) for queues in lanes]
         for thread in threads:
             thread.start()
         try:
@@ -111,12 +125,12 @@ class Runner:
                 if run.process is not None and run.process.poll() is None:
                     run.process.send_signal(signal.SIGINT)
 
-    def _work(self) -> None:
+    def _work(self, queues: Sequence[deque[PartRun]]) -> None:
         while True:
             with self._lock:
-                if self.stopped or not self._waiting:
+                if self.stopped or not any(queues):
                     return
-                run = self._waiting.popleft()
+                run = next(filter(None, queues)).popleft()
             with tempfile.NamedTemporaryFile(prefix="aip-outcomes-") as outcomes:
                 self._follow(run, Path(outcomes.name))
                 run.read(Path(outcomes.name))
@@ -132,6 +146,7 @@ class Runner:
             run.process = subprocess.Popen(
                 run.command(outcomes),
                 cwd=ROOT,
+                env=environment(is_scaled=run.part.kind == PLAIN),
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.STDOUT,
@@ -144,10 +159,12 @@ class Runner:
             if line.startswith(SKIPPED_CHECK):
                 run.skipped_checks.append(line.rstrip())
             if PROGRESS.match(line):
-                self._say(f"{name:>14}  {line.rstrip()}")
+                self._say(f"{name:>22}  {line.rstrip()}")
             else:
                 report.append(line.rstrip())
         run.code = run.process.wait()
+        if run.code == NO_TESTS and {parts.FIXED, parts.REST} & {*run.part.arguments}:
+            run.code = 0  # Its files have no test of this kind and share.
         if run.code:
             self._say(*report, f"test: {name}: failed")
         elif report:
@@ -158,6 +175,10 @@ class Runner:
             print(*lines, sep="\n", flush=True)
 
 
+def environment(is_scaled: bool) -> dict[str, str]:
+    return os.environ | {time_scale.VARIABLE: TIME_SCALE if is_scaled else "1"}
+
+
 def summary(runs: Sequence[PartRun]) -> list[str]:
     """The last lines. A part that failed without a failed test, such as by a crash of pytest, counts as one failure."""
     failed = [
@@ -166,44 +187,51 @@ def summary(runs: Sequence[PartRun]) -> list[str]:
         if run.code
         for what in run.failed or [f"the part '{run.part.name}' ended with {run.code}"]
     ]
-    total = Counter(outcome for run in runs for outcome in run.outcomes.values())
+    outcomes = [outcome for run in runs for outcome in run.outcomes]
+    results = Counter(outcome.result for outcome in outcomes)
+    reasons = Counter(outcome.reason for outcome in outcomes if outcome.result == "skipped")
     return [
+        *(f"test: skipped {count}: {reason}" for reason, count in reasons.most_common()),
         *(line for run in runs for line in run.skipped_checks),
         *failed,
-        f"test: {total['passed']} passed, {len(failed)} failed, {total['skipped']} skipped",
+        f"test: {results['passed']} passed, {len(failed)} failed, {results['skipped']} skipped",
     ]
 
 
-def by_file(runs: Iterable[PartRun]) -> dict[str, float]:
-    """Return the seconds that the tests of each file took by the clock, on which other parts have an influence."""
-    files = defaultdict[str, float](float)
+def times_by[K: Hashable](key: Callable[[Part, Outcome], K], runs: Iterable[PartRun]) -> dict[K, Took]:
+    """Add up the times of the tests that have the same key. Other parts have an influence on the time by the clock."""
+    times = defaultdict[K, list[Took]](list)
     for run in runs:
-        for test, took_s in run.durations_s.items():
-            files[test.partition("::")[0]] += took_s
-    return files
+        for outcome in run.outcomes:
+            times[key(run.part, outcome)].append(Took(outcome.wall_s, outcome.cpu_s))
+    return {name: total(took) for name, took in times.items()}
 
 
 def slowest(runs: Sequence[PartRun]) -> list[str]:
-    tests = {test: took_s for run in runs for test, took_s in run.durations_s.items()}
+    files, tests = (
+        times_by(lambda _, outcome: outcome.file, runs),
+        times_by(lambda _, outcome: outcome.test, runs),
+    )
     return [
-        f"test: slowest {kind}: {durations_s[name]:4.0f} s  {name}"
-        for kind, durations_s in (("files", by_file(runs)), ("tests", tests))
-        for name in sorted(durations_s, key=durations_s.__getitem__, reverse=True)[:SLOWEST]
+        f"test: slowest {title}: {times[name].wall_s:4.0f} s, processor {times[name].cpu_s:3.0f} s  {name}"
+        for title, times in (("files", files), ("tests", tests))
+        for name in sorted(times, key=times.__getitem__, reverse=True)[:SLOWEST]
     ]
 
 
-def run(parts: Sequence[Part], *notes: str, at_once: int = AT_ONCE, records: bool = False) -> int:
+def run(chosen: Sequence[Part], *notes: str, records: bool = False) -> int:
     """Run the parts, and print the notes before the last lines. Returns the exit code."""
-    runner = Runner(parts)
+    runner = Runner(chosen)
     try:
-        runner.run(at_once)
+        runner.run()
     except KeyboardInterrupt:
         return INTERRUPTED
     runs = runner.runs
     if runner.stopped:
         return next(run.code for run in runs if run.part.kind == CHECKS)
     if records:
-        record({kind: by_file(run for run in runs if run.part.kind == kind) for kind in KINDS})
+        times = times_by(lambda part, outcome: Entry(part.kind, outcome.file, outcome.tier), runs)
+        record({entry: took for entry, took in times.items() if entry.tier and entry.kind in KINDS})
     print(*slowest(runs), *notes, *summary(runs), sep="\n", flush=True)
     return next((run.code for run in runs if run.code), 0)
 
@@ -211,37 +239,65 @@ def run(parts: Sequence[Part], *notes: str, at_once: int = AT_ONCE, records: boo
 def for_pytest(words: Sequence[str]) -> list[str]:
     """The arguments of pytest for chosen tests. These include the slow ones, so `--all` adds nothing."""
     others = [word for word in words if word not in ("--all", "--nightly")]
-    return ["-m", NIGHTLY, *THOROUGH, *others] if "--nightly" in words else others
+    return ["-m", "nightly or sampled", parts.SEARCH, parts.LONG, *others] if "--nightly" in words else others
+
+
+def turn_of_commit() -> int:
+    """Return a number that changes with each commit, or 0 outside a git repository."""
+    command = ["sh", "-c", "git rev-parse HEAD"]
+    return int(
+        subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False).stdout[:8] or "0", 16
+    )
+
+
+def misuse(words: Sequence[str], groups: Sequence[str]) -> str:
+    """Return why these arguments cannot be obeyed, or an empty string."""
+    is_whole = all(map(OPTION.fullmatch, words))
+    is_nightly = "--nightly" in words or bool(groups)
+    if "--all" in words and is_nightly:
+        return "--all and --nightly exclude each other; `scripts/test --random` runs every test"
+    if groups and not (is_whole and set(groups) <= set(NIGHTLY_GROUPS)):
+        return f"{ONE_GROUP}GROUP takes no paths, and one of these groups: {', '.join(NIGHTLY_GROUPS)}"
+    is_run_of_parts = is_whole and (is_nightly or "--all" in words)
+    if not is_run_of_parts and ("--record" in words or (is_whole and words)):
+        return "--record and --turn need --all or --nightly, without a path"
+    if is_run_of_parts and os.environ.get("CI") == "true":
+        missing = ", ".join(name for name, find in PROGRAMS.items() if not find())
+        return (
+            missing
+            and f"CI must not skip tests, but these programs are missing: {missing}; `.ci/run` installs them"
+        )
+    return ""
 
 
 def main(words: Sequence[str]) -> int:
-    if "--all" in words and "--nightly" in words:
-        print(
-            "test: --all and --nightly exclude each other; `scripts/test --random` runs both kinds",
-            file=sys.stderr,
-        )
-        return USAGE
-    if "--record" in words and set(words) != {"--all", "--record"}:
-        print("test: --record needs a whole run: `scripts/test --all --record`", file=sys.stderr)
-        return USAGE
     groups = [word.removeprefix(ONE_GROUP) for word in words if word.startswith(ONE_GROUP)]
-    if groups and (len(groups) < len(words) or not set(groups) <= set(NIGHTLY_GROUPS)):
-        print(
-            f"test: {ONE_GROUP}GROUP takes no other arguments, and one of these groups: {', '.join(NIGHTLY_GROUPS)}",
-            file=sys.stderr,
-        )
+    if problem := misuse(words, groups):
+        print(f"test: {problem}", file=sys.stderr)
         return USAGE
-    if not groups and set(words) - set(OPTIONS):
-        os.execv(PYTEST[0], [*PYTEST, *for_pytest(words)])
+    if not all(map(OPTION.fullmatch, words)):
+        paths = [Path(word.partition("::")[0]).resolve() for word in words if not word.startswith("-")]
+        paths = [path for path in paths if path.is_relative_to(ROOT / "tests") and path.exists()]
+        on_ray = any(path.is_relative_to(ROOT / "tests/ray") or path == ROOT / "tests" for path in paths)
+        os.execve(PYTEST[0], [*PYTEST, *for_pytest(words)], environment(is_scaled=bool(paths) and not on_ray))
     # Programs that a shell starts in the background ignore Ctrl-C, and would pass that on to the tests.
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.default_int_handler)
-    if groups or "--nightly" in words:
-        parts = [part for group in groups or NIGHTLY_GROUPS for part in nightly_parts(group)]
-        return run(parts, at_once=CORES)  # These have several nodes or platforms each, and hardly wait.
+    if not words:
+        return run(parts.quick_parts(), parts.LEFT_OUT)
+    turns = [int(word.removeprefix(TURN)) for word in words if word.startswith(TURN)]
     if "--all" in words:
-        return run(all_parts(), records="--record" in words)
-    return run(quick_parts(), LEFT_OUT)
+        turn, options = turns[-1] if turns else turn_of_commit(), ["--all"]
+        chosen = parts.ci_parts(turn)
+    else:
+        turn = turns[-1] if turns else int(time.time()) // DAY_S
+        options = [word for word in words if word.startswith("--nightly")]
+        chosen = parts.longest_first(
+            part for group in groups or NIGHTLY_GROUPS for part in parts.nightly_parts(group, turn)
+        )
+    note = f"test: to repeat this choice of tests: scripts/test {' '.join(options)} {TURN}{turn}"
+    print(note, flush=True)
+    return run(chosen, note, records="--record" in words)
 
 
 if __name__ == "__main__":

@@ -1,52 +1,68 @@
-"""Divides the tests into the parts that `scripts/test` runs, each in a pytest of its own.
+"""Chooses the tests of `scripts/test`, and divides them into parts, each of which runs in a pytest of its own.
 
-A test's folder and marks give its kind. The files of a kind are cut, in the order of their paths, into parts of equal duration.
-The durations are those in `tests/durations.json`, which `scripts/test --all --record` writes. A file without one joins its
-neighbours and moves no other file, so which tests share a process or a platform changes only with a new recording.
+    fixed part   the quick files, and the tests of `tests/fixed_tests.toml`. CI always runs it
+    rest         all other tests. The night runs it, and CI a slice of its files, which a number called the *turn* chooses
+
+This module chooses files, and `tests/shares.py` the tests within them. A test's folder and marks give its kind. The files of a
+kind are cut, in the order of their paths, into parts of equal recorded duration. So which tests share a process or a platform
+changes only with a new recording, or with the turn.
 """
 
 from __future__ import annotations
 
-import json
-from collections.abc import Mapping, Sequence
+import hashlib
+import math
+import tomllib
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from pathlib import Path
+from functools import cache
 
-ROOT = Path(__file__).resolve().parents[3]
-DURATIONS = ROOT / "tests" / "durations.json"
-CHECKS, PLAIN, QUIET = "checks", "without Ray", "quiet"
-# Each kind of test, with the marks that select it in tests/ray, and the number of its parts.
+from runner.durations import LISTED, NIGHTLY, ROOT, USUAL, Took, recorded, took, total
+
+CHECKS, PLAIN, QUIET, TIMERS = "checks", "without Ray", "quiet", "timers"
+SHARED, SLOW, OWN = "one platform", "slow", "own platforms"
+# Each kind of test, with the marks that select it in tests/ray.
 KINDS = {
-    "one platform": ("not apart and not slow and not quiet", 3),
-    "own platforms": ("apart and not quiet", 4),
-    "slow": ("slow and not apart and not quiet", 1),
-    PLAIN: ("", 8),
-    QUIET: ("quiet", 1),
+    SHARED: "not apart and not slow and not quiet",
+    SLOW: "slow and not apart and not quiet",
+    OWN: "apart and not quiet",
+    PLAIN: "",
+    QUIET: "quiet",
 }
-QUICK_FILE_S_MAX = 6  # The quick run has the files without Ray that take no longer.
+FIXED, REST = "--share=fixed", "--share=rest"
+
+# CI has 30 minutes on two cores. The installation, the checks and pytest's starts take about eight, and three are a margin.
+TESTS_S_MAX = 19 * 60
+FIXED_S_MAX = 16 * 60
+# Durations are recorded on two cores with three lanes, since a part with a platform waits for about a third of its time.
+RECORDED_CORES, RECORDED_LANES = 2, 3
+QUICK_FILE_S_MAX = 6
+WAITING_CPU_SHARE_MAX = 0.3  # A slow file that uses less of a core runs in a lane for files that wait.
+PART_S, NIGHTLY_PART_S = 150, 240  # Each part pays some seconds for its imports, and the last one ends alone.
+
 QUICK_ON_RAY = ("agents", "approvals", "cli", "effects", "models", "runs")
 LEFT_OUT = (
     f"test: left out: most tests on Ray, those with PostgreSQL, and the other files that take over {QUICK_FILE_S_MAX} s. "
-    "`scripts/test --all` runs them too, and `scripts/test PATH` some of them."
+    "`scripts/test --all` runs those of CI, and `scripts/test PATH` any of them."
 )
-THOROUGH = ("--hypothesis-profile=search", "--timeout=900")  # These tests are nightly because they are long.
-NIGHTLY = "nightly or sampled"  # The marks of the tests that CI leaves out, or runs only in part.
-# The groups of nightly tests, each of which is a part of `.ci/nightly`: their kind, further marks, and number of parts.
+LONG = "--timeout=900"
+SEARCH = "--hypothesis-profile=search"
+# The night's groups of files, each with its kinds, its own number, and the count of groups that divide these kinds.
 FILE_GROUPS = {
-    "packages": (PLAIN, "", 4),
-    "one-platform": ("one platform", " and not apart and not quiet", 4),
-    "own-platforms": ("own platforms", " and apart and not quiet", 4),
-    "quiet": (QUIET, " and quiet", 1),
+    "packages-1": ((PLAIN,), 0, 2),
+    "packages-2": ((PLAIN,), 1, 2),
+    "one-platform": ((SHARED, SLOW), 0, 1),
+    "own-platforms": ((OWN,), 0, 1),
+    "quiet": ((QUIET,), 0, 1),
 }
-# Three tests of this file have 160 cases each, so each is a group. Its two parts divide the agents between them.
+# This file kills each framework's loop at each step. Each host is a part.
 KILLS = "tests/ray/test_ray_durable_loop.py"
-KILL_GROUPS = {
-    "kills": "test_a_kill_at_any_step_repeats_that_step_at_most",
-    "embedded-kills": "test_kill_at_any_step_repeats_at_most_that_step_inside_an_application",
-    "database-kills": "test_kill_at_any_step_repeats_at_most_that_step_with_a_database",
+KILLED_HOSTS = {
+    "on Ray": "not inside_an_application and not with_a_database",
+    "embedded": "inside_an_application",
+    "database": "with_a_database",
 }
-KILLED_AGENTS = "LLMAgent or langgraph"
-NIGHTLY_GROUPS = (*FILE_GROUPS, *KILL_GROUPS)
+NIGHTLY_GROUPS = (*FILE_GROUPS, "kills", TIMERS)
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,47 +72,129 @@ class Part:
     name: str
     kind: str
     arguments: Sequence[str] = ()
-    expected_s: float = 0.0
+    expected: Took = Took()  # noqa: RUF009 - a tuple is immutable.
+    waits: bool = False
 
 
-def all_parts() -> list[Part]:
-    """Return the parts of CI. The longest ones come first, so that the last ones end together."""
-    parts = [part for kind, (_, count) in KINDS.items() for part in _parts(kind, _files(kind), count)]
-    return [Part(CHECKS, CHECKS, ["--all"]), *sorted(parts, key=lambda part: -part.expected_s)]
+@cache
+def listed() -> Mapping[str, Mapping[str, Sequence[str]]]:
+    """Return the tables of `tests/fixed_tests.toml`, with a list for each key."""
+    tables = tomllib.loads((ROOT / "tests" / "fixed_tests.toml").read_text())
+    return {
+        title: {key: [tests] if isinstance(tests, str) else tests for key, tests in table.items()}
+        for title, table in tables.items()
+    }
+
+
+def _entries(*titles: str) -> list[str]:
+    return sorted({test for title in titles for tests in listed()[title].values() for test in tests})
+
+
+@cache
+def listed_tests() -> frozenset[str]:
+    return frozenset(_entries("features", "kills"))
+
+
+@cache
+def quick_files() -> frozenset[str]:
+    """Return the files that the fixed part runs whole, apart from their nightly tests. A new file is one until it is recorded."""
+    known, always = {entry.file for entry in recorded()}, tuple(_entries("files"))
+    short = (file for file in _files(PLAIN) if took(PLAIN, file, USUAL).wall_s <= QUICK_FILE_S_MAX)
+    others = (
+        file for file in (*_files(PLAIN), *_files(SHARED)) if file not in known or file.startswith(always)
+    )
+    return frozenset((*short, *others))
+
+
+def _fixed_took(kind: str, file: str) -> Took:
+    return took(kind, file, LISTED, USUAL) if file in quick_files() else took(kind, file, LISTED)
+
+
+def _rest_took(kind: str, file: str) -> Took:
+    return took(kind, file, NIGHTLY) if file in quick_files() else took(kind, file, NIGHTLY, USUAL)
 
 
 def quick_parts() -> list[Part]:
-    """Return the checks, the main paths on one real platform, and the short files of every package."""
-    durations_s = _recorded(PLAIN)
-    short = [file for file in _files(PLAIN) if durations_s.get(file, 0) <= QUICK_FILE_S_MAX]
-    short = [file for file in short if not file.startswith("tests/database/")]  # These need a server.
+    """Return the checks, the main paths on one real platform, and the quick files that need no server."""
+    short = [
+        file for file in _files(PLAIN) if file in quick_files() and not file.startswith("tests/database/")
+    ]
     on_ray = [f"tests/ray/test_ray_{name}.py" for name in QUICK_ON_RAY]
-    return [Part(CHECKS, CHECKS), *_parts("one platform", on_ray, 1), *_parts(PLAIN, short, 4)]
-
-
-def nightly_parts(group: str) -> list[Part]:
-    """Return the parts of a group in `NIGHTLY_GROUPS`. No durations are recorded for them, so each has as many files."""
-    if group in KILL_GROUPS:
-        chosen = (*THOROUGH, "-m", NIGHTLY, f"{KILLS}::{KILL_GROUPS[group]}")
-        return [
-            Part(f"{group} {number}", group, (*chosen, "-k", agents))
-            for number, agents in enumerate((KILLED_AGENTS, f"not ({KILLED_AGENTS})"), 1)
-        ]
-    kind, marks, count = FILE_GROUPS[group]
-    files = [file for file in _files(kind) if file != KILLS]
     return [
-        Part(f"{group} {number}", kind, (*THOROUGH, "-m", f"({NIGHTLY}){marks}", *chosen))
-        for number, chosen in enumerate(cut(files, dict.fromkeys(files, 1), count), 1)
+        Part(CHECKS, CHECKS),
+        *_parts(SHARED, SHARED, on_ray, _fixed_took, math.inf),
+        *_parts(PLAIN, PLAIN, short, _fixed_took, NIGHTLY_PART_S),
     ]
 
 
-def record(durations_s: Mapping[str, Mapping[str, float]]) -> None:
-    """Write the seconds that each file took, by kind. Files of less than a second are left out."""
-    rounded = {
-        kind: {file: round(took_s) for file, took_s in files.items() if took_s >= 1}
-        for kind, files in durations_s.items()
+def fixed_parts() -> list[Part]:
+    files = quick_files() | {test.partition("::")[0] for test in listed_tests()}
+    return [
+        part
+        for kind in KINDS
+        for part in _parts(kind, kind, sorted(files.intersection(_files(kind))), _fixed_took, PART_S, FIXED)
+    ]
+
+
+def slice_parts(turn: int) -> list[Part]:
+    """Return parts of the rest, for the time that the fixed part leaves: all files that fit, in the turn's order."""
+    left_s = TESTS_S_MAX - elapsed_s(fixed_parts())
+    chosen: dict[str, list[str]] = {kind: [] for kind in KINDS}
+    files = {
+        (kind, file)
+        for kind, file, tier in recorded()
+        if (tier == NIGHTLY or (tier == USUAL and file not in quick_files())) and (ROOT / file).exists()
     }
-    DURATIONS.write_text(json.dumps(rounded, indent=1, sort_keys=True) + "\n")
+    for kind, file in sorted(files, key=lambda pair: hashlib.sha256(f"{turn} {pair}".encode()).digest()):
+        times = _rest_took(kind, file)
+        # The second stands for collecting the file, which no test's time includes.
+        if (cost_s := 1 + elapsed_s([Part(file, kind, (), times, _waits(kind, times))])) <= left_s:
+            chosen[kind].append(file)
+            left_s -= cost_s
+    options = (REST, f"--turn={turn}", LONG)
+    return [
+        part
+        for kind, files_of_kind in chosen.items()
+        for part in _parts(f"slice, {kind}", kind, sorted(files_of_kind), _rest_took, PART_S, *options)
+    ]
+
+
+def ci_parts(turn: int) -> list[Part]:
+    return [Part(CHECKS, CHECKS, ["--all"]), *longest_first([*fixed_parts(), *slice_parts(turn)])]
+
+
+def nightly_parts(group: str, turn: int) -> list[Part]:
+    """Return the parts of a group in `NIGHTLY_GROUPS`."""
+    if group == TIMERS:
+        return [Part(TIMERS, TIMERS, ("--nightly-too", *_entries(TIMERS)), waits=True)]
+    options = (REST, f"--turn={turn}", LONG, SEARCH, f"--hypothesis-seed={turn}")
+    if group not in FILE_GROUPS:
+        share = Took(*(seconds / len(KILLED_HOSTS) for seconds in _rest_took(OWN, KILLS)))
+        return [
+            Part(f"kills, {host}", OWN, (*options, "-m", KINDS[OWN], "-k", words, KILLS), share)
+            for host, words in KILLED_HOSTS.items()
+        ]
+    kinds, number, count = FILE_GROUPS[group]
+    parts: list[Part] = []
+    for kind in kinds:
+        files = [file for file in _files(kind) if (kind, file) != (OWN, KILLS)]
+        parts += _parts(kind, kind, files, _rest_took, NIGHTLY_PART_S, *options)
+    return parts[number::count]
+
+
+def longest_first(parts: Iterable[Part]) -> list[Part]:
+    """Order parts so that the last ones end together."""
+    return sorted(parts, key=lambda part: -part.expected.wall_s)
+
+
+def elapsed_s(parts: Iterable[Part]) -> float:
+    """Estimate from the record how long these parts take together on two cores."""
+    return sum(
+        part.expected.cpu_s / RECORDED_CORES
+        if part.waits
+        else part.expected.wall_s / (1 if part.kind == QUIET else RECORDED_LANES)
+        for part in parts
+    )
 
 
 def cut(files: Sequence[str], durations_s: Mapping[str, float], count: int) -> list[list[str]]:
@@ -112,25 +210,35 @@ def cut(files: Sequence[str], durations_s: Mapping[str, float], count: int) -> l
     return list(lists.values())
 
 
-def _parts(kind: str, files: Sequence[str], count: int) -> list[Part]:
-    marks, durations_s = KINDS[kind][0], _recorded(kind)
-    lists = cut(files, durations_s, count)
-    return [
-        Part(
-            f"{kind} {number}" if len(lists) > 1 else kind,
-            kind,
-            (*(("-m", marks) if marks else ()), *chosen),
-            sum(durations_s.get(file, 0) for file in chosen),
-        )
-        for number, chosen in enumerate(lists, 1)
-    ]
+def _waits(kind: str, times: Took) -> bool:
+    """Return whether a file mostly waits. On Ray that is unknown, since the time of ended actors reaches no parent."""
+    return kind == PLAIN and times.wall_s > max(QUICK_FILE_S_MAX, times.cpu_s / WAITING_CPU_SHARE_MAX)
+
+
+def _parts(
+    name: str,
+    kind: str,
+    files: Sequence[str],
+    took_of: Callable[[str, str], Took],
+    part_s: float,
+    *options: str,
+) -> list[Part]:
+    times = {file: took_of(kind, file) for file in files}
+    marks = ("-m", KINDS[kind]) if KINDS[kind] else ()
+    parts: list[Part] = []
+    for waits in (False, True):
+        walls_s = {file: times[file].wall_s for file in files if _waits(kind, times[file]) == waits}
+        count = 1 if kind == QUIET else max(1, round(sum(walls_s.values()) / part_s))
+        for chosen in cut([*walls_s], walls_s, count):
+            expected = total(times[file] for file in chosen)
+            parts.append(Part(f"{name} {len(parts) + 1}", kind, (*options, *marks, *chosen), expected, waits))
+    return parts
 
 
 def _files(kind: str) -> list[str]:
-    paths = sorted(path.relative_to(ROOT) for path in ROOT.glob("tests/**/test_*.py"))
-    return [str(path) for path in paths if (path.parts[1] == "ray") != (kind == PLAIN)]
+    return [file for file in _all_files() if file.startswith("tests/ray/") != (kind == PLAIN)]
 
 
-def _recorded(kind: str) -> Mapping[str, float]:
-    durations_s: Mapping[str, float] = json.loads(DURATIONS.read_text()).get(kind, {})
-    return durations_s
+@cache
+def _all_files() -> list[str]:
+    return [str(path.relative_to(ROOT)) for path in sorted(ROOT.glob("tests/**/test_*.py"))]

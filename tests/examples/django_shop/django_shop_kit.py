@@ -23,6 +23,7 @@ import httpx2
 import psutil
 import psycopg
 from postgres_server import Postgres, address
+from warm_python import WARM_PYTHON
 
 EXAMPLES = Path(__file__).parents[3] / "examples"
 PATIENCE_S = 150.0
@@ -158,7 +159,7 @@ class Shop:
     def run(self, *words: str, code: int = 0, **variables: str) -> str:
         """Run `python WORDS` in the current release."""
         done = subprocess.run(
-            [sys.executable, *words],
+            [WARM_PYTHON, *words],
             cwd=self.current,
             env=self.environment | variables,
             capture_output=True,

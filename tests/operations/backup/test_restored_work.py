@@ -4,7 +4,6 @@ import json
 import os
 import shutil
 import subprocess
-import sys
 import time
 from collections import Counter
 from contextlib import ExitStack, contextmanager
@@ -15,6 +14,7 @@ import pytest
 import time_machine
 from click.testing import CliRunner
 from starlette.testclient import TestClient
+from warm_python import WARM_PYTHON
 
 import aip
 from aip.cli.framework.session import Session
@@ -330,7 +330,7 @@ def test_after_a_lost_disk_each_invoice_is_paid_once(seed, paid, monkeypatch):
     Path("old").mkdir()
     Path("old/aip.yaml").write_text("at_rest: {key: secret:HOME_KEY}\n")
     command = [
-        sys.executable,
+        WARM_PYTHON,
         PAYABLES / "original.py",
         Path("old").resolve(),
         Path("backup").resolve(),

@@ -3,12 +3,12 @@
 import asyncio
 import json
 import subprocess
-import sys
 from contextlib import contextmanager
 
 import pytest
 from sdk_server import serving
 from starlette.responses import Response
+from warm_python import WARM_PYTHON
 
 import aip
 from aip.client.deployment.version_decisions import decisions
@@ -46,7 +46,7 @@ def ask(platform, text):
 
 @contextmanager
 def killed_afterwards(plan, home):
-    command = [sys.executable, "-c", HOST, json.dumps(plan), str(home)]
+    command = [WARM_PYTHON, "-c", HOST, json.dumps(plan), str(home)]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as host:
         try:
             assert host.stdout.readline()

@@ -17,6 +17,7 @@ from pathlib import Path
 import keyring
 import msgspec
 import pytest
+from warm_python import WARM_PYTHON
 
 from aip import secret
 from aip.actors.ipc.platform_keys import KEY_FILE, platform_key
@@ -466,7 +467,7 @@ with_run(Home(Path(sys.argv[1])))
 print([event for event, name in seen if "cryptography" in name or event == "fcntl.flock"])
 """
     done = subprocess.run(  # our own interpreter
-        [sys.executable, "-c", code, str(home.root)],
+        [WARM_PYTHON, "-c", code, str(home.root)],
         cwd=Path(__file__).parent,
         capture_output=True,
         check=False,
