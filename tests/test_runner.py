@@ -7,6 +7,7 @@ import re
 import shutil
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import midnight
@@ -83,6 +84,18 @@ def test_a_quiet_test_runs_last_and_once_and_its_failure_counts(project: Path, c
         "test: 1 passed, 2 failed, 1 skipped",
     ]
     assert (project / "order").read_text() == "good late "
+
+
+@pytest.mark.parametrize(("left_s", "order"), [(500, "good "), (5_000, "good good ")])
+def test_a_part_of_the_slice_that_would_end_late_is_left_out_and_named(
+    project, capsys, left_s, order
+) -> None:
+    optional = parts.Part(
+        "slice", parts.PLAIN, ["-k", "good", "test_it.py"], durations.Took(1_000), is_optional=True
+    )
+    assert runner.run([part("good"), optional], deadline_s=time.time() + left_s) == 0
+    assert (project / "order").read_text() == order
+    assert ("for lack of time: test_it.py" in capsys.readouterr().out) == (left_s < 1_000)
 
 
 def test_a_crash_of_pytest_is_a_failure(project: Path, capsys) -> None:

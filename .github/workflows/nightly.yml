@@ -12,36 +12,22 @@ jobs:
   nightly:
     name: ${{ matrix.part }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 60
     strategy:
       fail-fast: false
       matrix:
         part:
-          - packages
+          - packages-1
+          - packages-2
           - one-platform
           - own-platforms
           - quiet
           - kills
-          - embedded-kills
-          - database-kills
-          - types
-          - installs
+          - timers
           - simulations
-          - programs
-          - branches
-          - programs-v2
-          - releases
-          - plans
-          - plans-hosts
-          - lives
-          - lives-hosts
+          - soaks
           - acceptance
-          - conformance
-          - restores
-          - life
-          - database
-          - soak
-          - growth
+          - outside
     steps:
       - uses: actions/checkout@v5
         with: {fetch-depth: 0, persist-credentials: false}
@@ -49,7 +35,7 @@ jobs:
         with: {python-version-file: .python-version}
       - uses: actions/setup-node@v5
         with: {node-version: "26"}
-      - if: matrix.part == 'conformance'
+      - if: matrix.part == 'outside'
         run: sudo apt-get update -qq && sudo apt-get install -qq faketime
       - name: Allow the user namespaces of sandboxes
         run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
@@ -57,7 +43,7 @@ jobs:
 
   arm:
     runs-on: ubuntu-24.04-arm
-    timeout-minutes: 90
+    timeout-minutes: 60
     steps:
       - uses: actions/checkout@v5
         with: {fetch-depth: 0, persist-credentials: false}

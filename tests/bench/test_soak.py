@@ -1,4 +1,4 @@
-"""`scripts/soak` finds growth, lost work and repeated work. It runs each night, and briefly in `test_ray_soak.py`."""
+"""`scripts/soak` finds growth, lost work and repeated work. The soak itself runs each night."""
 
 from __future__ import annotations
 

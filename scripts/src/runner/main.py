@@ -9,6 +9,7 @@ each failed test. The very last one counts all tests. The exit code is that of t
 from __future__ import annotations
 
 import json
+import math
 import os
 import re
 import shutil
@@ -24,6 +25,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
+import psutil
 from soak.machines.postgres import find_initdb, find_pgbouncer
 
 from aip.base import time_scale
@@ -74,6 +76,8 @@ class PartRun:
     part: Part
     process: subprocess.Popen[str] | None = None
     code: int = 0
+    took_s: float = 0.0
+    is_left_out: bool = False
     outcomes: list[Outcome] = field(default_factory=list)
     skipped_checks: list[str] = field(default_factory=list)
 
@@ -93,8 +97,9 @@ class PartRun:
 class Runner:
     """Runs parts in threads. `stop` ends those that run, and no further one begins."""
 
-    def __init__(self, parts: Sequence[Part]) -> None:
-        self.runs = [PartRun(part) for part in parts]
+    def __init__(self, chosen: Sequence[Part], deadline_s: float) -> None:
+        self.runs = [PartRun(part) for part in chosen]
+        self._deadline_s = deadline_s
         self.stopped = False
         self._lock = threading.Lock()
 
@@ -131,11 +136,28 @@ class Runner:
                 if self.stopped or not any(queues):
                     return
                 run = next(filter(None, queues)).popleft()
+                run.is_left_out = run.part.is_optional and self._would_end_at_s(run) > self._deadline_s
+            if run.is_left_out:
+                continue
+            began_s = time.time()
             with tempfile.NamedTemporaryFile(prefix="aip-outcomes-") as outcomes:
                 self._follow(run, Path(outcomes.name))
                 run.read(Path(outcomes.name))
+            run.took_s = time.time() - began_s
             if run.part.kind == CHECKS and run.code:
                 self.stop()
+
+    def _would_end_at_s(self, run: PartRun) -> float:
+        """Estimate when this part and the fixed quiet tests after it would end, at the pace of the parts that have ended."""
+        ended = [other for other in self.runs if other.took_s and other.part.expected.wall_s]
+        expected_s = sum(other.part.expected.wall_s for other in ended)
+        pace = sum(other.took_s for other in ended) / expected_s if ended else 1.0
+        later = [
+            other.part
+            for other in self.runs
+            if other.part.kind == QUIET and not other.part.is_optional and other.process is None
+        ]
+        return time.time() + pace * sum(part.expected.wall_s for part in (run.part, *later))
 
     def _follow(self, run: PartRun, outcomes: Path) -> None:
         name = run.part.name
@@ -190,7 +212,9 @@ def summary(runs: Sequence[PartRun]) -> list[str]:
     outcomes = [outcome for run in runs for outcome in run.outcomes]
     results = Counter(outcome.result for outcome in outcomes)
     reasons = Counter(outcome.reason for outcome in outcomes if outcome.result == "skipped")
+    late = [word for run in runs if run.is_left_out for word in run.part.arguments if word.endswith(".py")]
     return [
+        *([f"test: left out of the slice, for lack of time: {' '.join(late)}"] if late else []),
         *(f"test: skipped {count}: {reason}" for reason, count in reasons.most_common()),
         *(line for run in runs for line in run.skipped_checks),
         *failed,
@@ -219,9 +243,9 @@ def slowest(runs: Sequence[PartRun]) -> list[str]:
     ]
 
 
-def run(chosen: Sequence[Part], *notes: str, records: bool = False) -> int:
+def run(chosen: Sequence[Part], *notes: str, records: bool = False, deadline_s: float = math.inf) -> int:
     """Run the parts, and print the notes before the last lines. Returns the exit code."""
-    runner = Runner(chosen)
+    runner = Runner(chosen, deadline_s)
     try:
         runner.run()
     except KeyboardInterrupt:
@@ -297,7 +321,9 @@ def main(words: Sequence[str]) -> int:
         )
     note = f"test: to repeat this choice of tests: scripts/test {' '.join(options)} {TURN}{turn}"
     print(note, flush=True)
-    return run(chosen, note, records="--record" in words)
+    # `.ci/run` and `scripts/test` have been this process, so its age includes their installations.
+    deadline_s = math.inf if turns else psutil.Process().create_time() + parts.CI_S
+    return run(chosen, note, records="--record" in words, deadline_s=deadline_s)
 
 
 if __name__ == "__main__":

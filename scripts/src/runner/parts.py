@@ -14,7 +14,7 @@ import hashlib
 import math
 import tomllib
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache
 
 from runner.durations import LISTED, NIGHTLY, ROOT, USUAL, Took, recorded, took, total
@@ -31,8 +31,9 @@ KINDS = {
 }
 FIXED, REST = "--share=fixed", "--share=rest"
 
-# CI has 30 minutes on two cores. The installation, the checks and pytest's starts take about eight, and three are a margin.
-TESTS_S_MAX = 19 * 60
+# CI has 30 minutes on two cores. The installation, the checks and pytest's starts take about eight, and two are a margin.
+CI_S = 28 * 60
+TESTS_S_MAX = 20 * 60
 FIXED_S_MAX = 16 * 60
 # Durations are recorded on two cores with three lanes, since a part with a platform waits for about a third of its time.
 RECORDED_CORES, RECORDED_LANES = 2, 3
@@ -74,6 +75,7 @@ class Part:
     arguments: Sequence[str] = ()
     expected: Took = Took()  # noqa: RUF009 - a tuple is immutable.
     waits: bool = False
+    is_optional: bool = False  # Such a part does not begin if it would end after the deadline.
 
 
 @cache
@@ -153,14 +155,14 @@ def slice_parts(turn: int) -> list[Part]:
             left_s -= cost_s
     options = (REST, f"--turn={turn}", LONG)
     return [
-        part
+        replace(part, is_optional=True)
         for kind, files_of_kind in chosen.items()
-        for part in _parts(f"slice, {kind}", kind, sorted(files_of_kind), _rest_took, PART_S, *options)
+        for part in _parts(f"slice, {kind}", kind, sorted(files_of_kind), _rest_took, PART_S / 2, *options)
     ]
 
 
 def ci_parts(turn: int) -> list[Part]:
-    return [Part(CHECKS, CHECKS, ["--all"]), *longest_first([*fixed_parts(), *slice_parts(turn)])]
+    return [Part(CHECKS, CHECKS, ["--all"]), *longest_first(fixed_parts()), *longest_first(slice_parts(turn))]
 
 
 def nightly_parts(group: str, turn: int) -> list[Part]:
