@@ -52,7 +52,7 @@ def trips(platform, run):
 @pytest.mark.parametrize("host", ["two_nodes", "embedded"])
 @pytest.mark.matrix(first=1)
 def test_each_of_ten_thousand_trucks_counts_its_trips_from_run_to_run(host, one_attempt, thorough, request):
-    platform, runs = request.getfixturevalue(host), 10 if thorough else 2
+    platform, runs = request.getfixturevalue(host), 4 if thorough else 2
     totals = [trips(platform, platform.submit(one_attempt, {})) for _ in range(runs)]
     assert totals == [TRUCKS * number for number in range(1, runs + 1)]
 

@@ -29,12 +29,13 @@ from ..transcripts.client_calls import (
     ClientCall,
     call_id,
 )
+from ..transcripts.transcript import REHEARSAL
 from ..waits import DIVERGED
 from .turn import CellTurn
 
 LABEL = "aip:call"  # Names the attempt at a client's call and its `call_root`, in the calls that it makes.
-# Work with one of these labels has a message, a task, another agent or a purchase behind it.
-_OF_OTHERS = frozenset(("message", "attempt", "offer", RELAYED, CALLER, LABEL))
+# Work with one of these labels has a message, a task, another agent, a purchase or a rehearsal behind it.
+_OF_OTHERS = frozenset(("message", "attempt", "offer", RELAYED, CALLER, LABEL, REHEARSAL))
 
 
 async def before_call(turn: CellTurn) -> None:
