@@ -101,7 +101,7 @@ def _is_at(path: str, file: BinaryIO) -> bool:
 def _hold(path: str, stack: ExitStack) -> None:
     with suppress(sqlite3.Error):  # Without the lock, the copy is repeated as for any other file.
         database = sqlite3.connect(
-            f"{Path(path).as_uri()}?mode=ro", LOCK_WITHIN_S, isolation_level=None, uri=True
+            f"{Path(path).as_uri()}?mode=ro", timeout=LOCK_WITHIN_S, isolation_level=None, uri=True
         )
         stack.enter_context(closing(database)).execute("BEGIN")
         database.execute("SELECT 1 FROM sqlite_master LIMIT 1").fetchall()
