@@ -319,7 +319,7 @@ def test_the_night_keeps_its_budget_with_a_part_for_each_group_and_a_job_for_eac
 
 
 def test_the_night_refuses_an_unknown_part_before_it_runs_any() -> None:
-    done = night("types", "kils")
+    done = night("timers", "kils")
     assert (done.returncode, done.stdout) == (runner.USAGE, "")
     assert "kils" in done.stderr
 

@@ -50,12 +50,12 @@ class WarmPython(str):
 WARM_PYTHON = WarmPython(sys.executable)
 _servers: dict[tuple, tuple[subprocess.Popen, socket.socket]] = {}
 _lock = threading.Lock()
-_execute_cold = subprocess.Popen._execute_child
+_fork_exec_cold = subprocess._fork_exec
 
 
 def pytest_configure() -> None:
     if sys.platform == "linux":
-        subprocess.Popen._execute_child = _execute
+        subprocess._fork_exec, subprocess._USE_POSIX_SPAWN = _fork_exec, False
 
 
 def pytest_unconfigure() -> None:
@@ -65,15 +65,18 @@ def pytest_unconfigure() -> None:
         server.wait()
 
 
-def _execute(process, args, executable, preexec_fn, close_fds, pass_fds, cwd, env, *others) -> None:
-    """Take the place of `Popen._execute_child`, whose further parameters are unpacked here."""
-    _, _, shell, *pipes, _, gid, gids, uid, umask, new_session, group = others
-    is_plain = not (executable or preexec_fn or pass_fds or shell or new_session) and umask == group == -1
-    is_warm = is_plain and gid is gids is uid is None and isinstance(args, list | tuple)
-    request = _request(args, cwd, env) if is_warm and isinstance(args[0], WarmPython) else None
-    if request is None:
-        _execute_cold(process, args, executable, preexec_fn, close_fds, pass_fds, cwd, env, *others)
-        return
+def _fork_exec(*parameters) -> int:
+    """Take the place of the function by which `Popen` starts a process, and return the pid."""
+    args, _, _, kept, cwd, variables, *pipes, _, _, _, new_session, group, gid, gids, uid, umask, preexec = (
+        parameters
+    )
+    # `Popen` always keeps one descriptor, for errors of the start.
+    is_plain = len(kept) == 1 and not new_session and umask == group == -1
+    if not (isinstance(args[0], WarmPython) and is_plain and gid is gids is uid is preexec is None):
+        return _fork_exec_cold(*parameters)
+    env = os.environ if variables is None else dict(os.fsdecode(line).split("=", 1) for line in variables)
+    if (request := _request(args, cwd, dict(env))) is None:
+        return _fork_exec_cold(*parameters)
     streams = [number if pipes[place] == -1 else pipes[place] for number, place in enumerate((0, 3, 5))]
     with _lock:
         connection = _server(request["environment"])
@@ -81,19 +84,16 @@ def _execute(process, args, executable, preexec_fn, close_fds, pass_fds, cwd, en
         ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
         try:
             socket.send_fds(connection, [json.dumps(request).encode()], streams)
-            process.pid = int(connection.recv(32))
+            return int(connection.recv(32))
         finally:
             ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 0, 0, 0, 0)
-    process._child_created = True
-    process._close_pipe_fds(*pipes)
 
 
-def _request(args, cwd, env) -> dict | None:
+def _request(args, cwd, environment: dict[str, str]) -> dict | None:
     """Describe the process for the fork, or return None if it must start cold."""
     words, options = [os.fsdecode(word) for word in args[1:]], []
     while words[0] in OPTIONS:
         options.append(words.pop(0))
-    environment = {name: os.fsdecode(value) for name, value in (os.environ if env is None else env).items()}
     folder = Path(cwd or ".").resolve()
     first = {"-c": "", "-m": str(folder)}.get(words[0], str((folder / words[0]).resolve().parent))
     path = [] if "-P" in options else [first]
@@ -169,6 +169,7 @@ def _become(request: dict, streams: list[int]) -> None:
     sys.dont_write_bytecode |= "-B" in request["options"]
     sys.path[:0] = request["path"]
     sys.orig_argv = [sys.executable, *request["options"], *request["words"]]
+    sys.modules["warm_python"] = sys.modules["__main__"]  # The program may import a module of the tests.
     sys.modules["__main__"] = main = types.ModuleType("__main__")
     match request["words"]:
         case ["-m", module, *arguments]:

@@ -32,7 +32,7 @@ class Application:
         self.process: Any = None
 
     def start(self) -> Application:
-        from warm_python import WARM_PYTHON  # The worker, which also runs this module, cannot import it.
+        from warm_python import WARM_PYTHON  # A cold worker also runs this module, and cannot import it.
 
         command = [WARM_PYTHON, "-P", __file__, str(self.home.root), str(self.plan)]
         pipes: Any = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
