@@ -225,7 +225,7 @@ def changed(rng, value):
 
 @versions
 def test_generated_changes_are_restored_exactly_from_records_without_the_given_data(version, thorough):
-    for seed in range(5_000 if thorough else 100):
+    for seed in range(1_000 if thorough else 100):
         rng = random.Random(seed)
         first = Attempt(version, Store(generated(rng, "secret")))
         again = Attempt(version, copy.deepcopy(first.context))

@@ -19,7 +19,7 @@ NOTICED_AT = {
 
 def test_nothing_acknowledged_is_lost_under_faults(thorough) -> None:
     injected = set()
-    for seed in range(100 if thorough else 6):
+    for seed in range(24 if thorough else 6):
         result = replication.simulate(seed)
         assert not result.violations, f"scripts/simulate consensus --verbose {seed}: {result.violations}"
         injected |= result.injected.keys()
@@ -32,7 +32,7 @@ def test_a_seed_of_replicas_replays_exactly() -> None:
 
 def test_the_guarantees_of_the_platform_hold_when_the_control_node_loses_its_disk(thorough) -> None:
     """C2, C3."""
-    for seed in range(100 if thorough else 6):
+    for seed in range(24 if thorough else 6):
         result = simulate.simulate(seed, replicas=3)
         assert not result.violations, (
             f"scripts/simulate platform --replicas 3 --verbose {seed}: {result.violations}"

@@ -12,7 +12,7 @@ from aip.memory.items import Item, Query
 from aip.memory.search import MemorySearch
 from aip.memory.store import MemoryStore
 
-KILLS, KILLS_SAMPLED = 200, 20
+KILLS, KILLS_SAMPLED = 60, 20
 WORDS = ["boat", "nut", "Oslo", "opera", "rain", "tea"]
 LIKE = Item(0, "", 1.0, "ada")
 

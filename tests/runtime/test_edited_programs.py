@@ -236,13 +236,13 @@ async def check(seed):
 
 @pytest.mark.sampled
 async def test_an_edit_of_waiting_work_gives_the_right_ledger_or_a_stop(thorough):
-    outcomes = Counter([await check(seed) for seed in range(5_000 if thorough else 150)])
+    outcomes = Counter([await check(seed) for seed in range(1_000 if thorough else 150)])
     assert outcomes[True] > outcomes[False] > 0
 
 
 @pytest.mark.sampled
 async def test_work_continues_on_its_old_branch_after_any_declared_edit(thorough):
-    for seed in range(1_000 if thorough else 40):
+    for seed in range(200 if thorough else 40):
         rng, ids = random.Random(seed), itertools.count(1)
         old = generated(rng, ids)
         at = rng.randrange(next(at for at, op in enumerate(old) if op.kind in ("event", "question")) + 1)

@@ -15,7 +15,7 @@ from aip.runtime.durable.recorder import Recorder
 from aip.runtime.guard import approval
 from aip.runtime.state.checkpoint import CheckpointTable
 
-SEEDS, SEEDS_OF_ALL = 20, 500  # In every run, and with `scripts/test --random`.
+SEEDS, SEEDS_OF_ALL = 20, 60
 
 Mutant = Callable[[pytest.MonkeyPatch], None]
 

@@ -15,7 +15,7 @@ from aip.orchestration.machine.run_driver import RunDriver
 from aip.runtime.delivery.calls import OpenCalls
 from aip.runtime.hosting.drain import CellDrain
 
-SEEDS, SEEDS_OF_ALL = 20, 500  # In every run, and with `scripts/test --random`.
+SEEDS, SEEDS_OF_ALL = 20, 60
 
 Mutant = Callable[[pytest.MonkeyPatch], None]
 

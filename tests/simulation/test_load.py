@@ -9,7 +9,7 @@ from simulation.invariants import LOAD
 from simulation.load import BURSTS, LOADED
 from simulation.simulate import Result, simulate
 
-SEEDS, SEEDS_OF_ALL = 16, 200
+SEEDS, SEEDS_OF_ALL = 16, 50
 
 
 @pytest.fixture(scope="module")

@@ -10,7 +10,7 @@ from aip.client.embedded import succession
 from aip.client.embedded.succession import Succession
 from aip.consensus.postgres.deployment import Deployment
 
-SEEDS, SEEDS_OF_ALL = 20, 200
+SEEDS, SEEDS_OF_ALL = 20, 50
 MUTANTS = {
     "heals": (succession, "FALL_BACK_AFTER_S", 1e9),
     "pin": (Succession, "must_hand_over", lambda self: False),

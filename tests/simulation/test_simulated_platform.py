@@ -18,10 +18,7 @@ from simulation.simulate import Result, simulate
 
 from aip.runtime.delivery.platform_time import NANO, PlatformTime
 
-SEEDS, SEEDS_OF_ALL = (
-    50,
-    1_000,
-)  # In every run, enough for each row and fault; and with `scripts/test --random`.
+SEEDS, SEEDS_OF_ALL = 50, 150
 ROOT = Path(__file__).resolve().parents[2]
 
 

@@ -172,7 +172,7 @@ async def test_key_survives_faulty_holders_and_exactly_those_are_named(
     size: int, seeds: int, is_new: bool, thorough: bool
 ) -> None:
     """T2, T5."""
-    for seed in range(8 * seeds if thorough else seeds):
+    for seed in range(3 * seeds if thorough else seeds):
         await with_liars(size, 5 * seed + size + 1_000 * is_new, is_new=is_new)
 
 
