@@ -157,6 +157,19 @@ async def test_a_replaced_holder_stores_nothing_and_half_a_round_is_never_seen(c
     assert (await lease.read(connection)).state == lease.HELD
 
 
+async def test_a_replaced_holder_stores_nothing_before_its_successor_has_stored_anything(
+    connection, tmp_path
+):
+    old = await held(connection)
+    await old.request(Batch(0, 1, (whole("aip.yaml", b"one"),)))
+    await connection.execute("UPDATE {schema}.lease SET expires = now()")
+    await lease.take(connection, "two", "a rival")
+    with pytest.raises(LeaseLost, match="taken over"):
+        await old.request(Batch(0, 2, (whole("aip.yaml", b"late"),)))
+    await Mirror(connection, tmp_path).follow()
+    assert contents(tmp_path) == {"aip.yaml": b"one"}
+
+
 async def test_the_lease_names_a_frozen_holder_until_a_successor_has_committed_that(connection):
     """C9."""
     await lease.take(connection, "0", "frozen")
