@@ -33,7 +33,7 @@ from runner import parts
 from runner.durations import ROOT, Entry, Took, record, total
 from runner.parts import CHECKS, KINDS, NIGHTLY_GROUPS, PLAIN, QUIET, Part
 
-CORES = max(2, len(os.sched_getaffinity(0)))
+CORES = max(2, os.process_cpu_count() or 1)
 LANES = CORES * parts.RECORDED_LANES // parts.RECORDED_CORES
 WAITING_LANES = CORES
 # Tests without Ray halve the product's timers. On Ray, a process's start on a busy machine could outlast a shortened one.
