@@ -36,6 +36,8 @@ FRAMEWORKS = ("langgraph", "openai-agents", "pydantic-ai")
 PYTEST = ("pytest", "pytest-asyncio", "pytest-timeout", "hypothesis", "mcp-server-time")
 # The tests of the adapters import these. Each gets the newest version that fits the others.
 CLIENTS = ("anthropic", "langchain", "langchain-anthropic", "langchain-openai", "pillow")
+# The tests of the gateway build applications with these.
+WEB = ("a2wsgi", "django", "itsdangerous", "sqlalchemy")
 CORE_TESTS = (
     "tests/cli",
     "tests/gateway",
@@ -229,7 +231,7 @@ RESOLUTIONS = [pytest.param("lowest-direct", id="lowest"), pytest.param("highest
 @pytest.mark.parametrize("resolution", RESOLUTIONS)
 def test_the_platform_works(project: Project, wheel: Path, resolution: str) -> None:
     """The frameworks are left out, because they demand later versions of FastAPI and Starlette than AIP does."""
-    python = project.install(wheel, EXTRAS, resolution, PYTEST)
+    python = project.install(wheel, EXTRAS, resolution, [*PYTEST, *WEB])
     project.check_refund(python)
     project.check_gateway(python.with_name("aip"))
     project.check_assistant(python.with_name("aip"))
