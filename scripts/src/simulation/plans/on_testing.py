@@ -138,7 +138,7 @@ class _Seed:
         platform = self._platform
         for wait in each(error):
             if isinstance(wait, EffectInDoubt):
-                if doubt := platform.checkpoints.table.doubts.get(wait.details["doubt"]):
+                if doubt := platform.checkpoints.table.doubts.get(wait.details.get("doubt", "")):
                     ref, *found = look_up(self._ledger, doubt.effect, json.loads(doubt.says or "{}"))
                     self._ledger.write("doubt", ref)
                     platform.resolve_effect(doubt.id, *found)
