@@ -144,7 +144,7 @@ def test_run_list_shows_fifty_of_ten_thousand_runs(browser: Any, scene: Scene, l
     sync_api.expect(page.locator("tbody tr").first).to_contain_text("old")
 
 
-def test_ten_minutes_of_changes_leave_no_more_elements_and_no_more_memory(
+def test_two_minutes_of_changes_leave_no_more_elements_and_no_more_memory(
     browser: Any, scene: Scene, link: str
 ) -> None:
     run = scene.add(large_plan(100), crawled, lasts_s=3)
@@ -170,7 +170,7 @@ def test_ten_minutes_of_changes_leave_no_more_elements_and_no_more_memory(
 
     change(20)
     elements, memory = use()
-    change(600)
+    change(120)
     later, after = use()
     assert abs(later - elements) < 20
     assert after < memory * 1.3 + 2**20

@@ -4,7 +4,8 @@ The file has a line for each kind and file. Each of its tiers has the seconds by
 
     listed    the tests that `tests/fixed_tests.toml` names
     usual     the other tests without the mark `nightly`
-    nightly   one night's cases with that mark, and the full run of a test that CI's fixed part samples
+    nightly   one night's cases with that mark, and the full run of a test that CI's fixed part samples. A file has this
+              tier, if only with zeros, once its rest has been recorded
 """
 
 from __future__ import annotations

@@ -30,7 +30,7 @@ from soak.machines.postgres import find_initdb, find_pgbouncer
 
 from aip.base import time_scale
 from runner import parts
-from runner.durations import ROOT, Entry, Took, record, total
+from runner.durations import NIGHTLY, ROOT, Entry, Took, record, total
 from runner.parts import CHECKS, KINDS, NIGHTLY_GROUPS, PLAIN, QUIET, Part
 
 CORES = max(2, os.process_cpu_count() or 1)
@@ -231,6 +231,16 @@ def times_by[K: Hashable](key: Callable[[Part, Outcome], K], runs: Iterable[Part
     return {name: total(took) for name, took in times.items()}
 
 
+def measured(runs: Sequence[PartRun]) -> dict[Entry, Took]:
+    """Return the entries that these runs give the record."""
+    times = times_by(lambda part, outcome: Entry(part.kind, outcome.file, outcome.tier), runs)
+    of_rest = (run for run in runs if parts.REST in run.part.arguments)
+    zeros = {
+        Entry(run.part.kind, outcome.file, NIGHTLY): Took() for run in of_rest for outcome in run.outcomes
+    }
+    return {entry: took for entry, took in (zeros | times).items() if entry.tier and entry.kind in KINDS}
+
+
 def slowest(runs: Sequence[PartRun]) -> list[str]:
     files, tests = (
         times_by(lambda _, outcome: outcome.file, runs),
@@ -254,8 +264,7 @@ def run(chosen: Sequence[Part], *notes: str, records: bool = False, deadline_s: 
     if runner.stopped:
         return next(run.code for run in runs if run.part.kind == CHECKS)
     if records:
-        times = times_by(lambda part, outcome: Entry(part.kind, outcome.file, outcome.tier), runs)
-        record({entry: took for entry, took in times.items() if entry.tier and entry.kind in KINDS})
+        record(measured(runs))
     print(*slowest(runs), *notes, *summary(runs), sep="\n", flush=True)
     return next((run.code for run in runs if run.code), 0)
 

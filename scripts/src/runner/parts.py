@@ -142,11 +142,8 @@ def slice_parts(turn: int) -> list[Part]:
     """Return parts of the rest, for the time that the fixed part leaves: all files that fit, in the turn's order."""
     left_s = TESTS_S_MAX - elapsed_s(fixed_parts())
     chosen: dict[str, list[str]] = {kind: [] for kind in KINDS}
-    files = {
-        (kind, file)
-        for kind, file, tier in recorded()
-        if (tier == NIGHTLY or (tier == USUAL and file not in quick_files())) and (ROOT / file).exists()
-    }
+    # Only a file whose rest has been recorded has a known cost.
+    files = [(kind, file) for kind, file, tier in recorded() if tier == NIGHTLY and (ROOT / file).exists()]
     for kind, file in sorted(files, key=lambda pair: hashlib.sha256(f"{turn} {pair}".encode()).digest()):
         times = _rest_took(kind, file)
         # The second stands for collecting the file, which no test's time includes.
