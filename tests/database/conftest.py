@@ -9,6 +9,7 @@ import pytest
 from database_machines import Machines
 from postgres_server import address, postgres
 
+from aip.base import time_scale
 from aip.consensus.postgres.database import Database
 
 
@@ -34,6 +35,12 @@ def machines(database, tmp_path):
     machines = Machines(database, tmp_path)
     yield machines
     machines.close()
+
+
+@pytest.fixture
+def real_timers(monkeypatch):
+    """Let workers keep the lease's real length, on which an earlier release and the count of renewals rely."""
+    monkeypatch.setenv(time_scale.VARIABLE, "1")
 
 
 @pytest.fixture

@@ -100,6 +100,7 @@ def test_a_test_names_no_state_and_leaves_one_to_real_workers(machines):
 
 
 @pytest.mark.nightly
+@pytest.mark.usefixtures("real_timers")
 def test_a_deployment_of_1a29a092_upgrades_by_a_rolling_restart_and_is_then_named(machines):
     if not releases.has_commit("1a29a092"):
         pytest.skip("git does not have the commit 1a29a092, as in a shallow clone")

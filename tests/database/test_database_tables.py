@@ -132,6 +132,7 @@ def test_workers_run_in_a_database_with_sql_ascii_and_serializable_transactions(
 
 
 @pytest.mark.nightly
+@pytest.mark.usefixtures("real_timers")
 def test_an_idle_holder_sends_at_most_three_statements_a_second(machines):
     holder = machines.start("a", program=COUNTED)
     time.sleep(1)
@@ -184,6 +185,7 @@ def test_a_takeover_whose_answer_is_lost_keeps_what_the_holder_could_not_commit(
     ]
 
 
+@pytest.mark.usefixtures("real_timers")
 def test_the_tables_of_1a29a092_are_migrated_under_its_worker_whose_work_goes_on(machines):
     if not releases.has_commit("1a29a092"):
         pytest.skip("git does not have the commit 1a29a092, as in a shallow clone")

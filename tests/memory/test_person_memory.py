@@ -93,6 +93,26 @@ class Shop:
         ]
 
 
+@pytest.mark.nightly
+def test_the_strict_policy_lets_a_granted_memory_consolidate_and_forget(tmp_path):
+    """A process embeds one platform at a time, so this test precedes those of the fixture `shop`."""
+    shipped, policy = Path(__file__).parents[2] / "policies", tmp_path / "policy"
+    shutil.copytree(shipped, policy, ignore=shutil.ignore_patterns("strict", ".certificate.json", "*.py*"))
+    config = json.loads((shipped / "strict" / "config.json").read_text())
+    config["roles"]["notes"] = [{"kinds": ["*"], "types": ["memory", "models.*"], "capabilities": ["*"]}]
+    config["members"]["types"] = {"support": ["notes"], "memory": ["notes"]}
+    data = json.loads((policy / "data.json").read_text())
+    (policy / "data.json").write_text(json.dumps({**data, "aip": {**data["aip"], "config": config}}))
+    writer, noter = ScriptedModel("writer", "Noted."), ScriptedModel("noter", note)
+    plan = plan_with({"per_person": True, "consolidate": "noter"})
+    with application(writer, noter, plan=plan, policy=policy) as app:
+        shop = Shop(app, writer, noter)
+        conversation = shop.say("kim", "My dog is Biscuit")
+        assert shop.texts("kim", "fact") == ["Has a dog, Biscuit."]
+        shop.chat("kim").delete(conversation)
+        assert shop.chat("kim").memory() == []
+
+
 @pytest.fixture(scope="module")
 def shop():
     writer, noter = (
@@ -214,22 +234,3 @@ def test_v3_refuses_a_shared_memory_unless_the_plan_says_that_it_is_shared():
     with pytest.raises(UsageError, match="share the memory 'customers'"):
         check({"recall": 5, "name": "customers"}, apiVersion="aip/v3")
     check({"recall": 5, "name": "customers", "per_person": False}, apiVersion="aip/v3")
-
-
-@pytest.mark.nightly
-def test_the_strict_policy_lets_a_granted_memory_consolidate_and_forget(tmp_path):
-    shipped, policy = Path(__file__).parents[2] / "policies", tmp_path / "policy"
-    shutil.copytree(shipped, policy, ignore=shutil.ignore_patterns("strict", ".certificate.json", "*.py*"))
-    config = json.loads((shipped / "strict" / "config.json").read_text())
-    config["roles"]["notes"] = [{"kinds": ["*"], "types": ["memory", "models.*"], "capabilities": ["*"]}]
-    config["members"]["types"] = {"support": ["notes"], "memory": ["notes"]}
-    data = json.loads((policy / "data.json").read_text())
-    (policy / "data.json").write_text(json.dumps({**data, "aip": {**data["aip"], "config": config}}))
-    writer, noter = ScriptedModel("writer", "Noted."), ScriptedModel("noter", note)
-    plan = plan_with({"per_person": True, "consolidate": "noter"})
-    with application(writer, noter, plan=plan, policy=policy) as app:
-        shop = Shop(app, writer, noter)
-        conversation = shop.say("kim", "My dog is Biscuit")
-        assert shop.texts("kim", "fact") == ["Has a dog, Biscuit."]
-        shop.chat("kim").delete(conversation)
-        assert shop.chat("kim").memory() == []
