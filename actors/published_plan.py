@@ -52,8 +52,9 @@ from aip.errors import (
     UserError,
 )
 from aip.governance.projects import Role
+from aip.migrations.plans import stored_plan
 from aip.orchestration.machine.run_lifecycle import ENDED
-from aip.orchestration.parse import parse, resolve_inputs
+from aip.orchestration.parse import resolve_inputs
 from aip.protocols.mcp.long_runs import WAIT, Wait
 from aip.results.runs import GateView, RunView, TaskView
 from aip.runtime.envelope import work_ids
@@ -61,7 +62,7 @@ from aip.runtime.guard.approvers import may_decide
 from aip.runtime.guard.transitions import is_decidable
 from aip.runtime.guard.waiting import of_gate
 from aip.storage import stores
-from aip.storage.settings import DEFAULT_LIMITS, Home
+from aip.storage.settings import Home
 
 from .clients.orchestrator import OrchestratorClient
 from .clients.run import RunClient
@@ -194,7 +195,7 @@ class PublishedPlan(Agent):
             template = read_spec(templates(self._home), self.config.template)
         except NotFound:
             raise NotFound("this plan is no longer published", hint="see `aip plan published`") from None
-        plan = parse(template.plan_source, template.plan_file, DEFAULT_LIMITS)
+        plan = stored_plan(template.plan_source, template.plan_file)
         inputs = resolve_inputs(plan, arguments, Path(self.config.folder))
         now, person = time.time(), ctx.principal
         run = new_id("r", now, random.Random(os.urandom(16)))

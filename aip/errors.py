@@ -32,8 +32,8 @@ import msgspec
 # Error texts are capped, because a payload quoted in an error would leak data and flood the logs.
 TEXT_CHARS_MAX = 8_000
 PROBLEMS_SHOWN_MAX = 20  # An error's text lists at most this many of its problems, which fill one screen.
-# In a plan of the format `aip/v2`, this key in `details` marks an error from an effect or tool. The failed call may already
-# have changed something, so it must not be retried.
+# This key in `details` marks an error from an effect or tool. The failed call may already have changed something, so it must
+# not be retried.
 MAY_HAVE_ACTED = "may_have_acted"
 # This key in `details` marks an error that ends a client's call whose work has come to an effect, an update or a call. Unlike
 # `MAY_HAVE_ACTED`, it allows a retry under the same idempotency key.
@@ -359,8 +359,7 @@ class EffectFailed(AIPError):
     """An effect has failed and changed nothing, so it may be tried again under the same idempotency key.
 
     Raise this error in an effect that has not acted. After any other exception, the effect still counts towards policy limits
-    and uses up its approval. Plans in the format `aip/v2` also do not retry the effect after another exception. A person must
-    first confirm that the effect did not happen.
+    and uses up its approval. It is not retried until a person confirms that it did not happen.
     """
 
     code = "effect.failed"

@@ -24,6 +24,7 @@ from .agent import Agent, agent_of, type_name
 from .client import Platform, connect, whoami
 from .client.deployment.build import prepare
 from .errors import UsageError
+from .migrations.versions import API_VERSION
 from .storage.settings import Home
 
 
@@ -88,7 +89,7 @@ class Orchestrator:
         agents = {name: {"use": entry} for name, entry in self._entries.items()}
         tasks = {name: self._assigned(task) for name, task in plan.get("tasks", {}).items()}
         outputs = {name: f"${{{{ tasks.{name}.output }}}}" for name in tasks}
-        whole = {"apiVersion": "aip/v1", "kind": "Plan", "metadata": {"name": "plan"}, "outputs": outputs}
+        whole = {"apiVersion": API_VERSION, "kind": "Plan", "metadata": {"name": "plan"}, "outputs": outputs}
         return {**whole, **plan, "agents": {**agents, **plan.get("agents", {})}, "tasks": tasks}
 
     def _assigned(self, task: Mapping[str, Any]) -> dict[str, Any]:

@@ -99,12 +99,7 @@ class RayHost(ProcessHost):
             if code_root not in sys.path:
                 sys.path.insert(0, code_root)
             environment = Environment(**(pool.environment or {}))
-            CopyGuard(
-                code_root,
-                pool.behaviours.refuses_writes_to_code,
-                environment.workdir,
-                environment.scratch_files,
-            ).install()
+            CopyGuard(code_root, environment.workdir, environment.scratch_files).install()
         loop = asyncio.get_running_loop()
         # This executor has spare threads, so that a hanging `asyncio.to_thread` call can be abandoned.
         loop.set_default_executor(executor_of(site.limits))

@@ -14,7 +14,6 @@ from aip.base.system.private_file import write_private
 from aip.consensus.postgres import lease
 from aip.consensus.postgres.deployment import Site, read_site
 from aip.consensus.postgres.lease import Lease
-from aip.orchestration.parse import parse
 from aip.runtime.guard.restore_record import COPY_CURE, copy_mark
 from aip.storage.settings import Home
 
@@ -58,7 +57,7 @@ class Copies:
         if is_paused := await self._locate(taken):
             await self.look(taken)
             is_paused = bool(deployment.environment or deployment.held_at) or await asyncio.to_thread(
-                _holds_copies, home
+                _has_service, home
             )
         if is_paused:
             write_private(copy_mark(home), b"", replace=True)
@@ -79,6 +78,5 @@ class Copies:
             mark.unlink(missing_ok=True)
 
 
-def _holds_copies(home: Home) -> bool:
-    services = (run for run in unfinished_runs(home) if run.serves)
-    return any(parse(run.plan_source, run.plan_file).behaviours.holds_copies for run in services)
+def _has_service(home: Home) -> bool:
+    return any(run.serves for run in unfinished_runs(home))

@@ -39,7 +39,7 @@ from aip.governance.effects.request_auth import Granted, Stamp, StampVerifier, c
 from aip.governance.effects.store_and_forward import KeptEffect, NotTaken
 from aip.governance.effects.vault import Vault
 from aip.governance.kill import KillCheck
-from aip.orchestration.parse import parse
+from aip.migrations.plans import stored_plan
 from aip.runtime.batcher import Batcher
 from aip.runtime.delivery.frame_auth import SenderNotAllowed
 from aip.runtime.delivery.peer_identity import PEER
@@ -118,7 +118,7 @@ class RunGrants:
         if not KEY.match(run):  # The name comes from a cell and is used as a folder name.
             raise NotFound("there is no such run")
         spec = read_spec(self._home, run)
-        plan = parse(spec.plan_source, spec.plan_file)
+        plan = stored_plan(spec.plan_source, spec.plan_file)
         effects = {name: agent.effects for name, agent in plan.agents.items()}
         # After a service is updated, the old versions of its agents may still be running turns. Allow them the same effects as
         # their new versions.

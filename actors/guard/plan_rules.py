@@ -23,7 +23,7 @@ from aip.base.system.sized_cache import SizedCache
 from aip.errors import NotFound, Unavailable
 from aip.governance.policy.plan_rules import BoundRules, decode_rules, rules_digest, rules_label
 from aip.governance.policy.rules import GROUPS
-from aip.storage.settings import DEFAULT_LIMITS, Home
+from aip.storage.settings import Home
 
 if TYPE_CHECKING:
     from ..records.run_spec import RunSpec
@@ -133,12 +133,6 @@ def _read(home: Home, run: str, version: tuple[int, int]) -> _Stored:
 def _own_rules(spec: RunSpec) -> bytes:
     if not spec.rules:
         return b""
-    from aip.orchestration.parse import (
-        parse,
-    )  # Imported late: the import is slow, and most runs have no rules.
-
-    if not parse(spec.plan_source, spec.plan_file, DEFAULT_LIMITS).behaviours.rules_bind_child_runs:
-        return spec.rules
     agents: dict[str, tuple[str, ...]] = {}
     outside = {kind for use in spec.pools for kind in use.spec.outside}
     for name, kind in spec.types.items():

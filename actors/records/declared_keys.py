@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from aip.base.ids import plain_type
-from aip.orchestration.parse import parse
+from aip.migrations.plans import stored_plan
 from aip.orchestration.parse.agents import TOOL_SERVER
 
 from .run_spec import RunSpec
@@ -16,9 +16,6 @@ Declared = dict[str, set[str]]  # The names and arguments of the keys, by capabi
 
 def freed_keys(old: RunSpec, new: RunSpec, *, is_automatic: bool = False) -> list[str]:
     """Return the business keys of the service `old` whose values could act again under `new`."""
-    chosen = old if is_automatic else new
-    if not parse(chosen.plan_source, chosen.plan_file).behaviours.keeps_business_keys:
-        return []
     return freed_between(_of_plan(old), _of_plan(new), is_automatic=is_automatic)
 
 
@@ -46,7 +43,7 @@ def _of_plan(spec: RunSpec) -> Declared:
     keys: Declared = {}
     for agent, manifest in spec.manifests().items():
         keys |= keys_of_type(spec.types[agent], manifest, agent)
-    for entry in parse(spec.plan_source, spec.plan_file).agents.values():
+    for entry in stored_plan(spec.plan_source, spec.plan_file).agents.values():
         if entry.use == TOOL_SERVER:
             server, tools = entry.config["name"], entry.config.get("once_per", {})
             keys[server] = {f"{server}.{tool} by {', '.join(by)}" for tool, by in tools.items()}

@@ -10,7 +10,6 @@ from typing import Any
 import msgspec
 
 from aip.base.ids import base_type, plain_type, project_of
-from aip.base.versions import UNSTATED, Behaviours, stated_in
 from aip.runtime.journal.log import open_copy
 from aip.runtime.journal.records import Form, Lift, Record
 from aip.runtime.journal.state_journal import replay
@@ -84,16 +83,12 @@ def current_types(
     return {name: current[name] for name in names}
 
 
-def may_be_durable(manifest: Mapping[str, Any], capability: str, of_plan: Behaviours = UNSTATED) -> bool:
-    """Return whether `capability` may be durable work or, with `cancels_called_work`, may call some. Such work needs a clean-up.
+def may_be_durable(manifest: Mapping[str, Any], capability: str) -> bool:
+    """Return whether `capability` may be durable work or may call some. Such work needs a clean-up.
 
-    An `open_ended` agent also accepts capabilities that are missing from its manifest. Those count as durable. `of_plan`
-    applies unless the manifest states a version.
+    An `open_ended` agent also accepts capabilities that are missing from its manifest. Those count as durable.
     """
     described = manifest.get("capabilities", {}).get(capability)
     if described is None:
         return bool(manifest.get("open_ended"))
-    cancels = stated_in(manifest, of_plan).cancels_called_work
-    return bool(
-        described.get("durable") or (cancels and described.get("calls") and not described.get("effect"))
-    )
+    return bool(described.get("durable") or (described.get("calls") and not described.get("effect")))

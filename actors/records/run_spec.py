@@ -12,14 +12,13 @@ import msgspec
 
 from aip.base.ids import KEY, SERVED_BY, key_of, served_key
 from aip.base.system.private_file import sync_folder
-from aip.base.versions import Behaviours, newest
 from aip.errors import Corrupt, NotFound, UsageError
 from aip.governance.projects import Demand, Role
 from aip.orchestration.stored_runs import SPEC_FILE
 from aip.runtime.service_limits import MessageLimits
 from aip.storage import stores
 from aip.storage.at_rest import read_file, write_file
-from aip.storage.settings import DEFAULT_LIMITS, Home
+from aip.storage.settings import Home
 
 from .pool import PoolSpec
 
@@ -134,15 +133,6 @@ class RunSpec(msgspec.Struct, frozen=True):
         """The run whose task has started this run, or ""."""
         parent = self.idempotency_key.partition("\0")[0]
         return parent if self.submitted_by == f"run/{parent}" else ""
-
-    @property
-    def behaviours(self) -> Behaviours:
-        """The behaviours of the plan's version, as its pools have them."""
-        return newest(*(use.spec.behaviours for use in self.pools))
-
-    def behaviours_of(self, kind: str) -> Behaviours:
-        """Return the behaviours that the agent type `kind` has from its pool."""
-        return newest(*(use.spec.behaviours for use in self.pools if kind in use.spec.types))
 
     def manifests(self) -> dict[str, dict[str, Any]]:
         """Return each agent's manifest, by the agent's name in the plan."""
@@ -263,9 +253,9 @@ def plan_name(spec: RunSpec) -> str:
     """Return the plan's name, parsing the plan if an old specification (such as a schedule's) lacks it."""
     if spec.plan:
         return spec.plan
-    from aip.orchestration.parse import parse  # Imported late: the import is slow and rarely needed.
+    from aip.migrations.plans import stored_plan  # Imported late: the import is slow and rarely needed.
 
-    return parse(spec.plan_source, spec.plan_file, DEFAULT_LIMITS).name
+    return stored_plan(spec.plan_source, spec.plan_file).name
 
 
 def address_of(kind: str, run: str, agent: str, replica: int) -> str:

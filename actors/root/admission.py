@@ -175,7 +175,7 @@ class Runs:
             return existing
         await self.admit()
         warning = await self.refuse_unplaceable(run)
-        by_hand = await self.schedules.check_by_hand(run)
+        await self.schedules.check_by_hand(run)
         returning: dict[str, list[str]] = {}
         if (service := service_pool(run)) is not None:
             await self.pools.refuse_taken_names(service.spec)
@@ -192,7 +192,6 @@ class Runs:
             await self.pools.declare_service(service)
         await self.durable()
         self.warn(run.run, warning)
-        self.warn(run.run, by_hand)
         await self.queue.begin(run.run)
         return run.run
 

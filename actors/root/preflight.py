@@ -101,9 +101,7 @@ def try_agents(pool: PoolSpec, timeout_s: float) -> None:
     sys.path.insert(0, root)
     environment = Environment(**(pool.environment or {}))
     environment.enter()
-    CopyGuard(
-        root, pool.behaviours.refuses_writes_to_code, environment.workdir, environment.scratch_files
-    ).install()
+    CopyGuard(root, environment.workdir, environment.scratch_files).install()
     for name, entry in pool.types.items():
         kind = AgentType(name, entry, root, config=pool.configs.get(name, {}))
         try:

@@ -247,13 +247,10 @@ class Schedules:
         if len(others) + len(wanted) > core.SCHEDULES_MAX:
             raise UsageError(f"limit of {core.SCHEDULES_MAX} schedules reached", hint="remove some")
 
-    async def check_by_hand(self, spec: RunSpec) -> str:
-        """Return a warning if a service with rules schedules the plan of a run that was started in another way, or else "".
-
-        Raises `UsageError` instead if the service's version demands that.
-        """
+    async def check_by_hand(self, spec: RunSpec) -> None:
+        """Raise `UsageError` if a service with rules schedules the plan of a run that was started in another way."""
         if spec.service or spec.parent or spec.rehearsal or spec.serves:
-            return ""
+            return
         for schedule in [entry.schedule for entry in self._entries.values()]:
             is_same_plan = (schedule.project, schedule.plan) == (spec.project, spec.plan)
             if is_same_plan and schedule.service and not schedule.trigger:
@@ -263,17 +260,7 @@ class Schedules:
                     if await asyncio.to_thread(binds_inner_runs, self._home, schedule.service):
                         fault = f"a service schedules {spec.plan}, but its rules do not bind this run, nor count it in sums"
                         cure = f"for a run under those rules, use `aip schedule run {schedule.name}`"
-                        if await asyncio.to_thread(self._refuses_batches_by_hand, schedule.service):
-                            raise UsageError(fault, hint=cure)
-                        return f"{fault}; {cure}"
-        return ""
-
-    def _refuses_batches_by_hand(self, service: str) -> bool:
-        """The plan's text decides, since the pools of built-in agents state no version."""
-        from aip.orchestration.parse import parse  # Imported late: the import is slow and rarely needed.
-
-        spec = read_spec(self._home, service)
-        return parse(spec.plan_source, spec.plan_file).behaviours.refuses_batches_by_hand
+                        raise UsageError(fault, hint=cure)
 
     async def follow(self, run: str, *, has_ended: bool = False) -> None:
         """Sync a service's schedules with its stored spec. A schedule that still exists keeps its paused state and its runs."""

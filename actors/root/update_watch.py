@@ -18,6 +18,7 @@ from collections.abc import Awaitable, Callable, Collection
 from typing import Any
 
 import msgspec
+from aip.migrations.stored_code import has_v1_code
 
 from aip.errors import AgentLost, AIPError
 from aip.runtime.failure_selection import Selection
@@ -77,11 +78,12 @@ class UpdateWatch:
         """Start counting failed turns for an update from the specification `known` to `fresh`.
 
         Return an `OnTrial` with the old version and its failure counts, which a rollback decision needs. If the update changes
-        no agent, return the previous update's `OnTrial`. Return None if `limits.update_watch_s` is 0.
+        no agent, return the previous update's `OnTrial`. Return None if `limits.update_watch_s` is 0, or if the old version
+        cannot run.
         """
         if fresh.types == known.types:
             return known.on_trial
-        if not self._process.site.limits.update_watch_s:
+        if not self._process.site.limits.update_watch_s or has_v1_code(known):
             return None
         counts = (await self._count(known, _judged(known).values(), restart=True)).values()
         await self._count(fresh, _judged(fresh).values(), restart=True)  # Reset any earlier counts.
@@ -114,7 +116,8 @@ class UpdateWatch:
 
     async def _look(self, run: str) -> None:
         spec, now = self._specs[run], self._process.clock()
-        trial = spec.on_trial
+        # An earlier release may have stored a trial whose old version can no longer run.
+        trial = None if spec.on_trial and has_v1_code(spec.on_trial.before) else spec.on_trial
         is_watched = trial is not None and now < trial.since_s + self._process.site.limits.update_watch_s
         is_news = spec.rollback is not None and now < spec.rollback.at_s + NEWS_S
         if not (is_watched or is_news) or not self._pools.served_by(run):

@@ -8,9 +8,9 @@ the task's idempotency key, so every attempt under that key finds the same child
     the child that it began     waits for it, as after a crash of the parent
     an earlier attempt's child  resumes it (`family.py`), and waits for it
 
-An earlier child that has made no effect is replaced by a new one if the attempt has other inputs or an edited plan, and for
-each automatic retry under `aip/v1`. So is a child whose effects are all undone, if it would skip one because of its key. Any
-other child that has made effects is never replaced, so an attempt with other inputs fails.
+An earlier child that has made no effect is replaced by a new one if the attempt has other inputs or an edited plan. So is a
+child whose effects are all undone, if it would skip one because of its key. Any other child that has made effects is never
+replaced, so an attempt with other inputs fails.
 
 A child goes on when its attempt times out and another follows. Otherwise the end of the attempt cancels the child, and the
 parent's clean-up task waits until the child has cleaned up. A kill order on the parent also stops the child.
@@ -30,17 +30,16 @@ import msgspec
 from aip.base.shield import shield
 from aip.errors import AgentFailed, AIPError, NotFound, UsageError
 from aip.governance.kill.fence import Lineage
+from aip.migrations.plans import stored_plan
 from aip.orchestration.machine import run_messages as msg
 from aip.orchestration.machine.run_children import CHILD_STARTED, ENDED_CHILD
 from aip.orchestration.machine.run_lifecycle import ENDED
 from aip.orchestration.machine.run_tasks import ACTIVE, DELAYED, DONE
-from aip.orchestration.parse import parse
 from aip.orchestration.stored_runs import has_begun, last_view
 from aip.results.runs import RunView
 from aip.runtime import codec
 from aip.runtime.guard.sessions import PLAN_SETTING, declared_data
 from aip.runtime.journal.disk_space import with_room
-from aip.storage.settings import DEFAULT_LIMITS
 
 from ..clients.run import RunClient
 from ..guard.plan_rules import with_outer_rules
@@ -160,11 +159,7 @@ class ChildRuns:
         stored = await asyncio.to_thread(read_spec, home, child)
         wanted, is_automatic = self._spec(start, number), start.number > 1
         has_other_inputs = codec.decode(stored.inputs) != codec.decode(wanted.inputs)
-        if (
-            has_other_inputs
-            or (start.resumes and stored.plan_source != wanted.plan_source)
-            or (not active.plan.behaviours.retries_keep_effects and start.number > number)
-        ):
+        if has_other_inputs or (start.resumes and stored.plan_source != wanted.plan_source):
             if not await asyncio.to_thread(has_made_effects, home, child):
                 await self._cancel(child)
                 # The child may have begun an effect before the cancellation reached it.
@@ -218,7 +213,7 @@ class ChildRuns:
         if not start.budget:
             return {}
         template = self._active.spec.plans[start.plan]
-        wanted = parse(template.plan_source, template.plan_file, DEFAULT_LIMITS).limits.budget
+        wanted = stored_plan(template.plan_source, template.plan_file).limits.budget
         owed = +self._balance(start, child)
         left = {unit: amount - owed[unit] for unit, amount in start.budget.items()}
         return self._lent.lend(start.budget_account, start.idempotency_key, left, wanted)

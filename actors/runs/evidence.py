@@ -12,14 +12,14 @@ from aip.governance.audit.feed import AuditFeed
 from aip.identity.evidence import Address, marks_of
 from aip.identity.outside_agents import record_of
 from aip.identity.reputation import NO_EVIDENCE, Evidence, Marks
+from aip.migrations.plans import stored_plan
 from aip.orchestration.machine import run_events as ev
-from aip.orchestration.parse import parse
 from aip.orchestration.parse.agents import REMOTE_AGENT
 from aip.orchestration.plan import Plan
 from aip.orchestration.stored_runs import VIEW_FILE
 from aip.orchestration.views.stored_journal import events_in, loader
 from aip.runtime.journal.log import journal_files
-from aip.storage.settings import DEFAULT_LIMITS, Home
+from aip.storage.settings import Home
 
 from ..clients.registry import RegistryClient
 from ..records.run_spec import Addresses, folder, read_spec, submitter_of
@@ -55,7 +55,7 @@ def evidence_of(home: Home, run: str, owner: str) -> Evidence | None:
     )
     if not isinstance(last, ev.RunFinished):
         return None
-    plan = parse(spec.plan_source, spec.plan_file, DEFAULT_LIMITS)
+    plan = stored_plan(spec.plan_source, spec.plan_file)
     addresses = Addresses(spec, plan).of
     marks = marks_of(plan, events, addresses, loader(home.artifacts))
     marks |= outside_marks(plan, marks, addresses, spec.project)

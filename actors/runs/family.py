@@ -21,15 +21,14 @@ from typing import TypeVar
 
 from aip.errors import AIPError, PlatformUnavailable, UsageError
 from aip.governance.projects import RunQueued
+from aip.migrations.plans import stored_plan
 from aip.orchestration.machine import run_messages as msg
 from aip.orchestration.machine.retry import family
 from aip.orchestration.machine.run_lifecycle import RunState, TaskState
 from aip.orchestration.machine.run_retries import going_on, is_ending, unfinished_tasks
 from aip.orchestration.machine.run_tasks import ACTIVE, DONE, FAILED, TaskRun
-from aip.orchestration.parse import parse
 from aip.orchestration.plan import Role
 from aip.orchestration.stored_runs import last_view
-from aip.storage.settings import DEFAULT_LIMITS
 
 from ..base.process import check_sender
 from ..clients.run import RunClient, run_process
@@ -109,7 +108,7 @@ class Family:
                 await self._refuse_repetition(unfinished_tasks(run))
                 if is_ending(run):
                     return False
-            own = parse(active.spec.plan_source, active.spec.plan_file, DEFAULT_LIMITS).limits.budget
+            own = stored_plan(active.spec.plan_source, active.spec.plan_file).limits.budget
             limits = {unit: min(amount, own.get(unit, amount)) for unit, amount in budget.items()}
             await self._command(msg.ResumeChild(f"run/{active.spec.parent}", attempt, limits))
             active.feed.note("run.retry", active.run, {"by": f"run/{active.spec.parent}", "keep": True})

@@ -14,15 +14,15 @@ from typing import Any
 
 from aip.base.system.listing import run_ids
 from aip.errors import AIPError
+from aip.migrations.plans import stored_plan
 from aip.orchestration.machine import run_events as ev
-from aip.orchestration.parse import parse
 from aip.orchestration.plan import Plan
 from aip.orchestration.planner import Measured, measure, weights
 from aip.orchestration.stored_runs import VIEW_FILE
 from aip.orchestration.stored_runs.catalog import reading
 from aip.runtime.journal import log as journal
 from aip.storage.at_rest import read_file
-from aip.storage.settings import DEFAULT_LIMITS, Home
+from aip.storage.settings import Home
 
 RUNS_MAX = 3  # The maximum number of earlier runs read. A thousand steps take about 30 ms to read.
 LOOKED_AT_MAX = 50  # The maximum number of ended runs examined, including those of other plans.
@@ -99,5 +99,5 @@ def _read(folder: Path, plan: Plan) -> Earlier:
     if not isinstance(accepted, ev.RunAccepted):
         raise ValueError("cannot read an earlier run: its journal does not begin with a `RunAccepted` event")
     is_same = accepted.plan_digest == plan.digest
-    of_run = plan if is_same else parse(accepted.plan_source.encode(), folder.name, DEFAULT_LIMITS)
+    of_run = plan if is_same else stored_plan(accepted.plan_source.encode(), folder.name)
     return of_run, [ev.to_json(event) for event in events]

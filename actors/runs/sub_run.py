@@ -25,15 +25,16 @@ from aip.errors import (
 from aip.governance.projects import Demand
 from aip.governance.projects.quota import USD
 from aip.governance.projects.slot_market import most
+from aip.migrations.plans import stored_plan
 from aip.orchestration.machine.run_children import CHILD_STARTED, ENDED_CHILD
 from aip.orchestration.machine.run_lifecycle import ENDED
-from aip.orchestration.parse import parse, resolve_inputs
+from aip.orchestration.parse import resolve_inputs
 from aip.orchestration.plan import OnExceeded, Plan
 from aip.orchestration.stored_runs import last_view
 from aip.results.runs import RunView
 from aip.runtime.guard.sessions import PLAN_SETTING
 from aip.runtime.ports import CellLost, NotSent
-from aip.storage.settings import DEFAULT_LIMITS, Home
+from aip.storage.settings import Home
 
 from ..clients.run import RunClient
 from ..guard.plan_rules import current_label
@@ -53,7 +54,7 @@ def child_spec(parent: RunSpec, path: str, key: str, arguments: Any) -> RunSpec:
     if template is None:
         raise NotFound(f"this run was submitted without the plan {path}", hint="submit it again")
     child = child_id(parent.run, key)
-    inputs = resolve_inputs(parse(template.plan_source, template.plan_file, DEFAULT_LIMITS), arguments or {})
+    inputs = resolve_inputs(stored_plan(template.plan_source, template.plan_file), arguments or {})
     by, causes = f"run/{parent.run}", (parent.run, *parent.causes)
     spec = copy_for_run(
         template, parent, child, inputs, by=by, key=f"{parent.run}\0{key}", causes=causes, now=time.time()
@@ -69,7 +70,7 @@ def inherited_session(run: str) -> str:
 
 def plan_of(home: Home, spec: RunSpec) -> Plan:
     """Return the plan as the run executes it: within its budget, and with a label that identifies the run's rules."""
-    plan = within_budget(parse(spec.plan_source, spec.plan_file, DEFAULT_LIMITS), spec)
+    plan = within_budget(stored_plan(spec.plan_source, spec.plan_file), spec)
     label = current_label(home, spec.run) if spec.rules or spec.parent or spec.service else ""
     return (
         replace(plan, labels={**plan.labels, PLAN_RULES: label})

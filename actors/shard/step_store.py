@@ -66,7 +66,7 @@ from aip.runtime.transcripts.step_log import (
 )
 from aip.runtime.transcripts.transcript import REHEARSAL, Work
 from aip.storage import stores
-from aip.storage.settings import DEFAULT_LIMITS, Home
+from aip.storage.settings import Home
 
 from ..clients.orchestrator import OrchestratorClient
 from ..clients.shard import ShardClient
@@ -678,7 +678,7 @@ class StepStore:
 
 
 def _read_plan_labels(home: Home, run: str) -> Mapping[str, str]:
-    from aip.orchestration.parse import parse  # Most shards never read a plan.
+    from aip.migrations.plans import stored_plan  # Most shards never read a plan.
 
     from ..records.run_spec import read_spec
 
@@ -686,7 +686,7 @@ def _read_plan_labels(home: Home, run: str) -> Mapping[str, str]:
         spec = read_spec(home, run)
     except NotFound:
         return {}
-    labels = parse(spec.plan_source, spec.plan_file, DEFAULT_LIMITS).labels
+    labels = stored_plan(spec.plan_source, spec.plan_file).labels
     return {name: value for name, value in labels.items() if name == lifetime.LABEL}
 
 

@@ -270,11 +270,7 @@ def call(
     manifest = manifest_of_class(session, target)
     if manifest:  # Validate first, so that invalid arguments do not start a platform.
         parse_arguments(raw_inputs, input_schema(target, capability, manifest))
-    with (
-        # With JSON output, scripts parse stderr as the error.
-        session.saying_warnings("aip.version", is_silent=session.machine),
-        session.started_platform() if manifest else session.platform() as platform,
-    ):
+    with session.started_platform() if manifest else session.platform() as platform:
         manifest = manifest or type_of(platform, target)
         arguments = parse_arguments(raw_inputs, input_schema(target, capability, manifest))
         if manifest.get("capabilities", {}).get(capability, {}).get("kind") == "stream":

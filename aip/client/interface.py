@@ -302,7 +302,7 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         Raises:
             PlanInvalid: The plan has mistakes, which `details["problems"]` lists.
             UsageError: The inputs do not fit the plan.
-            StepsDiverged: The update uses `aip/v2`, and its code does not match the recorded steps of waiting work.
+            StepsDiverged: The update's code does not match the recorded steps of waiting work.
             KeyReused: The idempotency key belongs to a different submission.
         """
         check_sent(inputs)
@@ -312,11 +312,11 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         self, plan_path: Path, inputs: Json, key: str, by: str, rank_by: str, update: bool
     ) -> str: ...
 
-    def _warn(self, warnings: Iterable[str], logger: str = "aip.submit") -> None:
+    def _warn(self, warnings: Iterable[str]) -> None:
         import logging
 
         for warning in warnings:
-            logging.getLogger(logger).warning("%s", warning)
+            logging.getLogger("aip.submit").warning("%s", warning)
 
     def rehearse(
         self,
@@ -513,10 +513,7 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
     ) -> RetryEffects:
         """Run a task again, with all tasks that depend on it.
 
-        Returns the effects that the retry repeats. With `keep`, returns the recorded effects that it reuses instead.
-
-        Under `aip/v2`, effects are repeated only with `fresh`. Under `aip/v1`, they are repeated unless `keep` is set, and the
-        logger `aip.retry` gets a warning that lists them.
+        Returns the recorded effects that the retry reuses. It repeats them only with `fresh`.
 
         Args:
             task: The task's name in the plan.
@@ -544,8 +541,6 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
                 hint=f"`aip retry {run_id}/{task} --fresh` starts anew, and repeats the effects",
             )
         self._act(run_id, "retry", by, current_code=current_code, task=task, all=all, fresh=fresh, keep=keep)
-        if effects["total"] and not (keep or fresh):
-            self._warn([_repetition_warning(effects)], "aip.retry")
         return effects
 
     def types(self, *, schemas: bool = False) -> list[TypeRow]:
@@ -930,13 +925,4 @@ def is_kept_by_default(made: RetryEffects, fresh: bool) -> bool:
     `made` is the result of `retry_effects`. The answer is always False with `fresh`. It is also False if the steps cannot be
     reused and there are no effects to repeat. The task can then safely start over.
     """
-    return (
-        made.get("keeps_by_default", False) and not fresh and bool(made["total"] or not made["why_not_kept"])
-    )
-
-
-def _repetition_warning(made: RetryEffects) -> str:
-    choice = "`--fresh` (fresh=True) says that this is meant"
-    if not made["why_not_kept"]:
-        choice = f"`--keep` (keep=True) goes on from the records instead, and {choice}"
-    return "\n".join(("the retry starts anew, and may repeat these effects:", *effect_lines(made), choice))
+    return not fresh and bool(made["total"] or not made["why_not_kept"])

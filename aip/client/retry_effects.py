@@ -42,14 +42,12 @@ def retry_effects(home: Home, run_id: str, task: str, *, all: bool, fresh: bool)
     why_not_kept = run.retry_scope.why_not_continued(task, only_failed) or next(
         _repeated_anyway(named, effects), ""
     )
-    result: RetryEffects = {
+    return {
         "effects": effects[:LISTED_MAX],
         "total": len(effects),
         "why_not_kept": why_not_kept,
+        "keeps_by_default": True,
     }
-    if run.plan.behaviours.retries_keep_effects:
-        result["keeps_by_default"] = True
-    return result
 
 
 def _repeated_anyway(task: TaskRun, effects: list[MadeEffect]) -> Iterator[str]:

@@ -1,16 +1,7 @@
 """Agents run from a copy of their project folder, so their writes never reach the project. This module catches such writes.
 
-It checks writes to that copy. If the plan has no `workdir`, it also checks writes to the process's working folder. The result
-depends on the plan's format version:
-
-    case                                        aip/v1        aip/v2
-    the file is listed in `scratch_files`       allowed       allowed
-    a logging handler opens the file            warning       warning
-    an effect writes to a file of the project   refused       refused
-    any other write                             warning       refused
-
-Existing programs keep caches beside their code, which is harmless. `aip/v1` therefore only warns about most writes. It refuses
-an effect's write, because the effect's receipt would falsely claim that the real file has changed.
+It checks writes to that copy. If the plan has no `workdir`, it also checks writes to the process's working folder. Such a write
+is refused, unless the file is listed in `scratch_files`. A logging handler that opens a file only causes a warning.
 
 A bundle from an earlier release does not record its project folder. A write to such a bundle only causes a warning. This lets
 the bundle's unfinished runs complete.
@@ -36,7 +27,6 @@ from typing import Any
 from urllib.parse import parse_qsl, quote, unquote, urlencode, urlsplit
 
 from ..runtime.agent_error import COPY_HINT
-from ..runtime.current_turn import IS_IN_EFFECT
 from .bundle import origin_of
 
 WARNED_MAX = 100  # A process warns about at most this many files, once each.
@@ -66,14 +56,12 @@ class CopyGuard:
     def __init__(
         self,
         copy: str,
-        refuses_all: bool,
         workdir: str,
         scratch_files: Sequence[str],
         warn: Callable[[str], None] = _log.warning,
     ) -> None:
         self._copy = os.path.realpath(copy)
         self._origin = origin_of(Path(copy))
-        self._refuses_all = refuses_all
         self._scratch_files = [os.path.normpath(pattern) for pattern in scratch_files]
         self._warn = warn
         self._warned: set[str] = set()
@@ -97,10 +85,7 @@ class CopyGuard:
             if not name:
                 return plain_connect(database, *args, **kwargs)
             if not uri:
-                # Disable the statement cache. SQLite calls the authorizer only when it compiles a statement. A write that was
-                # allowed and cached outside an effect could otherwise run unchecked inside one.
-                uncached: dict[str, Any] = {"cached_statements": 0} if len(args) < _URI_PLACE else {}
-                connection = plain_connect(database, *args, **{**kwargs, **uncached})
+                connection = plain_connect(database, *args, **kwargs)
                 connection.set_authorizer(functools.partial(self._authorize, name))
                 return connection
             connection = plain_connect(uri, *args[:_URI_PLACE], **{**kwargs, "uri": True})
@@ -124,7 +109,7 @@ class CopyGuard:
             is_uncertain = event == "open" and arguments[1] is None and not os.path.isabs(path)
             if (is_uncertain or event in ("os.remove", "shutil.rmtree")) and not self._is_in_project(name):
                 continue
-            if is_log or not self._is_refused(name):
+            if is_log or self._origin is None:
                 self._warn_of_write(name)
             else:
                 raise PermissionError(errno.EACCES, self._refusal(name))
@@ -133,9 +118,6 @@ class CopyGuard:
         self, name: str, action: int, table: str | None, _: object, schema: str | None, *__: object
     ) -> int:
         if action in _CHANGES_ROWS and schema == "main" and table != "sqlite_master":
-            if self._is_refused(name):
-                self._refusal(name)
-                return sqlite3.SQLITE_DENY
             self._warn_of_write(name)
         return sqlite3.SQLITE_OK
 
@@ -153,7 +135,7 @@ class CopyGuard:
         is_in_memory = path in ("", ":memory:") or options.get("vfs") == "memdb"
         if is_in_memory or options.get("mode") in ("ro", "memory") or not (name := self._guarded_name(path)):
             return "", ""
-        if not self._is_refused(name):
+        if self._origin is None:
             if not os.path.exists(path):
                 self._warn_of_write(name)
             return name, ""
@@ -186,11 +168,6 @@ class CopyGuard:
             fnmatchcase(name, pattern) or fnmatchcase(name, f"{pattern}/*") for pattern in self._scratch_files
         )
         return "" if is_scratch or "__pycache__" in name.split(os.sep) else name
-
-    def _is_refused(self, name: str) -> bool:
-        return self._origin is not None and (
-            self._refuses_all or (IS_IN_EFFECT.get() and self._is_in_project(name))
-        )
 
     def _is_in_project(self, name: str) -> bool:
         return self._origin is not None and self._origin.has(name)

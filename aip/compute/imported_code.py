@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import importlib
 import json
-import logging
 import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -57,7 +56,6 @@ class ImportedCode:
     bundle: Path
     # The classes that were passed directly, by `module:Class`.
     classes: Mapping[str, type[Agent]] = field(default_factory=dict)
-    refuses_hidden: bool = False
 
     def stored(self) -> tuple[str, Path]:
         return self.digest, self.bundle
@@ -73,10 +71,8 @@ class ImportedCode:
         if not hasattr(module, attribute):
             hint = "check the name after the colon; if that is not your module, give yours another name"
             raise PlanInvalid(f"{entry}: {hiding or f'{module!r} has no {attribute!r}'}", hint=hint)
-        if hiding and self.refuses_hidden:
-            raise PlanInvalid(f"{entry}: {hiding}")
         if hiding:
-            logging.getLogger("aip.embedded").warning("%s: %s", entry, hiding)
+            raise PlanInvalid(f"{entry}: {hiding}")
         return agent_of(getattr(module, attribute))
 
     def _hiding(self, name: str, module: ModuleType) -> str:

@@ -50,7 +50,6 @@ class Setup(NamedTuple):
     """The conditions under which a plan's code is imported."""
 
     plan_file: str
-    refuses_writes: bool = False  # The behaviour `refuses_writes_to_code` of the plan's version.
     variables: Mapping[str, str] = {}
     workdir: str = ""
     scratch_files: Sequence[str] = ()
@@ -253,7 +252,7 @@ def main() -> None:
     if Path(folder, ORIGIN_FILE).exists() and file.exists():
         from .copy_guard import CopyGuard
 
-        CopyGuard(folder, setup.refuses_writes, setup.workdir, setup.scratch_files, warnings.append).install()
+        CopyGuard(folder, setup.workdir, setup.scratch_files, warnings.append).install()
     results: dict[str, Any] = {}
     for entry in entries:
         try:

@@ -13,7 +13,6 @@ from enum import IntEnum, StrEnum
 from typing import TYPE_CHECKING, Any
 
 from ..base.ids import ACROSS_RUNS
-from ..base.versions import UNSTATED, Behaviours
 from ..runtime.backoff import Backoff
 from ..runtime.service_limits import MessageLimits
 from .expressions.expression import Template
@@ -344,7 +343,6 @@ class Plan:
     typed_triggers: tuple[Trigger, ...] = ()
     trigger_positions: Mapping[str, Position] = field(default_factory=dict)
     schedule_positions: Mapping[str, Position] = field(default_factory=dict, kw_only=True)
-    behaviours: Behaviours = UNSTATED  # Those of the plan's `apiVersion`.
     refuses_ungoverned: bool = False
     # The tools of agent frameworks that are safe to repeat after a crash or an error (`repeat_framework_tools`).
     repeated_tools: tuple[str, ...] | None = None

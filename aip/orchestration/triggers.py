@@ -18,7 +18,7 @@ from .webhook_senders import SENDERS, UNLISTED, Described, Filter, GitHubByDeliv
 
 
 class Trigger(msgspec.Struct, frozen=True):
-    """The settings that all kinds share. The defaults are those of `aip/v1`, and stored triggers rely on them."""
+    """The settings that all kinds share. Stored triggers rely on these defaults, which differ from those of a plan."""
 
     # The plan key that selects this kind. It is also the issuer of the trigger's principal (`aip.base.principals.TRIGGERS`).
     kind: ClassVar[str]

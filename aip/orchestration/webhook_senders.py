@@ -14,7 +14,7 @@ Slack and GitHub also notify an app of its own actions. An agent that answered s
 A webhook delivers more than new requests. A post may be edited or deleted, or an issue may be labelled. The resulting event, a
 *follow-up*, repeats the text of the original request. Each kind of follow-up has its own name, such as `issues.labeled` or
 `message.message_changed`. With `follow_ups: drop`, a trigger accepts a follow-up only if its `events` setting lists that name.
-`follow_ups: take` is the default of `aip/v1`. With it, a trigger also accepts these unlisted follow-ups:
+With `follow_ups: take`, a trigger also accepts these unlisted follow-ups:
 
     sender    follow-ups that are accepted
     slack     notices, such as "user joined"; never an edit or a deletion
@@ -84,9 +84,6 @@ class Filter(NamedTuple):
 class Fault(NamedTuple):
     message: str
     hint: str
-    is_mistake: bool = (
-        False  # True for a certain mistake; False if the event may just be newer than AIP's lists.
-    )
 
 
 class Sender:
@@ -151,10 +148,6 @@ class Sender:
         """Return the key by which duplicates of an event are recognised."""
         return str(event["id"])
 
-    def risk_without_setting(self, events: Sequence[str]) -> Fault | None:
-        """Return the warning for a trigger of `aip/v1` that has these `events` and leaves the sender's `setting` out."""
-        return None
-
     @cached_property
     def event_names(self) -> frozenset[str]:
         rows = [row.partition(":") for row in self.listed.split()]
@@ -166,7 +159,7 @@ class Sender:
     def fault_of(self, pattern: str) -> Fault | None:
         """Return the fault of an `events` pattern that matches no known event of the sender, or None if it is fine."""
         if pattern.removeprefix(UNLISTED) in self.never_delivered:
-            return Fault("is never passed on to a trigger", "remove it", True)
+            return Fault("is never passed on to a trigger", "remove it")
         # As in `why_unwanted`, a pattern without a dot matches only the TYPE of a name TYPE.DETAIL.
         names, is_detailed = sorted(self.event_names), self.has_details and "." in pattern
         if pattern.startswith((UNLISTED, *self.unchecked)) or any(
@@ -183,7 +176,6 @@ class Sender:
         return Fault(
             f"matches no event that {self.name} sends",
             f"did you mean `{meant[0]}`? Or, {hint}" if meant else hint,
-            is_mistake=bool(meant) or is_detailed,
         )
 
 
@@ -238,14 +230,6 @@ class GitHub(Sender):
             not wanted.takes_follow_ups or (action in GITHUB_REVISIONS and wanted.has_prompt)
         )
         return "" if wanted.names(f"{type}.{action}") else unmatched or (self.setting if needs_name else "")
-
-    def risk_without_setting(self, events: Sequence[str]) -> Fault | None:
-        if not (post := min(GITHUB_POSTS.keys() & events, default="")):
-            return None
-        return Fault(
-            f"takes further actions of {post}, so one post can start work several times",
-            f"write {post}.{GITHUB_POSTS[post]}, or `follow_ups: take` if you mean that",
-        )
 
     listed = """
     branch_protection_configuration:disabled,enabled branch_protection_rule:created,deleted,edited
@@ -323,12 +307,6 @@ class Stripe(Sender):
             return super().occurrence_of(event)
         facts = [event["type"], body.get("account"), body.get("livemode"), changed]
         return hashlib.sha256(msgspec.json.encode(facts, order="sorted")).hexdigest()
-
-    def risk_without_setting(self, events: Sequence[str]) -> Fault:
-        return Fault(
-            "has no mode, so an event of Stripe's test mode starts real work",
-            "write `mode: live`, or `mode: both` if you mean that",
-        )
 
     listed = """
     account:updated account.application:authorized,deauthorized account.external_account:created,deleted,updated

@@ -198,5 +198,5 @@ class RetryEffects(TypedDict):
     effects: list[MadeEffect]
     total: int
     why_not_kept: str
-    # True if a retry skips the effects that were already performed, unless the retry is requested with `fresh` (`aip/v2`).
+    # Always true: a retry skips the effects that were already performed, unless it is requested with `fresh`.
     keeps_by_default: NotRequired[bool]

@@ -47,9 +47,10 @@ from aip.governance.policy import rollout
 from aip.governance.policy.engine import RegoCppEngine, RegorusEngine
 from aip.governance.policy.input import DATA_LABEL
 from aip.governance.policy.plan_rules import rules_label
+from aip.migrations.plans import stored_plan
 from aip.models.profiles.serving import Served, served
 from aip.orchestration.budget import BudgetCheck
-from aip.orchestration.parse import agents, parse
+from aip.orchestration.parse import agents
 from aip.orchestration.rehearsals.recorded_turn import Course, RecordedTurn
 from aip.orchestration.stored_runs.transcripts import transcript_reader
 from aip.runtime import codec
@@ -126,7 +127,7 @@ class Confinement:
         rehearsal = read_spec(home, run).rehearsal
         assert rehearsal is not None
         version = self.version = rehearsal.versions[side]
-        self.plan, self.manifests = parse(version.plan_source, version.plan_file), version.manifests()
+        self.plan, self.manifests = stored_plan(version.plan_source, version.plan_file), version.manifests()
         self.people = RunPeople(
             home, version, in_force.credentials, in_force.members, process.kill_check.epoch
         )

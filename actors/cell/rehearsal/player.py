@@ -33,7 +33,7 @@ from aip.runtime.guard.checks import Callee
 from aip.runtime.terms import Approval, Terms
 from aip.runtime.transcripts import typed_values
 from aip.runtime.transcripts.index import agent_name
-from aip.runtime.transcripts.transcript import Recording, Step
+from aip.runtime.transcripts.transcript import Step
 from aip.runtime.turns.turn import CellTurn
 
 from ...guard.call_rules import Past
@@ -61,8 +61,6 @@ class RehearsalPlayer(Player):
     def __init__(self, version: Version, recorded: RecordedTurn, past: Past) -> None:
         self._past = past
         self.course = Course()
-        self.is_older = recorded.transcript.attempts[0].recording < Recording.FRAMEWORKS
-        self.ran_methods_in_place = recorded.transcript.attempts[0].recording < Recording.METHOD_CALLS
         # An error that interrupted the turn through no fault of the rehearsed code. The agent may catch the error, so it is
         # stored here and raised again after the turn.
         self.cut_off: AIPError | None = None

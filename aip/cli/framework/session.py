@@ -142,18 +142,17 @@ class Session:
         click.echo(line)
 
     @contextmanager
-    def saying_warnings(self, name: str = "aip.submit", *, is_silent: bool = False) -> Iterator[None]:
-        """Within the block, print the messages of the logger `name` as warnings on stderr, or drop them if `is_silent`."""
+    def saying_warnings(self) -> Iterator[None]:
+        """Within the block, print the messages of the logger `aip.submit` as warnings on stderr."""
         import logging
 
         say = self.say
 
         class Handler(logging.Handler):
             def emit(self, record: logging.LogRecord) -> None:
-                if not is_silent:
-                    say(f"warning: {record.getMessage()}")
+                say(f"warning: {record.getMessage()}")
 
-        logger, handler = logging.getLogger(name), Handler()
+        logger, handler = logging.getLogger("aip.submit"), Handler()
         logger.addHandler(handler)
         try:
             yield

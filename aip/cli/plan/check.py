@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from ...errors import AIPError, NotFound, PlanInvalid, UsageError, from_record
+from ...migrations.versions import check_version
 from ...storage import stores
 from ...storage.settings import DATABASE_URL, DEFAULT_LIMITS
 from ..framework import text
@@ -120,9 +121,7 @@ def _setup(plan: Plan, path: Path, outer: Setup | None = None) -> Setup:
     """Return the setup for importing a plan's code. A sub-plan without its own environment uses `outer`, its parent's setup."""
     from ...compute.inspection import Setup
 
-    setup = (outer or Setup(""))._replace(
-        plan_file=str(path.absolute()), refuses_writes=plan.behaviours.refuses_writes_to_code
-    )
+    setup = (outer or Setup(""))._replace(plan_file=str(path.absolute()))
     if (declared := plan.environment) is None:
         return setup
     from ...client.deployment.environment import known_values, workdir_of
@@ -209,8 +208,7 @@ def effect_warnings(session: Session, plan: Plan, path: Path, outer: Setup | Non
     def plans() -> Iterator[tuple[Plan, Manifests]]:
         setup = _setup(plan, path, outer)
         yield plan, manifests(plan, path, session.client, setup)
-        if plan.behaviours.rules_bind_child_runs:
-            yield from _inner_plans(plan, path, path, session.client, setup, {path.resolve()})
+        yield from _inner_plans(plan, path, path, session.client, setup, {path.resolve()})
 
     return misread_effects(plan, path.parent, plans)
 
@@ -259,6 +257,8 @@ def manifests(
     by_agent = {name: by_image[agent.image][agent.use] for name, agent in contained.items()} | {
         name: by_entry[use] for name, use in others.items() if use in by_entry
     }
+    for name, manifest in by_agent.items():
+        check_version(manifest.get("api_version"), plan.agents[name].use)
     _check_extras(plan, path, by_agent)
     return by_agent
 
@@ -290,17 +290,16 @@ def _running(session: Session) -> set[str]:
 
 
 def _replay(session: Session, plan: Plan, path: Path) -> tuple[int, list[Problem]]:
-    """Return how much waiting work was replayed, and warnings. Raises `StepsDiverged` under `holds_unfit_releases`."""
+    """Return how much waiting work was replayed, and warnings. Raises `StepsDiverged` if the release would stop some."""
     from ...client.embedded.release_check import check_in_process
     from ...orchestration.parse import Problem
 
     outcome = check_in_process(session.home, path)
-    warnings = [Problem("check.replay", str(path), 1, 1, warning, "") for warning in outcome.warnings]
-    if (error := outcome.error) is not None:
-        if plan.behaviours.holds_unfit_releases:
-            raise from_record(error)
-        warnings.append(Problem(error.code, str(path), 1, 1, error.message, error.hint))
-    return outcome.replayed, warnings
+    if outcome.error is not None:
+        raise from_record(outcome.error)
+    return outcome.replayed, [
+        Problem("check.replay", str(path), 1, 1, warning, "") for warning in outcome.warnings
+    ]
 
 
 @click.command(
@@ -330,10 +329,8 @@ def check(
 
     For an application that embeds AIP, this also replays the work that waits in its state with the new code.
 
-    Warnings do not change the exit code. Examples are a task that may receive null, a model whose key is not set, and a trigger
-    that gets the operator role by default.
+    Warnings do not change the exit code. Examples are a task that may receive null, and a model whose key is not set.
     """
-    from ...client.deployment.plan_rules import unbound_schedules, uninherited_rules, unused_rules
     from ...orchestration.graph import critical_path, first_ready
     from ...orchestration.parse import render
     from ...orchestration.parse.check import cautions, unknown_connectors, unused_keys
@@ -349,11 +346,9 @@ def check(
         setup = Setup("", workdir=os.getcwd() * embedded, is_clean=clean_env, is_embedded=embedded)
         check_file(path, session.client, setup)
     warnings = [*unused_keys(plan), *cautions(plan), *model_warnings(session, plan)]
-    warnings += [*unused_rules(plan, str(path), path.parent), *uninherited_rules(plan)]
-    warnings += unbound_schedules(plan, str(path), path.parent)
     for find in () if no_code else (rule_warnings, effect_warnings, budget_warnings):
         warnings += find(session, plan, path, setup if embedded else None)
-    if replays := embedded and not no_code and plan.serves and plan.behaviours.checks_updates:
+    if replays := embedded and not no_code and plan.serves:
         replayed, found = _replay(session, plan, path) if _running(session) else (0, [])
         warnings += found
     if plan.schedules or plan.triggers:
@@ -363,8 +358,7 @@ def check(
     if plan.triggers:
         from ...orchestration.parse.triggers import trigger_warnings
 
-        book = rules_in_force(session)
-        warnings += trigger_warnings(plan, policy_tracks=book is not None and book.tracks_untrusted)
+        warnings += trigger_warnings(plan)
     models: dict[str, Any] = {}
     lines: list[str] = []
     if has_models(plan):

@@ -86,12 +86,12 @@ def read_side(session: Session, typed: str) -> Side:
 
 def plan_of_run(known: TaskReader, run: str) -> Plan:
     """Return the plan stored in a run's journal. For a service, return the plan of its latest update."""
-    from ...orchestration.parse import parse
+    from ...migrations.plans import stored_plan
 
     plan = None
     for event in known.events(run):
         if event["event"] in ("run_accepted", "service_updated"):
-            plan = parse(str(event["plan_source"]).encode(), f"{run}/plan.yaml")
+            plan = stored_plan(str(event["plan_source"]).encode(), f"{run}/plan.yaml")
             if not plan.serves:
                 break
     if plan is None:

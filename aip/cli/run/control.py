@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import click
 
-from ...errors import NotFound, UsageError
+from ...errors import UsageError
 from ..framework import text
 from ..framework.arguments import AMOUNT, RUN, TASK, RunAddress
 from ..framework.command import Command
 from ..framework.output import show_value
-from ..framework.question import can_ask
 from ..framework.session import Session, current_session, person
 from .view import check_task
 
@@ -127,10 +125,7 @@ def retry(address: RunAddress, each: bool, keep: bool, fresh: bool, dry_run: boo
 
     In a for_each task, only unfinished items run again; if all have finished, every item does.
 
-    In an aip/v2 plan, the task reuses its recorded steps, and effects are repeated only with --fresh.
-
-    In an aip/v1 plan, choose with --keep or --fresh whether effects are repeated. Without either flag, you are asked on a
-    terminal. If there is no terminal, the effects are repeated and a warning lists them.
+    The task reuses its recorded steps, and effects are repeated only with --fresh.
     """
     from ...client.interface import is_kept_by_default
 
@@ -141,22 +136,13 @@ def retry(address: RunAddress, each: bool, keep: bool, fresh: bool, dry_run: boo
         if dry_run:
             _show_effects(session, platform.retry_effects(run_id, task, all=each, fresh=fresh))
             return
-        is_confirmed = False
-        if not (keep or fresh) and can_ask(session):
-            with suppress(NotFound):  # An older gateway cannot list a retry's effects.
-                effects = platform.retry_effects(run_id, task, all=each)
-                if effects["total"] and not effects.get("keeps_by_default"):
-                    keep, is_confirmed = _asks_to_keep(session, effects), True
-        with session.saying_warnings("aip.retry", is_silent=is_confirmed):
-            effects = platform.retry(
-                run_id, task, all=each, current_code=code == CURRENT, fresh=fresh, keep=keep
-            )
+        effects = platform.retry(run_id, task, all=each, current_code=code == CURRENT, fresh=fresh, keep=keep)
         view = platform.run(run_id)
     keep = keep or is_kept_by_default(effects, fresh)
     items = view["tasks"][task].get("items") or {}
     done = f"{task} and the tasks that depend on it run again"
     done += f", except {text.count(items['kept'], 'finished item')}" if items.get("kept") else ""
-    if effects["total"] and (keep or fresh):
+    if effects["total"]:
         done += f", and {'keep' if keep else 'repeat'} {text.count(effects['total'], 'effect')}"
     done += f". Next: aip logs -f {run_id}"
     result = {
@@ -179,18 +165,3 @@ def _show_effects(session: Session, made: RetryEffects) -> None:
             session.say(f"a retry cannot keep their records: {made['why_not_kept']}")
 
     show_value(session, made, render)
-
-
-def _asks_to_keep(session: Session, made: RetryEffects) -> bool:
-    """Ask the user whether to keep the recorded effects (True) or repeat them (False). Raises `click.Abort` if they quit."""
-    _show_effects(session, made)
-    if made["why_not_kept"]:
-        click.confirm("Repeat these effects?", abort=True, err=True)
-        return False
-    choices = click.Choice(("keep", "repeat", "stop"), case_sensitive=False)
-    choice = click.prompt(
-        "Keep their records and go on, or repeat them?", type=choices, default="stop", err=True
-    )
-    if choice == "stop":
-        raise click.Abort
-    return bool(choice == "keep")

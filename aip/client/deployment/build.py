@@ -34,18 +34,19 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 
-from aip.actors.records.pool import PoolSpec
+from aip.actors.records.pool import OF_PLAN, PoolSpec
 from aip.actors.records.run_spec import PoolUse, RunSpec, Submitter, address_of, keys_of
 from aip.actors.root.well_known import well_known_pool
 
 from ...base.formats.amounts import dollars
 from ...base.ids import OWN_CODE, SERVED_BY, WELL_KNOWN, WORKSPACE, council_of, new_id
 from ...base.system.sized_cache import SizedCache
-from ...base.versions import UNSTATED, hashed_fields
 from ...compute.bundle import pack, removed_if_refused, send_to_holder, warn_once
 from ...compute.inspection import Setup
 from ...errors import NotFound, PlanInvalid, UsageError
 from ...governance.projects import Demand
+from ...migrations.plans import stored_plan
+from ...migrations.versions import check_version
 from ...orchestration.egress import is_egress
 from ...orchestration.parse import Problem, agents, check, parse, resolve_inputs
 from ...orchestration.parse.check import unclear_conditions, unknown_connectors
@@ -55,7 +56,7 @@ from .copy_warnings import copy_warnings
 from .demand import demand_of
 from .memory_settings import check_memories
 from .plan_extras import missing_extras
-from .plan_rules import checked_rules, inner_plans, warn_of_unbound_work
+from .plan_rules import checked_rules, inner_plans
 
 if TYPE_CHECKING:
     from ...compute.environment import Environment
@@ -146,7 +147,7 @@ def prepare(
     `is_confined` is set for a rehearsal: the code is imported only in a sandbox, and schedules are omitted. If a service
     schedules this plan, `environment` is that service's environment.
     """
-    plan = parse(source, file, DEFAULT_LIMITS)
+    plan = _parsed(source, file, earlier)
     resolved = {} if inputs is None else resolve_inputs(plan, inputs, Path.cwd())
     if inputs is not None:
         keys_of(plan, resolved)  # Raise errors about names here, not during the run.
@@ -211,6 +212,12 @@ def prepare(
     )
 
 
+def _parsed(source: bytes, file: str, earlier: RunSpec | None) -> Plan:
+    """Parse a plan, as a stored one if it is the text that the run's `earlier` spec has."""
+    is_stored = earlier is not None and earlier.plan_source == source
+    return stored_plan(source, file) if is_stored else parse(source, file)
+
+
 class Owner(NamedTuple):
     """The project that owns a plan, and the limits that the project places on the plan."""
 
@@ -249,7 +256,7 @@ def _admitted(
     if refused := list(rule(plan)):
         raise invalid(file, refused)
     path = str(folder / Path(file).name) if is_local else file
-    environment, setup = code.environment, Setup(path, plan.behaviours.refuses_writes_to_code)
+    environment, setup = code.environment, Setup(path)
     if plan.environment is not None:
         from .environment import refuse_local_files, stored_environment
 
@@ -257,13 +264,7 @@ def _admitted(
             refuse_local_files(plan.environment)
         environment = stored_environment(home, plan.environment, folder, code.digest)
     if environment is not None:
-        setup = Setup(
-            path,
-            setup.refuses_writes,
-            environment.variables(home),
-            environment.workdir,
-            environment.scratch_files,
-        )
+        setup = Setup(path, environment.variables(home), environment.workdir, environment.scratch_files)
     return code._replace(environment=environment, setup=setup)
 
 
@@ -290,6 +291,8 @@ def _spec(
     if lacking := missing_extras(plan, {}):
         raise invalid(file, lacking)
     manifests = manifests_of(home, plan, bundle, owner.trusted)
+    for name, manifest in manifests.items():
+        check_version(manifest.get("api_version"), plan.agents[name].use)
     problems += missing_extras(plan, manifests)
     problems += [*_check_once(plan, manifests), *_unknown_connectors(home, plan), *_misplaced(plan, bundle)]
     problems += not_well_known(plan)
@@ -304,7 +307,8 @@ def _spec(
             problems.append(Problem.at("plan.subplan", task.position, *problem))
         elif task.plan not in plans:
             text, name = read_plan(path), str(path.relative_to(folder.resolve()))
-            inner = parse(text, name, DEFAULT_LIMITS)
+            before = earlier.plans.get(task.plan) if earlier else None
+            inner = _parsed(text, name, before)
             if plan.refuses_ungoverned:
                 inner = replace(inner, refuses_ungoverned=True)
             if inner.repeated_tools is None:
@@ -313,14 +317,13 @@ def _spec(
                 message = f"{task.plan} has no tasks: a run of it serves calls and does not end"
                 hint = "submit it by itself, and call its agents"
                 problems.append(Problem.at("plan.subplan", task.position, message, hint))
-            before = earlier.plans.get(task.plan) if earlier else None
             code = _admitted(home, inner, name, path.parent, bundle, owner.rule, is_local)
             plans[task.plan] = _spec(
                 home, run, inner, text, name, folder, code, (*outer, path), owner, before, is_local
             )
         if not problem and task.budget:
             # The task's budget limits the child run, which needs a share of it for each plan that it runs in turn.
-            inner = parse(plans[task.plan].plan_source, plans[task.plan].plan_file, DEFAULT_LIMITS)
+            inner = stored_plan(plans[task.plan].plan_source, plans[task.plan].plan_file)
             problems += [
                 Problem.at("plan.subplan", nested.position, *short)
                 for nested in inner.tasks.values()
@@ -366,8 +369,6 @@ def _spec(
     if problems := problems + of_rules:
         raise invalid(file, problems)
     check_memories(plan, file, manifests)
-    if is_local:
-        warn_of_unbound_work(plan, file, here)
     packed = Path(bundle.digest, here.relative_to(root))
     # Uploaded code lies in a temporary folder, so substitute a fixed path. Each tool server's type name includes a hash of this
     # path, and must stay the same when the plan is updated.
@@ -416,7 +417,7 @@ def _with_prices(plan: Plan, earlier: RunSpec | None) -> tuple[Plan, list[Proble
 
     unchanged = {}
     if earlier is not None:
-        written = parse(earlier.plan_source, earlier.plan_file, DEFAULT_LIMITS).agents
+        written = stored_plan(earlier.plan_source, earlier.plan_file).agents
         configs = {kind: config for use in earlier.pools for kind, config in use.spec.configs.items()}
         same = (
             model.name
@@ -638,13 +639,7 @@ def single(
         from ...compute.environment import Environment, store_values
 
         environment = Environment(**like.environment)
-        setup = Setup(
-            "",
-            like.behaviours.refuses_writes_to_code,
-            environment.variables(home),
-            environment.workdir,
-            environment.scratch_files,
-        )
+        setup = Setup("", environment.variables(home), environment.workdir, environment.scratch_files)
         # Copy the `env_file` values to the new bundle, or they are deleted with the old one.
         if environment.file_secret:
             values = Environment(file_secret=environment.file_secret).variables(home)
@@ -668,13 +663,10 @@ def single(
             manifest = code.contained_manifests(home, [entry], image)[entry]
         else:
             manifest = code.manifests(home, [entry])[entry]
+        check_version(manifest.get("api_version"), entry)
     spec = _pool_of(agent, code, project, like=like)
     for message, hint in unclear_conditions(manifest):
         raise UsageError(f"{entry}: {message}", hint=hint)
-    if like is None:
-        from .version_warning import warn_of_unstated_version
-
-        warn_of_unstated_version(entry, manifest)
     kind = _kind(agent, manifest["type"], spec.pool, code)
     entry, config = _class_and_config(agent, code, manifest)
     configs = {kind: config} if config else {}
@@ -702,9 +694,7 @@ def _pools(
         together = (
             f"{project}/{bundle.digest[:12]}" if plan.together and code is bundle and not agent.data else ""
         )
-        has_plans_rules = code is bundle or (
-            plan.behaviours.llm_agents_follow_plan and agent.use in LLM_AGENTS
-        )
+        has_plans_rules = code is bundle or agent.use in LLM_AGENTS
         spec = _pool_of(agent, code, project, together, plan if has_plans_rules else None)
         pool = spec.pool
         kind = types[name] = _kind(agent, manifests[name]["type"], pool, code)
@@ -790,7 +780,7 @@ def _pool_of(
         has_plan_rules=_has_plan_rules(agent, like) or msgspec.UNSET,
         refuses_ungoverned=bool(like and like.refuses_ungoverned) or msgspec.UNSET,
         repeated_tools=msgspec.UNSET if like is None or like.repeated_tools is None else like.repeated_tools,
-        **hashed_fields(like.behaviours if like else UNSTATED),
+        **(OF_PLAN if isinstance(like, Plan) else like.salt if like else {}),
     )
     return _named(code, spec, project)
 

@@ -6,8 +6,8 @@ The type name of such an agent contains the digest of AIP's code. Updating AIP t
 Instead, the state is carried over when a plan first uses the new type. The new type is then registered as the successor of all
 older types with the same settings. A user's class may need a migration, so its new version only gets a warning.
 
-A type name also depends on the plan's `apiVersion`. If a plan moves between versions from `aip/v2` on, and nothing else
-differs, the state is carried over in the same way, also for a user's class.
+A type name also changes when `aip plan upgrade` moves a plan. If nothing else differs, the state is carried over in the same
+way, also for a user's class.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from aip.actors.records.pool import PoolSpec
 from aip.actors.records.run_spec import RunSpec
 
 from ...base.ids import OWN_CODE, base_type, is_well_known, plain_type, project_of, project_of_pool, type_of
+from ...migrations.moved_pools import as_moved
 
 if TYPE_CHECKING:
     from ..connection import Connection
@@ -29,7 +30,7 @@ if TYPE_CHECKING:
 def continue_own_agents(platform: Connection, spec: RunSpec) -> None:
     """Let the built-in agents in `spec` that have a `key` inherit the state that they had under earlier versions of AIP.
 
-    Any agent with a `key` inherits the state that it had under another `apiVersion`.
+    Any agent with a `key` inherits the state that it had before `aip plan upgrade`.
     """
     own = dict(_keyed(spec, are_own=True))
     keyed = own | dict(_keyed(spec, are_own=False))
@@ -91,14 +92,13 @@ def _keyed(spec: RunSpec, *, are_own: bool) -> Iterator[tuple[str, PoolSpec]]:
 
 
 def _has_moved(kind: str, before: PoolSpec, pool: PoolSpec) -> bool:
-    """Return whether the pool `before` has the type `kind` of `pool` under another `apiVersion`, and is otherwise equal."""
+    """Return whether the pool `before` had the type `kind` of `pool` before `aip plan upgrade`, and is otherwise equal."""
     # The configuration of a sandboxed type names its code.
     former = f"{kind.partition('@')[0]}@{before.pool}"
     return (
-        before.api_version != pool.api_version
-        and _settings(msgspec.structs.replace(before, api_version=pool.api_version)) == _settings(pool)
-        and (before.types.get(former), before.configs.get(former))
-        == (pool.types[kind], pool.configs.get(kind))
+        (before.types.get(former), before.configs.get(former)) == (pool.types[kind], pool.configs.get(kind))
+        and (moved := as_moved(before, pool)) is not None
+        and _settings(moved) == _settings(pool)
     )
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from ...compute.bundle import warn_once
 from ...errors import UsageError
 from ...orchestration.plan import Plan
 
@@ -22,7 +21,7 @@ def shares_memory(plan: Plan, memory: object) -> bool:
 
 
 def check_memories(plan: Plan, file: str, manifests: Mapping[str, Mapping[str, Any]]) -> None:
-    """Warn of a memory that all people in a service's chats share. Raises `UsageError` for an unusable setting."""
+    """Raise `UsageError` for an unusable setting, or for a memory that all people in a service's chats would share."""
     models = [name.removeprefix("models.") for name in plan.agents if name.startswith("models.")]
     for name, agent in plan.agents.items():
         memory = agent.config.get("memory")
@@ -46,6 +45,4 @@ def check_memories(plan: Plan, file: str, manifests: Mapping[str, Mapping[str, A
                 hint=f"write one of these: {', '.join(models)}",
             )
         if shares_memory(plan, memory):
-            if plan.behaviours.refuses_shared_memories:
-                raise UsageError(f"{place}: {SHARED % (name, memory['name'])}", hint=NOT_SHARED)
-            warn_once(f"warning: {file}: {SHARED % (name, memory['name'])}; {NOT_SHARED}")
+            raise UsageError(f"{place}: {SHARED % (name, memory['name'])}", hint=NOT_SHARED)

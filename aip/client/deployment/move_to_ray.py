@@ -14,7 +14,7 @@ from ...base.system.listing import run_ids
 from ...compute.application_files import PARTIAL_FILE, complete, selection_of
 from ...compute.bundle import IGNORE_FILE
 from ...errors import UsageError
-from ...orchestration.parse import parse
+from ...migrations.plans import stored_plan
 from ...storage import stores
 from ...storage.settings import Home
 
@@ -31,7 +31,9 @@ def complete_code(home: Home, on_progress: Callable[[str], None]) -> None:
     folders = {mark.parent: Path(chosen.folder) for mark in marks if (chosen := selection_of(mark.parent))}
     runs = [*unfinished_runs(home), *templates(home)] if folders else []
     for bundle, own in folders.items():
-        if plans := [parse(run.plan_source, run.plan_file) for run in runs if run.bundle == bundle.name]:
+        if plans := [
+            stored_plan(run.plan_source, run.plan_file) for run in runs if run.bundle == bundle.name
+        ]:
             # The folder of an earlier release may be gone. The latest release's folder then stands in for it.
             if (folder := next(filter(Path.is_dir, (own, *folders.values())), None)) is None:
                 raise UsageError(

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 from ...base.formats.amounts import OF_TRIGGER, unit_name, unit_of
 from ...base.ids import PLAN_SETTING, SERVED_BY, WORKSPACE, WORKSPACE_CLASS
 from ...errors import AIPError
+from ...migrations.plans import stored_plan
 from ...orchestration.parse import Problem, parse
 from ...orchestration.plan import Plan, Position, RulesSpec
 
@@ -64,25 +65,12 @@ def inner_files(plan: Plan) -> list[str]:
 def inner_plans(specs: Iterable[RunSpec]) -> Iterator[tuple[Plan, Manifests]]:
     """Yield the plans of these specifications and of their sub-plans, with the manifests of their agents."""
     for spec in specs:
-        yield parse(spec.plan_source, spec.plan_file), spec.manifests()
+        yield stored_plan(spec.plan_source, spec.plan_file), spec.manifests()
         yield from inner_plans(spec.plans.values())
 
 
-def uninherited_rules(plan: Plan) -> list[Problem]:
-    """Return a warning if an `aip/v1` plan has rules and runs other plans, which its rules do not bind."""
-    if (
-        plan.behaviours.rules_bind_child_runs
-        or plan.rules is None
-        or plan.rules.inline == []
-        or not (files := inner_files(plan))
-    ):
-        return []
-    message = f"under aip/v1, this plan's rules do not bind the runs of {', '.join(files)}"
-    return [Problem.at(CODE, plan.rules.position, message, "move the plan to aip/v3 with `aip plan upgrade`")]
-
-
 def unbound_schedules(plan: Plan, file: str, folder: Path) -> Iterator[Problem]:
-    """Yield a warning for each budget unit, data label or `untrusted` setting of a service that a scheduled plan lacks."""
+    """Yield a problem for each budget unit, data label or `untrusted` setting of a service that a scheduled plan lacks."""
     for name in dict.fromkeys(schedule.plan for schedule, _ in plan.schedules):
         from ...runtime.guard.sessions import declared_data  # Imported late: few plans have schedules.
 
@@ -112,18 +100,6 @@ def _limited_units(plan: Plan) -> set[str]:
     return set(map(unit_name, units | set.intersection(*budgets or [set()])))
 
 
-def warn_of_unbound_work(plan: Plan, file: str, folder: Path) -> None:
-    """Warn about rules that an `aip/v1` plan leaves unused, and about limits that do not reach a service's schedules.
-
-    Under `aip/v2`, `checked_rules` rejects an unused file.
-    """
-    from ...compute.bundle import warn_once
-
-    unused = () if plan.behaviours.refuses_dead_settings else unused_rules(plan, file, folder)
-    for problem in (*unused, *uninherited_rules(plan), *unbound_schedules(plan, file, folder)):
-        warn_once(f"warning: {file}: {problem.message}: {problem.suggestion}")
-
-
 def checked_rules(
     plan: Plan,
     file: str,
@@ -137,9 +113,7 @@ def checked_rules(
     A rules file must be inside `root`. If `manifests` is None, tool names are not checked. They are not checked either if
     the rules bind other plans and `inner` is None, since a name may be one of theirs.
     """
-    problems = unused_rules(plan, file, folder) if plan.behaviours.refuses_dead_settings else []
-    if plan.behaviours.refuses_unbound_schedules:
-        problems += unbound_schedules(plan, file, folder)
+    problems = [*unused_rules(plan, file, folder), *unbound_schedules(plan, file, folder)]
     if plan.rules is None or plan.rules.inline == []:
         return b"", problems
     from aip.actors.guard.rule_conditions import check_book
@@ -153,7 +127,7 @@ def checked_rules(
         return b"", [*problems, Problem.at(CODE, plan.rules.position, error.message, error.hint)]
     plans = [] if manifests is None else [(plan, manifests)]
     unknown = list(_unknown(plans, rules, runtime_tools)) if plans else []
-    if unknown and plan.behaviours.rules_bind_child_runs and inner_files(plan):
+    if unknown and inner_files(plan):
         unknown = list(_unknown([*plans, *inner()], rules, runtime_tools)) if inner else []
     for message in unknown:
         fault, _, cure = message.partition("; ")
@@ -218,16 +192,15 @@ def _may_misread(agents: Sequence[Mapping[str, Any]], argument: str) -> bool:
 
 
 def rules_to_name(plan: Plan, folder: Path) -> str | list[Any] | None:
-    """Return the `rules` value to write into a plan that migrates to `aip/v2`, or None if it needs no new value.
+    """Return the `rules` value that `aip plan upgrade` gives a plan without one, or None if it needs none.
 
     The value is the name of the rules file in `folder`. If that file is invalid, it is `[]`, which means "no rules".
     """
-    if plan.rules is not None or not (
-        name := next((name for name in BESIDE if (folder / name).is_file()), "")
-    ):
+    if not (name := next((name for name in BESIDE if (folder / name).is_file()), "")):
         return None
     named = replace(plan, rules=RulesSpec(Position("", 1, 1), name, None, {}))
-    return [] if checked_rules(named, "", folder, folder, None)[1] else name
+    # The problems of the plan's schedules say nothing about the rules file.
+    return [] if checked_rules(replace(named, schedules=()), "", folder, folder, None)[1] else name
 
 
 def _opened(plan: Plan, folder: Path, root: Path) -> RulesFile:

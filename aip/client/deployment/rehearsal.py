@@ -37,8 +37,9 @@ from ...governance.policy.bundle import RULES_FILES
 from ...governance.policy.plan_rules import BookWithPlan, decode_rules
 from ...governance.policy.rules import RULES, UNTRUSTED_TEXT, RuleBook, config_of, restricts
 from ...governance.projects import DEFAULT, Demand
+from ...migrations.plans import stored_document, stored_plan
+from ...migrations.versions import API_VERSION
 from ...orchestration.parse import agents, parse
-from ...orchestration.parse.document import read
 from ...orchestration.plan import Plan
 from ...orchestration.rehearsals.recorded_turn import Course, RecordedTurn, TurnCall
 from ...orchestration.rehearsals.turn_changes import differences
@@ -48,7 +49,7 @@ from ...results.rehearsals import RehearsalCase, RehearsalSide, RehearsedCall
 from ...runtime.transcripts import lifetime
 from ...runtime.transcripts.index import agent_name
 from ...runtime.transcripts.transcript import work_id
-from ...storage.settings import DEFAULT_LIMITS, Home
+from ...storage.settings import Home
 
 CASES_MAX = 10_000
 # The number of turns rehearsed concurrently. After a crash or a budget pause, the interrupted turns repeat their model calls.
@@ -85,7 +86,7 @@ def rehearsal_of(
         options = msgspec.convert(given, Options)
     except msgspec.ValidationError as error:
         raise UsageError(f"invalid option of a rehearsal: {error}") from None
-    tried = parse(spec.plan_source, spec.plan_file)
+    tried = stored_plan(spec.plan_source, spec.plan_file)
     config, in_force = _policies(home, spec, tried)
     if tried.labels.get(lifetime.LABEL) == lifetime.OFF:
         raise UsageError(
@@ -182,7 +183,7 @@ def _changed_programs(plan: Plan, before: RunSpec) -> list[str]:
 
     A rehearsal does not ask a tool server for its tools, but uses the recorded list. Such a change may make that list outdated.
     """
-    old = agents.programs_of(parse(before.plan_source, before.plan_file).agents.values())
+    old = agents.programs_of(stored_plan(before.plan_source, before.plan_file).agents.values())
     return [
         f"the {key} of {name}"
         for name, server in agents.programs_of(plan.agents.values()).items()
@@ -259,9 +260,13 @@ def _without_rules(home: Home, spec: RunSpec) -> object:
     folder = home.code / spec.bundle
     if not spec.bundle or not folder.is_dir():
         return None
-    left_out = {*RULES_FILES, _rules_file(parse(spec.plan_source, spec.plan_file)), Path(spec.plan_file).name}
+    left_out = {
+        *RULES_FILES,
+        _rules_file(stored_plan(spec.plan_source, spec.plan_file)),
+        Path(spec.plan_file).name,
+    }
     files = [file for file in files_of(folder) if str(file) not in left_out]
-    plan = read(spec.plan_source, spec.plan_file, DEFAULT_LIMITS).plain() | {"rules": None}
+    plan = stored_document(spec.plan_source, spec.plan_file) | {"rules": None}
     documents = read_documents(folder)
     return plan, digest_of(folder, sorted({*files, *map(Path, documents)}), documents)
 
@@ -327,8 +332,11 @@ def _confined(spec: RunSpec, run: str, side: str) -> RunSpec:
 def _plan(name: str, tasks: list[str], budget: dict[str, Any]) -> bytes:
     common = {"capability": "rehearse", "with": {"transcript": "${{ item }}"}, "allow_failures": "100%"}
     plan = {
-        "apiVersion": "aip/v1",
+        "apiVersion": API_VERSION,
         "kind": "Plan",
+        # The rehearsed versions have their own settings, to which this plan must add no restriction.
+        "untrusted": "allow",
+        "ungoverned": "allow",
         "metadata": {"name": f"{name[:50]}-rehearsal"},
         "inputs": {task: {"type": "array"} for task in tasks},
         "limits": {"concurrency": AT_ONCE, **({"budget": budget} if budget else {})},

@@ -7,6 +7,9 @@
 
 A replay succeeds if it reaches the point where the work waits. If both fail, the cause may be the replay itself, which has no
 network and gets no answers from other agents. Each version runs in its own process (`cli/run/replay/waiting.py`).
+
+If this release cannot run the service's code, the update is its only cure, so a failed replay is only a warning. Work that
+was held at the upgrade of AIP is not replayed, since a person decides on it.
 """
 
 from __future__ import annotations
@@ -24,9 +27,10 @@ from aip.actors.records.run_spec import RunSpec
 from aip.actors.records.unfinished import unfinished_runs
 
 from ...compute.inspection import environment
-from ...orchestration.parse import parse
+from ...migrations.stored_code import has_v1_code
 from ...orchestration.stored_runs.transcript_reader import LISTED_MAX
 from ...orchestration.stored_runs.transcripts import transcript_reader
+from ...runtime.guard.restore_record import last_upgrade
 from ...runtime.transcripts.transcript import StepsDiverged
 from ...storage.settings import Home
 from .update_warnings import check_business_keys, kind_warnings
@@ -60,7 +64,7 @@ class Verdict(msgspec.Struct, frozen=True):
 
 
 def check_update(home: Home, update: RunSpec) -> list[str]:
-    """Check an update and return warnings. Raises `StepsDiverged` if an update with `checks_updates` would break waiting work."""
+    """Check an update and return warnings. Raises `StepsDiverged` if it would break waiting work."""
     running = service_of(home, update)
     _, warnings = replay_waiting(home, update, running, "the update is refused, since it")
     return [*warnings, *kind_warnings(running, update)] if running else []
@@ -84,7 +88,7 @@ def replay_waiting(
     )
     new = _played(Request(str(home.root), running.run, update, list(works), update.code_from), stop)
     failed = [verdict for verdict in new.values() if verdict.code]
-    ids = [verdict.work for verdict in failed]
+    ids = [] if has_v1_code(running) else [verdict.work for verdict in failed]
     old = _played(Request(str(home.root), running.run, running, ids, update.code_from), stop)
     if stopped := [verdict for verdict in failed if verdict.work in old and not old[verdict.work].code]:
         raise StepsDiverged(
@@ -103,9 +107,7 @@ def replay_waiting(
 
 
 def service_of(home: Home, update: RunSpec) -> RunSpec | None:
-    """Return the running service that this update is for, if there is one and the update's version checks updates."""
-    if not parse(update.plan_source, update.plan_file).behaviours.checks_updates:
-        return None
+    """Return the running service that this update is for, if there is one."""
     runs = (run for run in unfinished_runs(home) if (run.project, run.plan) == (update.project, update.plan))
     return next((run for run in runs if run.serves), None)
 
@@ -115,10 +117,16 @@ def _waiting(home: Home, run: str) -> tuple[dict[str, str], bool]:
     time.
     """
     reader, until_s, works = transcript_reader(home), time.monotonic() + SEARCH_S_MAX, dict[str, str]()
+    held = last_upgrade(home).held
+
+    def is_held(id: str) -> bool:
+        return bool(held and (log := reader.log(id)) and log.work.labels.get("message") in held)
+
     before: str | None = ""
     while before is not None and time.monotonic() < until_s:
         page = reader.transcripts(run=run, state="waiting", limit=LISTED_MAX, before=before)
-        works |= {row["id"]: f"{row['agent']}.{row['capability']}" for row in page["transcripts"]}
+        rows = (row for row in page["transcripts"] if not is_held(row["id"]))
+        works |= {row["id"]: f"{row['agent']}.{row['capability']}" for row in rows}
         before = page["next"]
     return works, before is None
 

@@ -8,7 +8,6 @@ from aip.actors.records.declared_keys import freed_between, freed_keys, keys_of_
 from aip.actors.records.run_spec import RunSpec, read_spec
 
 from ...base.ids import base_type, name_of
-from ...base.versions import UNSTATED, Behaviours, stated_in
 from ...errors import UsageError
 from ...runtime.transcripts.transcript import StepsDiverged
 
@@ -65,31 +64,27 @@ def check_business_keys(old: RunSpec, new: RunSpec, subject: str) -> None:
     _refuse_freed(freed_keys(old, new), subject)
 
 
-def check_keys_of_types(
-    old: TypeRecord, new: TypeRecord, behaviours: Behaviours, *, is_canary: bool = False
-) -> None:
+def check_keys_of_types(old: TypeRecord, new: TypeRecord, *, is_canary: bool = False) -> None:
     """Do as `check_business_keys` for agents outside of runs. If `new` `is_canary`, `old` goes on beside it."""
-    if stated_in(new.manifest, behaviours).keeps_business_keys:
-        before, after = (keys_of_type(version.name, version.manifest) for version in (old, new))
-        _refuse_freed(freed_between(before, after), new.name)
-        if is_canary and (added := freed_between(after, before, is_automatic=True)):
-            raise UsageError(
-                f"{new.name} cannot be a canary, since the other agents would ignore its new business key {'; '.join(added)}",
-                hint="add the key in an upgrade without --share and --watch",
-            )
+    before, after = (keys_of_type(version.name, version.manifest) for version in (old, new))
+    _refuse_freed(freed_between(before, after), new.name)
+    if is_canary and (added := freed_between(after, before, is_automatic=True)):
+        raise UsageError(
+            f"{new.name} cannot be a canary, since the other agents would ignore its new business key {'; '.join(added)}",
+            hint="add the key in an upgrade without --share and --watch",
+        )
 
 
 def check_keys_of_deployment(platform: Connection, new: TypeRecord) -> None:
     """Do as `check_keys_of_types` for a class that is deployed without an upgrade, since its plain name then leads to `new`."""
-    if stated_in(new.manifest).keeps_business_keys:
-        standing = platform.get(platform.shard.standing())
-        versions = [
-            record
-            for record in platform.get(platform.registry.manifests())
-            if record.name in standing and base_type(record.name) == base_type(new.name)
-        ]
-        if versions:
-            check_keys_of_types(versions[-1], new, UNSTATED)
+    standing = platform.get(platform.shard.standing())
+    versions = [
+        record
+        for record in platform.get(platform.registry.manifests())
+        if record.name in standing and base_type(record.name) == base_type(new.name)
+    ]
+    if versions:
+        check_keys_of_types(versions[-1], new)
 
 
 def _refuse_freed(keys: list[str], subject: str) -> None:

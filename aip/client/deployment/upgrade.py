@@ -46,10 +46,10 @@ from ...base.formats.json_schema import same
 from ...base.ids import base_type, project_of, project_of_pool
 from ...errors import NotFound, PlatformUnavailable, UsageError
 from ...governance.projects import ProjectStore
+from ...migrations.plans import documents_to_compare, stored_plan
 from ...orchestration.graph import edges, order
 from ...orchestration.machine.run_lifecycle import ENDED, RunState, TaskState
-from ...orchestration.parse import Problem, parse
-from ...orchestration.parse.document import read
+from ...orchestration.parse import Problem
 from ...orchestration.plan import Isolation, Plan
 from ...results.deployment import UpgradeRow
 from ...results.runs import RunView, TaskView
@@ -137,7 +137,7 @@ def upgrade(
     for new in versions:
         record = TypeRecord(new.kind, new.spec.pool, new.manifests[new.kind], time.time())
         for old in [kind for kind in new.older if kind in standing and kind in known][:1]:
-            check_keys_of_types(known[old], record, new.spec.behaviours, is_canary=share < ALL)
+            check_keys_of_types(known[old], record, is_canary=share < ALL)
     charges = [platform.get(platform.shard.versions(new.kind, new.older, share)) for new in versions]
     rows = [
         _upgrade(platform, version, charge, pools, share, watch, by)
@@ -175,13 +175,10 @@ def take_back(
             f"{entry or folder} has no upgrade that could be rolled back",
             hint="a rollback is possible until a day after all agents have moved; after that, upgrade to the older code",
         )
-    known, behaviours = (
-        _type_records(platform),
-        {kind: pool.behaviours for pool in pools for kind in pool.types},
-    )
+    known = _type_records(platform)
     for new, old in previous.items():
         if new in known and old in known:
-            check_keys_of_types(known[new], known[old], behaviours[new])
+            check_keys_of_types(known[new], known[old])
     rows = [_take_back(platform, pools, new, old, before, by) for new, old in previous.items()]
     _await_idle(platform, rows, drain)
     return rows
@@ -386,7 +383,7 @@ def with_current_code(
             f"cannot change the code while run {spec.run} is {view['state']} and has {view['in_flight']} running attempts",
             hint=f"pause it and wait until they have finished: aip pause {spec.run}",
         )
-    plan = parse(spec.plan_source, spec.plan_file, DEFAULT_LIMITS)
+    plan = stored_plan(spec.plan_source, spec.plan_file)
     remaining = _remaining_tasks(view["tasks"], plan, retried)
     file = folder / (spec.plan_file if spec.parent else Path(spec.plan_file).name)
     _refuse_edits(remaining, plan, spec.plan_source, file)
@@ -467,14 +464,14 @@ def _refuse_edits(remaining: Mapping[str, TaskView], plan: Plan, submitted: byte
     if not file.is_file():
         raise UsageError(f"the plan {file} is gone", hint="restore it, or submit another plan")
     source = read_plan(file)
-    current = parse(source, str(file), DEFAULT_LIMITS)
+    current = stored_plan(source, str(file))  # The file is only compared, so it need not have been upgraded.
     gone = [name for name in remaining if name in plan.tasks and name not in current.tasks]
     if gone:
         raise UsageError(
             f"{file.name} lacks tasks that have yet to run: {', '.join(gone)}",
             hint="a run's plan cannot change: restore the tasks, or submit the edited plan as a new run",
         )
-    old, new = (read(text, str(file), DEFAULT_LIMITS).plain() for text in (submitted, source))
+    old, new = documents_to_compare(submitted, source, str(file))
     for name, task in plan.tasks.items():
         if name not in current.tasks and task.compensate is None:
             del old["tasks"][name]  # Removing a finished task without `compensate` is not an edit.

@@ -26,6 +26,7 @@ from ...compute.bundle import some_names
 from ...compute.imported_code import ImportedCode
 from ...errors import AIPError, Killed, Unavailable, UsageError, UserError
 from ...governance.audit.entry import batch_by
+from ...migrations.versions import API_VERSION
 from ...orchestration.machine.run_lifecycle import ENDED, RunState
 from ...orchestration.parse import parse
 from ...orchestration.stored_runs import last_view
@@ -65,7 +66,7 @@ class Application:
 
         A plan with tasks gets its inputs later, at submission.
         """
-        inputs: dict[str, Any] | None = {} if parse(self.source, self.file).serves else None
+        inputs: dict[str, Any] | None = {} if self.is_service else None
         return build.prepare(
             self.home,
             self.source,
@@ -78,8 +79,8 @@ class Application:
         )
 
     @property
-    def holds_unfit_releases(self) -> bool:
-        return (plan := parse(self.source, self.file)).behaviours.holds_unfit_releases and bool(plan.serves)
+    def is_service(self) -> bool:
+        return bool(parse(self.source, self.file).serves)
 
     def audit(self, record: PlatformRecord, change: dict[str, str]) -> None:
         """Record that this release replaces another."""
@@ -262,7 +263,7 @@ def imported(home: Home, plan: PlanSource, files: Sequence[str] = ()) -> Iterato
         added = {name: value for name, value in variables.items() if name not in os.environ}
     os.environ.update(added)
     try:
-        imported = ImportedCode(folder, "", folder, classes, parsed.behaviours.refuses_hidden_modules)
+        imported = ImportedCode(folder, "", folder, classes)
         release = Release.of(home, parsed, source, file, imported, files)
         code = plan_code.IMPORTED[home.root] = ImportedCode(
             Path(release.selection.folder), release.digest, home.code / release.digest, classes
@@ -330,7 +331,7 @@ def _of_map(plan: Mapping[str, Any]) -> tuple[bytes, Path, dict[str, type[Agent]
             folders += [] if build.is_own(agent["use"]) else [folder]
     try:
         text = json.dumps(
-            {"apiVersion": "aip/v2", "kind": "Plan", **plan, "agents": named}, indent=1, ensure_ascii=False
+            {"apiVersion": API_VERSION, "kind": "Plan", **plan, "agents": named}, indent=1, ensure_ascii=False
         )
     except (TypeError, ValueError) as error:
         raise UsageError(

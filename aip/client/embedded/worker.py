@@ -257,7 +257,7 @@ class Worker:
                 application.release.id,
                 folder,
                 is_replacement=application.release.is_inherited,
-                checks=application.holds_unfit_releases,
+                checks=application.is_service,
             )
             if self._roster.own.state == CHECKS:
                 self._begin_check()

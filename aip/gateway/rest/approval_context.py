@@ -19,7 +19,7 @@ from aip.actors.records.run_spec import read_spec
 from ...base.ids import type_of
 from ...client.stored_task import stored_task
 from ...errors import ErrorRecord
-from ...orchestration.parse import parse
+from ...migrations.plans import stored_plan
 from ...orchestration.stored_runs.transcript_reader import LISTED_MAX, TranscriptReader, Viewer
 from ...orchestration.stored_runs.transcript_view import view
 from ...orchestration.stored_runs.transcripts import transcript_reader
@@ -28,7 +28,7 @@ from ...results.transcripts import StepView, TranscriptView
 from ...runtime import codec
 from ...runtime.transcripts.transcript import EMBED
 from ...runtime.waits import approval_in
-from ...storage.settings import DEFAULT_LIMITS, Home
+from ...storage.settings import Home
 
 STEPS_MAX = 100  # Only the most recent steps are shown.
 TASKS_MAX = 10  # The maximum number of a task's dependencies to show. Each is read from the run's journal.
@@ -97,7 +97,7 @@ def of_task(home: Home, tenant: str, row: Mapping[str, Any]) -> Context:
 
 def _shows_steps(home: Home, run: str) -> bool:
     spec = read_spec(home, run)
-    return parse(spec.plan_source, spec.plan_file, DEFAULT_LIMITS).shows_approvers_steps
+    return stored_plan(spec.plan_source, spec.plan_file).shows_approvers_steps
 
 
 def _works(reader: TranscriptReader, **named: Any) -> Iterator[tuple[str, TranscriptView]]:

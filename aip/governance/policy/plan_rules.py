@@ -10,7 +10,7 @@ A plan's rules only tighten the policy:
   These exemptions never lift a restriction of the policy or of a calling plan.
 - The plan's running totals and trusted values are stored under the plan's name, apart from those of the policy and other plans.
 
-The rules of an `aip/v2` plan also bind the runs that its tasks and schedules start, and their children (`BoundRules`). Each
+The rules of a plan also bind the runs that its tasks and schedules start, and their children (`BoundRules`). Each
 plan's rules are judged by themselves, so an inner plan can add restrictions, but lift none. An inherited total keeps the name of
 the plan that declares it, and so is one sum for all these runs.
 

@@ -27,11 +27,11 @@ from math import inf
 from typing import Any
 
 from ...base.system.ownership import owned
+from ...migrations.plans import stored_plan
 from ...runtime.guard.restore_record import NO_RESTORE, Restore
 from ...runtime.journal.log import DiskFull, Storage
 from ...runtime.journal.state_journal import StateJournal
 from ..artifact import ArtifactRef
-from ..parse import parse
 from ..plan import Plan
 from ..vote import NO_REPUTATION
 from . import run_events as ev, run_messages as msg
@@ -141,7 +141,7 @@ class RunDriver:
         plan = self._plan
         if plan.serves and (last := ev.last_plan(events)) and last.plan_digest != plan.digest:
             # The service was given a new plan that is not journaled yet, so replay the journal with its last recorded plan.
-            plan = parse(last.plan_source.encode(), "plan.yaml")
+            plan = stored_plan(last.plan_source.encode(), "plan.yaml")
         self.machine, step = RunMachine.recover(
             plan,
             events,

@@ -335,18 +335,16 @@ def _tool_server_by_address(reader: Reader, name: str, node: Node, place: tuple[
 def _tool_lists(found: Section, config: Mapping[str, Any]) -> dict[str, Any]:
     """Read a tool server's `safe` and `may_repeat`, and report the settings that contradict them."""
     lists = {key: tuple(found.read(key) or ()) for key in TOOL_LISTS if key in found}
-    are_effects, effects = found.reader.behaviours.mcp_tools_are_effects, config.get("effects") or ()
+    effects = config.get("effects") or ()
     for key, names in lists.items():
         other = "effects" if key == "safe" else "once_per"
-        if not are_effects:
-            found.problem(key, "plan.value", f"{found.path(key)} needs aip/v3", "write `apiVersion: aip/v3`")
-        elif (key == "safe" and ANY_TOOL in effects) or set(map(identity, names)) & set(
+        if (key == "safe" and ANY_TOOL in effects) or set(map(identity, names)) & set(
             map(identity, config.get(other) or ())
         ):
             message = f"{found.path(key)} names a tool that `effects` or `once_per` has too"
             found.problem(key, "plan.value", message, "keep it in one of them")
         _refuse_not_allowed(found, key, config.get("allow") or [ANY_TOOL])
-    if are_effects and config.get("calls_from") == "caller" and ANY_TOOL not in lists.get("safe", ()):
+    if config.get("calls_from") == "caller" and ANY_TOOL not in lists.get("safe", ()):
         message = f"{found.what} has effects, so only the control node can call it"
         found.problem(
             "calls_from",
@@ -432,11 +430,6 @@ def _server_config(found: Section) -> dict[str, Any]:
         if key == "session" and config[key] == "shared" and is_personal:
             message = f"{found.what} has personal logins, so its session cannot be shared"
             found.problem(key, "plan.value", message, "write person or conversation")
-        if key == "repeat_after_errors" and not (
-            "effects" in found or "once_per" in found or found.reader.behaviours.mcp_tools_are_effects
-        ):
-            message = f"{found.path(key)} is for tools under `effects`"
-            found.problem(key, "plan.value", message, "list the tools that change something under `effects`")
         if key == "sessions_max" and ("session" not in found or found["session"].value == "shared"):
             message = f"{found.path(key)} is for sessions that have an owner"
             found.problem(key, "plan.value", message, "write `session: person` or `session: conversation`")
@@ -798,18 +791,17 @@ TOOL_CONFIG = map_of(  # `use: mcp://…` implies the two further keys of an ent
         ),
         "safe": Key(
             _TOOLS,
-            'These tools only read; `["*"]` stands for all tools. Under `aip/v3` every other tool is an effect, so a retry does '
+            'These tools only read; `["*"]` stands for all tools. Every other tool is an effect, so a retry does '
             "not repeat a call of it.",
         ),
         "may_repeat": Key(
             _TOOLS,
             "A model may call these effects again with equal arguments in one turn. A second equal call of any other "
-            "waits for an approval. This key needs `aip/v3`.",
+            "waits for an approval.",
         ),
         "effects": Key(
             _TOOLS,
-            'These tools are effects also beside `safe: ["*"]`. Before `aip/v3` they are the only effects; '
-            '`["*"]` stands for all tools.',
+            'These tools are effects also beside `safe: ["*"]`. `["*"]` stands for all tools.',
         ),
         "once_per": Key(
             _ONCE_PER,
@@ -819,7 +811,7 @@ TOOL_CONFIG = map_of(  # `use: mcp://…` implies the two further keys of an ent
         "repeat_after_errors": Key(
             BOOLEAN,
             "With `false`, an effect that has reported an error may have acted, so a retry waits for a "
-            "person. With `true`, a retry calls it again. The default is `false`; before `aip/v3` it is `true`, with a warning.",
+            "person. With `true`, a retry calls it again. The default is `false`.",
         ),
         "approval": Key(
             named(v.TOOL_OR_ANY_FORM, "write tools as their server names them, or '*' for all", APPROVAL),
@@ -840,7 +832,7 @@ TOOL_CONFIG = map_of(  # `use: mcp://…` implies the two further keys of an ent
             choice(("shared", "person", "conversation")),
             "All callers use one session with the server (`shared`), or each `person` or each "
             "`conversation` has its own. Without this key, it is `person` with personal logins and in a "
-            "service of `aip/v2`, and otherwise `shared`.",
+            "service, and otherwise `shared`.",
         ),
         "sessions_max": Key(
             integer(1, v.SESSIONS_MAX),
@@ -898,7 +890,7 @@ A2A_CONFIG = map_of(  # There is no `url` key, since `use: a2a://…` gives the 
         **{key: TOOL.keys[key] for key in ("headers", "result_bytes_max")},
         "safe": Key(
             _TOOLS,
-            'These skills only read; `["*"]` stands for all skills and `ask`. Under `aip/v3` every other call is an effect, so '
+            'These skills only read; `["*"]` stands for all skills and `ask`. Every other call is an effect, so '
             "a retry does not send it again.",
         ),
         "may_repeat": TOOL.keys["may_repeat"],

@@ -100,7 +100,7 @@ def check(plan: Plan, manifests: Mapping[str, Manifest]) -> list[Problem]:
     if plan.triggers:
         from .triggers import dead_filters
 
-        problems += dead_filters(plan, refused=True)
+        problems += dead_filters(plan)
     return problems[:PROBLEMS_MAX]
 
 

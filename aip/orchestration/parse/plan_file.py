@@ -21,15 +21,15 @@ import hashlib
 import json
 import re
 from collections.abc import Iterable, Mapping
-from dataclasses import replace
+from dataclasses import asdict, replace
 from typing import Any
 
 from ...base.formats.amounts import DURATION_FORM, duration_s
 from ...base.formats.text_file import nearest
 from ...base.ids import OWN_CODE, PLAN_SETTING
 from ...base.system.sized_cache import SizedCache
-from ...base.versions import VERSIONS
-from ...errors import InvalidPayload, UsageError
+from ...errors import InvalidPayload, PlanInvalid, UsageError
+from ...migrations.versions import FORMER
 from ...storage.settings import DEFAULT_LIMITS, Limits
 from ..expressions.expression import LATE_RUN_FIELDS, Template
 from ..graph import cycle
@@ -48,7 +48,7 @@ from .agents import (
 from .document import Node, read, text_of
 from .inputs import INPUT, input_spec
 from .limits import LIMITS, plan_limits, refuse_unused_labels, refuse_unused_price
-from .problem import invalid, pointed, quoted
+from .problem import Problem, invalid, pointed, quoted
 from .reader import (
     BOOLEAN,
     TEXT,
@@ -93,19 +93,42 @@ _parsed: SizedCache[tuple[str, str, Limits], Plan] = SizedCache(CACHED_BYTES_MAX
 
 def parse(text: bytes, file: str, limits: Limits = DEFAULT_LIMITS) -> Plan:
     """Parse the text of a plan file. Raises `PlanInvalid`, whose `details["problems"]` lists the problems."""
-    digest = hashlib.sha256(text).hexdigest()
-    key = digest, file, limits
+    key = hashlib.sha256(text).hexdigest(), file, limits
     if (cached := _parsed.get(key)) is not None:
         return cached
     root = read(text, file, limits)
+    _refuse_former_version(root, file)
+    plan = plan_of_tree(root, text, file, limits)
+    _parsed.put(key, plan, size_in_cache(text, root))
+    return plan
+
+
+def plan_of_tree(root: Node, text: bytes, file: str, limits: Limits) -> Plan:
+    """Do as `parse` for the nodes `root`, which were read from `text`. The result is not cached."""
     source = text_of(text, file, limits)
     reader = Reader(file, source, limits)
-    plan = _plan(reader, root, digest)
+    plan = _plan(reader, root, hashlib.sha256(text).hexdigest())
     if reader.problems:
         raise invalid(pointed(reader.problems, source))
-    # Cache the plan with its estimated size in bytes. `root.nodes` also counts the copies that YAML aliases make.
-    _parsed.put(key, plan, 10 * len(text) + 200 * root.nodes)
     return plan
+
+
+def size_in_cache(text: bytes, root: Node) -> int:
+    """Estimate a parsed plan's size in bytes. `root.nodes` also counts the copies that YAML aliases make."""
+    return 10 * len(text) + 200 * root.nodes
+
+
+def _refuse_former_version(root: Node, file: str) -> None:
+    node = root.value.get("apiVersion") if isinstance(root.value, dict) else None
+    if node is None or node.value not in FORMER:
+        return
+    hint = f"run `aip plan upgrade {file}`"
+    if not file.endswith((".yaml", ".yml", ".json")):  # The plan may be a map in a program.
+        hint = f"run `aip plan upgrade FILE`, or write apiVersion: {v.API_VERSION} if the plan has no file"
+    problem = Problem(
+        "plan.version", file, node.line, node.column, f"{node.value} is no longer supported", hint
+    )
+    raise PlanInvalid(f"{file} has a former apiVersion", hint=hint, problems=[asdict(problem)])
 
 
 def _plan(reader: Reader, root: Node, digest: str) -> Plan:
@@ -134,11 +157,8 @@ def _plan(reader: Reader, root: Node, digest: str) -> Plan:
     closing_drafts = _drafts(reader, found, "finally", base, agents)
     tasks = {name: _linked(reader, draft, drafts, inputs) for name, draft in drafts.items()}
     closing = _linked_closing(reader, closing_drafts, drafts, inputs)
-    if reader.behaviours.retries_keep_effects:
-        tasks, closing = (
-            _without_implied_retries(found, "tasks", tasks),
-            _without_implied_retries(found, "finally", closing),
-        )
+    tasks = _without_implied_retries(found, "tasks", tasks)
+    closing = _without_implied_retries(found, "finally", closing)
     _refuse_cycle(reader, tasks)
     _refuse_cycle(reader, closing)
     refuse_unused_labels(reader, found, limits, [*tasks.values(), *closing.values()])
@@ -164,7 +184,6 @@ def _plan(reader: Reader, root: Node, digest: str) -> Plan:
         base,
         together,
         description,
-        behaviours=reader.behaviours,
         refuses_ungoverned=found.read("ungoverned") == "refuse",
         chat_approvals=found.read("chat_approvals"),
         shows_approvers_steps=found.read("approvers_see") == "steps",
@@ -172,12 +191,11 @@ def _plan(reader: Reader, root: Node, digest: str) -> Plan:
         if "repeat_framework_tools" in found
         else None,
     )
-    if plan.behaviours.has_safe_defaults:
-        owned = {
-            server.name: replace(server, config={**server.config, "session": "person"})
-            for server in servers_without_owner(plan)
-        }
-        plan = replace(plan, agents={**agents, **owned})
+    owned = {
+        server.name: replace(server, config={**server.config, "session": "person"})
+        for server in servers_without_owner(plan)
+    }
+    plan = replace(plan, agents={**agents, **owned})
     if any(key in found for key in v.ENVIRONMENT_KEYS):
         from .environment import environment
 
@@ -226,14 +244,12 @@ def _without_implied_retries(plan: Section, key: str, tasks: dict[str, TaskSpec]
 
 
 def _check_header(reader: Reader, found: Section) -> None:
-    for key, usual, known in (("apiVersion", v.API_VERSION, [*VERSIONS]), ("kind", KIND, [KIND])):
-        hint = f"write {key}: {usual}"
+    for key, wanted in (("apiVersion", v.API_VERSION), ("kind", KIND)):
+        hint = f"write {key}: {wanted}"
         if key not in found:
             reader.missing(found.node, key, hint)
-        elif found[key].value not in known:
-            reader.problem("plan.version", found[key], f"{key} must be {' or '.join(known)}", hint)
-        elif key == "apiVersion":
-            reader.behaviours = VERSIONS[found[key].value]
+        elif found[key].value != wanted:
+            reader.problem("plan.version", found[key], f"{key} must be {wanted}", hint)
     if "metadata" not in found:
         reader.missing(found.node, "metadata", "write metadata: {name: my-plan}")
     if "tasks" not in found and "agents" not in found:
@@ -631,9 +647,8 @@ UNTRUSTED = map_of(
 PLAN = map_of(
     {
         "apiVersion": Key(
-            choice([*VERSIONS]),
-            "The plan is written in this version of the format. Use `aip/v3`; the others keep older defaults "
-            "and older rules of replay, and `aip/v3` adds stricter rules.",
+            choice([v.API_VERSION]),
+            "The plan is written in this version of the format.",
             required=True,
         ),
         "kind": Key(
@@ -706,14 +721,12 @@ PLAN = map_of(
             "person's `approval`, is refused (`deny`), or is left to the policy (`allow`). "
             "`{approvers: […]}` names the persons who approve.",
             "approval",
-            "allow",
         ),
         "chat_approvals": Key(
             choice(("background", "blocking")),
             "While a turn of a chat waits for an approval, the chat goes on (`background`) or waits too "
             "(`blocking`).",
             "background",
-            "blocking",
         ),
         "approvers_see": Key(
             choice(("call", "steps")),
@@ -726,12 +739,11 @@ PLAN = map_of(
             "An agent's code may send a request to a model's vendor that no model of the plan answers, so "
             "that no rule or budget covers it. This key says whether to `allow` or `refuse` such a request.",
             "refuse",
-            "allow",
         ),
         "repeat_framework_tools": Key(
             texts(v.TOOL_PATTERN_FORM, "write names of tools, such as search or get_*"),
             "These tools of agent frameworks are safe to run again after a crash or an error. `*` stands "
-            "for any text. Without this key, none of them is repeated, but `aip/v1` repeats all.",
+            "for any text. Without this key, none of them is repeated.",
         ),
         "env": Key(
             variables(v.VARIABLE_FORM, has_words=False),

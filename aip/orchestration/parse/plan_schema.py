@@ -126,10 +126,9 @@ def plan_schema() -> Schema:
 
 def description_of(key: Key) -> str:
     """Return the text that editors and the reference page show for a key: its description, and then its default."""
-    shown = [_as_written(key, default) for default in (key.default, key.lax_default) if default is not None]
-    return key.description + (
-        f" The default is `{'`, and in `aip/v1` it is `'.join(shown)}`." if shown else ""
-    )
+    if key.default is None:
+        return key.description
+    return f"{key.description} The default is `{_as_written(key, key.default)}`."
 
 
 def _as_written(key: Key, value: Any) -> str:

@@ -31,7 +31,6 @@ from ...base.formats.amounts import (
     usd_micro,
 )
 from ...base.formats.text_file import nearest, quoted_kind
-from ...base.versions import UNSTATED
 from ...storage.settings import Limits
 from ..expressions.cel import ExpressionInvalid
 from ..expressions.expression import Expression, Reference, Template, split
@@ -80,16 +79,12 @@ class Key:
     declared: ValueType | Callable[[], ValueType]
     description: str  # Editors and the reference page show these sentences, followed by the default.
     default: Any = None
-    lax_default: Any = None  # The default of a version without `has_safe_defaults`, if it is another one.
     # A text is the hint with which a missing key is reported. With True, the code that reads the map reports that itself.
     required: str | bool = False
 
     @property
     def type(self) -> ValueType:
         return self.declared if isinstance(self.declared, ValueType) else self.declared()
-
-    def default_in(self, *, is_safe: bool) -> Any:
-        return self.default if is_safe or self.lax_default is None else self.lax_default
 
 
 class Reader:
@@ -102,9 +97,6 @@ class Reader:
         self.file = file
         self.limits = limits
         self.problems: list[Problem] = []
-        self.behaviours = (
-            UNSTATED  # Those of the plan's `apiVersion`, once it is known. They select the defaults.
-        )
         self._lines = text.removeprefix("\ufeff").split("\n")
 
     def problem(self, code: str, place: Place, message: str, suggestion: str = "") -> None:
@@ -431,12 +423,7 @@ class Section:
         """Return the value of `key`, or its default if it is absent or wrong."""
         if key in self.entries and (value := self.written(key, **changes)) is not None:
             return value
-        declared = self.keys[key]
-        return (
-            None
-            if declared.default is None
-            else declared.default_in(is_safe=self.reader.behaviours.has_safe_defaults)
-        )
+        return self.keys[key].default
 
     def values(self, key: str, entries: Mapping[str, Node] | None) -> dict[str, Any]:
         """Read the values of `entries`, which a key of the type `named` has returned. Leave out the wrong ones."""

@@ -7,8 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 from ...base.formats.amounts import OF_TRIGGER
-from ...base.ids import PLAN_SETTING, event_queue
-from ...base.principals import UNTRUSTED_TRIGGERS
+from ...base.ids import event_queue
 from ...errors import AIPError, UsageError
 from ..event_names import parts_of
 from ..plan import Plan, Retry
@@ -68,8 +67,7 @@ def with_triggers(plan: Plan, written: Section) -> Plan:
     """
     reader, triggers, positions, limits = written.reader, [], {}, dict(plan.limits.budget)
     for trigger, section in _triggers(written, plan.serves, plan.defaults.retry):
-        implied = unwritten_defaults(trigger, is_safe=True) if plan.behaviours.has_safe_defaults else {}
-        triggers.append(trigger.of(trigger.stored | implied))
+        triggers.append(trigger.of(trigger.stored | _unwritten_defaults(trigger)))
         positions[trigger.name] = reader.position(written["triggers"].keys[trigger.name])
         if "budget" in section:
             limits |= (budget := _budget(section, trigger.name))
@@ -85,60 +83,32 @@ def with_triggers(plan: Plan, written: Section) -> Plan:
     )
 
 
-def unwritten_defaults(trigger: Trigger, *, is_safe: bool) -> dict[str, str]:
-    """Return {setting: default} for the settings that `trigger` omits.
-
-    This covers only the settings whose defaults depend on the behaviour `has_safe_defaults`, which `is_safe` gives.
-    """
+def _unwritten_defaults(trigger: Trigger) -> dict[str, str]:
+    """Return {setting: default} for the settings that `trigger` omits, and whose defaults differ from those of its class."""
     keys = (
         "" if trigger.delivers else "role",
         trigger.sender.setting if isinstance(trigger, WebhookTrigger) else "",
     )
-    return {
-        key: TRIGGER.keys[key].default_in(is_safe=is_safe)
-        for key in keys
-        if key and key not in trigger.stored
-    }
+    return {key: TRIGGER.keys[key].default for key in keys if key and key not in trigger.stored}
 
 
-def dead_filters(plan: Plan, *, refused: bool) -> Iterator[Problem]:
+def dead_filters(plan: Plan) -> Iterator[Problem]:
     """Yield a problem for each item of a trigger's `events` that matches no known event.
 
-    If `refused` is true, yield the errors; otherwise yield the warnings. An unknown name may be an event that is newer than
-    AIP's lists. Such a name is a warning in `aip/v1`, and an error in `aip/v2`. This check is separate from parsing, because
-    the plans of running services must still parse.
+    This check is separate from parsing, because the plans of running services must still parse.
     """
     for trigger in (trigger for trigger in plan.typed_triggers if isinstance(trigger, WebhookTrigger)):
         for pattern in trigger.events:
-            fault = trigger.sender.fault_of(pattern)
-            if fault and (fault.is_mistake or plan.behaviours.refuses_dead_settings) is refused:
+            if fault := trigger.sender.fault_of(pattern):
                 message = f"triggers.{trigger.name}.events: {quoted(pattern)} {fault.message}"
                 yield _problem(plan, trigger, message, fault.hint)
 
 
-def trigger_warnings(plan: Plan, *, policy_tracks: bool) -> Iterator[Problem]:
-    """Yield warnings about triggers with risky defaults. `policy_tracks` is true if the policy always labels untrusted text."""
-    yield from dead_filters(plan, refused=False)
+def trigger_warnings(plan: Plan) -> Iterator[Problem]:
+    """Yield warnings about webhooks with risky defaults."""
     for trigger in plan.typed_triggers:
-        what, unwritten = f"triggers.{trigger.name}", unwritten_defaults(trigger, is_safe=False)
-        if "role" in unwritten:
-            message = f"{what} has no role, so its work passes the rules as an operator's"
-            yield _problem(plan, trigger, message, "write `role: user`, or `role: operator` if you mean that")
-        if trigger.kind in UNTRUSTED_TRIGGERS and not (
-            policy_tracks or plan.behaviours.has_safe_defaults or PLAN_SETTING in plan.labels
-        ):
-            message = f"the events of {what} are not tracked as untrusted: their text can cause writes without a person"
-            yield _problem(plan, trigger, message, "write `untrusted: approval` in the plan")
-        if (
-            isinstance(trigger, WebhookTrigger)
-            and trigger.sender.setting in unwritten
-            and (risk := trigger.sender.risk_without_setting(trigger.events))
-        ):
-            yield _problem(plan, trigger, f"{what} {risk.message}", risk.hint)
-        if isinstance(trigger, WebhookTrigger):
-            yield from (
-                _problem(plan, trigger, f"{what} {risk}", hint) for risk, hint in _webhook_risks(trigger)
-            )
+        for risk, hint in _webhook_risks(trigger) if isinstance(trigger, WebhookTrigger) else ():
+            yield _problem(plan, trigger, f"triggers.{trigger.name} {risk}", hint)
 
 
 def _webhook_risks(trigger: WebhookTrigger) -> Iterator[tuple[str, str]]:
@@ -254,8 +224,6 @@ def _has_attempts(plan: Section) -> bool:
 
 # Keys
 
-_UNSET = WebhookTrigger("", {})  # This has the defaults of `aip/v1`.
-
 TRIGGER = map_of(
     {
         "agent": Key(
@@ -323,21 +291,19 @@ TRIGGER = map_of(
             "trigger ignores the"
             f"follow-ups that `events` does not name. Only a webhook of {' or '.join(_SENDERS['follow_ups'])} has this key.",
             "drop",
-            _UNSET.follow_ups,
         ),
         "mode": Key(
             choice(("live", "test", "both")),
             "The trigger handles the events of the sender's `live` mode, of its `test` mode, or of `both`. "
             f"Only a webhook of {' or '.join(_SENDERS['mode'])} has this key.",
             "live",
-            _UNSET.mode,
         ),
         "repeats": Key(
             choice(("same_body", "same_id")),
             "A delivery starts no work if an earlier one had the `same_body`, or only if it had the `same_id`. GitHub does "
             "not sign that id, so with `same_id` anybody who has a copy of a request can repeat its work. Only a webhook "
             "of github has this key.",
-            _UNSET.repeats,
+            WebhookTrigger("", {}).repeats,
         ),
         "delivers": Key(
             TEXT,
@@ -358,7 +324,6 @@ TRIGGER = map_of(
             choice(("user", "viewer", "operator")),
             "Rules and policies treat the trigger's work like that of a person with this role.",
             "user",
-            _UNSET.role,
         ),
         "budget": Key(
             PERIODS,

@@ -6,8 +6,7 @@ The keys themselves are declared beside the code that reads them (see `reader.Ke
 from __future__ import annotations
 
 from ...base.formats.amounts import AMOUNT_MAX
-
-API_VERSION = "aip/v3"  # New plans are written in this version, and `aip plan upgrade` moves plans to it.
+from ...migrations.versions import API_VERSION as API_VERSION
 
 NOT_YET: dict[str, frozenset[str]] = {
     "plan": frozenset({"schedule", "plans"}),

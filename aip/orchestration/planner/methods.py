@@ -34,7 +34,6 @@ from itertools import takewhile
 from typing import Any
 
 from ...base.formats.text_file import nearest
-from ...base.versions import VERSIONS
 from ...errors import PlanInvalid
 from ...storage.settings import DEFAULT_LIMITS, Limits
 from ..parse.document import Node, read as read_yaml
@@ -211,7 +210,7 @@ STEPS_MAX = 100  # The maximum number of steps in one method.
 METHOD_FORM = r"^[a-z][a-z0-9_.-]{0,62}$"
 
 FILE_KEYS = {
-    "apiVersion": "aip/v3, or another version of plans.",
+    "apiVersion": "aip/v3.",
     "kind": "Methods.",
     "methods": "Ways to reach goals, by name.",
 }
@@ -266,9 +265,9 @@ class _MethodsParser:
 
     def read(self, root: Node) -> list[Method]:
         fields = self._fields(root, FILE_KEYS, "the file")
-        for key, usual, known in (("apiVersion", API_VERSION, [*VERSIONS]), ("kind", "Methods", ["Methods"])):
-            if key not in fields or fields[key].value not in known:
-                message, hint = f"{key} must be {' or '.join(known)}", f"write {key}: {usual}"
+        for key, wanted in (("apiVersion", API_VERSION), ("kind", "Methods")):
+            if key not in fields or fields[key].value != wanted:
+                message, hint = f"{key} must be {wanted}", f"write {key}: {wanted}"
                 self.reader.problem("methods.version", fields.get(key, root), message, hint)
         if "methods" not in fields:
             self.reader.missing(root, "methods", "add at least one method")

@@ -10,17 +10,16 @@ from pathlib import Path
 from typing import Any
 
 from ...errors import AIPError, NotFound
+from ...migrations.plans import stored_plan
 from ...results.runs import RunEvent, RunView, TaskDetail
 from ...runtime import codec
 from ...runtime.journal.log import open_copy
-from ...storage.settings import DEFAULT_LIMITS
 from ..artifact import ArtifactStore
 from ..machine import run_events as ev
 from ..machine.run import RunMachine
 from ..machine.run_lifecycle import RunState
 from ..machine.run_state import Run
 from ..machine.run_values import Load
-from ..parse import parse
 from ..plan import Plan
 from .drawing import drawing
 from .run_view import view
@@ -79,7 +78,7 @@ def journaled_run(folder: Path, artifacts: Path, events: list[ev.AnyEvent]) -> R
 
 @lru_cache(PLANS_MAX)
 def _parsed(source: str, name: str) -> Plan:
-    return parse(source.encode(), name, DEFAULT_LIMITS)
+    return stored_plan(source.encode(), name)
 
 
 def events_in(folder: Path) -> list[ev.AnyEvent]:

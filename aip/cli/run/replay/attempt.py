@@ -48,7 +48,7 @@ from ....orchestration.machine.run_values import Scopes
 from ....orchestration.stored_runs.transcript_reader import LISTED_MAX
 from ....orchestration.stored_runs.transcripts import transcript_reader
 from ....runtime.durable.blocked_io import ATTEMPTS_MAX, BLOCKED_HINT, Watch, watching
-from ....runtime.durable.playback import NotReplayed, Player, is_of_older_release
+from ....runtime.durable.playback import NotReplayed, Player
 from ....runtime.durable.recorder import StepRequest
 from ....runtime.guard.credential import Claims
 from ....runtime.ports import (
@@ -397,7 +397,6 @@ def agent_types(stored: StoredRun, scratch: Path) -> list[AgentType]:
             config=configs.get(kind, {}),
             data_dir=_copied_data(stored, kind, scratch),
             refuses_ungoverned=any(pool.refuses_ungoverned for pool in pools if kind in pool.types),
-            behaviours=stored.spec.behaviours_of(kind),
         )
         for name, kind in called.items()
     ]
@@ -484,7 +483,7 @@ def _player(saved: Mapping[str, Any], attempt: Attempt, name: str) -> Player:
         is_own = asked.kind == "call" and asked.is_exact and asked.target == attempt.address
         return is_own and asked.key not in denied
 
-    return Player(steps, is_live, is_of_older_release(saved))
+    return Player(steps, is_live)
 
 
 async def replay_attempt(
@@ -556,7 +555,7 @@ async def replay_transcript(
         )
 
     fields = {"run": stored.run, "credential": _credential(saved)}
-    player = Player(steps, is_live, is_of_older_release(saved))
+    player = Player(steps, is_live)
     call = _ReplayedCall(
         address,
         saved["capability"],

@@ -22,13 +22,13 @@ import msgspec
 from aip.actors.records.run_spec import RunSpec, folder, read_spec
 
 from ....errors import AIPError, NotFound
+from ....migrations.plans import stored_plan
 from ....orchestration.artifact import ArtifactStore
 from ....orchestration.machine import run_events as ev
 from ....orchestration.machine.run import RunMachine
 from ....orchestration.machine.run_state import Run
 from ....orchestration.machine.run_tasks import TaskRun
 from ....orchestration.machine.run_values import Load, Scopes, encoded_arguments
-from ....orchestration.parse import parse
 from ....orchestration.plan import Plan
 from ....orchestration.stored_runs import VIEW_FILE
 from ....orchestration.views.run_view import view
@@ -72,9 +72,7 @@ class StoredRun:
         store = ArtifactStore(home.artifacts)
         load = functools.lru_cache(maxsize=ARTIFACTS_MAX)(lambda ref: codec.decode(store.get(ref)))
         # Parse the plan under its original file name, so that the source positions in replayed errors match the stored ones.
-        return cls(
-            home, run, spec, parse(spec.plan_source, spec.plan_file, DEFAULT_LIMITS), events, view, load
-        )
+        return cls(home, run, spec, stored_plan(spec.plan_source, spec.plan_file), events, view, load)
 
 
 def recorded_effects(home: Home) -> CheckpointTable:

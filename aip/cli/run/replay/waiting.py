@@ -35,7 +35,7 @@ from ....client.deployment.update_check import Request, Verdict
 from ....compute.application_files import selection_of
 from ....compute.working_copy import keep_linked
 from ....errors import AIPError, Sleeping
-from ....orchestration.parse import parse
+from ....migrations.plans import stored_plan
 from ....orchestration.stored_runs.transcripts import transcript_reader
 from ....runtime.durable.recorder import Recorder, StepRequest
 from ....runtime.durable.step_request import PATCHED
@@ -189,7 +189,7 @@ def main() -> None:
     os.dup2(2, 1)  # The agents' own output must not mix with the verdicts.
     home = Home(Path(request.home))
     running = StoredRun.read(home, request.run)
-    plan = parse(request.version.plan_source, request.version.plan_file)
+    plan = stored_plan(request.version.plan_source, request.version.plan_file)
     version = replace(running, spec=request.version, plan=plan)
     if selection := selection_of(bundle := home.code / version.spec.bundle):
         # The folder of an earlier release may be gone. The new release's folder then stands in for it.
