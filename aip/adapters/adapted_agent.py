@@ -202,11 +202,11 @@ class AdaptedAgent(Agent):
             keep = None
             if has_log and history is not None and turn.context is not ctx:
                 keep = await self._resume(ctx, turn)
-                if declared(type(turn.context), KEPT) or not turn.keys.behaviours.declares_contexts:
+                if declared(type(turn.context), KEPT):
                     # Later turns of the chat must wait for this turn. If they finished first, this turn would overwrite their
                     # saved state.
                     yield {"keeps_order": True}
-            elif history and declared(type(turn.context), KEPT) and turn.keys.behaviours.declares_contexts:
+            elif history and declared(type(turn.context), KEPT):
                 raise UsageError(
                     f"{type(turn.context).__name__} has fields that are `aip.Kept`, but AIP does not store this chat",
                     hint="talk to the agent in a conversation that AIP stores, or load those fields from a database",
@@ -262,13 +262,8 @@ class AdaptedAgent(Agent):
 
     async def save(self, ctx: Context, state: dict[str, Any]) -> None:
         checkpoint = {**state, KEPT_KEY: self._kept} if self._kept else state
-        turn = turn_of(ctx)
-        # Durable code that declares its state may not call `ctx.checkpoint`, so use the internal `turn.checkpoint`.
-        await (
-            turn.checkpoint(marked(self, checkpoint))
-            if turn.keys.behaviours.declares_state
-            else ctx.checkpoint(checkpoint)
-        )
+        # Durable code may not call `ctx.checkpoint`, so use the internal `checkpoint` of the turn.
+        await turn_of(ctx).checkpoint(marked(self, checkpoint))
 
     def failures(self) -> Table:
         """Return the map from the framework's exception types to AIP's specific error classes."""

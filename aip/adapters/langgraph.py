@@ -223,7 +223,7 @@ class LangGraphAgent(AdaptedAgent):
             # `before.tasks` shows whether the graph is unfinished. `before.next` would not do: it is also empty between the end
             # of a step's nodes and that step's checkpoint.
             # A resumed node that has waited for an approval still shows the interrupt that it has passed, and needs its answer.
-            if isinstance(given, Command) and turn.keys.behaviours.holds_resumed_nodes:
+            if isinstance(given, Command):
                 graph, waiting = resumable(graph), timeless_digest([before.config, before.interrupts])
                 begun &= waiting != await ctx.step("aip.waiting", str, waiting)
             if not begun or (before.tasks and not before.interrupts):
@@ -392,7 +392,7 @@ def agent_of(
         approval: The people who decide the framework's approval requests; by default `role:operator`.
         workspace: Adds the tools of a workspace: `run`, `read`, `write`, `edit` and `share`. A compiled graph takes no tools,
             so it needs its own access to the workspace, such as `aip.adapters.deepagents.WorkspaceBackend`.
-        api_version: A version such as `aip/v3`, in place of the `apiVersion` of the plan.
+        api_version: Optional. Its only value is `aip/v3`, which changes nothing.
     """
     try:
         from langgraph.pregel import Pregel

@@ -11,8 +11,8 @@ from types import ModuleType
 from typing import Any
 
 from ..models.input.model_tools import digest
-from ..runtime.durable.api_versions import CodeOf
 from ..runtime.turns.object_forms import RECORDED, is_recordable
+from ..runtime.turns.tool_functions import CodeOf
 from .calls.recorded_call import AGAIN, REFILLED, TYPED
 from .calls.turn_limits import TurnLimits, governed_turn, timeless_digest
 

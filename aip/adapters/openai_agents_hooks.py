@@ -27,11 +27,10 @@ from types import ModuleType
 from typing import Any
 
 from ..agent import turn_of
-from ..base.ids import capability_name
 from ..models.input.model_tools import digest
-from ..runtime.durable.api_versions import CodeOf
 from ..runtime.terms import Function
 from ..runtime.turns.object_forms import is_recordable
+from ..runtime.turns.tool_functions import CodeOf
 from . import openai_agents_callbacks as callbacks
 from .calls.own_client import own_answer, own_stream
 from .calls.raised_tools import CUT_OFF, TimeLimitReached
@@ -178,9 +177,7 @@ async def _choose_model(here: _AgentsRun, agent: Any, tools: list[Any]) -> str:
     why = "no model of the plan serves it"
     if others or here.is_on_server or agent.prompt:
         why = f"it needs {type(others[0]).__name__ if others else 'what the vendor has stored'}"
-    elif turn.is_older and turn.is_adapted and not agent.model:
-        return turn.model
-    elif not turn.is_older:
+    else:
         searches = any(isinstance(tool, agents.WebSearchTool) for tool in tools)
         if plan_name := await turn.on_loop(
             plan_model_for(turn, name, url, of_framework=True, needs_search=searches)
@@ -418,8 +415,7 @@ def _guarded_tool(tool: Any, run: Run, waits: bool) -> Any:
         # Turn off the SDK's approval, which would end its run. The wrapper below waits for the approval instead.
         guarded.needs_approval = False
     limit_s = None
-    # Earlier releases left the time limit to the SDK, and a replay of their work needs the same cancellation.
-    if turn.is_effect(tool.name) and capability_name(tool.name) not in turn.keys.cancelled_before:
+    if turn.is_effect(tool.name):
         # The SDK would cancel the guard too, and tell the model only that the tool has timed out.
         limit_s, guarded.timeout_seconds = tool.timeout_seconds, None
 
@@ -533,7 +529,7 @@ def _offered(turn: TurnLimits, name: str) -> Any:
 
 def _handoffs(original: Any) -> Any:
     async def execute_handoffs(**options: Any) -> Any:
-        if (here := _current()) is None or here.run.turn.is_older:
+        if (here := _current()) is None:
             return await original(**options)
         first, *others = options["run_handoffs"]
         try:

@@ -135,7 +135,7 @@ def agent_of(
         own_model: With `model=None`, the usage limit for one run, and the prices.
         approval: The people who decide the framework's approval requests; by default `role:operator`.
         workspace: Adds the tools of a workspace: `run`, `read`, `write`, `edit` and `share`.
-        api_version: A version such as `aip/v3`, in place of the `apiVersion` of the plan.
+        api_version: Optional. Its only value is `aip/v3`, which changes nothing.
     """
     try:
         from pydantic_ai.agent import AbstractAgent

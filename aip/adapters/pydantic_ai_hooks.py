@@ -17,10 +17,10 @@ from dataclasses import dataclass, field, replace
 from types import ModuleType
 from typing import Any
 
-from ..runtime.durable.api_versions import CodeOf
 from ..runtime.guard.question import TEXT_CHARS_MAX
 from ..runtime.terms import Function
 from ..runtime.turns.object_forms import is_recordable
+from ..runtime.turns.tool_functions import CodeOf
 from .calls.own_client import own_answer
 from .calls.recorded_call import AGAIN, TYPED, watch_counters
 from .calls.turn_limits import NotRun, Run, RunModel, TurnLimits, governed_turn, timeless_digest
@@ -163,7 +163,7 @@ async def _name_in_plan(turn: TurnLimits, model: Any, native: list[Any], needs_s
     model = _innermost(model)
     if _is_plans(model):
         return str(model.model_name)
-    if turn.is_older or any(tool.kind != "web_search" for tool in native):
+    if any(tool.kind != "web_search" for tool in native):
         return ""
     name, url = model or "", ""
     if model is not None and not isinstance(model, str):

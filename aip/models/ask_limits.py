@@ -7,10 +7,8 @@ A model may invent tool names, repeat itself and write invalid JSON. It gets a w
     beyond CALLS_AT_ONCE_MAX in one answer   `refused: …`                none
     with invalid arguments                   `error: …`                  BadArguments, if this happens in three steps in a row
     repeated without progress                its result, and a warning   Looped, after `repeats_max` repeats
-    a failed effect, repeated (*)            its error, and a warning    Looped, after `repeats_max` repeats
-    the same effect a third time (*)         `refused: …`                Looped, after `repeats_max` repeats
-
-(*) These rows apply only to plans of the version `aip/v2`, not `aip/v1`.
+    a failed effect, repeated                its error, and a warning    Looped, after `repeats_max` repeats
+    the same effect a third time             `refused: …`                Looped, after `repeats_max` repeats
 
 The model makes *progress* when it makes a new tool call, or when a repeated call returns a new result. So polling an advancing
 job is not a loop, and neither is running the tests after each edit. Elapsed time is never considered, because a replay must

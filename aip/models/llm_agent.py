@@ -181,17 +181,14 @@ class LLMAgent(Agent):
         memory = config.memory
         is_unstated = memory.recall and memory.name and "per_person" not in memory.model_fields_set
         if is_unstated and conversation_owner(ctx.agent):
-            if turn_of(ctx).behaviours.refuses_shared_memories:
-                raise UsageError(SHARED % (kind.__name__, memory.name), hint=NOT_SHARED)
-            if "memory" in of_class:  # The submission has warned of a plan's setting.
-                ctx.log.warning("%s; %s", SHARED % (kind.__name__, memory.name), NOT_SHARED)
+            raise UsageError(SHARED % (kind.__name__, memory.name), hint=NOT_SHARED)
         self._instructions = _instructions_of(self) if config.instructions is None else config.instructions
         model = config.model or kind.model
         if not model:
             raise UsageError(
                 f"{kind.__name__} has no model", hint="name one of the plan's models: `model: writer`"
             )
-        if config.memory.turns_max and hasattr(kind, "State") and turn_of(ctx).keys.behaviours.declares_state:
+        if config.memory.turns_max and hasattr(kind, "State"):
             raise UsageError(
                 f"{kind.__name__} declares a State, which conflicts with `memory.turns_max`: both use the agent's one checkpoint",
                 hint="leave one of them out: a chat needs no `memory.turns_max`",

@@ -8,7 +8,7 @@
 Cells, guard, mailboxes, activation, checkpoints and effects are those of a real platform (`aip.runtime`). Only two things
 differ. Cells call each other as functions, and checkpoints and recorded steps are kept in memory. These calls show the options:
 
-    platform(ScriptedModel("writer", "Hi"), plan=…)   has the agents, the version, the budget and the settings of a plan
+    platform(ScriptedModel("writer", "Hi"), plan=…)   has the agents, the budget and the settings of a plan
     platform(Greeter, cells=2)                        spreads the agents over two cells
     platform(configured(Writer, "critic", tone=1))    hosts a class under a name and with a configuration, like an agent of a plan
     platform(Writer, budget={"tokens": 1_000})        limits all calls of the test together; `p.spent` is their spending

@@ -8,7 +8,6 @@ import os
 import sys
 import threading
 import time
-import warnings
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import ExitStack, asynccontextmanager
 from functools import cache
@@ -19,21 +18,20 @@ from typing import Any
 from ..agent import agent_of, type_name
 from ..agent.folders import agent_name, folders_of, workspace_of
 from ..base.ids import PLAN_RULES, SERVED_BY, WORKSPACE, WORKSPACE_CLASS
-from ..base.versions import VERSIONS, newest
 from ..documents.folder import version_of
 from ..errors import UsageError
+from ..migrations.versions import check_version
 from ..models.profiles.catalogue import with_listed
 from ..models.profiles.names import with_defaults
 from ..runtime.executor import executor_of
 from ..runtime.guard.checks import Check, Permit
 from ..runtime.guard.sessions import PLAN_SETTING
-from ..runtime.terms import STATED_VERSION, UNSTATED_VERSION
 from ..runtime.turns.agent_type import AgentType
 from ..runtime.turns.context_propagation import contain
 from ..storage.settings import DEFAULT_LIMITS, Home, Limits
 from .local_platform import CREDENTIALS, Approver, LocalPlatform, Work
 from .ports import Outside
-from .settings import NOT_GIVEN, Settings
+from .settings import Settings
 
 
 class TestPlatform(LocalPlatform):
@@ -69,7 +67,7 @@ class TestPlatform(LocalPlatform):
         each time.** This method raises `AssertionError` if an interruption changes effects, messages, the answer, a checkpoint
         or `world`. The last run is on this platform, and gives the answer.
 
-        Under `aip/v2`, a replay restores the recorded fields of a framework's context, but no other data that a tool changes.
+        A replay restores the recorded fields of a framework's context, but no other data that a tool changes.
         So any other change by a framework's tool causes a `LostChange` warning, unless the change is to `world`.
 
         Args:
@@ -99,28 +97,6 @@ def configured(thing: Any, name: str = "", config: Mapping[str, Any] | None = No
     return AgentType(name or type_name(kind), "", cls=kind, config=values)
 
 
-def _warn_of_version(kinds: Sequence[AgentType]) -> None:
-    """Warn if the author's classes get `aip/v1` by default, since their plan may give them other rules."""
-    names = [
-        kind.cls.__name__
-        for kind in kinds
-        if kind.cls is not None
-        and not (
-            not kind.behaviours.infers_steps
-            or hasattr(kind.cls, STATED_VERSION)
-            or kind.cls.__module__.startswith("aip.")
-        )
-    ]
-    if not names:
-        return
-    cure = 'to test what runs in production, pass plan="plan.yaml", or api_version="aip/v3" or "aip/v1"'
-    try:
-        # pytest lists Python's warnings after a run, and hides the log of a test that passes.
-        warnings.warn(f"{UNSTATED_VERSION % ', '.join(names)}; {cure}", stacklevel=4)
-    except UserWarning as raised:  # A suite under `-W error` must keep passing, so the warning is only shown.
-        warnings.showwarning(raised, UserWarning, __file__, 0, line="")
-
-
 @asynccontextmanager
 async def platform(
     *things: Any,
@@ -136,7 +112,7 @@ async def platform(
     policy: str | os.PathLike[str] | None = None,
     data_dir: str | os.PathLike[str] | None = None,
     skip_time: bool = False,
-    ungoverned: str = NOT_GIVEN,
+    ungoverned: str | None = None,
     repeat_framework_tools: Sequence[str] | None = None,
     memory_home: str | os.PathLike[str] | None = None,
 ) -> AsyncIterator[TestPlatform]:
@@ -144,10 +120,9 @@ async def platform(
 
     Args:
         things: Agent classes, functions, `configured` agents and scripted models. Each overrides a plan's agent of its name.
-        plan: The path of a plan, which supplies the agents, version, budget and settings. The plan's models answer only from
+        plan: The path of a plan, which supplies the agents, budget and settings. The plan's models answer only from
             scripts, and its tool servers and remote agents are left out.
-        api_version: The version whose rules and defaults apply if there is no plan, such as `aip/v3`. Without either,
-            a class that states no version of its own gets `aip/v1`, with a warning.
+        api_version: Optional. Its only value is `aip/v3`, which changes nothing.
         cells: The number of cells over which the agents are spread, all in this process.
         limits: The runtime's limits; by default those of a platform without settings.
         checks: Further checks for the guard.
@@ -160,7 +135,7 @@ async def platform(
         data_dir: The `ctx.data_dir` of all agents; by default a temporary folder.
         skip_time: Whether `call` moves the clock to the end of each `ctx.sleep`, instead of raising `Sleeping`.
         ungoverned: As in a plan: whether agents may send requests to vendors without the guard's checks. By default the plan
-            or `api_version` decides.
+            decides; without a plan, they may not.
         repeat_framework_tools: As in a plan: the tools of frameworks that are safe to repeat.
         memory_home: The data directory in which `Memory` reads and writes. By default it is a temporary folder of this
             platform, or `AIP_HOME` if that is set to a folder in which no real platform has run.
@@ -169,12 +144,9 @@ async def platform(
         raise UsageError(
             f"repeat_framework_tools={repeat_framework_tools!r} is a string: write a list of names"
         )
-    if ungoverned not in ("allow", "refuse"):
+    if ungoverned not in (None, "allow", "refuse"):
         raise UsageError(f"ungoverned={ungoverned!r} is invalid: write 'allow' or 'refuse'")
-    if api_version is not None and (plan is not None or api_version not in VERSIONS):
-        raise UsageError(
-            f"api_version={api_version!r} is not allowed: write {' or '.join(VERSIONS)}, or omit it if you pass a plan"
-        )
+    check_version(api_version, "aip.testing.platform")
 
     @cache
     def folder() -> Path:
@@ -188,10 +160,8 @@ async def platform(
 
     making = threading.Lock()
     kinds = [thing if isinstance(thing, AgentType) else configured(thing) for thing in things]
-    if plan is None and api_version is None:
-        _warn_of_version(kinds)
     with ExitStack() as opening:
-        settings = Settings.of_version(api_version)
+        settings = Settings()
         if plan is not None:
             from .planned import opened
 
@@ -203,9 +173,8 @@ async def platform(
         kinds = [copy.copy(kind) for kind in with_folder_agents(kinds)]
         for kind in kinds:
             kind.data_dir = kind.data_dir or data
-            kind.behaviours = newest(kind.behaviours, settings.behaviours)
             kind.refuses_ungoverned |= (
-                settings.refuses_ungoverned if ungoverned is NOT_GIVEN else ungoverned == "refuse"
+                settings.refuses_ungoverned if ungoverned is None else ungoverned == "refuse"
             )
             kind.repeated_tools = kind.repeated_tools if repeated is None else repeated
         if policy is None and (settings.untrusted or settings.rules):

@@ -15,6 +15,7 @@ from ..base.formats.amounts import OF_TRIGGER
 from ..base.ids import SERVERS, type_name
 from ..client.deployment.build import invalid, read_plan
 from ..client.deployment.plan_rules import BESIDE, checked_rules, warn_of_unbound_work
+from ..migrations.versions import check_version
 from ..models.scripted import ScriptedModel
 from ..orchestration.parse import parse
 from ..orchestration.parse.agents import MODEL_AGENTS, OUTSIDE
@@ -41,7 +42,6 @@ def opened(
     try:
         kinds = _kinds_of(plan, folder, given)
         settings = Settings(
-            plan.behaviours,
             plan.refuses_ungoverned,
             untrusted,
             plan.repeated_tools,
@@ -127,7 +127,7 @@ def _kinds_of(plan: Plan, folder: Path, given: Sequence[AgentType]) -> list[Agen
                 }
         elif name not in kinds and agent.use not in OUTSIDE:
             kinds[name] = AgentType(name, agent.use, str(folder), config=agent.config)
-            kinds[name].load()
+            check_version(manifest(kinds[name].load()).get("api_version"), name)
     return list(kinds.values())
 
 

@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any, ClassVar
 import msgspec
 
 from ..base.ids import check_address, event_queue
-from ..base.versions import newest
 from ..compute.workspace.steps import MemoryWorkspaces, no_object
 from ..documents import Unreadable
 from ..documents.view import text_of, view_of
@@ -33,7 +32,7 @@ from ..runtime.envelope import Envelope
 from ..runtime.guard.checks import Check, Permit
 from ..runtime.hosting.cell import Cell
 from ..runtime.new_message import NewMessage
-from ..runtime.ports import CellLost, EffectGrant, EffectRequest, NotSent, PlanTerms, Workspaces
+from ..runtime.ports import CellLost, EffectGrant, EffectRequest, NotSent, PlannedTools, Workspaces
 from ..runtime.spending import Charge
 from ..runtime.state.doubt import Doubt
 from ..runtime.state.memory_checkpoints import MemoryCheckpoints
@@ -205,8 +204,8 @@ class LocalResolver:
     async def plan_name(self, run: str) -> str:
         return "test"
 
-    async def plan_terms(self, run: str) -> PlanTerms:
-        return newest(*(kind.behaviours for kind in self._kinds)).version, {}
+    async def planned_tools(self, run: str) -> PlannedTools:
+        return {}
 
     async def is_open(self, tenant: str, root: str, asker: str = "") -> bool | None:
         """Return None, since only the test knows whether it will repeat a call."""

@@ -29,8 +29,8 @@ from typing import Any
 from ..errors import AIPError, EffectInDoubt
 from ..models.scripted import ScriptedModel
 from ..runtime import codec
-from ..runtime.durable.api_versions import WatchCall
 from ..runtime.durable.state_marks import split
+from ..runtime.ports import WatchCall
 from ..runtime.turns.repeated_tools import HELD_TOOLS
 from ..runtime.waits import DIVERGED
 from .clock import LOOK_EVERY_S

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import copy
 import json
 import os
 import tempfile
@@ -13,12 +12,11 @@ from pathlib import Path
 from typing import Any
 
 from ..agent import Agent
-from ..base.versions import UNSTATED, newest, stated_in
 from ..errors import AIPError, InvalidPayload, NotFound, UsageError
 from ..models.input.model_tools import references
 from ..runtime import codec
 from ..runtime.durable.blocked_io import Watch, watching
-from ..runtime.durable.playback import Player, checked_transcript, is_of_older_release
+from ..runtime.durable.playback import Player, checked_transcript
 from ..runtime.durable.recorder import StepRequest
 from ..runtime.turns.agent_type import AgentType
 from .harness import configured, platform
@@ -52,23 +50,23 @@ async def play(
         block_io: Refuse the I/O described above and fail the test, instead of warning.
     """
     saved = _read(transcript)
-    kind = copy.copy(agent) if isinstance(agent, AgentType) else configured(agent)
-    # Play the transcript under the version of its recording, since versions record a framework's context differently.
-    kind.behaviours = newest(kind.behaviours, *map(stated_in, saved.get("attempts", ())))
+    kind = agent if isinstance(agent, AgentType) else configured(agent)
     cls, address = kind.load(), f"{kind.name}/any"
     if unknown := sorted(set(live) - cls.capabilities.keys()):
         raise UsageError(f"invalid `live` argument: {cls.__name__} has no capability {unknown[0]!r}")
     steps = [step for step in saved["steps"] if not step.get("dropped")]
-    player = Player(steps, lambda asked: _is_live(asked, address, live), is_of_older_release(saved))
+    player = Player(steps, lambda asked: _is_live(asked, address, live))
     player.exempts_live, blocked = True, list[str]()
     with watching(Watch(blocked.append, (tempfile.gettempdir(),), asyncio.get_running_loop(), block_io)):
         async with platform(
             kind,
             *_described(kind, steps),
-            api_version=UNSTATED.version,
+            ungoverned="allow",
             answers=answers,
             approver=lambda _: True,
         ) as p:
+            # A transcript does not say which settings its plan had, so none of the strict defaults may stop it.
+            p.labels, p.is_service = {}, False
             p.play(player)
             try:
                 outcome = {

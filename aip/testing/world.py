@@ -11,7 +11,7 @@ from ..errors import UsageError
 
 
 class LostChange(UserWarning):
-    """`check_replay` has seen a framework's tool change data that `aip/v2` does not restore in a replay."""
+    """`check_replay` has seen a framework's tool change data that a replay does not restore."""
 
 
 class World:

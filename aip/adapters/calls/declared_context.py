@@ -1,4 +1,4 @@
-"""Records and replays changes to a framework's context object (rule 3 of `aip/v2`).
+"""Records and replays changes to a framework's context object (rule 3 of durable code).
 
 Every field of the context is recorded, unless the author declares it as a *service*, such as a database client.
 
@@ -31,8 +31,8 @@ from weakref import WeakKeyDictionary, WeakSet
 
 from ...agent import Context, turn_of
 from ...errors import InvalidPayload, UsageError
-from ...runtime.durable.api_versions import WatchCall
 from ...runtime.durable.declarations import KEPT, SERVICE, declared
+from ...runtime.ports import WatchCall
 from ...runtime.transcripts import record_fit
 from ...runtime.transcripts.transcript import StepsDiverged
 from ...runtime.turns import context_data as data
@@ -54,7 +54,7 @@ class DeclaredContexts:
     """Tracks the contexts of one attempt. A replay numbers them in the same order as the first attempt."""
 
     def __init__(self, ctx: Context) -> None:
-        self._ctx = ctx
+        self.ctx = ctx
         # Maps `id(context)` to the context and whether it is mutable.
         self._started: dict[int, tuple[Any, bool]] = {}
         self.token = object()  # Stands for this attempt in the longer-lived global `_OWNERS`.
@@ -84,7 +84,7 @@ class DeclaredContexts:
 
         Finding all long-lived objects is slow, so a check that has passed is not repeated.
         """
-        agent = turn_of(self._ctx).instance
+        agent = turn_of(self.ctx).instance
         passed, objects = _PASSED.setdefault(type(agent), set()), list(objects)
         # The cache key includes how deeply the change is nested in the field. A deeper change reaches objects that an earlier,
         # shallower check did not cover.
@@ -95,7 +95,9 @@ class DeclaredContexts:
                 raise _shared(context, name)
             passed.update([checked] if len(passed) < PASSED_MAX else ())
 
-    def of_call(self, name: str, what: str, roots: Sequence[Any], parent: Any) -> FieldChanges:
+    def of_call(
+        self, name: str, what: str, roots: Sequence[Any], parent: FieldChanges | None
+    ) -> FieldChanges:
         contexts = list({id(root): root for root in roots if id(root) in self._started}.values())
         changing = [context for context in contexts if self._started[id(context)][1]]
         # Calls that share a mutable context must run one at a time, so they take a lock. A nested call would deadlock on its
@@ -108,6 +110,11 @@ class DeclaredContexts:
         return FieldChanges(self, name, what, roots, contexts, group or 0)
 
     def resume(self, context: Any, state: dict[str, Any], turn: str) -> Callable[[], None]:
+        """Give a new `context` the `aip.Kept` fields that a chat has in `state`. Return a function that saves them there.
+
+        In `state`, `turn` names the latest turn, `after` holds the data from its end, and `before` holds the data from its
+        start, for retries.
+        """
         names = sorted(declared(type(context), KEPT))
         try:
             # This chat stores its `aip.Kept` fields. Refuse a field whose objects are shared with other chats, or this chat
@@ -118,11 +125,10 @@ class DeclaredContexts:
         except InvalidPayload as error:
             raise UsageError(error.message, hint=DECLARE_SERVICE) from None
         before = state.get("before" if state.get("turn") == turn else "after") or {}
-        if "changes" in before and names:  # Convert state saved under `apiVersion: aip/v1`.
-            changes = [change for change in before["changes"] if change["shown"].partition(".")[0] in names]
-            turn_of(self._ctx).keys.inference().contexts(self._ctx).resume(
-                context, {"turn": turn, "before": {**before, "changes": changes}}, turn
-            )
+        if "changes" in before:
+            from ...migrations.contexts import restore_kept
+
+            restore_kept(before, context, names)
         for name in before.get("kept", {}).keys() & names:
             data.put(context, name, value_of(before["kept"][name])[0])
 
@@ -151,7 +157,7 @@ class FieldChanges:
     what: str
     roots: Sequence[Any]
     contexts: Sequence[Any]
-    group: int
+    group: int  # Calls of the same group run one at a time; 0 lets the call run concurrently.
     _end_watch: Callable[[], None] | None = None
     _before: list[dict[Any, data.Picture]] = field(default_factory=list)
 
@@ -166,9 +172,6 @@ class FieldChanges:
 
     def drop(self) -> None:
         _RUNNING.discard(self)
-
-    def written(self) -> None:
-        pass
 
     def end(self) -> dict[str, Any]:
         if self._end_watch is not None:
@@ -202,7 +205,7 @@ class FieldChanges:
             try:
                 picture = data.picture(context, name, now[name]) if name in now else None
                 if places := list(data.changed_places([name], before.get(name), picture, context)):
-                    self._claim(context, name, data.changed_objects(before.get(name), picture))
+                    self.claim(context, name, data.changed_objects(before.get(name), picture))
                 yield from [
                     (place, place.new and data.recorded(context, name, place.new.value)[0])
                     for place in places
@@ -215,6 +218,10 @@ class FieldChanges:
     def restore(self, record: dict[str, Any]) -> None:
         removed = RemovedKeys()
         try:
+            if "context" in record or "globals" in record:
+                from ...migrations.contexts import restore_call
+
+                restore_call(record, self)
             targets = [
                 target
                 for context, changes in zip(self.contexts, record.get("fields", ()), strict=False)
@@ -266,7 +273,7 @@ class FieldChanges:
     def _restore(self, target: _Target, given: GivenData) -> None:
         change, path, owners, current, is_present = target
         in_place = value_of(change["in_place"])[0] if "in_place" in change else None
-        self._claim(owners[0], path[0], [*owners[1:], *data.objects_at(current, in_place)])
+        self.claim(owners[0], path[0], [*owners[1:], *data.objects_at(current, in_place)])
         if "value" not in change:
             data.remove(owners[-1], path[-1])
             return
@@ -285,7 +292,7 @@ class FieldChanges:
             hint=f"{_SAME_DATA}. {_FRESH}",
         )
 
-    def _claim(self, context: Any, name: Any, changed: Iterable[Any]) -> None:
+    def claim(self, context: Any, name: Any, changed: Iterable[Any]) -> None:
         """Claim `context` and the `changed` objects in its field `name` for this turn.
 
         Raise `InvalidPayload` if another turn also uses one of them. A replay of this turn would overwrite the other turn's

@@ -1,7 +1,7 @@
 """Keeps a framework from running a tool call again after that call has raised an exception.
 
 The tool may have had a side effect before it raised. So an identical call gets the same exception, and does not run. This
-applies rules 2 and 4 of `aip/v2` (docs/guides/durable.md).
+applies rules 2 and 4 of durable code (docs/guides/durable.md).
 
 A framework's own time limit for a tool leaves the call in doubt (semantics E4). Work that is not durable cannot wait for a
 person, so it treats a time-out or a cancellation like an exception.
@@ -41,12 +41,12 @@ class RaisedTools:
 
     def __init__(
         self,
-        repeatable: Sequence[str] | None,
+        repeatable: Sequence[str],
         around: Callable[[], Iterable[dict[str, Any]]],
         is_durable: bool,
     ) -> None:
         self._around, self._is_durable = around, is_durable
-        self._repeatable = repeatable  # None means that every tool may be repeated.
+        self._repeatable = repeatable
         self._errors: dict[str, Exception] = {}
         # The error texts for failed calls to other agents, as the model reads them.
         self.texts: dict[str, str] = {}

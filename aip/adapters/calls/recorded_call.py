@@ -17,9 +17,8 @@ The record holds the call's result, its model usage, and its changes to the appl
     sent                  the writes that a tool made directly to its graph's state
     uncommitted           the number of database rows that the call changed but did not commit (`open_transactions.py`)
     raised_within         the errors of nested tool calls (`raised_tools.py`)
-    fields                the changes to the context under `aip/v2` (`declared_context.py`)
+    fields                the changes to the context (`declared_context.py`)
     configurable          the changes to the objects in LangGraph's `configurable` (`configurable.py`)
-    context, globals      the changes to the context and to global variables under `aip/v1`
 
 If the call raises, the exception is recorded as the step's error. MORE is then an attribute of that exception.
 """
@@ -36,13 +35,13 @@ from typing import Any
 from ...errors import MAY_HAVE_ACTED, AIPError, InvalidPayload
 from ...runtime import codec
 from ...runtime.agent_error import mark_acted, may_have_acted
-from ...runtime.durable.api_versions import CallChanges, ContextRules
 from ...runtime.durable.recorder import ENDS_THE_ATTEMPT
 from ...runtime.transcripts import typed_values
 from ...runtime.transcripts.transcript import StepsDiverged
 from ...runtime.turns.object_forms import tree_of, value_of
 from ...runtime.turns.turn import CURRENT
 from .configurable import KEY, ConfigurableChanges
+from .declared_context import DeclaredContexts, FieldChanges
 from .open_transactions import Transaction
 
 ATTRIBUTE = "aip_record"
@@ -66,7 +65,7 @@ REFILLED = (
 )
 
 
-def running_call(contexts: ContextRules) -> RecordedCall | None:
+def running_call(contexts: DeclaredContexts) -> RecordedCall | None:
     """Return the recorded call of this turn that the calling code is running inside, if any."""
     call = _RUNNING.get()
     return call if call is not None and call.contexts is contexts else None
@@ -93,15 +92,16 @@ def watch_counters(kind: Any) -> None:
 class RecordedCall:
     """One call of a framework's tool, graph node or callback.
 
-    `roots` lists objects that the call may change, such as the application's context. If `is_recorded` is true, those changes
-    are tracked so that a replay can restore them. `usage` is the framework's object that counts the usage of the call's run.
+    `roots` lists objects that the call may change, such as the application's context. If `is_recorded` is true, the context's
+    changes are tracked so that a replay can restore them. `usage` is the framework's object that counts the usage of the call's
+    run.
     """
 
     def __init__(
         self,
         name: str,
         what: str,
-        contexts: ContextRules,
+        contexts: DeclaredContexts,
         transaction: Transaction,
         roots: Sequence[Any],
         run: Callable[[], Awaitable[Any]],
@@ -113,7 +113,7 @@ class RecordedCall:
     ) -> None:
         self._configurable = configurable
         self.contexts, self.parent = contexts, running_call(contexts)
-        self.changes: CallChanges = contexts.of_call(name, what, roots, self.parent and self.parent.changes)
+        self.changes: FieldChanges = contexts.of_call(name, what, roots, self.parent and self.parent.changes)
         self.used: Counter[str] = Counter()
         self.usage: Any = self.parent.usage if usage is None and self.parent else usage
         self.counted: dict[str, Any] = {}
@@ -165,8 +165,6 @@ class RecordedCall:
         if self.failure is not None:
             raise self.failure
         if self.results:
-            if record is not None:
-                self.changes.written()
             return self.results[0]
         assert record is not None
         more = record[1] if len(record) > 1 else {}

@@ -58,7 +58,6 @@ from ...models.input.reading_tools import Library
 from ...models.input.tool_list import ends_the_ask
 from ...runtime.agent_error import mark_acted, may_have_acted
 from ...runtime.current_turn import current_turn
-from ...runtime.durable.api_versions import ContextRules
 from ...runtime.durable.branches import GROUP
 from ...runtime.durable.recorder import ENDS_THE_ATTEMPT, StepsDiverged
 from ...runtime.durable.step_request import BY_HAND, CALLBACK, LIKE
@@ -244,10 +243,7 @@ class TurnLimits:
         self.state: dict[str, Any] = {}  # The state that the agent saved after the earlier turns.
         self.has_tools = True  # False if the caller set `tool_choice: none`.
         self.approval = APPROVAL  # The approvers of a tool call that the framework marks as needing approval.
-        # True if an older AIP release made the first attempt at this message or task. That release did not record a framework's
-        # handoffs, graph nodes or nested calls. So a replay must not expect such records.
-        self.is_older: bool = getattr(turn, "is_older", False)
-        self.is_recorded = turn.is_durable and not self.is_older
+        self.is_recorded = turn.is_durable
         self.keeps_threads = (
             # If true, a retry resumes the graph from LangGraph's checkpointer, so AIP does not record the graph's nodes.
             False
@@ -261,17 +257,12 @@ class TurnLimits:
         assert self.keys.task is not None
         self.loop = TurnLoop(self.keys.task.get_loop())
         self._budget = dict(budget or {})
-        self.contexts: ContextRules = (
-            DeclaredContexts(ctx)
-            if self.keys.behaviours.declares_contexts
-            else self.keys.inference().contexts(ctx)
-        )
+        self.contexts = DeclaredContexts(ctx)
         self._raised = RaisedTools(
-            getattr(turn, "repeated_tools", None) if self.keys.behaviours.errors_are_final else None,
+            getattr(turn, "repeated_tools", ()),
             lambda: (call.raised for call in (self.running.lineage() if self.running else ())),
             turn.is_durable,
         )
-        self.tools_done = 0  # How many calls of tools that must not be repeated have returned.
         self._other_views: dict[str, Views] = {}
         # The tool calls that the guard has allowed but that have not run yet. The key is a digest of a call's name and
         # arguments. The list has one `Scope` for each such call. When the call runs, it takes its idempotency key from that
@@ -293,8 +284,7 @@ class TurnLimits:
     def run(self, context: Any, *others: Any, configurable: Mapping[str, Any] = {}) -> Run:
         """Create the `Run` for one execution of a framework's agent or graph. `context` is the application's context object.
 
-        `others` lists additional objects that tools may change. Under `aip/v1` those changes are recorded; under `aip/v2` they
-        are not.
+        `others` lists additional objects that tools may change. A replay loses those changes, so `check_replay` warns of them.
         """
         try:
             self.contexts.start(context)
@@ -562,7 +552,8 @@ class TurnLimits:
 
         `as_read` converts the result to the form that the model reads. A replay returns that form and does not run the tool. To
         change this, `as_read` may return the marker `TYPED` or `AGAIN` (`recorded_call.py`). A replay also restores the tool's
-        changes to the application's context and to the objects in `roots`, and what it added to the framework's `usage`.
+        changes to the application's context, and what it added to the framework's `usage`. `roots` lists further objects and
+        code through which the tool may change data.
         """
         plain = _plain(arguments)
         if is_of_model and (around := self._run()) is not None:
@@ -572,9 +563,7 @@ class TurnLimits:
         if not (function and function.only_delegates):
             run = self._raised.marking(name, digest(name, plain), run)
         call = self._call(scope, f"tool {name}", roots, run, as_read, is_tool=True, usage=usage)
-        result = await self.loop.run(self._guarded(name, plain, scope, call, needs_approval, function))
-        self.tools_done += self.is_effect(name)
-        return result
+        return await self.loop.run(self._guarded(name, plain, scope, call, needs_approval, function))
 
     async def _guarded(
         self,
@@ -639,7 +628,7 @@ class TurnLimits:
         Calls of the tools named in `but` are skipped, and so are calls to other agents.
         """
         calls = [call for call in answer["tool_calls"] if call["name"] not in (*but, *self.tools)]
-        if calls and not self.is_older:
+        if calls:
             await self.apply_rules(calls)
             await self.note_handed(calls)
             for call in calls if self.is_recorded else ():
@@ -801,7 +790,7 @@ class TurnLimits:
         The name does not depend on the system messages in `arguments`, since those may contain a timestamp.
         """
         here = self.keys.scope()
-        if self._is_one_loop and not here.name and (self.is_older or (run is not None and run.is_first)):
+        if self._is_one_loop and not here.name and run is not None and run.is_first:
             return Scope(self.keys.numbered("model"), single=True)
         if not self.is_recorded or (self.keeps_threads and self.running is None):
             return here

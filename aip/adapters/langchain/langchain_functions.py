@@ -76,7 +76,7 @@ def _guarding(tool: Any) -> TurnLimits | None:
     No check is needed inside a running call of the same tool, because the guard has checked that call.
     """
     turn = governed_turn()
-    if turn is None or turn.is_older or (turn.running and turn.running.what == f"tool {tool.name}"):
+    if turn is None or (turn.running and turn.running.what == f"tool {tool.name}"):
         return None
     return turn
 

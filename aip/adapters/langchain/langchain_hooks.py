@@ -19,10 +19,9 @@ from types import ModuleType
 from typing import Any
 
 from ...errors import AlreadyDone, Denied
-from ...runtime.durable.api_versions import CodeOf
 from ...runtime.durable.playback import NotReplayed
 from ...runtime.terms import Function
-from ...runtime.transcripts.transcript import REHEARSAL
+from ...runtime.turns.tool_functions import CodeOf
 from ...runtime.turns.ungoverned import BLOCKS, UNSERVED
 from ..calls.raised_tools import CUT_OFF, TimeLimitReached
 from ..calls.recorded_call import AGAIN, OF_AN_AGENT, OF_WORKSPACE, TYPED
@@ -99,7 +98,7 @@ class _ModelRequest:
         model, why = self._model, UNSERVED
         if hosted := hosted_tool(self.options):
             why = f"it needs the vendor's {hosted}"
-        elif not turn.is_older:
+        else:
             url, searches = address_of(model), needs_search(model, self.options)
             choice = plan_model_for(turn, name_of(model), url, of_framework=True, needs_search=searches)
             if plan_name := await turn.on_loop(choice):
@@ -159,10 +158,6 @@ def install_tools(module: ModuleType) -> None:
         call = ToolCall(turn, self, tool_input, options.get("tool_call_id"))
         if call.has_passed:
             return run(self, tool_input, *given, **options)
-        if call.is_beside:
-            turn.from_thread(call.admit())
-            with call.ending(turn.from_thread):
-                return call.noted(run(self, call.input, *given, **options))
         return turn.loop.around(lambda: run(self, call.input, *given, **options), call.guarded)
 
     async def governed_arun(self: Any, tool_input: Any, *given: Any, **options: Any) -> Any:
@@ -177,14 +172,6 @@ def install_tools(module: ModuleType) -> None:
             except asyncio.CancelledError:
                 wrapped.is_cut_off = turn.is_effect(self.name)
                 raise
-        if call.is_beside:
-            await call.admit()
-            ends: list[Any] = []
-            try:
-                with call.ending(ends.append):
-                    return call.noted(await arun(self, call.input, *given, **options))
-            finally:
-                await ends[0]
         return await call.guarded(lambda: arun(self, call.input, *given, **options))
 
     async def ordered_arun(self: Any, *given: Any, **options: Any) -> Any:
@@ -231,11 +218,8 @@ class ToolCall:
     ) -> None:
         self._turn, self._tool, self._id, self.input = turn, tool, id, given
         self.is_cut_off = False  # Whether a middleware has cancelled the tool, which may have acted.
-        self.is_beside = turn.is_older and turn.keeps_threads and REHEARSAL not in turn.ctx.labels
         visible = tool._filter_injected_args(given) if isinstance(given, dict) else None
-        self._arguments = {"input": str(given if visible is None else visible)}
-        if visible or (visible is not None and not turn.is_older):
-            self._arguments = visible
+        self._arguments = {"input": str(given)} if visible is None else visible
         self.has_passed = _PASSED.get(None) == (tool.name, id, self._arguments)
         correction, self._note = turn.correction(tool.name, self._arguments)
         if correction and visible is not None:
@@ -302,7 +286,7 @@ class ToolCall:
             raise result.error
         if self._id is not None and isinstance(result, str | list) and not _are_commands(result):
             result = ToolMessage(result, name=tool.name, tool_call_id=self._id)
-        return self.noted(self._for_this_call(result))
+        return self._noted(self._for_this_call(result))
 
     def _as_read(self, result: Any) -> Any:
         from langchain_core.messages import ToolMessage
@@ -323,60 +307,12 @@ class ToolCall:
             return result.model_copy(update={"tool_call_id": self._id})
         return result
 
-    def noted(self, result: Any) -> Any:
+    def _noted(self, result: Any) -> Any:
         from langchain_core.messages import ToolMessage, merge_content
 
         if self._note and isinstance(result, ToolMessage):
             result.content = merge_content(result.content, self._note)
         return result
-
-    # The methods below replay records from earlier AIP releases. Those releases numbered the steps inside a tool as steps of
-    # the graph task, not of the tool call.
-
-    async def admit(self) -> None:
-        loop = asyncio.get_running_loop()
-        admitted: asyncio.Future[None] = loop.create_future()
-        self._ended: asyncio.Future[BaseException | None] = loop.create_future()
-
-        async def run() -> None:
-            admitted.set_result(None)
-            if isinstance(failure := await self._ended, Exception):
-                raise failure
-
-        self._call = loop.create_task(
-            self._turn.own_tool(
-                self._tool.name,
-                self._arguments,
-                run,
-                lambda _: AGAIN,
-                function=self._function,
-                is_of_model=False,
-            )
-        )
-        await asyncio.wait([self._call, admitted], return_when=asyncio.FIRST_COMPLETED)
-        if not admitted.done():
-            await self._end(None)
-            raise NotReplayed(f"cannot replay the call: {self._tool.name} has no recorded result")
-
-    @contextmanager
-    def ending(self, wait: Callable[[Any], Any]) -> Iterator[None]:
-        try:
-            yield
-        except BaseException as error:
-            wait(self._end(error))
-            raise
-        wait(self._end(None))
-
-    async def _end(self, failure: BaseException | None) -> None:
-        if failure is not None and not isinstance(failure, Exception):
-            self._call.cancel()
-            return
-        if not self._ended.done():
-            self._ended.set_result(failure)
-        try:
-            await self._call
-        except NotRun as refused:
-            raise refused.error from None
 
 
 def _are_commands(result: Any) -> bool:

@@ -38,7 +38,7 @@ _STORES = frozenset({"put", "aput", "delete", "adelete"})
 
 def open_calls(graph: GraphRun, task: Any) -> list[dict[str, Any]]:
     """Return the unanswered tool calls in the input of an author's node, in the format of a model's answer."""
-    if graph.run.turn.is_older or not (_is_authors(graph, task) or task.name.endswith(_AFTER_MODEL)):
+    if not (_is_authors(graph, task) or task.name.endswith(_AFTER_MODEL)):
         return []
     calls = [call for value in _values(task.input) for call in _calls_in(value)]
     answered = _answered(_values(task.input)) if calls else set()
@@ -80,7 +80,7 @@ def bare_tools(graph: GraphRun, node: str, *words: str) -> list[str]:
 
     `words` lists extra identifiers, such as "tool_calls", that show that the node's code reads a model's tool calls.
     """
-    if node not in graph.nodes or not graph.tools or graph.run.turn.is_older:
+    if node not in graph.nodes or not graph.tools:
         return []
     return within_reach(reach_of(graph.nodes[node], *graph.given.get(node, ())), graph.tools, *words)
 
@@ -118,7 +118,7 @@ def watched(graph: GraphRun, task: Any, calls: list[dict[str, Any]]) -> Iterator
     yield
     # Two kinds of node are not reported. A node that resumed from an interrupt writes a person's answer as the result. A node
     # that ran a nested agent may write the results of that agent's tools, which can have the same names as this graph's.
-    if turn.is_older or scratchpad.resume or turn.runs != runs or not _is_authors(graph, task):
+    if scratchpad.resume or turn.runs != runs or not _is_authors(graph, task):
         return
     written = [msg for _, value in task.writes for msg in _listed(value)]
     requested = (*calls, *(call for msg in written for call in _calls_in(msg)))

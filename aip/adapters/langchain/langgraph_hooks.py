@@ -31,10 +31,10 @@ from typing import Any
 
 from ...errors import UsageError
 from ...models.input.model_tools import digest
-from ...runtime.durable.api_versions import CodeOf
 from ...runtime.durable.recorder import StepsDiverged
 from ...runtime.durable.step_request import NODE, READ_IN_STEPS
 from ...runtime.turns.object_forms import is_authors
+from ...runtime.turns.tool_functions import CodeOf
 from ..calls.recorded_call import SEND
 from ..calls.turn_limits import TurnLimits, governed_turn, timeless_digest
 from ..calls.turn_loop import CutOff
@@ -45,10 +45,6 @@ from .langgraph_run import GRAPH, GraphRun, graph_run
 
 KEEP_IN_PARENT = (
     "compile it without a checkpointer, and keep what it must remember in the state of its parent"
-)
-ACTS_AGAIN = (
-    "the node %s has run a tool or an effect before its interrupt, and will do so again when the graph is resumed; "
-    "move the interrupt to a node of its own, or give the effect a `key` such as an order's id"
 )
 _INTERRUPT_ID = re.compile(r"[0-9a-f]{32}")
 
@@ -236,31 +232,14 @@ def _sending(turn: TurnLimits, task: Any) -> Iterator[None]:
 
 
 async def _watched(graph: GraphRun, task: Any, run: Callable[[], Awaitable[Any]], execution: int = 1) -> Any:
-    from langgraph.errors import GraphInterrupt
-
-    from .langgraph_interrupts import is_answered_here
-
     if graph.saver is not None:
         graph.saver.go_on()
     calls = by_hand.open_calls(graph, task)
     with by_hand.watched(graph, task, calls):
         if calls:
             await graph.run.turn.on_loop(by_hand.before(graph, task, calls, execution))
-        turn = graph.run.turn
-        acts = turn.tools_done + turn.keys.effects_begun
-        try:
-            async with in_order(turn, by_hand.sent_tool(graph, task)):
-                return await run()
-        except GraphInterrupt as interrupt:
-            has_acted = turn.tools_done + turn.keys.effects_begun > acts
-            is_held = turn.keys.behaviours.holds_resumed_nodes
-            if (
-                has_acted
-                and not is_held
-                and not all(is_answered_here(asked, turn) for asked in interrupt.args[0])
-            ):
-                turn.ctx.log.warning(ACTS_AGAIN, task.name)
-            raise
+        async with in_order(graph.run.turn, by_hand.sent_tool(graph, task)):
+            return await run()
 
 
 async def _node(graph: GraphRun, task: Any, run: Callable[[], Awaitable[Any]]) -> Any:

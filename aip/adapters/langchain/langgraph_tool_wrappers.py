@@ -59,6 +59,6 @@ def _guarding(node: Any, call: Any, runtime: Any) -> TurnLimits | None:
     """
     wrappers, tool = [node._wrap_tool_call, node._awrap_tool_call], node.tools_by_name.get(call["name"])
     turn = governed_turn() if any(wrappers) and tool is not None else None
-    if turn is None or turn.is_older or (tool.metadata or {}).get(OF_AN_AGENT):
+    if turn is None or (tool.metadata or {}).get(OF_AN_AGENT):
         return None
     return turn if within_reach(reach_of(wrappers, runtime.context), {tool.name: tool}, "tool_call") else None

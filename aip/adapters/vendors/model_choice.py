@@ -57,8 +57,6 @@ async def plan_model_for(
     `of_framework` means that an agent framework makes the request. If no plan model matches, such a request gets the agent's
     model, or else the plan's default model. With `needs_search`, the default model is used only if it can search the web.
     """
-    if turn.is_older:  # Work recorded by an older AIP release must replay with the code's own models.
-        return ""
     models = await _models(turn)
     if (match := by_pattern(models, name)) or turn.has_own_model or needs_pattern:
         return match
@@ -75,7 +73,7 @@ async def plan_model_for(
 
 async def embedding_model_for(turn: TurnLimits, name: str, base_url: str | None = None) -> Served | None:
     """Return the plan's embedding model that replaces `name`. Without the client's `base_url`, only `serves` patterns match."""
-    models = [] if turn.is_older else embedders(await _models(turn))
+    models = embedders(await _models(turn))
     match = by_pattern(models, name)
     if not match and base_url is not None:
         match = by_name(models, name, own_address(name, base_url, os.environ))
@@ -88,7 +86,7 @@ async def gives_way(turn: TurnLimits, name: str, error: Exception) -> str:
     Return the reason for falling back, or "" if `error` should be raised.
     """
     cause = aip_error_in(error)
-    if cause is None or not _is_unfit(cause) or is_refusing(turn) or turn.is_older:
+    if cause is None or not _is_unfit(cause) or is_refusing(turn):
         return ""
     return "" if by_pattern(await turn.on_loop(_models(turn)), name) else cause.message
 

@@ -160,14 +160,8 @@ class _OpenAIRequest(_Request):
         return self.resource._client
 
     async def plan_model(self) -> Served | None:
-        # Under `aip/v1`, a client with a real API key keeps calling the vendor. This holds even if one of the plan's models has
-        # the requested name. The reason is that answers of the plan's models are recorded, and embedding vectors might be too
-        # large for that.
         key = self.client.api_key
-        is_shared = self.turn.keys.behaviours.shares_embedding_models and key == os.environ.get(
-            "OPENAI_API_KEY"
-        )
-        is_named = is_shared or key == PLACEHOLDER or is_refusing(self.turn)
+        is_named = key in (os.environ.get("OPENAI_API_KEY"), PLACEHOLDER) or is_refusing(self.turn)
         return await embedding_model_for(
             self.turn, self.name, str(self.client.base_url) if is_named else None
         )

@@ -60,7 +60,6 @@ from ...errors import (
     UsageError,
 )
 from ...runtime.agent_error import CURE, without_places
-from ...runtime.durable.older_marks import GONE_PICTURE
 from ...runtime.state.doubt import doubt_id
 
 TOOLS_MAX = 128  # The limit of OpenAI's endpoint. Models already choose badly among far fewer tools.
@@ -75,6 +74,7 @@ PICTURES_MAX = 16  # Only the newest pictures are shown, since each is paid for 
 PICTURE_CHARS_MAX = 6 * 2**20
 # Every endpoint that accepts pictures supports these types.
 PICTURE_MIMES = ("image/png", "image/jpeg", "image/webp", "image/gif")
+GONE_PICTURE = "\n[not shown to you: picture {}. Only the turn whose tool returned it could see it]"
 NOT_REPEATED = "\n[note: this call has failed before and may have acted, so it was not made again]"
 # Seconds that are added to a tool call's timeout, because the call may wait in the recipient's mailbox. The capability's own
 # timeout does not cover that wait.

@@ -36,12 +36,12 @@ from typing import Any
 
 import msgspec
 
-from ...runtime.durable.older_marks import GAP
 from .chat_history import Exchange, model_messages
 from .model_tools import RESULT_CHARS_MAX, cut, texts_of
 
 Message = dict[str, Any]
 
+GAP = "[Earlier turns of this conversation are not shown.]\n\n"
 # The estimate for text that no endpoint has counted yet. English has about 4, code and CJK about 3.
 BYTES_PER_TOKEN = 3
 # A measured ratio of bytes to tokens is capped at this value. A higher ratio suggests that the endpoint truncated the prompt
@@ -248,7 +248,7 @@ class Window:
     def size_bytes(self) -> int:
         """Return the request's size in bytes, not counting the greeting or gap notice that precedes the first prompt.
 
-        Earlier AIP releases sent neither of these texts. A replay of their recordings must truncate at exactly the same points.
+        Counting them would move the points of truncation, which a replay of recorded work must find again.
         """
         return self._fixed_bytes + _sizes(self.messages(has_lead_in=False))
 

@@ -17,7 +17,7 @@ The answer is the task's artifacts (`parts.py`). If the external agent asks for 
 call again with the reply. That *resumes* the call which the rules have allowed (`aip/runtime/turns/review.py`). Cancelling a
 call that is running cancels the task.
 
-Under `aip/v3` a call is an effect (`runtime/state/effect_table.py`), unless the plan lists its skill under `safe`. The effect's
+A call is an effect (`runtime/state/effect_table.py`), unless the plan lists its skill under `safe`. The effect's
 action is the first message, and its record holds the id of the task until that has ended. So a further attempt follows the task,
 and the effect is in doubt only if that id has not arrived. A task that fails counts as an action that has raised.
 
@@ -70,10 +70,10 @@ from ...runtime.envelope import Envelope
 from ...runtime.guard.question import decode_answers, questions_in
 from ...runtime.terms import PLAIN, Terms
 from ...runtime.turns.actions import cell_turn
-from ...runtime.turns.built_in_agents import OUTSIDE_AGENT, is_listed
 from ...runtime.turns.effect_keys import keyed_effect
 from ...runtime.turns.own_effect import of_call
-from ...runtime.turns.turn import CURRENT, CellTurn
+from ...runtime.turns.planned_tools import OUTSIDE_AGENT, is_listed
+from ...runtime.turns.turn import CURRENT
 from ...runtime.unknown_outcome import HTTP_UNKNOWN, UNKNOWN
 from ...storage.settings import Home
 from ..mcp.untrusted import clean
@@ -104,10 +104,6 @@ NOT_TAKEN = (
 )
 # The JSON-RPC codes for a malformed request, and A2A's for an unsupported operation, content type, extension or version.
 REJECTIONS = (-32_700, -32_600, -32_601, -32_602, -32_004, -32_005, -32_008, -32_009)
-REPEAT_WARNING = (
-    "a retry or a crash sends a call of %s again, so that agent may act twice; "
-    "`aip plan upgrade` moves the plan to aip/v3, where such a call is an effect"
-)
 T = TypeVar("T")
 _encode = msgspec.json.Encoder().encode
 STATES = {state: name for name, state in TaskState.items()}
@@ -150,7 +146,6 @@ class RemoteAgent(Agent):
         # For each call that waits for a person: the id of its remote task, the questions already answered, and the id of the
         # open question, which an earlier release has not stored.
         self._asking: dict[str, Sequence[Any]] = ctx.restored or {}
-        self._has_warned = False
         self._cancelling: set[asyncio.Task[None]] = set()
         private = named_range(Url.of(self.config.url).host)
 
@@ -193,10 +188,7 @@ class RemoteAgent(Agent):
         )
 
     def _is_effect(self, capability: str) -> bool:
-        turn = CURRENT.get()
-        return bool(turn and turn.behaviours.outside_agents_are_effects) and not is_listed(
-            self._planned()[0], capability
-        )
+        return CURRENT.get() is not None and not is_listed(self._planned()[0], capability)
 
     def _planned(self) -> tuple[Sequence[str], Sequence[str]]:
         """Return the agent's lists `safe` and `may_repeat`."""
@@ -226,7 +218,7 @@ class RemoteAgent(Agent):
     async def _ask(self, capability: str, arguments: dict[str, Any], ctx: Context) -> Any:
         turn, key = cell_turn(ctx), _key(capability, arguments, ctx)
         id, answered, *_ = self._asking.get(key, ("", []))
-        parts, task = [] if id else self._parts(capability, arguments, turn), None
+        parts, task = [] if id else self._parts(capability, arguments), None
 
         async def start() -> Any:
             nonlocal task
@@ -261,16 +253,11 @@ class RemoteAgent(Agent):
 
     async def _start(self, capability: str, parts: Sequence[Part], key: str, ctx: Context) -> Task | Message:
         """Send a call's first message. The error of an effect says whether the agent may have got it."""
-        turn, is_effect, is_sent = cell_turn(ctx), self._is_effect(capability), False
+        is_effect, is_sent = self._is_effect(capability), False
         is_named = capability != ASK or ASK in self._skills
         metadata = {"capability": self._skills.get(capability, capability)} if is_named else None
         try:
             await ctx.spend(tool_calls=1)
-            if not turn.behaviours.outside_agents_are_effects:
-                await turn.cell.services.note_outside_call(turn.envelope)
-                if not self._has_warned:
-                    self._has_warned = True
-                    ctx.log.warning(REPEAT_WARNING, self.config.name)
             is_sent = True
             return await self._send(parts, key, metadata=metadata)
         except AIPError as error:
@@ -301,14 +288,12 @@ class RemoteAgent(Agent):
         self._asking[key] = waiting
         await ctx.checkpoint(self._asking)
 
-    def _parts(self, capability: str, arguments: Mapping[str, Any], turn: CellTurn) -> list[Part]:
+    def _parts(self, capability: str, arguments: Mapping[str, Any]) -> list[Part]:
         """Convert a call's arguments to parts: `text` becomes a text part, and the other arguments one data part."""
         rest, takes_data = dict(arguments), capability in self._data_skills
         name = "prompt" if capability == ASK and "text" not in rest and not takes_data else "text"
         text = rest.pop(name) if isinstance(rest.get(name), str) else None
-        # Code of older versions may call a skill without arguments.
-        needs_text = turn.for_model or turn.behaviours.outside_agents_are_effects
-        if needs_text and not (text or rest or takes_data) and capability in (ASK, *self._skills):
+        if not (text or rest or takes_data) and capability in (ASK, *self._skills):
             raise InvalidPayload(
                 f"{self.config.name} would get an empty message: write the request as the argument `{name}`"
             )

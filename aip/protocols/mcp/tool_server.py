@@ -25,8 +25,7 @@ If a call definitely did not reach the tool, it is retried once on a new connect
     is not needed for a while         is passivated, which stops the server until the next message
 
 A call of a tool is an effect (`runtime/state/effect_table.py`), unless the plan lists the tool under `safe`. A server's own hints
-are not trusted. Before `aip/v3`, only the tools under `effects` are effects. After an error of the tool itself,
-`repeat_after_errors` decides whether it may run again.
+are not trusted. After an error of the tool itself, `repeat_after_errors` decides whether it may run again.
 
 An MCP session is shared by all callers, or belongs to one person or conversation (`sessions.py`). With `login: personal`, each
 person's session uses that person's own login (`personal_login.py`).
@@ -61,11 +60,10 @@ from ...runtime.guard.sessions import sessions_of
 from ...runtime.terms import Terms
 from ...runtime.transcripts.typed_values import unpack
 from ...runtime.turns.actions import cell_turn
-from ...runtime.turns.built_in_agents import follow_plan, is_listed
-from ...runtime.turns.claimed_acts import note_act
 from ...runtime.turns.effect_keys import keyed_effect
 from ...runtime.turns.handling import context_of
 from ...runtime.turns.own_effect import IS_FINAL, of_call
+from ...runtime.turns.planned_tools import follow_plan, is_listed
 from ...runtime.turns.turn import CURRENT, CellTurn
 from ...runtime.unknown_outcome import UNKNOWN
 from .config import PERSONAL, ServerConfig
@@ -78,10 +76,6 @@ from .untrusted import ALL, Tool, ToolFailed, clean, plain_result
 
 REASON_S = 0.1  # A call times out this long before the turn's deadline, to leave time to report why.
 PROGRESS_CHARS_MAX = 200
-REPEAT_WARNING = (
-    "%s.%s has reported an error, and a retry calls it again; if the tool may act before it fails, "
-    "write `repeat_after_errors: false` for its server in the plan, and otherwise `true`"
-)
 # The maximum number of calls kept while they wait for a person. An evicted call is made again when its answer arrives.
 ASKING_MAX = 256
 # For this long after a declined login, agents work without the server's tools and do not ask again.
@@ -115,7 +109,7 @@ class ToolServer(Agent):
     async def _stay_at_control(self, turn: CellTurn, connection: Connection) -> None:
         """Restart this agent on the control node, if callers on all nodes must share its session or its records of effects."""
         keep_at_control = turn.cell.services.keep_at_control
-        has_effects = turn.behaviours.mcp_tools_are_effects and ALL not in self._planned(turn)[0]
+        has_effects = ALL not in self._planned(turn)[0]
         if keep_at_control and (has_effects or (connection.has_session and not self.config.calls_from)):
             await connection.close()
             await keep_at_control(type_of(turn.agent))
@@ -172,10 +166,8 @@ class ToolServer(Agent):
 
         The rules need the tool's schema, which may differ from session to session.
         """
-        turn = cell_turn(ctx)
-        if not self.config.is_shared or self.config.once_per or turn.behaviours.mcp_tools_are_effects:
-            # An update may have given the server effects since its start.
-            await self._stay_at_control(turn, await self._linked(ctx, Link.connected))
+        # An update may have given the server effects since its start.
+        await self._stay_at_control(cell_turn(ctx), await self._linked(ctx, Link.connected))
 
     def terms_of(self, capability: str) -> Terms:
         link = self._sessions.link_of(NOBODY if self.config.is_shared else self._owner(_current()))
@@ -203,7 +195,7 @@ class ToolServer(Agent):
 
     def _has_effects(self, connection: Connection, tool: str) -> bool:
         turn, own_name = CURRENT.get(), connection.catalogue.own_name
-        safe = self._planned(turn)[0] if turn and turn.behaviours.mcp_tools_are_effects else [ALL]
+        safe = self._planned(turn)[0] if turn else [ALL]
         return self.config.has_effects(tool, own_name) or {ALL, tool}.isdisjoint(map(own_name, safe))
 
     async def handle(self, capability: str, arguments: dict[str, Any], ctx: Context) -> Any:
@@ -268,10 +260,6 @@ class ToolServer(Agent):
         self._check(tool, arguments)
         if self._is_effect(connection, tool):
             return await self._effect(link, connection, tool, arguments, ctx)
-        turn = cell_turn(ctx)
-        if not turn.behaviours.mcp_tools_are_effects and tool.annotations.get("readOnlyHint") is not True:
-            await turn.cell.services.note_outside_call(turn.envelope)
-            await note_act(turn)
         return await self._call_tool(link, connection, tool, arguments, ctx)
 
     def _check(self, tool: Tool, arguments: dict[str, Any]) -> None:
@@ -337,7 +325,7 @@ class ToolServer(Agent):
             link.asking[ctx.idempotency_key, digest(tool.name, arguments)] = call
             raise
         except AIPError as error:  # The tool may have acted before, say, its request for a model has failed.
-            is_final = cell_turn(ctx).behaviours.errors_are_final and not self.config.repeat_after_errors
+            is_final = not self.config.repeat_after_errors
             if is_final and self._is_effect(connection, tool) and not isinstance(error, ToolServerUnasked):
                 error.details[IS_FINAL] = True
             raise
@@ -358,13 +346,8 @@ class ToolServer(Agent):
                 unasked.details[UNKNOWN] = False
                 raise
             except ToolFailed as failed:
-                repeats = self.config.repeat_after_errors
-                if repeats is False or (
-                    repeats is None and (turn.business_key or turn.behaviours.errors_are_final)
-                ):
+                if not self.config.repeat_after_errors:
                     failed.details[IS_FINAL] = True
-                elif repeats is None and UNKNOWN not in failed.details:
-                    _log.warning(REPEAT_WARNING, self.config.name, tool.name)
                 raise
 
         turn, (name, key) = cell_turn(ctx), self._recorded_as(tool)

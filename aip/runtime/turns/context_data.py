@@ -1,4 +1,4 @@
-"""Compares, records and restores a framework's context object under `aip/v2` (`adapters/calls/declared_context.py`).
+"""Compares, records and restores a framework's context object (`adapters/calls/declared_context.py`).
 
 A call, such as a tool call, may change the context object. The call's record lists each changed *place*: a dict key, an
 attribute, or a whole list or set. The record omits data that was there before the call (`given_data.py`).

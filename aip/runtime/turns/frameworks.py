@@ -66,7 +66,7 @@ EARLIER_TOOLS: list[str] = []
 def place_in_framework() -> dict[ContextVar[Any], Any]:
     """Return the context variables that tie a new thread's calls to the current framework node or tool."""
     turn = current_turn() if "aip.adapters.calls.turn_limits" in sys.modules else None
-    if turn is None or turn.keys.adapter is None or turn.keys.adapter.is_older:
+    if turn is None or turn.keys.adapter is None:
         # Pass on only the flag that an HTTP request was already checked, since its DNS lookup may run in the new thread.
         return {backstop.IS_CHECKED: True} if backstop.IS_CHECKED.get() else {}
     return {variable: value for variable, value in copy_context().items() if variable.name.startswith("aip_")}

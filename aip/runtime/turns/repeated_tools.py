@@ -6,8 +6,7 @@ The earlier call may have had side effects. The plan's list `repeat_framework_to
     yes                                   the tool runs again, with the audit entry `tool.repeated`
     no                                    the call is an effect in doubt, until a person confirms whether it has happened
 
-If the plan omits the list, it is empty under `aip/v2` and matches every tool under `aip/v1`. Under `aip/v2`, a tool that raised
-also counts as having no outcome.
+If the plan omits the list, it is empty. A tool that raised also counts as having no outcome.
 
 User code may also execute a model's tool call itself, outside the framework. AIP cannot skip such a call, so the work stops if
 the call has already happened. Rules would not count a repeat of such a call. So if a rule keeps a running total for the tool,
@@ -210,9 +209,9 @@ def _warn_of_missing_tool(name: str, names: str) -> None:
     )
 
 
-def unlisted(tools: Sequence[str], patterns: Sequence[str] | None) -> list[str]:
-    """Return the `tools` that match none of the `patterns` of repeatable tools. If `patterns` is None, all are repeatable."""
-    return [] if patterns is None else [tool for tool in tools if not _matches(tool, patterns)]
+def unlisted(tools: Sequence[str], patterns: Sequence[str]) -> list[str]:
+    """Return the `tools` that match none of the `patterns` of repeatable tools."""
+    return [tool for tool in tools if not _matches(tool, patterns)]
 
 
 def _counted(turn: CellTurn, tools: Sequence[str]) -> list[str]:

@@ -1,4 +1,4 @@
-"""Finds the user's functions inside the tools, agents and graphs of frameworks, in the same order in every attempt."""
+"""Finds the user's functions inside the tools, agents and graphs of frameworks."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import functools
 import itertools
 from collections.abc import Iterator
 from types import CellType, FunctionType, MethodType
-from typing import Any
+from typing import Any, NamedTuple
 
 from ...agent import Agent
 from ..durable.introspection import by_class
@@ -35,6 +35,12 @@ _HOLDS = (
     *("input_guardrails", "output_guardrails", "guardrail_function"),
     *("_function_toolset", "_output_validators", "_output_type", "output", "outputs", "output_function"),
 )
+
+
+class CodeOf(NamedTuple):
+    """Marks the code of a tool, node or callback among the objects that its call may change, for `check_replay`."""
+
+    holder: Any
 
 
 def parts_with_code(value: Any) -> Iterator[Any]:
