@@ -37,9 +37,8 @@ from typing import Any, ClassVar, Literal
 import msgspec
 from pydantic import BaseModel, ConfigDict, Field, NonNegativeInt, PositiveFloat, field_validator
 
-from aip.agent import Agent, Context, turn_of
+from aip.agent import Agent, Context
 from aip.base.ids import TOOLS_ONCE_PER
-from aip.base.versions import VERSIONS
 from aip.compute.sandbox import (
     Demand,
     HostFeatures,
@@ -52,7 +51,7 @@ from aip.compute.sandbox import (
 )
 from aip.compute.working_copy import working_copy
 from aip.errors import DeadlineExceeded, Unavailable, UnknownCapability
-from aip.runtime.terms import PLAIN, STATED_VERSION, Approval, Terms
+from aip.runtime.terms import PLAIN, Approval, Terms
 
 from .records.pool import SANDBOXED, SANDBOXED_REENTRANT
 
@@ -168,8 +167,6 @@ class Sandboxed(Agent):
     async def on_start(self, ctx: Context) -> None:
         self._known = KnownManifest.model_validate(self.config.manifest)
         vars(self)["keeps_conversation"] = self.config.manifest.get("keeps_conversation") is True
-        if (stated := self.config.manifest.get("api_version")) in VERSIONS:
-            vars(self)[STATED_VERSION], turn_of(ctx).keys.behaviours = stated, VERSIONS[stated]
         vars(self)[TOOLS_ONCE_PER] = self.config.config.get(TOOLS_ONCE_PER, {})
         self._losses = LossCounter()
         self._is_loss_counted = False  # Whether the sandbox's latest death was already added to `_losses`.

@@ -26,7 +26,6 @@ from typing import Any
 import msgspec
 
 from aip.base.ids import TOPIC, plain_type, type_of, unversioned
-from aip.base.versions import stated_in
 from aip.errors import (
     AIPError,
     ApprovalNeeded,
@@ -205,6 +204,8 @@ class Broker(Process):
             await asyncio.sleep(EXPIRE_EVERY_S)
 
     async def _expire(self, project: ProjectMessages) -> None:
+        if project.older:
+            project.older.renew()
         while written := project.messages.outdated(self.clock()):
             project.delivery.write(*written)
             await asyncio.sleep(EXPIRE_PAUSE_S)
@@ -246,6 +247,8 @@ class Broker(Process):
     async def deliver(self, message: Message, answers: bytes) -> bytes | PartlyRead:
         """Make one delivery attempt and return the agent's answer. Raises the error that ended the attempt."""
         project = self.store.project(message.tenant)
+        if project.older:
+            project.older.check_retry(message)
         try:
             return await self._attempt(message, answers)
         except ApprovalNeeded as needed:
@@ -308,7 +311,7 @@ class Broker(Process):
                 labels.append(("conversation", message.conversation))
             if planned := message.planned:
                 labels.append((SCHEDULED_AT, planned))
-            if message.given_key:
+            if message.given_key and not (project.older and project.older.runs_under_own_id(message)):
                 labels.append((GIVEN_KEY, message.given_key))
             progress = project.messages.get(message.id)[1]
             labels[:0] = probe_labels(progress, self.clock())
@@ -322,8 +325,7 @@ class Broker(Process):
                 await self.store.types.read([message.recipient])
                 manifest = self.store.types.manifest(type_of(message.recipient))
                 payload = project.turns.arguments(message, manifest)
-                if stated_in(manifest).chats_show_own_messages:
-                    chat = f"{message.conversation} {unversioned(message.recipient)}"
+                chat = f"{message.conversation} {unversioned(message.recipient)}"
                 labels += [(RECEIPTS, "call"), *history_refs.labels(payload)]
                 labels += project.turns.labels(message.id) if is_turn else []
             labels += [(CHAT, chat)] if chat else []

@@ -7,6 +7,7 @@ import contextlib
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from operator import attrgetter
+from typing import TYPE_CHECKING
 
 from aip.base.ids import EVENTS
 from aip.errors import AIPError, NotFound
@@ -21,7 +22,7 @@ from aip.messaging.wait_index import WaitIndex
 from aip.messaging.webhooks import Webhooks
 from aip.orchestration.stored_runs import last_view
 from aip.runtime.addresses import AddressBook
-from aip.runtime.guard.restore_record import is_paused_copy, last_restore
+from aip.runtime.guard.restore_record import is_paused_copy, last_restore, last_upgrade
 from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.state_journal import StateJournal
 from aip.runtime.notifications import LOOK_S, Delivery as Notifications, NotDelivered, Notification, Send
@@ -33,6 +34,9 @@ from .files import PeopleFiles
 from .live_turns import LiveTurns
 from .partitions import Partitions
 from .webhooks import WebhookSender, form_named
+
+if TYPE_CHECKING:
+    from aip.migrations.older_messages import OlderMessages
 
 # A function that makes one delivery attempt, given the message and the answers to its questions so far.
 Deliver = Callable[[Message, bytes], Awaitable[bytes | PartlyRead]]
@@ -109,6 +113,14 @@ class ProjectMessages:
         self.files = PeopleFiles(stores.ATTACHMENTS.at(home) / name, is_own=partitions.has_folder)
         self.messages.chats.on_remove = self.files.release
         self.messages.begin_trail()
+        self.older: OlderMessages | None = None
+        if (upgrade := last_upgrade(home)).at_s:
+            from aip.migrations import older_messages
+
+            self.older = older_messages.OlderMessages(
+                home, upgrade, self.messages, self.delivery, broker.clock
+            )
+            broker.task(self.older.await_updates(addresses))
         if held := restored.hold(self.messages, restore, broker.clock()):
             self.delivery.write(*held)
 

@@ -38,7 +38,7 @@ from aip.runtime.ports import CellLost, NotSent
 from aip.runtime.state.canary import Tally
 from aip.runtime.state.update_verdict import OutcomeCounter, Outcomes, blame
 from aip.runtime.tick import next_tick, until_tick_s
-from aip.runtime.turns.agent_type import PLAIN_RESULTS, AgentType
+from aip.runtime.turns.agent_type import AgentType
 from aip.runtime.turns.turn import CURRENT
 from aip.telemetry.metrics import Measure
 
@@ -312,14 +312,10 @@ class CellProcess(Process):
         self, types: Mapping[str, str], configs: Mapping[str, dict[str, Any]]
     ) -> dict[str, AgentType]:
         kinds, data_dir = {}, self._data_dir if self.pool.data else None
-        marks = {PLAIN_RESULTS: True} if self.pool.plain_results else {}
         for name, entry in types.items():
             config = dict(configs.get(name, {}))
             if is_sandboxed(entry):
                 config["code_root"] = await self._here(config["code_root"])
-                config["config"] = {**config.get("config", {}), **marks}
-            else:
-                config |= marks
             if entry == TOOL_SERVER and not self.site.is_control:
                 await self._fetch_server_folder(config)
             kind = AgentType(
@@ -331,7 +327,6 @@ class CellProcess(Process):
                 refuses_ungoverned=bool(self.pool.refuses_ungoverned),
                 has_plan_rules=bool(self.pool.has_plan_rules),
                 repeated_tools=self.pool.tools_to_repeat,
-                behaviours=self.pool.behaviours,
                 before_import=self._enter_environment,
                 reproduction="aip plan check --clean-env plan.yaml"
                 if self._code_root and self.pool.names

@@ -67,7 +67,6 @@ class ShardCheckpoints:
         shard = ShardClient(peers)
         self._soon = soon
         self._doubt, self._for_agents = shard.doubt, shard.for_agents
-        self.make_way = shard.make_way
         self._begin, self._end = (shard.begin_soon, shard.end_soon) if soon else (shard.begin, shard.end)
         if has_database:
             self._begin = shard.begin_before_audit

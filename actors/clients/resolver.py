@@ -12,13 +12,12 @@ from typing import Any
 from aip.base.ids import ANY, type_of
 from aip.base.shield import shield
 from aip.base.system.extras import require
-from aip.base.versions import UNSTATED
 from aip.errors import AIPError, NotFound, from_record, to_record
 from aip.identity.reputation import Beta
 from aip.runtime import codec
 from aip.runtime.envelope import Envelope
 from aip.runtime.new_message import NewMessage
-from aip.runtime.ports import PlanTerms, Workspaces
+from aip.runtime.ports import PlannedTools, Workspaces
 
 from ..ipc.peers import Peers
 from .broker import BrokerClient
@@ -118,8 +117,8 @@ class RegistryResolver:
             self._names[run] = name
         return name
 
-    async def plan_terms(self, run: str) -> PlanTerms:
-        terms: PlanTerms = await self._of_plan(run, "plan_terms", (UNSTATED.version, {}))
+    async def planned_tools(self, run: str) -> PlannedTools:
+        terms: PlannedTools = await self._of_plan(run, "planned_tools", {})
         return terms
 
     async def is_open(self, tenant: str, root: str, asker: str = "") -> bool | None:

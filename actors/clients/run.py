@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from aip.errors import PlatformUnavailable
-from aip.runtime.ports import PlanTerms
+from aip.runtime.ports import PlannedTools
 
 from ..ipc.request import TIMEOUT_S, Client, Encoded, Request, idempotent
 from .orchestrator import OrchestratorClient
@@ -101,7 +101,7 @@ class RunClient(Client):
         """Map each agent name in the plan to the address of its first replica and its number of replicas."""
 
     @idempotent
-    async def plan_terms(self) -> PlanTerms: ...
+    async def planned_tools(self) -> PlannedTools: ...
 
     @idempotent
     async def is_open(self, task: str, unit: int) -> bool:

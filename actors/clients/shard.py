@@ -131,9 +131,6 @@ class ShardClient(Client):
     async def for_agents(self, requests: list[AnyHolderRequest], /) -> list[HolderAnswer]:
         """Answer as many requests as fit into one reply, separately and in order, after one sync at most."""
 
-    @idempotent
-    async def make_way(self, twin: str) -> Activated | None: ...
-
     @at_most_once
     async def choose_state(self, agent: str, keep: str, by: str) -> None:
         """Durably let a service's agent go on with its own state or a twin's. Raises `NotFound` and `UsageError`."""

@@ -30,7 +30,7 @@ class Kind(IntEnum):
     TO_FORGET = 11  # Ended services and expired conversations whose agents' state is still to be deleted.
     FORGOTTEN = 12
     CODE_REMOVED = 13  # Agent types and pools were removed.
-    PLAIN_RESULTS = 14  # Lists the pools whose old code expects step results as dicts. It is written once.
+    # Journals may have records of kind 14, which are ignored.
     RUN_FAILED = 15  # A run is listed for a person.
     RUN_UNLISTED = 16
     SCHEDULE = 21
@@ -76,7 +76,6 @@ class _Snapshot(msgspec.Struct, frozen=True):
     has_filed_keys: bool = False
     removal: Removal | None = None
     to_forget: list[str] = []
-    knows_plain_results: bool = False
     failed: list[Stranded] = []
 
 
@@ -91,7 +90,6 @@ class Declarations:
         self.alarms: dict[str, float] = {}  # Passivated run -> the time at which it resumes.
         self.keys: dict[str, str] = {}  # Idempotency key -> run, until the run is in the catalog.
         self.has_filed_keys = False
-        self.knows_plain_results = False
         self.removal: Removal | None = None
         self.to_forget: set[str] = set()
         self.predecessors: dict[str, tuple[str, ...]] = {}  # Type -> the older versions that it succeeds.
@@ -107,10 +105,6 @@ class Declarations:
             case Kind.POOL:
                 spec = msgspec.msgpack.decode(payload, type=PoolSpec)
                 self.pools[spec.pool] = spec
-            case Kind.PLAIN_RESULTS:
-                self.knows_plain_results = True
-                for name in msgspec.msgpack.decode(payload):
-                    self.pools[name] = msgspec.structs.replace(self.pools[name], plain_results=True)
             case Kind.RUN:
                 run = msgspec.msgpack.decode(payload, type=RunRecord)
                 self.active[run.run] = run
@@ -196,9 +190,7 @@ class Declarations:
         pools, active = list(self.pools.values()), list(self.active.values())
         declared = self.term, pools, active, self.alarms, self.keys, self.predecessors, self.nodes, schedules
         retention = self.has_filed_keys, self.removal, sorted(self.to_forget)
-        return msgspec.msgpack.encode(
-            _Snapshot(*declared, *retention, self.knows_plain_results, list(self.failed.values()))
-        )
+        return msgspec.msgpack.encode(_Snapshot(*declared, *retention, list(self.failed.values())))
 
     def restore(self, snapshot: bytes) -> None:
         state = _snapshots.decode(snapshot)
@@ -211,7 +203,6 @@ class Declarations:
         self.nodes.update(state.nodes)
         self.has_filed_keys, self.removal = state.has_filed_keys, state.removal
         self.to_forget.update(state.to_forget)
-        self.knows_plain_results = state.knows_plain_results
         self.failed.update({failure.run: failure for failure in state.failed})
         self.schedules.update(
             {plan.name: ScheduleEntry(plan, progress) for plan, progress in state.schedules}
@@ -232,7 +223,6 @@ def _schedules_above_20(kind: int, payload: bytes) -> tuple[int, bytes]:
 
 # Each format version keeps an older AIP from misreading the journal. Version 3 adds snapshots: an older AIP would mistake the
 # records after a snapshot for the full state. Version 4 omits the idempotency keys of ended runs: an older AIP would repeat
-# those runs. Version 5 adds pools of `aip/v2` plans: an older AIP would run their agents under the rules of `aip/v1`.
-# Version 6 adds failed runs and the dropped times of schedules, which an older AIP would forget. Version 7 adds pools that
-# name their `apiVersion`: an older AIP would run their agents under the rules of `aip/v2`.
+# those runs. Versions 5 and 7 add pools with another `salt`, whose agents an older AIP would run under other rules.
+# Version 6 adds failed runs and the dropped times of schedules, which an older AIP would forget.
 FORM = Form((Lift(record=_schedules_above_20), *(Lift(),) * 5))

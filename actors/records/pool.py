@@ -36,7 +36,6 @@ import msgspec
 
 from aip.base.former_names import current
 from aip.base.ids import node_of_cell
-from aip.base.versions import VERSIONS, ApiVersion, Behaviours, flagged
 from aip.runtime.addresses import Service
 from aip.runtime.delivery.placement import CellRecord
 from aip.storage.settings import DEFAULT_LIMITS, Limits
@@ -63,6 +62,9 @@ SANDBOXED_REENTRANT = "aip.actors.sandboxed:SandboxedReentrant"
 # The class that receives the calls to a service (a run without tasks). `runs/service.py` defines it.
 SERVICE = "aip.actors.runs.service:ServiceAgent"
 REHEARSER, REHEARSER_TYPE = "aip.actors.cell.rehearsal:Rehearser", "aip-rehearser@"
+
+# The `salt` of the pools of a plan's own code. Built-in agents and classes without a plan have none.
+OF_PLAN: dict[str, Any] = {"is_explicit": True, "api_version": "aip/v3"}
 
 
 def is_sandboxed(entry: str) -> bool:
@@ -95,23 +97,21 @@ class PoolSpec(msgspec.Struct, frozen=True):
     # Set only if the pool belongs to a rehearsal, which tests new code on recorded cases. The pair is the rehearsal's run id,
     # and "rehearsed" (new code) or "control" (old code). The pool's cells cannot perform effects.
     rehearses: tuple[str, str] | msgspec.UnsetType = msgspec.UNSET
-    # Whether the pool's code is so old that it expects dicts as step results (`plain_results.py`). Edited code gets a new pool,
-    # without this flag.
-    plain_results: bool | msgspec.UnsetType = msgspec.UNSET
     # Whether the plan has `ungoverned: refuse`. While UNSET, this field is left out of the hash that forms the pool's id.
     refuses_ungoverned: bool | msgspec.UnsetType = msgspec.UNSET
     has_plan_rules: bool | msgspec.UnsetType = msgspec.UNSET
     repeated_tools: tuple[str, ...] | msgspec.UnsetType = (
         msgspec.UNSET
     )  # The plan's `repeat_framework_tools`.
-    is_explicit: bool | msgspec.UnsetType = msgspec.UNSET  # Set from `aip/v2` on; see `behaviours`.
+    is_explicit: bool | msgspec.UnsetType = msgspec.UNSET  # See `salt`.
     # The fields of the plan's `Environment` (`aip/compute/environment.py`).
     environment: dict[str, Any] | msgspec.UnsetType = msgspec.UNSET
-    api_version: ApiVersion | msgspec.UnsetType = msgspec.UNSET  # Set from `aip/v3` on.
+    api_version: str | msgspec.UnsetType = msgspec.UNSET  # See `salt`.
 
     @property
-    def behaviours(self) -> Behaviours:
-        return VERSIONS[self.api_version] if self.api_version else flagged(self.is_explicit)
+    def salt(self) -> dict[str, Any]:
+        """The fields that choose nothing, but are hashed into the addresses of the pool's agents, and so must never change."""
+        return {name: getattr(self, name) for name in OF_PLAN}
 
     @property
     def tools_to_repeat(self) -> tuple[str, ...] | None:
@@ -159,7 +159,6 @@ class PoolSpec(msgspec.Struct, frozen=True):
             configs={**self.configs, **more.configs},
             names=names,
             outside=self.outside | more.outside,
-            plain_results=self.plain_results,
         )
 
     def without(self, types: Set[str]) -> PoolSpec:

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from aip.migrations.stored_code import has_v1_code
 from aip.orchestration.machine.run_lifecycle import BY_KILL_ORDER
 from aip.orchestration.stored_runs import last_view
 from aip.runtime.addresses import Service
-from aip.storage.settings import DEFAULT_LIMITS, Home
+from aip.storage.settings import Home
 
 from .pool import service_pool_name
 from .run_spec import Addresses, RunSpec
@@ -16,9 +17,9 @@ def service_of(spec: RunSpec) -> Service:
     keyed = [name for name, kind in spec.types.items() if name not in types and kind in types.values()]
     addresses: tuple[str, ...] = ()
     if keyed:
-        from aip.orchestration.parse import parse  # Imported late: the import is slow and rarely needed.
+        from aip.migrations.plans import stored_plan  # Imported late: the import is slow and rarely needed.
 
-        plan = parse(spec.plan_source, spec.plan_file, DEFAULT_LIMITS)
+        plan = stored_plan(spec.plan_source, spec.plan_file)
         addresses = tuple(map(Addresses(spec, plan).of, keyed))
     pool = service_pool_name(spec.project, spec.plan)
     return Service(
@@ -28,7 +29,7 @@ def service_of(spec: RunSpec) -> Service:
         pool,
         addresses,
         limits=spec.message_limits,
-        refuses_twins=spec.behaviours.refuses_twins,
+        awaits_update=has_v1_code(spec),
     )
 
 

@@ -40,6 +40,7 @@ from aip.governance.kill.nodes import NodeReports
 from aip.governance.kill.site import headquarters_status
 from aip.governance.policy import rollout
 from aip.governance.policy.settings import NAME as POLICY_SECTION
+from aip.migrations.stored_code import survey_once
 from aip.orchestration.stored_runs import is_asleep
 from aip.results.platform import PlatformStatus, ProcessTree
 from aip.runtime.hosting.drain import Drain, Drained, Role, Step, Work
@@ -81,7 +82,6 @@ from ..nodes.cluster import ClusterNodes
 from ..records.declarations import FORM, Declarations, Kind
 from ..records.frozen import silent_processes
 from ..records.health import read_all
-from ..records.plain_results import plain_pools
 from ..records.pool import Pool
 from ..registry.process import Registry
 from ..retention.wiring import Retention
@@ -151,6 +151,7 @@ class Orchestrator(Process):
 
     async def opened(self) -> None:
         home, note = self.site.home, self.feed.note
+        survey_once(home)
         record_formats(home)
         self._declarations = declarations = Declarations()
         storage = DiskStorage(stores.ORCHESTRATOR.at(home), holder=f"{self.name} pid {os.getpid()}")
@@ -181,9 +182,6 @@ class Orchestrator(Process):
         self.generation = declarations.term + 1  # Ray starts every orchestrator as generation 0.
         self.feed.set_producer(f"{self.name}#{self.generation}")
         self._write(Kind.TERM, self.generation.to_bytes(8, "big"))
-        if not declarations.knows_plain_results:
-            old = plain_pools(home, declarations.pools.values(), stores.CHECKPOINTS.at(home))
-            self._write(Kind.PLAIN_RESULTS, msgspec.msgpack.encode(old))
         # Wait only for the local sync, not for a majority of replicas, because this process has yet to start them.
         await self._journal.synced()
         self.started_at = time.time()

@@ -18,9 +18,9 @@ from collections.abc import Awaitable, Callable, Collection
 from typing import Any
 
 import msgspec
-from aip.migrations.stored_code import has_v1_code
 
 from aip.errors import AgentLost, AIPError
+from aip.migrations.stored_code import has_v1_code
 from aip.runtime.failure_selection import Selection
 from aip.runtime.ports import CellLost, NotSent
 from aip.runtime.state.update_verdict import Outcomes, fails, summed

@@ -29,6 +29,7 @@ from aip.errors import AIPError, BudgetExceeded, UsageError, from_record
 from aip.governance.kill import ENDING, KillOrder
 from aip.governance.kill.check import refusal
 from aip.governance.kill.orders import OWNER, PLAN
+from aip.migrations.stored_code import has_v1_code, hold_new_run, refusal_of
 from aip.models.profiles.serving import served
 from aip.orchestration.artifact import ArtifactRef
 from aip.orchestration.budget import account_of
@@ -47,7 +48,7 @@ from aip.runtime.delivery.mailbox import PASSED_ON
 from aip.runtime.envelope import Envelope, Kind
 from aip.runtime.guard.authority import Authority
 from aip.runtime.guard.credential import person_of
-from aip.runtime.guard.restore_record import last_restore
+from aip.runtime.guard.restore_record import hold_of_run
 from aip.runtime.guard.sessions import PLAN_SETTING, served_session
 from aip.runtime.guard.transitions import Decider, Decision
 from aip.runtime.hosting.cell import Cell
@@ -55,8 +56,8 @@ from aip.runtime.hosting.drain import CellDrain, Step, Work
 from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.disk_space import is_no_room, with_room
 from aip.runtime.journal.log import DiskFull
-from aip.runtime.ports import CellLost, NotSent, PlanTerms
-from aip.runtime.turns.built_in_agents import OUTSIDE_AGENT
+from aip.runtime.ports import CellLost, NotSent, PlannedTools
+from aip.runtime.turns.planned_tools import OUTSIDE_AGENT
 from aip.runtime.waits import ApprovalWait, DoubtWait, ExternalEventWait
 from aip.storage.at_rest import remove_file, write_file
 
@@ -84,6 +85,7 @@ from .service import (
     NoCheckpoints,
     check_served,
     failure_line,
+    is_clean_up,
     passed_labels,
     refuse_begun_before,
     service_types,
@@ -182,6 +184,7 @@ class ActiveRun:
         self._spec_version = spec_version(home, self.run)
         self.spec = spec = read_spec(home, self.run)
         self.plan = plan_of(home, spec)
+        hold_new_run(home, spec)
         # The weights are earlier runs' task durations. Without them, ready tasks are ordered by how many tasks depend on each.
         self._weights, unreadable = (
             (None, {})
@@ -274,7 +277,7 @@ class ActiveRun:
             weights=self._weights,
             reputation=self._reputation,
             is_durable=self._is_durable,
-            restore=(restore := last_restore(self.site.home)),
+            restore=(restore := hold_of_run(self.site.home, self.run)),
         )
         self.machine = self.driver.machine
         self.machine.is_unplaced = self._attempts.is_unplaced
@@ -304,7 +307,7 @@ class ActiveRun:
         """
         manifests = self.spec.manifests()
         return not self.spec.rehearsal and (
-            agent not in manifests or may_be_durable(manifests[agent], capability, self.plan.behaviours)
+            agent not in manifests or may_be_durable(manifests[agent], capability)
         )
 
     @property
@@ -611,11 +614,11 @@ class ActiveRun:
         replicas = {name: agent.replicas_max for name, agent in self.plan.agents.items() if agent.key is None}
         return {name: (self.agents.of(name), replicas.get(name, 1)) for name in self.spec.types}
 
-    @handles(RunClient.plan_terms)
-    async def _plan_terms(self) -> PlanTerms:
+    @handles(RunClient.planned_tools)
+    async def _planned_tools(self) -> PlannedTools:
         marks = {REMOTE_AGENT: OUTSIDE_AGENT}
         servers = (agent for agent in self.plan.agents.values() if agent.safe or agent.may_repeat)
-        return self.plan.behaviours.version, {
+        return {
             marks.get(agent.use, "") + agent.config["name"]: (agent.safe, agent.may_repeat)
             for agent in servers
         }
@@ -633,6 +636,8 @@ class ActiveRun:
         self.check_kill_order()
         conditions = refuse_begun_before(envelope, self.spec)
         run = self.run
+        if has_v1_code(self.spec) and not is_clean_up(envelope):
+            raise refusal_of(self.spec)
         check_served(self.plan, run, self.machine.run.state, envelope, agent)
         if unit := self.ledger.used_up():
             raise BudgetExceeded(

@@ -24,7 +24,6 @@ import msgspec
 
 from aip.agent import Agent, Context
 from aip.base.ids import CALLER, FOR_TWIN, PLAN_RULES, WORKSPACE, base_type, plain_type, project_of
-from aip.base.versions import statement
 from aip.errors import (
     AgentLost,
     AIPError,
@@ -85,8 +84,6 @@ def service_pool(spec: RunSpec) -> PoolUse | None:
         }
     if WORKSPACE in spec.types:
         manifests = {name: {**manifest, "takes_any_file": True} for name, manifest in manifests.items()}
-    for name, manifest in manifests.items():  # The broker knows an agent's rules only from its manifest.
-        manifests[name] = statement(spec.behaviours_of(spec.types[name])) | manifest
     pool_spec = PoolSpec(
         pool,
         dict.fromkeys(kinds.values(), SERVICE),

@@ -49,11 +49,6 @@ class ShardTwins:
             return None
         return self._stopping_holder(decided)
 
-    @handles(ShardClient.make_way)
-    async def _make_way(self, twin: str) -> Activated | None:
-        book = await self._book()
-        return self._stopping_holder(twins.decide_way(self._table, book, twin))
-
     def _stopping_holder(self, decided: Activated | None) -> Activated | None:
         if decided is not None and decided.predecessor:
             self._shard.task(self._stop(decided.predecessor, decided.held_by))

@@ -14,10 +14,10 @@ from types import MappingProxyType
 from typing import Any, ClassVar, Literal
 
 from ..base.ids import type_name
-from ..base.versions import VERSIONS
 from ..errors import UnknownCapability, UsageError
+from ..migrations.versions import STATED, state_version
 from ..runtime.codec import validated
-from ..runtime.terms import PLAIN, STATED_VERSION, Terms
+from ..runtime.terms import PLAIN, Terms
 from .context import Context
 from .contract import Capability, Mark
 from .folders import folders_of, recalls, workspace_of
@@ -41,8 +41,7 @@ class AgentCard:
 class Agent:
     """Base of every agent. Do expensive setup in `on_start`, not in `__init__`, which takes no arguments.
 
-    A class attribute such as `State = Books` names the dataclass or pydantic model that `ctx.update` changes. An agent class
-    follows the `apiVersion` of its plan, unless the class sets a version: `class Shop(aip.Agent, api_version="aip/v3")`.
+    A class attribute such as `State = Books` names the dataclass or pydantic model that `ctx.update` changes.
     """
 
     reentrant: ClassVar[bool] = False  # Whether the next message may start while an earlier one awaits.
@@ -69,7 +68,7 @@ class Agent:
     def __init_subclass__(cls, api_version: str | None = None, **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)
         IMPORTED_BY[cls.__module__] = os.getpid(), _INTERPRETER
-        _state_version(cls, api_version)
+        state_version(cls, api_version)
         if isinstance(cls.step_results, str) and cls.step_results not in ("typed", "plain"):
             raise UsageError(
                 f"{cls.__name__}.step_results is invalid: {cls.step_results!r}",
@@ -132,21 +131,6 @@ class Agent:
         return manifest(type(self))
 
 
-def _state_version(kind: type[Agent], given: str | None) -> None:
-    if given is not None and given not in VERSIONS:
-        raise UsageError(
-            f"{kind.__name__}: api_version={given!r} is unknown", hint=f"write {' or '.join(VERSIONS)}"
-        )
-    stated = {getattr(base, STATED_VERSION, None) for base in kind.__bases__} | {given}
-    if len(stated - {None}) > 1:
-        raise UsageError(
-            f"{kind.__name__} and its base classes declare different versions in `api_version`",
-            hint="give them the same api_version",
-        )
-    if given is not None:
-        setattr(kind, STATED_VERSION, given)
-
-
 def manifest(kind: type[Agent]) -> dict[str, Any]:
     """Return the public description of an agent class as plain JSON, for plans, the registry and discovery."""
     ask = kind.capabilities.get("ask") if "ask_stream" in kind.capabilities else None
@@ -155,7 +139,7 @@ def manifest(kind: type[Agent]) -> dict[str, Any]:
         "doc": _doc_of(kind),
         "reentrant": kind.reentrant,
         "open_ended": kind.open_ended,
-        **({"api_version": stated} if (stated := getattr(kind, STATED_VERSION, None)) else {}),
+        **({"api_version": stated} if (stated := getattr(kind, STATED, None)) else {}),
         **({"keeps_conversation": True} if kind.keeps_conversation else {}),
         **({"own_ask": True} if ask and not _is_ours(ask.owner) else {}),
         **({"folders": folders} if (folders := folders_of(kind, {})) else {}),

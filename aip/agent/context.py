@@ -178,7 +178,7 @@ class Context:
             target: An address (`type/key`) or a name in this run's plan. With None the registry picks a live agent.
             timeout_s: Seconds; by default `limits.call_timeout_s` (60). Never longer than this turn has left.
             idempotency_key: Becomes the receiver's `ctx.idempotency_key`. Pass the same key in a retry; `ctx.key` builds one.
-                Under `aip/v2`, repeating a call needs a key. Otherwise this message or task stops before the receiver's effect.
+                Repeating a call needs a key. Otherwise this message or task stops before the receiver's effect.
 
         Raises:
             AgentFailed: The receiver's code raised. An `AIPError` arrives as its own class.
@@ -188,15 +188,11 @@ class Context:
         """
         turn, given, target = _unbroken(self._turn), sent(arguments or {}), target and ids.escaped(target)
         check_undoable(turn, idempotency_key)
-        try:
-            if idempotency_key or turn.behaviours.infers_steps or _has_no_effects(target, capability):
-                return await turn.call(target, capability, given, timeout_s, idempotency_key)
-            return await turn.keys.rules.call(
-                target, capability, given, lambda key: turn.call(target, capability, given, timeout_s, key)
-            )
-        except BaseException:
-            self._turn.keys.history.failures += 1
-            raise
+        if idempotency_key or _has_no_effects(target, capability):
+            return await turn.call(target, capability, given, timeout_s, idempotency_key)
+        return await turn.keys.keyless.call(
+            target, capability, given, lambda key: turn.call(target, capability, given, timeout_s, key)
+        )
 
     async def call_own(
         self, capability: str, arguments: Mapping[str, Any] | None = None, *, idempotency_key: str = ""
@@ -208,14 +204,11 @@ class Context:
         """
         turn, given = _unbroken(self._turn), sent(arguments or {})
         check_undoable(turn, idempotency_key)
-        with turn.keys.counting():
-            if idempotency_key or turn.behaviours.infers_steps:
-                return await turn.call_own(
-                    capability, given, idempotency_key or turn.keys.next_key(capability)
-                )
-            return await turn.keys.rules.call(
-                "", capability, given, lambda key: turn.call_own(capability, given, key)
-            )
+        if idempotency_key:
+            return await turn.call_own(capability, given, idempotency_key)
+        return await turn.keys.keyless.call(
+            "", capability, given, lambda key: turn.call_own(capability, given, key)
+        )
 
     async def tell(self, target: str, capability: str, arguments: Mapping[str, Any] | None = None) -> None:
         """Send a message without waiting for an answer. It is delivered at most once (docs/reference/semantics.md, D2)."""
@@ -343,7 +336,7 @@ class Context:
         keys = self._turn.keys
         function = bound_function(keys, f"step({name!r})", function, args, kwargs)
         numbered = keys.numbered(name)
-        with keys.within(Scope(numbered, around=keys.scope().of_effects)), keys.counting():
+        with keys.within(Scope(numbered, around=keys.scope().of_effects)):
             return await self._turn.step(numbered, function)
 
     async def update(
@@ -354,8 +347,7 @@ class Context:
             left = await ctx.update(Books.take, usd)
 
         `function` gets a copy of the current state, and changes that copy in place. If `function` raises, the state is
-        unchanged. An update takes effect once, however often its message or task starts again. Under `aip/v1` that holds only
-        in durable work.
+        unchanged. An update takes effect once, however often its message or task starts again.
 
         Args:
             function: A synchronous function of the state and the arguments, such as a method of the state's class.
@@ -368,8 +360,7 @@ class Context:
         """
         from .state import update
 
-        with self._turn.keys.counting():
-            return cast(T, await update(_unbroken(self._turn), function, args, kwargs))
+        return cast(T, await update(_unbroken(self._turn), function, args, kwargs))
 
     async def state(self) -> Any:
         """Return a copy of the agent's `State`. In durable work this is a recorded step, so a replay gets the same value."""
@@ -434,8 +425,7 @@ class Context:
             UsageError: The capability is not durable, or the duration is not from 0 to 366 days.
         """
         keys, duration_s = self._turn.keys, seconds_of(duration, "sleep")
-        with keys.waiting(duration_s):
-            await self._turn.sleep(keys.numbered("sleep"), duration_s)
+        await self._turn.sleep(keys.numbered("sleep"), duration_s)
 
     async def wait_for_event(
         self,
@@ -463,10 +453,9 @@ class Context:
         """
         keys, timeout_s = self._turn.keys, seconds_of(timeout, "wait_for_event")
         ids.event_queue(name)
-        with keys.waiting():
-            events = await self._turn.event(keys.numbered("aip.event"), name, timeout_s)
-            if not events:
-                raise EventTimeout(f"the event {name} has not come within {timeout_s:g} s", event=name)
+        events = await self._turn.event(keys.numbered("aip.event"), name, timeout_s)
+        if not events:
+            raise EventTimeout(f"the event {name} has not come within {timeout_s:g} s", event=name)
         if schema is None:
             return events[0]
         from ..runtime.transcripts.message_values import received
@@ -604,8 +593,7 @@ class Context:
     async def checkpoint(self, state: Any) -> None:
         """Persist the agent's state for the next activation; returns when it is in the journal.
 
-        Durable code should use `update` instead. Under `aip/v1` durable code may still call `checkpoint`, which is then a
-        recorded step that a replay skips.
+        Durable code uses `update` instead.
 
         Args:
             state: Any value that a message can carry. It replaces the last checkpoint, and comes back as `ctx.restored`.
@@ -621,11 +609,9 @@ class Context:
             from .state import check_checkpoint
 
             check_checkpoint(turn)
-        code = turn.keys.branches if turn.is_durable else None
-        as_step = code and code.checkpoint(
-            state, turn.checkpoint, lambda save: self.step("aip.checkpoint", save)
-        )
-        await (as_step or turn.checkpoint(marked(turn.instance, state)))
+        if turn.is_durable and turn.keys.branches is not None:
+            turn.keys.branches.check_checkpoint()
+        await turn.checkpoint(marked(turn.instance, state))
 
     # A `ParamSpec` cannot be combined with extra keywords. So these overloads fully type-check a call only if it passes either
     # effect options or the function's keyword arguments, not both.
@@ -734,16 +720,8 @@ class Context:
                 f"effect({name!r}): a request to a connector takes no further arguments",
                 hint="put them into the request; the options are key, idempotent and timeout_s",
             )
-        given = getattr(action, "digest", b"") if args or kwargs else b""
-        given = (
-            keys.rules.fingerprint(action)
-            if keys.behaviours.effects_compare_arguments and callable(action)
-            else given
-        )
-        idempotent = idempotent or is_transaction(action)
-        perform = performer(self._turn, name, action, idempotent, timeout_s, given)
-        with keys.counting():
-            return await (perform(key) if key else keys.rules.effect(name, action, perform, idempotent))
+        perform = performer(self._turn, name, action, idempotent or is_transaction(action), timeout_s)
+        return await (perform(key) if key else keys.keyless.effect(name, action, perform))
 
     async def spend(self, **amounts: int) -> None:
         """Charge this turn's budget: `await ctx.spend(tokens=120)`.
@@ -866,7 +844,7 @@ class Context:
             await ctx.note("mail.sent", {"template": "welcome"}, person="ada@example.org", personal={"name": "Ada Lovelace"})
 
         A note has up to 16 KiB, and a sustained rate above ten a second is throttled (docs/operate/security.md).
-        A replay of durable work under `aip/v2` writes no note again, unless a crash has followed that note at once.
+        A replay of durable work writes no note again, unless a crash has followed that note at once.
         Other attempts repeat their notes.
 
         Args:
@@ -916,12 +894,12 @@ def sent(value: T) -> T:
 
 
 def _unbroken(turn: Turn) -> Turn:
-    """Return `turn`. If the turn has already broken an `aip/v2` rule, raise the error for that violation again.
+    """Return `turn`. If the turn has already broken a rule of durable code, raise the error for that violation again.
 
     User code may have caught the error the first time. Durable turns are not checked here, since they get the same check when
     their steps are recorded.
     """
-    if turn.behaviours.misuse_is_final and not turn.is_durable and turn.keys.misuse is not None:
+    if not turn.is_durable and turn.keys.misuse is not None:
         raise turn.keys.misuse
     return turn
 

@@ -19,7 +19,6 @@ from typing import Any, TypeVar, cast, overload
 
 from ..base.ids import check_capability
 from ..base.principals import is_outside_event
-from ..base.versions import UNSTATED, Behaviours
 from ..errors import AgentFailed, InvalidPayload, UsageError
 from ..runtime.agent_error import sendable
 from ..runtime.codec import as_json, validated
@@ -99,7 +98,7 @@ def capability(
         once_per: The arguments that identify the business, such as `"order_id"`, `"order.id"` or `("agent_key", "month")`. An
             effect or durable work then happens once for their values, whoever asks (docs/guides/effects.md).
         once_as: The name of that key. By default it is `CLASS.CAPABILITY`, as in `account.collect`.
-        may_repeat: Let a model call it again with equal arguments in one turn. Under `aip/v3`, the effects of such a call
+        may_repeat: Let a model call it again with equal arguments in one turn. The effects of such a call
             otherwise wait for an approval.
 
     Raises:
@@ -166,7 +165,6 @@ class Capability:
     _is_for_model: bool = False
     _defaults: Mapping[str, Any] = field(default_factory=dict)  # Parameter defaults other than `Field`s.
     # The behaviour `tools_follow_pydantic`. Only `for_model` sets this, in its copy.
-    _follows_pydantic: bool = False
     # A `Receiver`, if the arguments have models or dataclasses.
     _receiver: Any = field(default=None, repr=False)
 
@@ -271,41 +269,30 @@ class Capability:
                 name for name in fields if _has_files(TypeAdapter(hints.get(name, Any)))
             )
 
-    def with_any_result(self) -> Capability:
-        """Return a copy that does not validate its result, for a caller that needs the method's raw return value."""
+    def for_model(self) -> Capability:
+        """Return a copy for tool calls by a model, each of which gets its own copy of mutable default values."""
         if self._takes is None:
             self._build()
-        return replace(self, _gives=_any_value())
-
-    def for_model(self, follows_pydantic: bool) -> Capability:
-        """Return a copy of this capability for tool calls by a model.
-
-        Unless `follows_pydantic` is true, calls share mutable default values, and pydantic's field aliases are ignored.
-        """
-        if self._takes is None:
-            self._build()
-        return replace(self, _is_for_model=True, _follows_pydantic=follows_pydantic)
+        return replace(self, _is_for_model=True)
 
     def gives_files(self, result: Any) -> bool:
         """Return whether the capability's validated `result` may contain an `aip.File`."""
         return self._gives_files or type(result).__module__ == "aip.file"
 
-    def bind(
-        self, arguments: Any, behaviours: Behaviours = UNSTATED, labels: Mapping[str, str] | None = None
-    ) -> dict[str, Any]:
+    def bind(self, arguments: Any, labels: Mapping[str, str] | None = None) -> dict[str, Any]:
         """Validate the arguments and convert them to the method's types. `InvalidPayload` names each wrong argument.
 
-        The version may also refuse an object that would lose a field or its class. It does not if the message's `labels`
-        show a webhook's event, whose sender knows nothing of the method.
+        With the message's `labels`, an object that would lose a field or its class is refused too. It is not if they show a
+        webhook's event, whose sender knows nothing of the method.
         """
         if self._takes is None:
             self._build()
         bound: dict[str, Any] = validated(self._takes, arguments, self.name, "takes")
         if self._receiver is not None:
-            is_strict = behaviours.refuses_lossy_arguments and not is_outside_event(labels or {})
+            is_strict = labels is not None and not is_outside_event(labels)
             check = self._receiver.check_strictly if is_strict else self._receiver.check
             check(arguments, bound, f"{self.name} takes")
-        if self._follows_pydantic:
+        if self._is_for_model:
             for name, default in self._defaults.items():
                 if name not in bound and not isinstance(default, Hashable):
                     bound[name] = copy.deepcopy(default)
@@ -323,7 +310,7 @@ class Capability:
         if self._is_for_model:
             from .model_values import for_model, without_numpy
 
-            return for_model(self._checked(without_numpy(result)), by_alias=self._follows_pydantic)
+            return for_model(self._checked(without_numpy(result)))
         return sent(self._checked(result))
 
     def _checked(self, result: Any) -> Any:
@@ -350,13 +337,6 @@ class Capability:
         if self._gives is None:
             self._build()
         return typing.cast(dict[str, Any], self._gives.json_schema(mode="serialization", by_alias=by_alias))
-
-
-@functools.cache
-def _any_value() -> Any:
-    from pydantic import TypeAdapter
-
-    return TypeAdapter(Any)
 
 
 def _has_files(adapter: Any) -> bool:

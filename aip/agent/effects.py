@@ -5,7 +5,6 @@ from __future__ import annotations
 import functools
 import re
 from collections.abc import Callable, Coroutine, Mapping, Sequence
-from contextvars import ContextVar
 from types import FunctionType, MethodType
 from typing import TYPE_CHECKING, Any, TypedDict
 from weakref import WeakSet
@@ -18,8 +17,6 @@ if TYPE_CHECKING:
     from ..runtime.durable.turn_keys import TurnKeys
 
 
-# `NAME:IDEMPOTENCY_KEY` of the innermost `ctx.effect` call whose function is running, or "" outside of effects.
-ENCLOSING_EFFECT: ContextVar[str] = ContextVar("aip_enclosing_effect", default="")
 # The functions that `aip.transaction` has made. An attribute would not do, since a further decorator would copy it.
 TRANSACTIONS: WeakSet[Callable[..., Any]] = WeakSet()
 
@@ -43,7 +40,6 @@ def check_undoable(turn: Turn, key: str | None) -> None:
     """Refuse a key that would outlast the compensation of the turn's task. `once.claimed` refuses a business key."""
     if (
         key
-        and turn.keys.behaviours.refuses_compensated_keys
         and (task := turn.labels.get(UNDOABLE))
         and not key.startswith((f"{turn.idempotency_key}:", ONCE))
         and key != turn.idempotency_key
@@ -57,33 +53,18 @@ def check_undoable(turn: Turn, key: str | None) -> None:
 
 
 def performer(
-    turn: Turn, name: str, own: Any, idempotent: bool, timeout_s: float | None, given: bytes
-) -> Callable[..., Coroutine[Any, Any, Any]]:
-    """Return the function that performs the effect `own` under an idempotency key. `given` is the digest of its arguments."""
+    turn: Turn, name: str, action: Any, idempotent: bool, timeout_s: float | None
+) -> Callable[[str], Coroutine[Any, Any, Any]]:
+    """Return the function that performs the effect `action` under an idempotency key."""
+    from ..runtime.durable.explicit_steps import fingerprint
+    from ..runtime.transcripts.typed_values import unpack
 
-    async def perform(key: str, action: Any = own) -> Any:
+    async def perform(key: str) -> Any:
         if not callable(action):
             return await turn.ask_effect(name, action, key, timeout_s)
-
-        is_own = action is own  # False if `action` is a substitute that checks an earlier effect.
-
-        async def record(function: Callable[[], Any]) -> Any:
-            outer = ENCLOSING_EFFECT.get()
-            ENCLOSING_EFFECT.set(f"{name}:{key}")
-            try:
-                return await turn.effect(
-                    name, function, key, idempotent, timeout_s, given if is_own else b"", own
-                )
-            finally:
-                ENCLOSING_EFFECT.set(outer)
-
-        if turn.is_durable:
-            return await record(action)
-        # An earlier, durable turn may have performed this same effect. Its stored result is then packed with type
-        # information, and must be unpacked.
-        from ..runtime.transcripts.typed_values import unpack
-
-        return unpack(await turn.keys.rules.unrecorded(name, action, key, record))
+        result = await turn.effect(name, action, key, idempotent, timeout_s, fingerprint(action), action)
+        # An earlier, durable turn may have performed this same effect. Its stored result is then packed with its types.
+        return result if turn.is_durable else unpack(result)
 
     return perform
 
@@ -103,9 +84,8 @@ def check_name(method: str, name: str) -> None:
 def bound_function(
     keys: TurnKeys, what: str, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> Callable[[], Any]:
-    keys.rules.check(what, function)
-    if not args and not kwargs:
-        return function
     from ..runtime.durable.arguments import with_arguments
+    from ..runtime.durable.explicit_steps import refuse_hidden_values
 
-    return with_arguments(what, function, args, kwargs)
+    refuse_hidden_values(keys, what, function)
+    return with_arguments(what, function, args, kwargs) if args or kwargs else function

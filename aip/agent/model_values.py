@@ -28,10 +28,10 @@ _BINARY = (bytes, bytearray, memoryview, File)
 _ANY: TypeAdapter[Any] = TypeAdapter(Any)
 
 
-def for_model(result: Any, by_alias: bool) -> Any:
+def for_model(result: Any) -> Any:
     """Convert a tool's result to JSON values for a model, but leave bytes and files unchanged. Raises `InvalidPayload`."""
     try:
-        return _converted(result, by_alias)
+        return _converted(result)
     except (TypeError, ValueError, RecursionError) as error:
         raise InvalidPayload(
             f"the result cannot be serialised: {error}",
@@ -52,7 +52,7 @@ def without_numpy(value: Any, levels: int = DEFAULT_LIMITS.payload_depth_max) ->
     return codec.plain(value) if kind.__module__ == "numpy" and hasattr(value, "tolist") else value
 
 
-def _converted(value: Any, by_alias: bool) -> Any:
+def _converted(value: Any) -> Any:
     if value is None or type(value) in (float, bool) or isinstance(value, _BINARY):
         return value
     if type(value) is str:
@@ -61,13 +61,13 @@ def _converted(value: Any, by_alias: bool) -> Any:
         # MessagePack integers have at most 64 bits.
         return value if -(2**63) <= value < 2**64 else str(value)
     if isinstance(value, Mapping):
-        return {_key(key): _converted(item, by_alias) for key, item in value.items()}
+        return {_key(key): _converted(item) for key, item in value.items()}
     if isinstance(value, list | tuple | Set | deque | ValuesView):
-        return [_converted(item, by_alias) for item in value]
-    return _converted(_simpler(value, by_alias), by_alias)
+        return [_converted(item) for item in value]
+    return _converted(_simpler(value))
 
 
-def _simpler(value: Any, by_alias: bool) -> Any:
+def _simpler(value: Any) -> Any:
     if isinstance(value, Enum):
         return value.value
     if isinstance(value, Iterator):
@@ -77,10 +77,10 @@ def _simpler(value: Any, by_alias: bool) -> Any:
     if isinstance(value, BaseModel) and type(value).model_dump is not BaseModel.model_dump:
         return codec.plain(value)  # Use the overridden `model_dump`, which may hide fields on purpose.
     if hasattr(value, "__pydantic_serializer__"):
-        fields = _ANY.dump_python(value, by_alias=by_alias or None)
+        fields = _ANY.dump_python(value, by_alias=True)
         if _has_binary(fields):
             return fields
-        return _ANY.dump_python(value, mode="json", by_alias=by_alias or None, fallback=_builtins)
+        return _ANY.dump_python(value, mode="json", by_alias=True, fallback=_builtins)
     if dataclasses.is_dataclass(value):
         return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
     if isinstance(value, msgspec.Struct | str):

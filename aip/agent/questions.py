@@ -15,7 +15,6 @@ from .turn import Turn
 
 
 async def ask_until_valid(turn: Turn, text: str, schema: Any, name: str) -> Any:
-    turn.keys.history.answers += 1
     declared = None
     if schema is Message:
         from pydantic import TypeAdapter

@@ -27,7 +27,7 @@ from ..errors import AIPError, InvalidPayload, UsageError
 from ..runtime import codec
 from ..runtime.durable.arguments import with_arguments
 from ..runtime.durable.explicit_steps import refuse_hidden_values
-from ..runtime.durable.guesses import callers_line
+from ..runtime.durable.introspection import callers_line
 from ..runtime.durable.state_marks import Memory, Stored, marked, memory_of
 from ..runtime.transcripts import typed_values
 from ..runtime.transcripts.transcript import StepsDiverged
@@ -79,9 +79,7 @@ async def update(
             )
         changed = draft.stored()
         results.append(result)
-        packed = (
-            typed_values.pack(result) if branches else _logged(result) if turn.behaviours.logs_acts else None
-        )
+        packed = typed_values.pack(result) if branches else _logged(result)
         return changed, packed
 
     async def apply() -> Any:
@@ -219,7 +217,7 @@ def is_state(instance: object, agent: str, other: Stored) -> bool:
 def check_checkpoint(turn: Turn) -> None:
     """Raise `UsageError` if `ctx.checkpoint` would overwrite the agent's declared `State`."""
     kind = type(turn.instance)
-    if hasattr(kind, "State") and (turn.keys.behaviours.declares_state or memory_of(turn.instance).updating):
+    if hasattr(kind, "State"):
         error = UsageError(
             f"{callers_line()}: {kind.__name__} declares a State, which a checkpoint would replace",
             hint="change it with `ctx.update`; an agent whose conversation AIP keeps in its checkpoint can have no State",

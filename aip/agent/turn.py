@@ -12,7 +12,6 @@ from ..errors import Denied
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from ..base.versions import Behaviours
     from ..runtime.durable.turn_keys import TurnKeys
     from ..runtime.guard.question import Question
     from ..runtime.terms import Approval, Function
@@ -38,8 +37,6 @@ class Turn(Protocol):
     def keys(self) -> TurnKeys: ...
     @property
     def is_durable(self) -> bool: ...
-    @property
-    def behaviours(self) -> Behaviours: ...
     @property
     def work(self) -> str: ...
     @property

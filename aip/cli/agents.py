@@ -312,7 +312,7 @@ def choose(session: Session, address: str, keep: str, project: str) -> None:
     """Choose the state of a service's agent whose twin has a state too. The agent keeps the effects of both."""
     from ..base.ids import escaped, project_of
     from ..runtime import codec
-    from ..runtime.durable.state_marks import split
+    from ..runtime.durable.state_marks import state_in
     from .twins import stored_conflicts
 
     project = "" if project == "default" else project
@@ -338,7 +338,7 @@ def choose(session: Session, address: str, keep: str, project: str) -> None:
             "agent": conflict.name,
             "project": project_of(conflict.agent) or "default",
             "of": owner,
-            "state": None if state is None else codec.as_json(split(codec.decode(state))[0]),
+            "state": None if state is None else codec.as_json(state_in(codec.decode(state))),
             "is_kept": owner == keep if keep else None,
         }
         for conflict in conflicts

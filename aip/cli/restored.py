@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from ..runtime.guard.restore_record import UPGRADED
 from ..runtime.waits import RESTORED
 from .framework import text
 from .framework.command import CommandGroup
@@ -33,7 +34,7 @@ HELD_SHOWN_MAX = 20
     """,
 )
 def restored() -> None:
-    """Handle the work that is on hold after a restore from backup: list, settle, release, resolve, cancel."""
+    """Handle the work that is on hold after a restore from backup or an upgrade of AIP: list, settle, release, resolve, cancel."""
 
 
 @restored.command(
@@ -54,10 +55,42 @@ def list_held(session: Session) -> None:
     session.say("\nnext  aip restored settle OLD_LOG   or   aip restored release|resolve|cancel ID…")
 
 
+@restored.command(
+    "preview",
+    examples="""
+    aip restored preview
+    aip restored preview -o json
+    """,
+)
+def preview(session: Session) -> None:
+    """List the work of an earlier release that this one would hold at its first start. Nothing is changed.
+
+    Run it before you start this release, and let that work finish first if you can. Exit code 3 if there is any.
+    """
+    from ..migrations.waiting_work import preview as held_in
+
+    rows = held_in(session.home)
+    show_value(
+        session,
+        rows,
+        lambda: session.write(
+            "\n".join(text.line(f"{row['id']}: {row['why']}", text.BLOCK_CHARS_MAX) for row in rows)
+            or "nothing would be held"
+        ),
+    )
+    if rows:
+        click.get_current_context().exit(ExitCode.DENIED_OR_HELD)
+
+
 def _lines(row: Json) -> Iterator[str]:
     yield text.line(row["id"].removesuffix(f"/{RESTORED}"))
     fields = (
         ("is", text.line(row["question"].rpartition(" It is ")[2], text.BLOCK_CHARS_MAX)),
+        (
+            "why",
+            text.line(row["question"].rpartition(" It is ")[0], text.BLOCK_CHARS_MAX)
+            * (UPGRADED in row["question"]),
+        ),
         ("call", text.line(".".join(filter(None, (row["agent"], row["capability"]))))),
         ("arguments", "" if row["arguments"] is None else text.exact_json(row["arguments"])),
         ("from", text.line(row["requested_by"] or row["sender"])),

@@ -23,7 +23,7 @@ from ..errors import AIPError, Denied, NotFound, UsageError
 from ..governance.projects.sign_in import STAFF_SCOPE
 from ..runtime.failure_selection import Selection
 from ..runtime.guard.approvers import PENDING_HINT, approving_role
-from ..runtime.guard.restore_record import last_restore
+from ..runtime.guard.restore_record import has_holds, hold_of_run, last_restore
 from ..runtime.guard.totals import as_of_now, in_millionths
 from ..runtime.guard.transitions import Decision, check_decidable, verdict_of
 from ..runtime.guard.waiting import (
@@ -95,7 +95,7 @@ def waiting(platform: Connection, reader: Reader, query: WaitQuery) -> WaitPage:
             else Selection(person=reader.person, is_admin=reader.role == "admin")
         )
         rows += map(of_failure, platform._failures(selection, reader.project))
-    is_restored = RESTORED in asked_for and last_restore(platform.home).held_before_s
+    is_restored = RESTORED in asked_for and has_holds(platform.home)
     if is_restored and not is_approver(
         reader.project or "", OPERATORS, False
     ):  # An operator has these rows already.
@@ -159,12 +159,15 @@ def _of_runs(
     runs = run_list(platform).unfinished(reader.project)
     budgets = platform._budgets(reader.project) if runs and has_budgets else []
     restore = last_restore(platform.home)
-    moving = (run for run in runs if not restore.holds_run(run))
+    may_be_held = has_holds(platform.home)
+    moving = (
+        run for run in runs if not (may_be_held and hold_of_run(platform.home, run["run"]).holds_run(run))
+    )
     rows = [row for run in moving for row in of_run(run, reader.person, is_approver, budgets)]
     for row in rows:
         if row["kind"] == "approval":
             row["question"] = restore.warned(row["since_s"], row["question"])
-    if has_restored and restore.held_before_s:
+    if has_restored and may_be_held:
         from .restored import held_rows
 
         rows += held_rows(platform, runs, reader.project, is_approver)

@@ -14,8 +14,9 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
 from ..errors import AIPError, Denied, NotFound, UsageError
+from ..migrations.stored_code import former_plans
 from ..runtime import codec
-from ..runtime.guard.restore_record import ACTIONS, Action, Restore, last_restore
+from ..runtime.guard.restore_record import ACTIONS, Action, Restore, hold_of_run, last_restore
 from ..runtime.guard.waiting import IsApprover, row_of
 from ..runtime.waits import OPERATORS, RESTORED
 from ..storage.settings import Home
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
     from .connection import Connection
 
 FIRING = "schedule/"  # The id prefix of a missed schedule firing that is held after a restore.
+PLAN = "plan/"  # The id prefix of a service, schedule or published plan that waits for its upgrade.
 MESSAGES_AT_ONCE = 1_000  # The ids of this many messages fit into one audit entry.
 
 
@@ -43,11 +45,8 @@ def held_rows(
 
     The search covers `runs` and the schedules of `project`.
     """
-    restore = last_restore(platform.home)
-    if not restore.held_before_s:
-        return
-    warning = restore.error().message
     for run in runs:
+        restore = hold_of_run(platform.home, run["run"])
         if (spec := _spec_of_held(platform.home, restore, run)) is not None:
             plan = run["plan"] or spec.plan
             progress = (
@@ -57,11 +56,16 @@ def held_rows(
                 "run": spec.run,
                 "plan": plan,
                 "requested_by": spec.submitted_by,
-                "question": f"{warning} It is a run of {plan}, with {progress}.",
+                "question": f"{restore.error().message} It is a run of {plan}, with {progress}.",
                 "arguments": codec.as_json(codec.decode(spec.inputs)),
                 "since_s": restore.taken_at_s,
             }
             yield _row(spec.run, spec.project, fields, is_approver)
+    for stored in former_plans(platform.home):
+        if project in (None, stored.project):
+            fields = {"plan": stored.plan, "question": stored.why, "since_s": stored.since_s}
+            yield _row(f"{PLAN}{stored.id}", stored.project, fields, is_approver)
+    warning = last_restore(platform.home).error().message
     for schedule in platform.get(platform.orchestrator.schedules(project)):
         for stamp in schedule.get("held", ()):
             question = f"{warning} It is the firing of {schedule['name']} at {stamp}."
@@ -108,7 +112,7 @@ def chosen(rows: Sequence[ApprovalRow], ids: Sequence[str]) -> list[ApprovalRow]
     Raises `NotFound` for an unknown id, and `Denied` for a row that the caller may not decide.
     """
     if not ids:
-        return [row for row in rows if row["mine"]]
+        return [row for row in rows if row["mine"] and not row["id"].startswith(PLAN)]
     by_work, selected = {work_of(row): row for row in rows}, []
     for work in dict.fromkeys(id.removesuffix(f"/{RESTORED}") for id in ids):
         if (row := by_work.get(work)) is None:
@@ -140,8 +144,10 @@ def end_holds(
     for start in range(0, len(messages), MESSAGES_AT_ONCE):
         batch = messages[start : start + MESSAGES_AT_ONCE]
         ended["ended"] += platform.get(platform.broker.end_hold(batch, action, by, comment, until_s))
-    for work in (work_of(row) for row in rows if not row["message"]):
+    for work, row in ((work_of(row), row) for row in rows if not row["message"]):
         try:
+            if work.startswith(PLAN):
+                raise UsageError(row["question"])
             if work.startswith(FIRING):
                 name, _, stamp = work.removeprefix(FIRING).partition("/")
                 platform.get(platform.orchestrator.schedule_end_hold(name, stamp, action, by, comment))

@@ -98,6 +98,10 @@ class Delivery:
         messages.on_clean_up = self._note_clean_up
         messages.on_drop = lambda timer, dropped, before: announce(timers.stranded(timer, dropped), before)
         self._admission = admission
+        # Returns whether a message must not start yet. `serve_all` looks at its queue again.
+        self.is_parked: Callable[[Message], bool] = lambda message: False
+        # Returns the record that holds a message in place of a failure with this error, if there is one.
+        self.hold_for: Callable[[Message, AIPError], Written | None] = lambda message, error: None
         if admission:
             admission.on_ticket = self._start
 
@@ -120,6 +124,9 @@ class Delivery:
         (message, progress), record, now = self._messages.get(id), to_record(error), self._clock()
         if message.cancels and isinstance(error, Cancelled):
             self._end_attempt(id, self._messages.done(id, b"", now))
+            return
+        if held := self.hold_for(message, error):
+            self._end_attempt(id, held)
             return
         try:
             waits = (
@@ -331,7 +338,7 @@ class Delivery:
     def _startable(self, line: Line) -> tuple[Message, MessageProgress] | None:
         """Return a queue's first message if it may start now. Otherwise make it wait for its time or for a ticket."""
         rested_until, head = self._resting.pop(line, None), self._messages.head(line)
-        if head is None:
+        if head is None or self.is_parked(head[0]):
             return None
         if (due_at := head[1].due_at) <= self._clock():
             return None if self._admission and self._admission.queues(head[0]) else head

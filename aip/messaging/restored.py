@@ -14,12 +14,12 @@ from __future__ import annotations
 
 import msgspec
 
-from ..errors import Cancelled, to_record
+from ..errors import AIPError, Cancelled, to_record
 from ..runtime.guard.restore_record import Restore
 from ..runtime.waits import RESTORED
 from .message_limits import Written
 from .messages import Messages
-from .states import ENDED, State, Wait, unheld
+from .states import ENDED, MessageProgress, State, Wait, unheld
 
 
 def hold(messages: Messages, restore: Restore, now: float) -> list[Written]:
@@ -29,23 +29,30 @@ def hold(messages: Messages, restore: Restore, now: float) -> list[Written]:
     """
     if not restore.held_before_s:
         return []
-    error, written = to_record(restore.error()), []
-    wait = Wait("restored", RESTORED, error, restore.taken_at_s, 0.0)
-    for message, progress in messages.listed():
-        if progress.state not in ENDED and not progress.before and restore.holds(progress.at):
-            held = msgspec.structs.replace(
-                progress,
-                state=State.HELD,
-                at=now,
-                due_at=0.0,
-                error=error,
-                lease="",
-                waits=(wait,),
-                is_stalled=False,
-                before=msgspec.msgpack.encode(progress),
-            )
-            written.append(messages.continued(message.id, held))
-    return written
+    return [
+        held(messages, message.id, progress, restore.error(), restore.taken_at_s, now)
+        for message, progress in messages.listed()
+        if progress.state not in ENDED and not progress.before and restore.holds(progress.at)
+    ]
+
+
+def held(
+    messages: Messages, id: str, progress: MessageProgress, why: AIPError, since: float, now: float
+) -> Written:
+    """Return the journal record that puts a message on hold. A release gives it `progress`."""
+    error = to_record(why)
+    on_hold = msgspec.structs.replace(
+        progress,
+        state=State.HELD,
+        at=now,
+        due_at=0.0,
+        error=error,
+        lease="",
+        waits=(Wait("restored", RESTORED, error, since, 0.0),),
+        is_stalled=False,
+        before=msgspec.msgpack.encode(progress),
+    )
+    return messages.continued(id, on_hold)
 
 
 def release(messages: Messages, id: str, now: float, skipped_until_s: float = 0.0) -> Written:

@@ -19,7 +19,8 @@ def as_moved(before: PoolSpec, pool: PoolSpec) -> PoolSpec | None:
     The move changes the salt. `aip plan upgrade` adds `repeat_framework_tools`, and a plan in code gets another default of
     `ungoverned`. An `LLMAgent` of `aip/v1` had neither setting of its plan.
     """
-    if before.salt == OF_PLAN or pool.salt != OF_PLAN:
+    # A pool without `names` is that of a class which was deployed without a plan.
+    if not before.names or before.salt == OF_PLAN or pool.salt != OF_PLAN:
         return None
     # A plan's file is part of its code, so the move also gives unchanged code another digest.
     is_same_code = _differ_only_in_plans(before.code_root, pool.code_root)

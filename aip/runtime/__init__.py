@@ -3,7 +3,6 @@
 Begin with `envelope.py`, the message, and `hosting/cell.py`, the worker process that sends and receives it.
 
     hosting        starts agents, and serves their mailboxes
-    inference      the frozen rules of `aip/v1`, which read the author's source
     turns          one agent handles one message
     durable        records the steps of a turn, and replays them
     state          checkpoints, effects and versions of agents

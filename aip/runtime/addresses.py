@@ -12,8 +12,7 @@ The service `bank` has the agent `wallet` of the class `Account`. One of its age
 A *twin* is an agent of the same type and key that belongs to no run. While the service runs, its twins do not start: their
 messages go to the service's agent, which takes over what they have stored until the service ends (`state/twins.py`). A type has
 such an *owner* if the plan has it under the name of its class, or under one name only. If several services own a type, a twin's
-message goes to the service that sent it, and any other message reaches the twin. While a person has paused a service, a twin
-answers outside senders again, unless the service's agent has stored something. Under `aip/v3` no twin starts in either case.
+message goes to the service that sent it, and any other message is refused. No twin starts during a pause either.
 
 A plan with tasks is no service. Its short addresses mean agents that belong to no run, and that keep their state across runs.
 
@@ -66,7 +65,7 @@ class Service(msgspec.Struct, frozen=True):
     classes: dict[str, str] = {}  # The type of each agent's class, where `types` does not show it.
     is_paused: bool = False  # A person has paused the service.
     limits: dict[str, MessageLimits] = {}  # The limits on messages, by the name of each agent that has some.
-    refuses_twins: bool = False
+    awaits_update: bool = False  # An earlier release has deployed code that must not run (`aip/migrations`).
 
     def own_address(self, name: str, key: str) -> str:
         """Return the address under which the agent runs. Raises `UsageError` if `key` is too long."""
@@ -184,22 +183,15 @@ class AddressBook:
                 if service.run == run:
                     return service.own_address(name, key)
             service, name = owners[0]
-            is_open = service.refuses_twins or not service.is_paused
-            return service.public_address(name, key) if len(owners) == 1 and is_open else ""
+            return service.public_address(name, key) if len(owners) == 1 else ""
         except UsageError:
             return (
                 ""  # The key is too long for an agent of the service, so this is the only agent that has it.
             )
 
-    def paused_owner(self, twin: str) -> str:
-        """Return the own address of the agent to which a twin's messages would go if its service were not paused, or ""."""
-        owners = self.owners(twin)
-        is_paused = len(owners) == 1 and owners[0][0].is_paused and not owners[0][0].refuses_twins
-        return self.forwarded(twin, owners[0][0].run) if is_paused else ""
-
     def check_may_start(self, twin: str) -> None:
-        """Raise `AmbiguousAddress` if several services own the twin's type, and one of them refuses twins."""
-        if len(owners := self.owners(twin)) > 1 and any(service.refuses_twins for service, _ in owners):
+        """Raise `AmbiguousAddress` if several services own the twin's type."""
+        if len(owners := self.owners(twin)) > 1:
             names = [f"{service.plan}.{name}" for service, name in owners]
             raise ambiguous(plain_type(twin), names, f"write {' or '.join(f'{name}/KEY' for name in names)}")
 
@@ -216,8 +208,6 @@ class AddressBook:
         run, name, keys = served_parts(address)
         if run in self._by_run and name in self._by_run[run].types:
             return self._by_run[run].public_address(name, keys[0])
-        if own := self.paused_owner(address):
-            return self.public(own)
         return self.forwarded(address, "") or address
 
     def served(self, public: str, given: str) -> tuple[Service | None, str]:

@@ -34,7 +34,6 @@ CAUSE_CHARS_MAX = 1_000  # The length limit for each cause, so that the first le
 LEAVES_MAX = 10_000  # The maximum number of exceptions counted in a group.
 
 # The name of the attribute and error detail that hold a serialised exception, which a guarded method's caller can re-raise.
-PACKED_ERROR = "aip_packed_error"
 LOGGED_LINES_MAX = 60  # The maximum number of traceback lines that are logged, counted from the end.
 # The logger for tracebacks. They may contain personal data, so only the run's log and the application's handlers receive them.
 FAILURES = "aip.failure"
@@ -77,8 +76,6 @@ def agent_error(error: BaseException, code_root: str) -> AIPError:
         location=sendable(_location(first, code_root)),
         traceback=sendable(_traceback(main, code_root)),
     )
-    if PACKED_ERROR in vars(error):
-        failed.details[PACKED_ERROR] = vars(error)[PACKED_ERROR]
     if any(map(may_have_acted, (*causes, *_raised_from(first)))):
         mark_acted(failed)
     from .unknown_outcome import UNKNOWN, leaves_unknown  # Imported lazily: clients do not need it.

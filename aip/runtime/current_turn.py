@@ -3,26 +3,11 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
-from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any
 
 # Cells and sandboxes each register their own context variable for the running turn here.
 TURNS: list[ContextVar[Any]] = []
-IS_IN_EFFECT = ContextVar("aip_is_in_effect", default=False)
-
-
-@contextmanager
-def in_effect() -> Iterator[None]:
-    """Mark the code in the `with` block as running inside an effect."""
-    before = IS_IN_EFFECT.get()
-    IS_IN_EFFECT.set(True)
-    try:
-        yield
-    finally:
-        # Not `reset`, which fails if garbage collection runs this in another context.
-        IS_IN_EFFECT.set(before)
 
 
 def current_turn() -> Any:

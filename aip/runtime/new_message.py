@@ -16,7 +16,7 @@ IN_BACKGROUND = " in the background"  # Marks a background job's name among the 
 # The label that carries the idempotency key which a message's sender has chosen (`turns/effect_keys.py`).
 GIVEN_KEY = "aip:key"
 # The label of all work that a chat turn starts, however late: the conversation's id, a space, and its agent's address without a
-# version. Only an agent under `aip/v2` has it (`actors/broker/opened_turns.py`).
+# version. See `actors/broker/opened_turns.py`.
 CHAT = "aip.chat"
 # The label of the work of a timer, a cron trigger or a schedule: its planned time, as RFC 3339.
 SCHEDULED_AT = "aip.scheduled_at"

@@ -19,7 +19,9 @@ if TYPE_CHECKING:
     from .spending import Charge
 
 PlannedTools = dict[str, tuple[tuple[str, ...], tuple[str, ...]]]  # By tool server: `safe` and `may_repeat`.
-PlanTerms = tuple[str, PlannedTools]  # Built-in agents get their plan's `apiVersion`, and those lists.
+# A test hook that watches a framework's call. It takes the call's name, the objects that the call may change, and the
+# framework's context objects. It returns a function to call when the call ends.
+WatchCall = Callable[[str, Sequence[Any], Sequence[Any]], Callable[[], None]]
 
 
 class NotSent(Exception):
@@ -269,9 +271,6 @@ class PlatformCheckpoints(Checkpoints, Protocol):
     async def stand_for_twin(self, agent: str, incarnation: int, heir: str) -> None:
         """Let the record of `heir`, which is `agent` or another agent of its service, outlast the service (`state/twins.py`)."""
 
-    async def make_way(self, twin: str) -> Activated | None:
-        """Return the answer that keeps a twin from starting while its service is paused, or None if it may start."""
-
 
 class RunningTurn(Protocol):
     """The interface of a turn (`turns/turn.py`) that lower layers can use."""
@@ -338,7 +337,7 @@ class Resolver(Protocol):
         """
 
     async def plan_name(self, run: str) -> str: ...
-    async def plan_terms(self, run: str) -> PlanTerms: ...
+    async def planned_tools(self, run: str) -> PlannedTools: ...
 
     async def is_open(self, tenant: str, root: str, asker: str = "") -> bool | None:
         """Return whether a message, a task's item or a client's call goes on, or None if nothing is known of it."""

@@ -13,17 +13,10 @@ if TYPE_CHECKING:
     from datetime import datetime, timedelta
 
 APPROVER = re.compile(r"(user|role):[^\s:=]{1,128}\Z")
-STATED_VERSION = "_aip_api_version"  # The class attribute that holds an agent's declared API version.
-# The warning for classes, named in place of `%s`, that get `aip/v1` without anyone having chosen it.
-UNSTATED_VERSION = (
-    "no plan or api_version is given for %s, so the older rules of aip/v1 apply: an effect that raises may run again, "
-    "and a replay guesses which step is which (docs/reference/aip-v1.md)"
-)
 ONCE_NAME = re.compile(r"[A-Za-z0-9_.:-]{1,200}\Z")
 OF_FUNCTIONS = (
     "functions."  # The business keys of plain functions and of frameworks' tools belong to no class.
 )
-METHOD_CALL = "aip.method."  # Marks the idempotency key of a capability call that was made as a method call.
 APPROVERS_MAX = 64  # The same limit as for an approval that a policy requires.
 # The longest sleep or approval wait. Records of waiting work are kept longer than this.
 WAIT_S_MAX = 366 * 86_400.0

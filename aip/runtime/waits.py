@@ -211,11 +211,6 @@ def cancelled(agent: str) -> Cancelled:
     )
 
 
-def stop_of(error: AIPError | None) -> Literal["", "waiting", "cut"]:
-    """Classify the error that stopped a turn: "waiting" for a wait, "cut" for any other error, "" for none."""
-    return "" if error is None else "waiting" if isinstance(error, WAITS) else "cut"
-
-
 def combined(errors: Sequence[AIPError]) -> AIPError:
     """Combine several waits into one error. Questions are merged, and of several sleeps only the earliest is kept."""
     if len(errors) == 1:

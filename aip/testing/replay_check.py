@@ -29,7 +29,7 @@ from typing import Any
 from ..errors import AIPError, EffectInDoubt
 from ..models.scripted import ScriptedModel
 from ..runtime import codec
-from ..runtime.durable.state_marks import split
+from ..runtime.durable.state_marks import state_in
 from ..runtime.ports import WatchCall
 from ..runtime.turns.repeated_tools import HELD_TOOLS
 from ..runtime.waits import DIVERGED
@@ -130,7 +130,7 @@ class _Runs:
             ]
             for agent in trial.saved:
                 state = trial.checkpoints.table.state(agent)
-                seen.values[f"the checkpoint of {agent}"] = state and split(codec.decode(state))[0]
+                seen.values[f"the checkpoint of {agent}"] = state and state_in(codec.decode(state))
             seen.values |= self.world.read()
         finally:
             await cell.stop()

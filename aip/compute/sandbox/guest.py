@@ -32,7 +32,6 @@ from ...agent.effects import is_transaction
 from ...agent.files import answer_with_files, load_files
 from ...agent.method_calls import admitted
 from ...base.system.log_taps import keep_enabled, printed_record, tap, without_log_files
-from ...base.versions import VERSIONS
 from ...errors import (
     AgentFailed,
     AIPError,
@@ -47,14 +46,13 @@ from ...runtime import codec
 from ...runtime.agent_error import FAILURES, agent_error, log_exception
 from ...runtime.current_turn import TURNS
 from ...runtime.delivery.calls import receipt_check
-from ...runtime.durable.api_versions import Inference
 from ...runtime.durable.blocked_io import BLOCKED_HINT, Watch, watch_process
 from ...runtime.durable.branches import Branches
 from ...runtime.durable.state_marks import declare, restored
 from ...runtime.durable.turn_keys import Scope, TurnKeys
 from ...runtime.guard.credential import MAY, condition
 from ...runtime.guard.question import Question
-from ...runtime.terms import Approval, Function, Terms
+from ...runtime.terms import Approval, Function
 from ...runtime.transcripts.transcript import Origin
 from ...runtime.transcripts.typed_values import unpack_error
 from ...runtime.turns.agent_type import AgentType
@@ -203,7 +201,7 @@ class Guest:
                 turn.task = self._start(self._turn(turn, frame))
             case wire.Cancel(turn=number):
                 if (running := self._turns.get(number)) is not None and running.task is not None:
-                    running.stopped = "waiting" if frame.is_waiting else "cut"
+                    running.is_stopped = True
                     running.task.cancel()
             case wire.Unwind(turn=number):
                 if (running := self._turns.get(number)) is not None and running.code is not None:
@@ -220,9 +218,6 @@ class Guest:
                     self._start(self._settle(running, frame.inspects))
             case wire.Act(call=number):
                 if (pending := self._actions.get(number)) is not None:
-                    if (asking := pending[1].get(_CURRENT)) is not None and asking.code is not None:
-                        asking.code.behind = frame.behind
-                        asking.code.performs()
                     self._acting[number] = pending[1].run(self._start, self._act(number, pending[0]))
 
     def _start(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
@@ -261,14 +256,10 @@ class Guest:
         try:
             value = _returned(codec.encode, await self._answer(turn, begin))
         except asyncio.CancelledError as error:
-            raised, is_unwound = error, code is not None and code.is_cancelled and not turn.stopped
+            raised, is_unwound = error, code is not None and code.is_cancelled and not turn.is_stopped
             failed = to_record(cancelled(turn.agent) if is_unwound else Cancelled("the turn was ended"))
-            if code is not None and code.has_other_tasks:
-                with contextlib.suppress(asyncio.CancelledError):
-                    # Let the agent's other asyncio tasks run their `finally` blocks, which may change the agent's attributes.
-                    await code.settle()
         except BaseException as error:  # noqa: BLE001 - any exception of an agent goes to its caller
-            raised, failed = error, _record(error, turn.keys.rules.hint_for(error) if code else "")
+            raised, failed = error, _record(error)
             if turn.run:
                 log_exception(begin.capability, error, from_record(failed))
             if code is not None:
@@ -276,9 +267,7 @@ class Guest:
                     await code.settle()
                     await self.request(turn, "drain", (), None)
         if code is not None:
-            code.close(raised)
-            if raised is None:
-                code.succeeded()
+            code.close()
         self._turns.pop(begin.turn, None)
         if begin.what == "stop" or (begin.what == "start" and raised is not None):
             self._agents.pop(turn.agent, None)
@@ -286,18 +275,13 @@ class Guest:
         self.send(wire.Done(begin.turn, value, failed))
 
     async def _answer(self, turn: GuestTurn, begin: wire.Begin) -> Any:
-        code, records = turn.code, begin.about.state
-        if code and records and begin.capability:
-            code.follow_state(
-                records,
-                begin.capability,
-                lambda note: self.send(wire.Noted(turn.number, note)),
-                lambda: turn.stopped,
-            )
+        code, start = turn.code, begin.about.start
+        if code and start and begin.capability:
+            code.begin(start, begin.capability)
         try:
             answer = await self._perform(turn, begin)
         finally:
-            if code is not None and code.is_cancelled and not turn.stopped:
+            if code is not None and code.is_cancelled and not turn.is_stopped:
                 await code.unwound()
         if code is not None:
             code.finished()
@@ -339,8 +323,8 @@ class Guest:
         self, turn: GuestTurn, agent: Agent, spec: Capability, given: Any, streaming: bool
     ) -> Any:
         try:
-            spec = spec.for_model(turn.behaviours.tools_follow_pydantic) if turn.for_model else spec
-            arguments = spec.bind(given, turn.behaviours, turn.labels)
+            spec = spec.for_model() if turn.for_model else spec
+            arguments = spec.bind(given, turn.labels)
             for name in spec.file_parameters:
                 await load_files(turn, arguments.get(name))
         except UserError as error:
@@ -351,8 +335,8 @@ class Guest:
             raise
         if spec.context_parameter is not None:
             arguments[spec.context_parameter] = turn.context
-        with admitted(turn, spec, getattr(agent, spec.method)) as (spec, method):
-            return await self._run_method(turn, spec, method, arguments, streaming)
+        with admitted(turn, spec):
+            return await self._run_method(turn, spec, getattr(agent, spec.method), arguments, streaming)
 
     async def _run_method(
         self, turn: GuestTurn, spec: Capability, method: Any, arguments: dict[str, Any], streaming: bool
@@ -446,8 +430,6 @@ class Guest:
             raise
         finally:
             self._answers.pop(number, None)
-        if answer.behind is not None and turn and turn.keys.code:
-            turn.keys.code.behind = answer.behind
         if answer.place and origin and turn and turn.keys.code:
             turn.keys.code.gives(origin, answer.place)
         if answer.error is not None:
@@ -504,12 +486,12 @@ def _with_raised(error: AIPError) -> Exception:
     return error if raised[1] else cause
 
 
-def _record(error: BaseException, hint: str = "") -> ErrorRecord:
+def _record(error: BaseException) -> ErrorRecord:
     record = to_record(agent_error(error, CODE))
     details = record.details if len(codec.encode(record.details)) <= ERROR_BYTES_MAX else {}
     if leaves_unknown(error):
         details = {**details, UNKNOWN: True}
-    return ErrorRecord(record.code, record.message, record.retryable, hint or record.hint, details)
+    return ErrorRecord(record.code, record.message, record.retryable, record.hint, details)
 
 
 def _returned(convert: Callable[[Any], Any], result: Any) -> Any:
@@ -543,12 +525,6 @@ class _Settled:
         yield
 
 
-def _inference() -> Inference:
-    from ...runtime import inference  # Imported lazily: only work under `aip/v1` needs it.
-
-    return inference
-
-
 class GuestTurn:
     """Implements the `Turn` of `aip.agent` inside a sandbox."""
 
@@ -571,11 +547,9 @@ class GuestTurn:
         self.sender = about.sender
         self.run = about.run
         self.idempotency_key = about.idempotency_key
-        self.behaviours, self.for_model, self.work = VERSIONS[about.api_version], about.for_model, about.work
-        self.keys = keys or TurnKeys(about.idempotency_key, None, self.behaviours, _inference)
-        self.is_durable, self.is_older = about.is_durable, about.is_older
-        self.ran_methods_in_place = about.ran_methods_in_place
-        self.is_lifecycle = begin.what in ("start", "stop")
+        self.for_model, self.work = about.for_model, about.work
+        self.keys = keys or TurnKeys(about.idempotency_key, None)
+        self.is_durable = about.is_durable
         self.refuses_ungoverned, self.repeated_tools = about.refuses_ungoverned, about.repeated_tools
         self.labels: Mapping[str, str] = about.labels
         self.restored = codec.decode(about.restored) if about.restored is not None else None
@@ -583,7 +557,7 @@ class GuestTurn:
         self.room = asyncio.Semaphore(STREAM_WINDOW)
         self.task: asyncio.Task[None] | None = None
         self.code: Branches | None = None
-        self.stopped: Literal["", "waiting", "cut"] = ""
+        self.is_stopped = False
         self.instance = guest.agent_at(about.agent)
         # The `find` host call looks up the members of an agent's team. It is offered only to trusted code in a rehearsal.
         if guest.is_playback:
@@ -597,14 +571,6 @@ class GuestTurn:
 
     def remaining_s(self) -> float:
         return max(0.0, self._until - time.monotonic())
-
-    def objection_to(self, capability: str, terms: Terms, arguments: Mapping[str, Any]) -> str:
-        """Check whether a capability may run as a plain method call, which bypasses the guard. Return the objection, or "".
-
-        Any capability with an `approval` is refused. Unlike `CellTurn.objection_to`, this method evaluates no conditions.
-        Sandboxed code can cause effects only through the guard anyway.
-        """
-        return "" if terms.approval is None else "it may need an approval"
 
     def data_dir(self) -> Path:
         if self._guest.is_playback and os.path.isdir(DATA):

@@ -46,7 +46,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
-from contextlib import aclosing, contextmanager, suppress
+from contextlib import aclosing, contextmanager
 from typing import Annotated, Any, TypeVar
 
 import msgspec
@@ -286,12 +286,6 @@ class HostCalls:
             await self._send(wire.Unwind(self._turn, place))
         await self._send(wire.Settle(self._turn, inspects))
 
-    def noted(self, note: bytes) -> None:
-        if (write := getattr(turn_of(self._contexts[0]), "note_state", None)) is not None:
-            # Ignore a failure to record the agent's state. The agent's next durable step will raise the same error.
-            with suppress(AIPError):
-                write(note)
-
     # Frames of the child --------------------------------------------------------------------------------------------
 
     def start(self, call: wire.HostCall) -> None:
@@ -379,7 +373,7 @@ class HostCalls:
             if failed.code in (ApprovalNeeded.code, InputNeeded.code, Sleeping.code):
                 self._asking[failed.code] = failed
         place = self.code.places.pop(call.origin.serial, 0) if call.origin else 0
-        await self._send(wire.Answer(call.number, value, failed, place=place, behind=self.code.behind))
+        await self._send(wire.Answer(call.number, value, failed, place=place))
 
     async def _do(self, call: wire.HostCall) -> Any:
         if self._argument_bytes > HOST_CALL_BYTES_MAX:
@@ -501,7 +495,7 @@ class HostCalls:
         done = self._actions.setdefault(call.number, asyncio.get_running_loop().create_future())
 
         async def action() -> Any:
-            await self._send(wire.Act(call.number, self.code.behind))
+            await self._send(wire.Act(call.number))
             acted = await done
             if acted.error is not None:
                 raise self.trusted_error(acted.error)

@@ -35,8 +35,6 @@ class RemoteCode:
     def __init__(self, ask_child: Callable[[bool], Awaitable[None]], unwind: Callable[[float], None]) -> None:
         # Maps a step's serial number to the position of its outcome in the recorded history, until the child gets that outcome.
         self.places: dict[int, float] = {}
-        # How many `ctx.step` functions are still replaying the records of an interrupted attempt. The child is sent this count.
-        self.behind = 0
         self._ask_child, self._unwind = ask_child, unwind
         self._answer: asyncio.Future[Sequence[int]] | None = None
         # Send the child one `Settle` request at a time, since a `Settled` reply does not say which request it answers.
@@ -46,9 +44,7 @@ class RemoteCode:
     def origin(self, key: str | None = None, action: Any = None) -> Origin:
         return ORIGIN.get() or Origin()
 
-    async def ask(
-        self, origin: Origin, send: Send, action: Action | None = None, kind: str = "", is_part: bool = False
-    ) -> Any:
+    async def ask(self, origin: Origin, send: Send, action: Action | None = None, kind: str = "") -> Any:
         """Perform a durable step by calling `send(origin, action)`, and return its result.
 
         The result stays encoded, since only the sandboxed process has the classes to decode it.
@@ -57,9 +53,6 @@ class RemoteCode:
 
     def gives(self, origin: Origin, place: float) -> None:
         self.places[origin.serial] = place
-
-    def performs(self) -> None:
-        """Called just before a step's function runs. Does nothing, since the `Act` frame already tells the child."""
 
     def cancel(self, place: float) -> None:
         self._unwind(place)

@@ -38,12 +38,10 @@ from ...agent import Context, turn_of
 from ...base.formats.uri_template import UriTemplate
 from ...base.ids import check_capability
 from ...base.shield import shield
-from ...base.versions import ApiVersion
 from ...errors import AIPError, InvalidPayload, PlanInvalid, to_record
 from ...runtime import codec
 from ...runtime.terms import ONCE_NAME, Approval
 from ...runtime.token_bucket import TokenBucket
-from ...runtime.waits import stop_of
 from . import playback as played, wire
 from .confinement import Playback
 from .host_calls import HostCalls, trusted_error
@@ -233,8 +231,7 @@ class Sandbox:
     async def _cut(self, turn: _Turn) -> None:
         """Cancel a turn that its caller no longer waits for. If the turn does not stop in time, kill the process."""
         try:
-            is_waiting = stop_of(getattr(turn_of(turn.ctx), "stopped", None)) == "waiting"
-            await self._send(wire.Cancel(turn.number, is_waiting))
+            await self._send(wire.Cancel(turn.number))
             async with asyncio.timeout(CANCEL_S):
                 while isinstance(await turn.outcomes.get(), wire.Part):
                     await self._send(wire.More(turn.number))
@@ -297,8 +294,6 @@ class Sandbox:
                 running.host_calls.start(frame)
             case wire.Settled():
                 running.host_calls.code.settled(frame.working)
-            case wire.Noted():
-                running.host_calls.noted(frame.note)
             case wire.Ungoverned():
                 hosted: Any = turn_of(running.ctx)
                 hosted.note_ungoverned(wire.line(frame.what), wire.line(frame.why))
@@ -376,13 +371,10 @@ def _about(ctx: Context, restored: Any) -> wire.About:
         ctx.principal.roles,
         dict(ctx.principal.attributes),
         turn_of(ctx).is_durable,
-        getattr(turn_of(ctx), "state_records", None),
+        getattr(turn_of(ctx), "attempt_start", None),
         turn_of(ctx).now_s(),
-        getattr(turn_of(ctx), "is_older", False),
         getattr(turn_of(ctx), "refuses_ungoverned", False),
-        getattr(turn_of(ctx), "repeated_tools", None),
-        getattr(turn_of(ctx), "ran_methods_in_place", False),
-        turn_of(ctx).behaviours.version,
+        getattr(turn_of(ctx), "repeated_tools", ()),
         getattr(turn_of(ctx), "for_model", False),
         getattr(turn_of(ctx), "work", ""),
     )
@@ -425,7 +417,7 @@ class _Manifest(msgspec.Struct):
     open_ended: bool
     config: dict[str, Any] | None
     capabilities: Annotated[dict[str, _Capability], msgspec.Meta(max_length=1_000)]
-    api_version: ApiVersion | msgspec.UnsetType = msgspec.UNSET
+    api_version: Annotated[str, msgspec.Meta(max_length=16)] | msgspec.UnsetType = msgspec.UNSET
     keeps_conversation: bool | msgspec.UnsetType = msgspec.UNSET
     folders: dict[str, str] | msgspec.UnsetType = msgspec.UNSET
     workspace: bool | msgspec.UnsetType = msgspec.UNSET

@@ -1,7 +1,7 @@
 """The protocol between a sandboxed process and its parent: MessagePack frames over one socket pair. No I/O is done here.
 
     parent → child    Load · Begin · Cancel · Unwind · More · Act · Answer · Settle
-    child → parent    Loaded · HostCall · Drop · Next · Acted · Progress · Log · Print · Part · Done · Settled · Noted ·
+    child → parent    Loaded · HostCall · Drop · Next · Acted · Progress · Log · Print · Part · Done · Settled ·
                       Ungoverned · Blocked
 
 A frame is a four-byte big-endian length, followed by one of these types as a tagged array. Agents' values are embedded as
@@ -18,10 +18,9 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
-from ...base.versions import UNSTATED
 from ...errors import AIPError, ErrorRecord
 from ...runtime.guard.credential import CONDITIONS_MAX, PATTERNS_MAX
-from ...runtime.transcripts.transcript import Origin, StateRecords
+from ...runtime.transcripts.transcript import AttemptStart, Origin
 from .limits import BYTES_PER_S, FRAME_BYTES_MAX, FRAMES_PER_S, HOST_CALLS_MAX, LOG_CHARS_MAX
 
 _LENGTH = struct.Struct(">I")
@@ -72,15 +71,10 @@ class About(msgspec.Struct, frozen=True, array_like=True):
     roles: tuple[str, ...] = ()
     attributes: dict[str, Any] = {}
     is_durable: bool = False
-    state: StateRecords | None = None
+    start: AttemptStart | None = None
     now_s: float = 0.0  # The platform's time.
-    # True if the turn's first attempt ran on an older release of AIP, which did not record steps inside agent frameworks.
-    is_older: bool = False
     refuses_ungoverned: bool = False
-    repeated_tools: tuple[str, ...] | None = None
-    # True if the work began in a release that did not record guarded method calls.
-    ran_methods_in_place: bool = False
-    api_version: str = UNSTATED.version
+    repeated_tools: tuple[str, ...] = ()
     for_model: bool = False  # See `Envelope.for_model`.
     work: str = ""  # See `Actions.work`.
 
@@ -98,7 +92,6 @@ class Begin(Frame, frozen=True):
 
 class Cancel(Frame, frozen=True):
     turn: int
-    is_waiting: bool = False  # True if the turn is suspended, not ended, and resumes in a later attempt.
 
 
 class Unwind(Frame, frozen=True):
@@ -106,13 +99,6 @@ class Unwind(Frame, frozen=True):
 
     turn: int
     place: float
-
-
-class Noted(Frame, frozen=True):
-    """Carries the state of the agent's attributes to the parent, which records it with the durable turn's steps."""
-
-    turn: Number
-    note: bytes
 
 
 class Ungoverned(Frame, frozen=True):
@@ -143,7 +129,6 @@ class Act(Frame, frozen=True):
     """
 
     call: int
-    behind: int = 0  # The number of step functions that are still replaying an earlier attempt.
 
 
 class Settle(Frame, frozen=True):
@@ -166,7 +151,6 @@ class Answer(Frame, frozen=True):
     error: ErrorRecord | None = None
     last: bool = True
     place: float = 0  # For a durable step, the position of its outcome in the recorded history.
-    behind: int | None = None  # The number of step functions still replaying; set only if `last` is true.
 
 
 class Loaded(Frame, frozen=True):
@@ -256,7 +240,6 @@ ToParent = (
     | Part
     | Done
     | Settled
-    | Noted
     | Ungoverned
     | Blocked
 )

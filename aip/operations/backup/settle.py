@@ -36,7 +36,7 @@ from ...governance.kill.operations import fence_of, raise_order
 from ...governance.projects import ProjectStore
 from ...orchestration.machine.run_lifecycle import ENDED
 from ...orchestration.platform_ledger import pseudonym
-from ...runtime.guard.restore_record import ACTIONS, last_restore
+from ...runtime.guard.restore_record import ACTIONS, UPGRADED, last_restore
 from ...runtime.state.shared_keys import BUSINESS
 from ...runtime.waits import RESTORED
 from ...storage.settings import Home
@@ -169,7 +169,10 @@ class Settler:
         return Settlement(log.entries, log.ends_at_s, log.is_complete, not_repeated=dict(self._not_repeated))
 
     def _verdicts(self, platform: Platform) -> list[tuple[ApprovalRow, Verdict]]:
-        rows = platform.approvals(all=True, kinds=[RESTORED])
+        # The original's log cannot show that work is safe under today's rules, so a person decides on that.
+        rows = [
+            row for row in platform.approvals(all=True, kinds=[RESTORED]) if UPGRADED not in row["question"]
+        ]
         # Map the id of each message or run on hold to whether it is a repeating timer. Only the row of a repeating timer has a
         # `name`.
         held = {work_of(row): bool(row["name"]) for row in rows}

@@ -170,11 +170,13 @@ def with_warnings(home: Home, view: RunView) -> RunView:
     If the restore paused the run, show the state `held`. Otherwise warn in each approval request that the action may already
     have been done since the backup.
     """
-    if view.get("finished_at_s") is not None or not stores.RESTORED.at(home).exists():
+    if view.get("finished_at_s") is not None or not any(
+        store.at(home).exists() for store in (stores.RESTORED, stores.UPGRADE)
+    ):
         return view
-    from ...runtime.guard.restore_record import last_restore
+    from ...runtime.guard.restore_record import hold_of_run
 
-    restore = last_restore(home)
+    restore = hold_of_run(home, view["run"])
     if restore.holds_run(view):
         error = restore.error()
         view.pop("wakes_at_s", None)

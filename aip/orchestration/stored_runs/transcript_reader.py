@@ -31,7 +31,15 @@ from ...runtime.transcripts import lifetime
 from ...runtime.transcripts.files import WORK, TranscriptFiles
 from ...runtime.transcripts.index import Key, Row, person_key, row_of, tag
 from ...runtime.transcripts.step_log import FORM, Log, StepTable
-from ...runtime.transcripts.transcript import REHEARSAL, State, Transcript, Work, decode_entry, encode_entry
+from ...runtime.transcripts.transcript import (
+    REHEARSAL,
+    State,
+    Transcript,
+    Work,
+    decode_entries,
+    decode_entry,
+    encode_entry,
+)
 from ...runtime.work_filter import AgentPattern, WorkFilter
 from .transcript_view import result_of, summary, view
 
@@ -130,6 +138,10 @@ class TranscriptReader:
             return None  # The transcript was removed after the journal was read.
         return table.whole(id, filed)
 
+    def as_stored(self, id: str) -> Log | None:
+        """Return a transcript whose entries are whole, but otherwise as their release has written them."""
+        return (log := self._log(id)) and self._with_parts(log)
+
     def _with_parts(self, log: Log) -> Log:
         return msgspec.structs.replace(
             log, entries=[self._files.entry(log.work.id, entry) for entry in log.entries]
@@ -153,7 +165,9 @@ class TranscriptReader:
             and log.entries
             and history_refs.refers(decode_entry(log.entries[0]))
         ):
-            entries = history_refs.resolved(list(map(decode_entry, log.entries)), self._history_of(log.work))
+            entries = history_refs.resolved(
+                list(decode_entries(log.entries, log.work.idempotency_key)), self._history_of(log.work)
+            )
             log.entries = list(map(encode_entry, entries))
         return log
 

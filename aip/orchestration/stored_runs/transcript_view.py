@@ -21,7 +21,6 @@ from ...runtime.transcripts.trace_context import TraceContext
 from ...runtime.transcripts.transcript import (
     EMBED,
     Attempt,
-    Recording,
     Step,
     StepBegun,
     StepEnded,
@@ -130,8 +129,6 @@ def _attempt(transcript: Transcript, index: int) -> Json:
         "message": attempt.message,
         "name": attempt.name,
         "is_retry": attempt.is_retry,
-        "has_frameworks": attempt.recording >= Recording.FRAMEWORKS,
-        "api_version": transcript.behaviours.version,
         "started_at_s": attempt.at_s,
         "ended_at_s": outcome.at_s if outcome else None,
         "state": outcome.state if outcome else without,

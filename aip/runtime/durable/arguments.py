@@ -7,9 +7,8 @@ import functools
 import hashlib
 import inspect
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from enum import Enum
-from itertools import islice
 from numbers import Number
 from types import FunctionType, MethodType, ModuleType
 from typing import Any
@@ -21,11 +20,7 @@ from ..transcripts.transcript import SHOWN_BYTES_MAX
 from .introspection import CODES_MAX, TEXT_MODULES, by_class
 
 DIGEST_BYTES = 16
-# These two limits apply only when `digest_of` is called with `words_max`.
-TEXT_CHARS_MAX = 2**16  # Only this many characters at each end of a text are hashed.
-DEPTH_MAX = 12
-
-Parts = Callable[[Any], Iterable[Any]]
+DEPTH_MAX = 200
 
 _FITTING: set[tuple[Any, ...]] = set()  # Call shapes (`_shape`) known to match their function's signature.
 
@@ -98,45 +93,34 @@ def is_text(kind: type) -> bool:
     return str(kind.__module__).partition(".")[0] in TEXT_MODULES
 
 
-def digest_of(
-    value: Any,
-    words_max: int | None = None,
-    size_bytes: int = DIGEST_BYTES,
-    parts_of_other: Parts = lambda _: (),
-) -> bytes:
+def digest_of(value: Any) -> bytes:
     """Return a digest of `value` that is the same in every process.
 
     Effect ledgers store digests for 90 days, so the algorithm must not change.
     """
     try:
-        words = _words(value, DEPTH_MAX if words_max else 200, words_max, parts_of_other)
-        text = "\0".join(islice(words, words_max))
+        text = "\0".join(_words(value, DEPTH_MAX))
     except Exception:  # noqa: BLE001 - another thread mutates the value, or one of its methods raises
         text = type(value).__qualname__
-    return hashlib.sha256(text.encode(errors="backslashreplace")).digest()[:size_bytes]
+    return hashlib.sha256(text.encode(errors="backslashreplace")).digest()[:DIGEST_BYTES]
 
 
-def _words(value: Any, depth: int, words_max: int | None, parts_of_other: Parts) -> Iterator[str]:
+def _words(value: Any, depth: int) -> Iterator[str]:
     kind = type(value)
     if isinstance(value, str | bytes | bytearray):
-        is_whole = words_max is None or len(value) <= 2 * TEXT_CHARS_MAX
-        yield f"{len(value)} {value if is_whole else (value[:TEXT_CHARS_MAX], value[-TEXT_CHARS_MAX:])!r}"
+        yield f"{len(value)} {value!r}"
     elif kind is int:
         yield hex(value)
-    # Lists and dicts are common, so they skip the slow checks below.
-    elif depth and (kind is list or kind is dict):
-        yield kind.__name__
-        for part in _parts_of_data(value, words_max) or ():
-            yield from _words(part, depth - 1, words_max, parts_of_other)
-    elif (word := _single_word(value, depth)) is not None:
+    # Lists and dicts are common, so they skip the slow check for a single word.
+    elif not (depth and (kind is list or kind is dict)) and (word := _single_word(value, depth)) is not None:
         yield word
     elif isinstance(value, set | frozenset):
-        yield from _words_of_set(value, depth, words_max, parts_of_other)
+        yield str(len(value))
+        yield from sorted("".join(_words(item, depth - 1)) for item in list(value))
     else:
         yield kind.__name__
-        parts = _parts_of_data(value, words_max)
-        for part in parts_of_other(value) if parts is None else parts:
-            yield from _words(part, depth - 1, words_max, parts_of_other)
+        for part in _parts_of_data(value):
+            yield from _words(part, depth - 1)
 
 
 def _single_word(value: Any, depth: int) -> str | None:
@@ -145,23 +129,16 @@ def _single_word(value: Any, depth: int) -> str | None:
     return "" if not depth or isinstance(value, type | ModuleType) or _is_of_aip(type(value)) else None
 
 
-def _words_of_set(value: Set[Any], depth: int, words_max: int | None, parts_of_other: Parts) -> Iterator[str]:
-    yield str(len(value))
-    if words_max is None or len(value) <= words_max:
-        items = (_words(item, depth - 1, words_max, parts_of_other) for item in list(value))
-        yield from sorted("".join(islice(words, words_max)) for words in items)
-
-
-def _parts_of_data(value: Any, most: int | None) -> Iterable[Any] | None:
+def _parts_of_data(value: Any) -> Iterable[Any]:
     kind = type(value)
     if isinstance(value, dict):  # Sort the keys, since their order may come from iterating over a set.
-        pairs = sorted(islice(value.items(), most), key=lambda pair: repr(pair[0]))
+        pairs = sorted(value.items(), key=lambda pair: repr(pair[0]))
         return [len(value), *(part for pair in pairs for part in pair)]
     # Database drivers name their rows `Row` or `Record`.
     if isinstance(value, list | tuple | deque | range) or kind.__name__ in ("Row", "Record"):
-        return [len(value), *islice(value, most)]
+        return [len(value), *value]
     if (fields := getattr(kind, "__pydantic_fields__", None) or typed_values.field_names(kind)) is None:
-        return None
+        return ()
     return [*(getattr(value, name, None) for name in fields), getattr(value, "__pydantic_extra__", None)]
 
 

@@ -26,12 +26,12 @@ from typing import Any
 from ...errors import AIPError, EffectInDoubt, InvalidPayload
 from .. import codec
 from ..transcripts import typed_values
-from ..transcripts.transcript import BRANCH_DEPTH_MAX, Origin, StateRecords, StepsDiverged
-from . import guesses, introspection
-from .api_versions import Action, Line, StateRules, Stop
+from ..transcripts.transcript import BRANCH_DEPTH_MAX, AttemptStart, Origin, StepsDiverged
+from . import introspection
 from .declarations import checkpoint_refusal, guard_attributes
-from .introspection import frames_of, is_authors, module_of
-from .turn_keys import FunctionProgress, Send, TurnKeys
+from .explicit_steps import fingerprint, values_of
+from .introspection import Line, frames_of, is_authors, module_of
+from .turn_keys import Action, Send, TurnKeys
 
 # A parent task sees its child finish after three loop iterations, plus one for each nested `gather`.
 QUIET_TICKS = 5
@@ -61,7 +61,6 @@ class _Tree:
     tasks: dict[asyncio.Task[Any], _Branch] = field(default_factory=dict)
     others: int = 0  # The number of extra tasks and timers that the agent's code has started in this tree.
     failed: list[tuple[asyncio.Task[Any], tuple[int, ...]]] = field(default_factory=list)
-    progress: FunctionProgress = field(default_factory=FunctionProgress)
 
 
 @dataclass(slots=True, eq=False)
@@ -75,7 +74,7 @@ class _Branch:
     is_of_thread: bool = False
     is_in_step: bool = False
     is_asleep: bool = False
-    # The author's lines that started this task and its ancestors, innermost first.
+    # The author's line that started this task, or else its nearest ancestor.
     lines: Sequence[Line] = ()
 
     def count(self, what: str) -> int:
@@ -97,19 +96,16 @@ class Branches:
         self.package = type(agent).__module__.partition(".")[0]
         self.wait = wait
         self.timers: dict[_Timer, None] = {}
-        self.activity = self.behind = 0
+        self.activity = 0
         self._serial = 0
         self._top = _Tree(self, 0)
         self._trees = {0: self._top}
         self._agent = agent
         self._task = asyncio.current_task()
-        self._state: StateRules | None = None
         self._declares_state = False
         self._first_new_place = 0
         self.is_past_records = False
         self.work = ""
-        # The journal position of each undelivered outcome, by step serial.
-        self._places: dict[int, float] = {}
         self._refusals: dict[str | None, AIPError] = {}
         # The error for a recorded result that cannot be decoded. This error stops the work even if the agent's code catches it.
         self._misfit: StepsDiverged | None = None
@@ -121,28 +117,16 @@ class Branches:
             _TREE.set(self._top)
             _enter(_Branch(self._top), asyncio.current_task())
 
-    def follow_state(
-        self,
-        records: StateRecords,
-        capability: str,
-        write: Callable[[bytes], None],
-        stopped: Callable[[], Stop],
-    ) -> None:
-        """Track the agent's state, so that each change takes effect only once across replays."""
-        self.work, self._first_new_place = records.work, records.first_new_place
-        if not is_authors_capability(self._agent, capability):
-            return
-        if self.keys.behaviours.declares_state:
+    def begin(self, start: AttemptStart, capability: str) -> None:
+        """Note which work this attempt does, and keep an author's capability from using the agent's attributes."""
+        self.work, self._first_new_place = start.work, start.first_new_place
+        if is_authors_capability(self._agent, capability):
             self._declares_state = True
             guard_attributes(type(self._agent), _is_declaring)
-        else:
-            self._state = self.keys.inference().state(self._agent, records, write, _own_state, stopped)
 
-    def close(self, error: BaseException | None = None) -> None:
-        """Hand the remaining tasks and timers back to the event loop. `error` is the exception that ended the capability."""
+    def close(self) -> None:
+        """Hand the remaining tasks and timers back to the event loop."""
         self.wait = None
-        if self._state is not None:
-            self._state.close(error)
         for tree in list(self._trees.values()):
             self._end(tree)
         for timer in list(self.timers):
@@ -168,87 +152,46 @@ class Branches:
     def origin(self, key: str | None = None, action: Any = None, is_timer: bool = False) -> Origin:
         """Return the `Origin` of the step that the calling code requests. `action` is the step's function or request."""
         branch = self._current()
-        tree, frames, rules = branch.tree, self._asking_frames(sys._getframe(1)), self.keys.rules
+        tree = branch.tree
         self._serial += 1
         self.activity += 1
-        if not is_timer:  # Count steps but not timers, since the number of timers varies between attempts.
-            tree.progress.moves()
-            tree.progress.asked += 1
-            tree.progress.has_part = False
-        lines = _lines(frames)
-        if (state := _own_state()) is not None:
-            state.asks(lines)
-        refusal = self._refusals.pop(key, None) or self._misfit or (self._state and self._state.refusal)
-        refusal = refusal or self.keys.misuse
+        refusal = self._refusals.pop(key, None) or self._misfit or self.keys.misuse
         return Origin(
             self._serial,
             tree.serial,
             branch.path,
             branch.born,
-            _handles(branch, frames),
-            b"" if action is None else rules.fingerprint(action),
-            key in self.keys.made,
+            _handles(branch),
+            b"" if action is None else fingerprint(action),
+            False,
             not tree.others,
-            rules.site(frames),
             tuple(path for task, path in tree.failed if getattr(task, "_log_traceback", False)),
-            None if is_timer else rules.values(action, lines, branch.lines),
+            None if is_timer else values_of(action, self._asking_line(sys._getframe(1)) or branch.lines),
             getattr(action, "shown", b"\xc0") if isinstance(action, functools.partial) else b"\xc0",
             (refusal.message, refusal.hint) if refusal else (),
             GROUP.get(),
         )
 
-    def position(self) -> tuple[Sequence[Line], tuple[int, ...], tuple[int, ...]]:
-        """Return the tuple `(lines, path, born)` for the calling asyncio task.
-
-        `lines` are the source lines that started the task. `path` locates the task in the attempt's tree of tasks
-        (`Origin.branch`). `born` has one number for each task on that path: the serial number of the latest step when that task
-        started.
-        """
+    def position(self) -> tuple[Sequence[Line], tuple[int, ...]]:
+        """Return the source lines that started the calling asyncio task, and its path (`Origin.branch`)."""
         branch = self._current()
-        return branch.lines, branch.path, branch.born
-
-    def progress(self) -> FunctionProgress:
-        """Return the progress of the capability or step function in which the calling code runs."""
-        return self._current().tree.progress
+        return branch.lines, branch.path
 
     def refuse(self, key: str, error: AIPError) -> None:
         """Stop the work with `error` at the effect with this key, unless that effect is already recorded."""
         self._refusals[key] = error
 
-    def checkpoint(
-        self, state: Any, save: Callable[[Any], Awaitable[None]], step: Callable[[Action], Awaitable[Any]]
-    ) -> Awaitable[None] | None:
-        """Save a checkpoint of `state` as a recorded step, if the capability's own code is the caller.
-
-        Return None for any other caller, such as the function of a step.
-        """
+    def check_checkpoint(self) -> None:
+        """Raise `UsageError` if the capability's own code, and not the function of a step, is about to save a checkpoint."""
         if _is_declaring(self._agent):
             raise self.keys.broken(checkpoint_refusal())
-        if (view := _own_state()) is not None and guesses.is_collecting():
-            guesses.note_guess(
-                guesses.callers_line(), "durable code calls ctx.checkpoint", guesses.DECLARE_STATE
-            )
-        return view.checkpoint(state, save, step) if view is not None and view is self._state else None
 
     def gives(self, origin: Origin, place: float) -> None:
         self.is_past_records |= place >= self._first_new_place
-        if self._state is not None and not origin.parent:
-            self._places[origin.serial] = place
-
-    def resumes(self, origin: Origin) -> None:
-        """Notify the state tracker that the code is about to receive the outcome of this step."""
-        if self._state is not None and not origin.parent and self.wait is not None:
-            self._state.resumes(self._places.pop(origin.serial, 0))
-
-    def performs(self) -> None:
-        if self._state is not None and self.wait is not None:
-            self._state.performs()
 
     def cancel(self, place: float) -> None:
         assert self._task is not None
         self.is_cancelled = True
-        if self._state is not None:
-            self._state.resumes(place)
         self._task.cancel()
         self._cancel_rest([*self._top.tasks], QUIET_TICKS)
 
@@ -272,71 +215,38 @@ class Branches:
         if unwinding := [task for task in self._top.tasks if task is not self._task and task.cancelling()]:
             await asyncio.wait(unwinding)
 
-    @property
-    def has_other_tasks(self) -> bool:
-        return self._state is not None and len(self._top.tasks) > 1
-
     def finished(self) -> None:
         """Raise any pending error that invalidates the capability's result."""
         if self._misfit is not None:
             raise self._misfit
         if self.keys.misuse is not None:
             raise self.keys.misuse
-        if self._state is not None:
-            self._state.flush()
-            if self._state.refusal is not None:
-                raise self._state.refusal
 
-    def succeeded(self) -> None:
-        """Free the in-memory data for replaying this work's changes to the agent.
-
-        Call this once the work's success is recorded.
-        """
-        if self._state is not None:
-            self._state.forget()
-
-    def _own_frames(self, caller: FrameType | None) -> list[FrameType]:
-        return introspection.authors_frames(asyncio.current_task(), caller, self.package)
-
-    def _asking_frames(self, caller: FrameType | None) -> list[FrameType]:
-        """Return the author's frames that request a step. Without inference, only errors need the innermost."""
-        if self.keys.behaviours.infers_steps:
-            return self._own_frames(caller)
+    def _asking_line(self, caller: FrameType | None) -> list[Line]:
+        """Return the innermost line of the author's code that requests a step, if there is one."""
         for frame in frames_of(asyncio.current_task(), caller):
             if not module_of(frame).startswith("aip.") and is_authors(frame, self.package):
-                return [frame]
+                return [(frame, frame.f_lasti)]
         return []
 
-    async def ask(
-        self, origin: Origin, send: Send, action: Action | None = None, kind: str = "", is_part: bool = False
-    ) -> Any:
+    async def ask(self, origin: Origin, send: Send, action: Action | None = None, kind: str = "") -> Any:
         """Request a step, or one part of a stream, through `send`, and return its result.
 
         If `kind` is `step` or `effect`, the result of the function `action` is recorded with its Python types.
         """
         branch, tree = self._current(), None
-        running = self.keys.rules.running(action, origin)
         if action is not None:
             tree = _Tree(self, origin.serial, origin.handles, branch.tree.is_effect or kind == "effect")
             self._trees[tree.serial] = tree
             action = self._wrapped(tree, action, kind)
         was_in_step, branch.is_in_step = branch.is_in_step, True
-        progress = branch.tree.progress
-        if is_part and progress.has_part:
-            progress.moves()
-        progress.waiting += 1
         try:
-            with running:
-                result = await send(origin, action)
+            result = await send(origin, action)
         finally:
             branch.is_in_step = was_in_step
-            progress.moves()
-            progress.waiting -= 1
-            progress.has_part |= is_part
             self.activity += 1
             if tree is not None:
                 self._end(tree)
-            self.resumes(origin)
         if not kind or typed_values.tree_of(result) is None:
             return typed_values.unpack(result) if kind else result
         try:
@@ -344,15 +254,10 @@ class Branches:
         except StepsDiverged as misfit:
             self._misfit = self._misfit or misfit
             raise
-        lines, is_plain = (
-            _lines(self._asking_frames(sys._getframe())),
-            getattr(self._agent, "step_results", "") == "plain",
+        is_plain = (
+            getattr(self._agent, "step_results", "") == "plain" and origin.values and origin.values.given
         )
-        return (
-            codec.decode(codec.encode(value))
-            if self.keys.rules.wants_map(value, origin, lines, is_plain)
-            else value
-        )
+        return codec.decode(codec.encode(value)) if is_plain else value
 
     def _wrapped(self, tree: _Tree, action: Action, kind: str) -> Action:
         async def awaited(begin: Action = action) -> Any:
@@ -386,19 +291,17 @@ class Branches:
         tree = parent.tree
         if tree.serial not in self._trees:
             return None
-        frames = self._own_frames(caller)
-        branch = _Branch(tree, parent.path, parent.born, _handles(parent, frames))
+        branch = _Branch(tree, parent.path, parent.born, _handles(parent))
         branch.is_of_thread = asyncio.current_task() is None
         if parent.is_authors if caller is None else is_authors(caller, self.package):
             branch.is_authors = True
-            branch.lines = [*_lines(frames), *parent.lines][:BRANCH_DEPTH_MAX]
+            branch.lines = self._asking_line(caller) or parent.lines
             if len(parent.path) < BRANCH_DEPTH_MAX:
                 branch.path, branch.born = (*parent.path, parent.count("task")), (*parent.born, self._serial)
         return branch
 
     def follow(self, branch: _Branch, task: asyncio.Task[Any]) -> None:
         branch.tree.others += branch.is_authors
-        branch.tree.progress.has_tasks |= branch.is_authors
         self.activity += 1
         _enter(branch, task)
         task.add_done_callback(functools.partial(self._ended, branch))
@@ -424,11 +327,6 @@ class Branches:
             quiet = quiet + 1 if self.activity == before else 0
             if quiet == QUIET_TICKS:
                 break
-        # Record the pending changes to the agent's state, since the work may be suspended next.
-        if inspects and self._state is not None and self.wait is not None:
-            with contextlib.suppress(AIPError):
-                self._state.flush()
-            self._state.resumes(0)
         return {serial for serial, tree in self._trees.items() if _is_working(tree)} if inspects else set()
 
 
@@ -447,13 +345,8 @@ def is_authors_capability(agent: Any, capability: str) -> bool:
     return not getattr(type(agent), spec.method if spec else "handle").__module__.startswith("aip.")
 
 
-def _handles(branch: _Branch, frames: list[FrameType]) -> tuple[str, ...]:
-    keys = branch.tree.owner.keys
-    return tuple({*branch.handles, *branch.tree.handles, *keys.handled(), *keys.rules.handled(frames)})
-
-
-def _lines(frames: list[FrameType]) -> list[Line]:
-    return [(frame, frame.f_lasti) for frame in frames if not module_of(frame).startswith("aip.")]
+def _handles(branch: _Branch) -> tuple[str, ...]:
+    return tuple({*branch.handles, *branch.tree.handles, *branch.tree.owner.keys.handled()})
 
 
 def _own_code() -> Branches | None:
@@ -463,12 +356,8 @@ def _own_code() -> Branches | None:
     return branch.tree.owner if branch and not branch.is_in_step and not branch.tree.serial else None
 
 
-def _own_state() -> StateRules | None:
-    return code._state if (code := _own_code()) else None
-
-
 def _is_declaring(agent: object) -> bool:
-    """Return whether the running code is a durable method of this agent under `aip/v2`."""
+    """Return whether the running code is a durable method of this agent."""
     return (code := _own_code()) is not None and code._declares_state and code._agent is agent
 
 
@@ -518,7 +407,6 @@ class _Timer:
             self.hand_to_loop()
         else:
             self._leave()
-            self._branch.tree.owner.resumes(origin)
             self._callback()
 
     def hand_to_loop(self) -> None:

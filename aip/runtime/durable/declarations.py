@@ -1,6 +1,6 @@
 """Defines the annotations `Service` and `Kept`, for an agent's attributes and the fields of a framework's context.
 
-A replay reruns a durable method, and other messages may have changed its agent meanwhile. So under `aip/v2` the method's own
+A replay reruns a durable method, and other messages may have changed its agent meanwhile. So the method's own
 code may use only the agent's methods, `config`, class attributes and declared services. Step functions may use any attribute.
 """
 
@@ -16,8 +16,7 @@ from typing import Annotated, Any, TypeVar, get_args, get_origin
 
 from ...errors import UsageError
 from ..current_turn import current_turn
-from .guesses import DECLARE_STATE, callers_line
-from .introspection import is_authors, module_of
+from .introspection import callers_line, is_authors, module_of
 
 T = TypeVar("T")
 
@@ -78,7 +77,7 @@ def guard_attributes(kind: Any, is_durable_code: Callable[[object], bool]) -> No
         if not module_of(user := sys._getframe(2)).startswith("aip."):
             error = UsageError(
                 f"{callers_line()}: durable code uses self.{name}, which other messages may change before its replay",
-                hint=DECLARE_STATE,
+                hint="keep data in a `State` and change it with `ctx.update`; annotate a client as `aip.Service[…]`",
             )
             # Only an access by the author's code stops the work: a library may merely be inspecting the agent.
             is_meant = is_authors(user, type(agent).__module__.partition(".")[0])

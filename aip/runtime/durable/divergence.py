@@ -6,7 +6,6 @@ import logging
 from collections.abc import Collection, Iterable, Mapping
 from itertools import takewhile
 
-from .. import codec
 from ..transcripts.transcript import ACTS, Step, StepsDiverged
 from .record_order import Doubt, RecordOrder
 from .replay import Records
@@ -27,17 +26,14 @@ EDIT_OR_READ = (
 
 
 class Divergence:
-    def __init__(
-        self, turn: RecordedTurn, id: str, records: Mapping[str, Records], keeps_order: bool = True
-    ) -> None:
-        self._keeps_order = keeps_order
+    def __init__(self, turn: RecordedTurn, id: str, records: Mapping[str, Records]) -> None:
         self._turn, self._id, self._records = turn, id, records
         self.text = ""  # Describes the first point at which the attempt diverged from the records.
         self._orders: dict[Lane, RecordOrder] = {}
         self._time_outs: dict[Lane, TimeOutLengths] = {}
 
     def _order(self, lane: Lane) -> RecordOrder | None:
-        if lane not in self._orders and lane.records.steps and self._keeps_order:
+        if lane not in self._orders and lane.records.steps:
             self._orders[lane] = RecordOrder(lane.records)
         return self._orders.get(lane)
 
@@ -90,36 +86,18 @@ class Divergence:
             raise StepsDiverged(refusal[0], hint=refusal[-1], work=self._id)
         if (other := records.lent(slot.asked) or records.conflict(slot.asked)) is not None:
             raise self.error(other, asked)
-        # Refuse a new state update if its asyncio task still has steps to replay. An older code version may have made the
-        # same change by assigning to an attribute. The change would then apply twice.
-        if (
-            asked.kind == "update"
-            and not records.behaviours.declares_state
-            and (other := records.ahead(slot.asked))
-        ):
-            raise self.error(other, asked)
         if order and (doubt := order.add(slot.asked)):
             raise self._unsure(doubt, asked)
         if slot.asked.family.startswith(LIKE) and (other := records.unasked_model(slot.asked, LIKE)):
-            self._check_input(records, other, asked)
-        if asked.kind == "model" and (other := next(records.unused(slot.asked), None)) and other.is_replayed:
-            self.error(other, asked)
-
-    def _check_input(self, records: Records, recorded: Step, asked: StepRequest) -> None:
-        """Raise `StepsDiverged` because an agent framework's run got a different input in `asked` than in `recorded`.
-
-        Under `aip/v1`, raise only if the new input ends with two equal messages. That suggests that the replay has appended a
-        message to a stored history again.
-        """
-        before, last = [None, None, *codec.decode(asked.payload).get("messages", ())][-2:]
-        if records.behaviours.replays_strictly or before == last:
             raise StepsDiverged(
-                f"a framework run gets a different input than in the earlier attempt at this work{lines_of(recorded, asked)}",
+                f"a framework run gets a different input than in the earlier attempt at this work{lines_of(other, asked)}",
                 hint="a replay runs the method again from its first line, so a stored history gets the same messages twice: "
                 "build the input from the method's arguments and from `ctx.step`",
-                step=recorded.begun.number,
+                step=other.begun.number,
                 work=self._id,
             )
+        if asked.kind == "model" and (other := next(records.unused(slot.asked), None)) and other.is_replayed:
+            self.error(other, asked)
 
     def error(self, step: Step, asked: StepRequest) -> StepsDiverged:
         """Return a `StepsDiverged` that names the attempt's first divergence, since later ones follow from it."""
@@ -139,7 +117,7 @@ class Divergence:
         """
         records = self._records[""]
         for step in takewhile(lambda step: step.begun.kind != "model", records.all_ahead()):
-            is_edited = records.behaviours.replays_strictly and step.version != records.version
+            is_edited = not records.is_unchanged(step)
             if is_edited and step.begun.kind == "call" and step.begun.capability not in capabilities:
                 raise self._unsure(Doubt(step, "calls a tool that the agent no longer has"))
 
@@ -151,11 +129,7 @@ class Divergence:
                     f"this attempt parts from the records of {self._id}: it would end without step {step.begun.number} "
                     f"({step.begun.name}){lines_of(step)}, or with other values than that was made with"
                 )
-                hint = (
-                    ""
-                    if records.behaviours.replays_strictly and not records.is_unchanged(step)
-                    else READ_IN_STEPS
-                )
+                hint = READ_IN_STEPS if records.is_unchanged(step) else ""
                 raise StepsDiverged(self.text, hint=hint, step=step.begun.number, work=self._id)
         for lane, order in self._orders.items():
             if not lane.name and (doubt := order.end()):

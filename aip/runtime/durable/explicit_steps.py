@@ -1,26 +1,25 @@
-"""The `StepRules` of `aip/v2`, which identify a step by its branch, name, order and arguments, without reading source code.
+"""Identifies steps, and effects and calls without a key, by their names and arguments.
 
 A step function that gets values other than through its arguments is refused, since a replay could match it to the wrong record.
 """
 
 from __future__ import annotations
 
-import contextlib
 import functools
-import hashlib
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from types import CellType, FrameType, FunctionType, ModuleType
+from types import CellType, FunctionType, ModuleType
 from typing import Any, Protocol
 
 from ...errors import AIPError, EffectFailed, InvalidPayload, UsageError
 from .. import codec
 from ..current_turn import current_turn
 from ..transcripts import typed_values
-from ..transcripts.transcript import Origin, StepsDiverged, Values
-from .api_versions import Action, Line, Perform, where
+from ..transcripts.transcript import StepsDiverged, Values
 from .arguments import NO_ARGUMENTS, WithArguments, digest_of, is_of_turn
-from .guesses import GIVE_ARGUMENTS, callers_line
-from .keyless import KEYLESS, KeylessKeys, at_line, equal_effect
+from .introspection import Line, callers_line, where
+from .keyless import KeylessKeys, at_line, derived_key, equal_effect
+
+Perform = Callable[[str], Awaitable[Any]]  # Runs an effect or a call, given its idempotency key.
 
 
 class Keys(Protocol):
@@ -37,7 +36,9 @@ class Keys(Protocol):
     def count_effect(self, name: str) -> int: ...
 
 
-class ExplicitSteps:
+class KeylessActs:
+    """Derives the keys of one turn's effects and calls that have none."""
+
     def __init__(self, keys: Keys) -> None:
         self._keys = keys
         # The idempotency keys derived for effects and calls that have none. Durable work uses the recorder's set instead.
@@ -45,11 +46,8 @@ class ExplicitSteps:
         # The action of each keyless effect that is running or may have taken effect, by key.
         self._open: dict[str, Any] = {}
 
-    def check(self, what: str, function: Action) -> None:
-        refuse_hidden_values(self._keys, what, function)
-
-    async def effect(self, name: str, action: Any, perform: Perform, idempotent: bool = False) -> Any:
-        keys, key = self._keys, self._key_of(name, self.fingerprint(action))
+    async def effect(self, name: str, action: Any, perform: Perform) -> Any:
+        keys, key = self._keys, self._key_of(name, fingerprint(action))
         # The same method of two objects gets the same idempotency key, as with `first.pay` and `second.pay`. Stop the second
         # call, or it would count as a retry and receive the first call's outcome.
         if not _is_same_function(self._open.setdefault(key, action), action):
@@ -81,7 +79,7 @@ class ExplicitSteps:
         target: str | None,
         capability: str,
         arguments: Mapping[str, Any],
-        send: Callable[[str], Awaitable[Any]],
+        send: Perform,
     ) -> Any:
         # If the arguments cannot be encoded under the default limits, hash them as they are. The call itself raises if they
         # also break the platform's limits.
@@ -92,10 +90,9 @@ class ExplicitSteps:
         return await (send(key) if self._keys.code is not None else self._holding(key, send))
 
     def _key_of(self, name: str, arguments: bytes) -> str:
-        digest = hashlib.sha256(name.encode(errors="backslashreplace") + b"\0" + arguments).hexdigest()[:16]
-        return ":".join(filter(None, (self._keys.key, self._keys.scope().of_effects, KEYLESS + digest)))
+        return derived_key(self._keys.key, self._keys.scope().of_effects, name, arguments)
 
-    async def _holding(self, key: str, send: Callable[[str], Awaitable[Any]]) -> Any:
+    async def _holding(self, key: str, send: Perform) -> Any:
         taken = self._keyless.take(key)
         try:
             return await send(taken)
@@ -105,33 +102,18 @@ class ExplicitSteps:
                 raise self._keys.broken(at_line(error, taken, callers_line())) from None
             raise
 
-    async def unrecorded(self, name: str, action: Action, key: str, record: Perform) -> Any:
-        return await record(action)
 
-    def fingerprint(self, action: Any) -> bytes:
-        if isinstance(action, WithArguments):
-            return action.digest
-        return NO_ARGUMENTS if callable(action) else digest_of(action)
+def fingerprint(action: Any) -> bytes:
+    """Return the digest by which a replay identifies this function's arguments, or this request."""
+    if isinstance(action, WithArguments):
+        return action.digest
+    return NO_ARGUMENTS if callable(action) else digest_of(action)
 
-    def values(self, action: Any, lines: Sequence[Line], started_by: Sequence[Line]) -> Values | None:
-        """Return the step's argument digest and source line. The line is used only in error messages."""
-        digest = self.fingerprint(action) if callable(action) and not _is_aips(action) else b""
-        return Values(where(lines or started_by), given=digest) if digest or lines or started_by else None
 
-    def site(self, frames: Sequence[FrameType]) -> int:
-        return 0
-
-    def handled(self, frames: Sequence[FrameType]) -> Iterable[str]:
-        return ()
-
-    def running(self, action: Action | None, origin: Origin) -> contextlib.AbstractContextManager[object]:
-        return contextlib.nullcontext()
-
-    def wants_map(self, value: Any, origin: Origin, lines: Sequence[Line], is_declared: bool) -> bool:
-        return is_declared and bool(origin.values and origin.values.given)
-
-    def hint_for(self, error: BaseException) -> str:
-        return ""
+def values_of(action: Any, lines: Sequence[Line]) -> Values | None:
+    """Return a step's argument digest and source line. The line is used only in error messages."""
+    digest = fingerprint(action) if callable(action) and not _is_aips(action) else b""
+    return Values(where(lines), given=digest) if digest or lines else None
 
 
 def _is_same_function(first: Any, second: Any) -> bool:
@@ -160,7 +142,8 @@ def refuse_hidden_values(keys: Keys, what: str, function: Any) -> None:
     if not _is_aips(function) and (hidden := hidden_values(function)):
         error = UsageError(
             f"{callers_line()}: {what} gets its values from {hidden}, which a replay cannot compare",
-            hint=f"{GIVE_ARGUMENTS}; a client may be a declared service, or be bound with functools.partial",
+            hint="name the function, and pass its values as arguments; "
+            "a client may be a declared service, or be bound with functools.partial",
         )
         raise keys.broken(error)
 

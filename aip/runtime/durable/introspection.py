@@ -1,7 +1,6 @@
 """Inspects Python frames and asyncio tasks. It finds the agent author's code, and checks whether a task can make progress.
 
-The module also parses source code, to improve error messages and to find calls that bypass the guard. Only `aip/v1` uses the
-parsed source to decide how to replay.
+The module also parses source code, to improve error messages and to find calls that bypass the guard.
 """
 
 from __future__ import annotations
@@ -9,20 +8,23 @@ from __future__ import annotations
 import asyncio
 import functools
 import gc
+import os
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from types import CodeType, FrameType
 from typing import TYPE_CHECKING, Any, TypeVar
+
+from ..current_turn import current_turn
+from ..transcripts.transcript import WHERE_CHARS_MAX
 
 if TYPE_CHECKING:
     import ast
 
-# A function's fingerprint is two digests of this length: of its code, and of the values that it uses.
-CODE_BYTES = 8
 FILES_MAX = 64  # The maximum number of files whose syntax trees are cached.
 CODES_MAX = 4_096  # The maximum number of functions whose analysis is cached.
 
 T = TypeVar("T")
+Line = tuple[FrameType, int]  # A frame, and the offset of the instruction that it was executing.
 
 TEXT_MODULES = ("datetime", "decimal", "fractions", "ipaddress", "pathlib", "uuid")
 _ASYNCIO = ("asyncio.tasks", "asyncio.taskgroups", "asyncio.locks", "asyncio.queues")
@@ -86,22 +88,43 @@ def _is_authors(module: str, file: str, package: str) -> bool:
     return top == package or not (top in sys.stdlib_module_names or "-packages/" in file)
 
 
-def authors_frames(task: asyncio.Task[Any] | None, frame: FrameType | None, package: str) -> list[FrameType]:
-    """Return the author's frames among `frames_of`. The loop is inlined for speed: each step walks some twenty frames."""
-    frames, last = [], getattr(task and task.get_coro(), "cr_frame", None)
-    while frame is not None and last is not None:
-        if _is_authors(frame.f_globals.get("__name__", ""), frame.f_code.co_filename, package):
-            frames.append(frame)
-        frame = None if frame is last else frame.f_back
-    return frames
-
-
 def frames_of(task: asyncio.Task[Any] | None, frame: FrameType | None) -> Iterator[FrameType]:
     """Yield `frame` and its callers within the running task, innermost first."""
     last = getattr(task and task.get_coro(), "cr_frame", None)
     while frame is not None and last is not None:
         yield frame
         frame = None if frame is last else frame.f_back
+
+
+def where(lines: Sequence[Line]) -> str:
+    """Format the innermost of these lines as `file.py:12`."""
+    for frame, offset in lines:
+        code = frame.f_code
+        line = frame.f_lineno
+        if frame.f_lasti != offset:
+            line = next((number or 0 for first, last, number in code.co_lines() if first <= offset < last), 0)
+        return f"{os.path.basename(code.co_filename)}:{line}"[-WHERE_CHARS_MAX:]
+    return ""
+
+
+def callers_line() -> str:
+    """Return the innermost line of the author's code on the call stack, as `file.py:12`; "" if there is none."""
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None and not is_authors(frame, ""):
+        if module_of(frame) == "asyncio.events":  # The frames above this one only started the event loop.
+            return _starters_line()
+        frame = frame.f_back
+    return where([(frame, frame.f_lasti)] if frame else [])
+
+
+def _starters_line() -> str:
+    """Return the author's line that started this task, for tasks that run no author code, like `gather(ctx.effect(…))`."""
+    if (turn := current_turn()) is None:
+        return ""
+    if turn.keys.branches is not None:
+        return where(turn.keys.branches.position()[0])
+    frames = list(waiting_frames(turn.keys.task)) if turn.keys.task else []
+    return where([(frame, frame.f_lasti) for frame in reversed(frames) if is_authors(frame, "")])
 
 
 # Handlers ---------------------------------------------------------------------------------------------------------------

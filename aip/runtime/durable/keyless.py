@@ -1,4 +1,4 @@
-"""Derives idempotency keys for effects and calls that have none (`aip/v2`). Stops work that repeats such an effect.
+"""Derives idempotency keys for effects and calls that have none. Stops work that repeats such an effect.
 
 The key is derived from the name and the arguments, so equal effects or calls get the same key. A key is in use while its effect
 or call runs, and stays in use after a success. If a key is in use:
@@ -26,9 +26,9 @@ from uuid import UUID
 
 from ...errors import UsageError
 from ..transcripts.transcript import AGAIN, StepsDiverged
-from .guesses import GIVE_A_KEY
 
 KEYLESS = "aip.keyless."
+GIVE_A_KEY = "give it key=ctx.key(…): one key for all tries, and another for each effect that is to happen"
 PARTS_CHARS_MAX = 128  # Longer parts of a key are replaced by their digest.
 _KEYLESS = re.compile(rf":{re.escape(KEYLESS)}[0-9a-f]{{16}}\Z")
 # In non-durable work, an effect's key also ends with its sequence number among the effects of the same name.
@@ -41,13 +41,18 @@ class KeylessKeys:
     def __init__(self, work_key: str) -> None:
         self._prefix = f"{work_key}:"
         self._taken: Counter[str] = Counter()
+        self._covered: set[str] = set()
+
+    def cover(self, key: str) -> None:
+        """Count a recorded key as derived, though it lacks the usual form."""
+        self._covered.add(key)
 
     def covers(self, key: str) -> bool:
         """Return whether this work derived `key` for an effect or call without an explicit idempotency key.
 
         Return False for a key that the work inherited from its caller.
         """
-        return key.startswith(self._prefix) and _KEYLESS.search(key) is not None
+        return key in self._covered or (key.startswith(self._prefix) and _KEYLESS.search(key) is not None)
 
     def is_taken(self, key: str) -> bool:
         return key in self._taken
@@ -66,6 +71,12 @@ class KeylessKeys:
     def release(self, key: str) -> None:
         """Free the key of an effect or a call that has failed."""
         self._taken.pop(key, None)
+
+
+def derived_key(work_key: str, scope: str, name: str, arguments: bytes) -> str:
+    """Return the key of a keyless effect or call. `arguments` is their digest."""
+    digest = hashlib.sha256(name.encode(errors="backslashreplace") + b"\0" + arguments).hexdigest()[:16]
+    return ":".join(filter(None, (work_key, scope, KEYLESS + digest)))
 
 
 def is_derived(work_key: str, key: str) -> bool:

@@ -22,7 +22,6 @@ from typing import Any, NoReturn
 
 from ...errors import AIPError, ErrorRecord, InvalidPayload, Refused, from_record
 from .. import codec
-from ..terms import METHOD_CALL
 from ..transcripts.transcript import EMBED
 from ..transcripts.typed_values import TYPED
 from .blocked_io import watching
@@ -60,21 +59,12 @@ def checked_transcript(given: Any, where: str) -> Mapping[str, Any]:
     return given
 
 
-def is_of_older_release(saved: Mapping[str, Any]) -> bool:
-    """Return whether a transcript was recorded by a release that omitted frameworks' handoffs, nodes and nested calls."""
-    return not any(attempt.get("has_frameworks") for attempt in saved.get("attempts", ())[:1])
-
-
 class Player:
     """Answers the steps of one attempt from a transcript. `differences` lists where the agent deviated from the transcript."""
 
     takes_messages = False
 
-    def __init__(
-        self, steps: list[Mapping[str, Any]], is_live: Callable[[StepRequest], bool], is_older: bool = False
-    ) -> None:
-        self.is_older = is_older  # True if the transcript's release did not record frameworks' inner steps.
-        self.ran_methods_in_place = not any(METHOD_CALL in (step.get("key") or "") for step in steps)
+    def __init__(self, steps: list[Mapping[str, Any]], is_live: Callable[[StepRequest], bool]) -> None:
         self.differences: list[str] = []
         self.blocked: list[str] = []  # The I/O that the code tried directly, as reported by `blocked_io.py`.
         self.exempts_live = False  # If true, tools that really run (`is_live`) may do I/O.

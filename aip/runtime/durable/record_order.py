@@ -14,9 +14,8 @@ order of the requests with the order of the records. A record is *skipped* once 
     adds a read of the state before a recorded update            the read would show the later state           stops
 
 A version does not cover all code, such as that of an installed package, and unchanged code may take another path. So without a
-new version the rows on equal requests, equal names and equal arguments hold too. Work under `aip/v1` has the rows on equal
-requests and names, and only after an update. The steps of agent frameworks are not compared, since a framework may resume in
-the middle.
+new version the rows on equal requests, equal names and equal arguments hold too. The steps of agent frameworks are not compared,
+since a framework may resume in the middle.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
-from ..transcripts.transcript import ACTS, Recording, Step, Transcript, Values
+from ..transcripts.transcript import ACTS, Step, Values
 from .arguments import NO_ARGUMENTS
 from .event_claims import CLAIM_FAMILY
 from .replay import Identity, Path, Records, is_related
@@ -82,7 +81,7 @@ class RecordOrder:
         doubt = self._check_task(step, path) if is_authors and _is_compared(step) else None
         if (instead := self._skipped.pop(step, None)) is not None:
             branch.is_reordered = True
-            if is_authors and self._is_strict(step) and not _may_swap(step, instead):
+            if is_authors and self._is_edited(step) and not _may_swap(step, instead):
                 doubt = Doubt(step, f"now follows step {instead.begun.number} ({instead.begun.name})")
         # A stream is recorded after the steps of its reader.
         elif not step.begun.family.endswith(" stream"):
@@ -123,12 +122,12 @@ class RecordOrder:
         path = skipped.begun.branch
         if (equal := self._equal_to(_request_of(skipped), path)) is not None:
             return _one_of_two(equal, "is missing")
-        if self._is_strict(skipped) and skipped.may_have_acted and not _may_swap(skipped, instead):
+        if self._is_edited(skipped) and skipped.may_have_acted and not _may_swap(skipped, instead):
             return Doubt(
                 skipped, f"no longer comes before step {instead.begun.number} ({instead.begun.name})"
             )
         is_replaced = _is_authors_step(skipped) and _given(skipped.begun.values) in self._branches[path].added
-        if is_replaced and self._records.behaviours.replays_strictly:
+        if is_replaced:
             return Doubt(
                 skipped, "has been replaced by a step with the same arguments, which would read anew"
             )
@@ -136,7 +135,7 @@ class RecordOrder:
 
     def _check_task(self, step: Step, path: Path) -> Doubt | None:
         """Check that the task `path` gets the records of one task only, though an update may have shifted their numbers."""
-        if not self._is_strict(step):
+        if not self._is_edited(step):
             return None
         branch, made_by, request = self._branches[path], step.begun.branch, _request_of(step)
         if made_by != path:
@@ -178,7 +177,7 @@ class RecordOrder:
         for step in self._ahead(path):
             if step.begun.family == namesake and self._is_checked(step, path):
                 return Doubt(step, f"has become the {asked.family}, which would act again")
-            if asked.family == STATE and step.begun.kind == "update" and self._is_strict(step):
+            if asked.family == STATE and step.begun.kind == "update" and self._is_edited(step):
                 return Doubt(
                     step, "has changed the state, which a new `ctx.state` would read as if it had not"
                 )
@@ -193,12 +192,10 @@ class RecordOrder:
         for step in self._ahead(path):
             if not step.is_replayed or not self._is_checked(step, path):
                 continue
-            may_be_it = self._is_strict(step) or _given(step.begun.values) == _given(asked.origin.values)
-            if step.begun.family == namesake or (
-                self._records.behaviours.replays_strictly and may_be_it and _is_authors_step(step)
-            ):
+            may_be_it = self._is_edited(step) or _given(step.begun.values) == _given(asked.origin.values)
+            if step.begun.family == namesake or (may_be_it and _is_authors_step(step)):
                 return Doubt(step, f"has not been reached, so the new {asked.family} may repeat it")
-            if step.begun.family == STATE and asked.kind == "update" and self._is_strict(step):
+            if step.begun.family == STATE and asked.kind == "update" and self._is_edited(step):
                 return Doubt(step, f"would not show the new {asked.family}")
         return self.end(path)
 
@@ -232,23 +229,9 @@ class RecordOrder:
     def _is_edited(self, step: Step) -> bool:
         return step.version != self._records.version
 
-    def _is_strict(self, step: Step) -> bool:
-        return self._records.behaviours.replays_strictly and self._is_edited(step)
-
     def _is_checked(self, step: Step, path: Path) -> bool:
         """Return whether the task `path` is to have asked for this record. In unchanged code, another task may only be slow."""
-        return self._is_edited(step) or (
-            self._records.behaviours.replays_strictly and step.begun.branch == path
-        )
-
-
-def has_accepted_edit(transcript: Transcript, version: str) -> bool:
-    """Return whether an older release has let the work go on after an update to `version`, by matches that must then stay."""
-    versions = [attempt.agent.partition("/")[0] for attempt in transcript.attempts]
-    return any(
-        versions[0] != versions[at] == version and attempt.recording < Recording.ORDER_COMPARED
-        for at, attempt in enumerate(transcript.attempts)
-    )
+        return self._is_edited(step) or (step.begun.branch == path)
 
 
 def _one_of_two(step: Step, how: str) -> Doubt:

@@ -23,7 +23,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
-import math
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
 from contextlib import aclosing
 from typing import Any, NoReturn, cast
@@ -56,11 +55,10 @@ from ..transcripts.transcript import (
     EMBED,
     ENDS_THE_ATTEMPT as ENDS_THE_ATTEMPT,
     Attempt,
+    AttemptStart,
     Outcome,
     PlatformSteps,
-    Recording,
     Request,
-    StateNoted,
     Step,
     StepBegun,
     StepCancelled,
@@ -73,7 +71,7 @@ from ..transcripts.transcript import (
     Transcript,
     Ungoverned,
     Work,
-    decode_entry,
+    decode_entries,
     encode_entry,
     id_of_work,
 )
@@ -88,8 +86,7 @@ from .event_claims import EventClaims, EventWait, Release
 from .keyless import equal_effect
 from .lanes import Lanes, is_in_framework, note_act
 from .open_calls import CancelledCall
-from .record_order import has_accepted_edit
-from .replay import Event, lanes_of, runs_each_time, state_records
+from .replay import Event, lanes_of, runs_each_time
 from .sequencer import Lane, RecordedTurn, Sequencer, Slot
 from .step_numbering import StepNumbering
 from .step_request import (
@@ -128,14 +125,9 @@ class Recorder:
         release_events: Release,
         *,
         is_effect: bool,
-        is_retry: bool,
         answered: Outcome | None,
     ) -> None:
         """`before` ends with this attempt's start. `answered` is the last attempt's outcome, unless this one is its retry."""
-        turn.keys.behaviours = before.behaviours
-        turn.keys.cancelled_before = {
-            step.begun.capability for step in before.steps.values() if step.cancelled_s is not None
-        }
         self.id = id = work.id
         self._turn = turn
         self._steps = steps
@@ -147,7 +139,7 @@ class Recorder:
         self._records = lanes_of(before, version)
         self._lanes = Lanes(self._records, is_effect)
         self._numbering = StepNumbering(turn, id, clock, self._lanes, before)
-        self.divergence = Divergence(turn, id, self._records, not has_accepted_edit(before, version))
+        self.divergence = Divergence(turn, id, self._records)
         self._unrecorded = unrecorded
         # The encoded answer of each `ctx.patched`, by its step's family.
         self._patches = {
@@ -166,22 +158,15 @@ class Recorder:
         self._has_succeeded = False
         # True once a step has begun with at least `RENEWED_BEFORE_S` seconds of the attempt's time limit left.
         self._had_time = False
-        self._noted: asyncio.Future[None] | None = None
-        # True once the attempt has waited for all its tasks to block. It does so once, before a step function first runs.
-        self._has_settled = False
         self._cancel_place = 0.0  # The journal position at which the work was cancelled; 0 if it was not.
         self.has_cleaned_up = False  # True if a side effect has run since the work was cancelled.
-        self.has_records = bool(before.steps or before.notes)
+        self.has_records = bool(before.steps)
         self.has_acted = False  # True once this attempt has come to a step that may have a side effect.
         # The words in the names of the recorded steps.
         self.words = frozenset(word for step in before.steps.values() for word in step.begun.name.split())
-        # True if the work began in an older release, which did not record the handoffs, nodes and nested calls of frameworks.
-        self.is_older = before.attempts[0].recording < Recording.FRAMEWORKS
-        # True if the work began in a release that did not record calls of guarded methods (`aip/agent/method_calls.py`).
-        self.ran_methods_in_place = before.attempts[0].recording < Recording.METHOD_CALLS
         # An earlier attempt's result, which its caller may not have received.
         self.answer = answered.result if answered else None
-        self.state = state_records(id, before, self._records[""], is_retry)
+        self.start = AttemptStart(id, before.starts[-1])
         self.trace = AttemptTrace(work, before, answered is not None and answered.state == "succeeded")
 
     @classmethod
@@ -211,21 +196,12 @@ class Recorder:
             id = await cast(PlatformSteps, steps).first_begun([id, *as_twin]) or id
         work = work_of(id, turn, claims)
         arguments = refs.arguments if refs else envelope.payload
-        begun = Attempt(
-            clock(),
-            turn.agent,
-            envelope.id,
-            name,
-            arguments,
-            False,
-            max(Recording),
-            turn.keys.behaviours.version,
-        )
+        begun = Attempt(clock(), turn.agent, envelope.id, name, arguments)
         first = encode_entry(begun)
         attempt, entries = await steps.open(work, first)
         writer = EntryWriter(steps, id, attempt, entries)
         has_begun = len(entries) == 1 and entries[0] == first
-        before = Transcript(() if has_begun else map(decode_entry, entries))
+        before = Transcript(() if has_begun else decode_entries(entries, turn.idempotency_key))
         last, unrecorded = before.outcome, UnrecordedCalls(before)
         is_retry, drops = _retry_of(before, envelope, name)
         if not before.attempts or before.attempts[0].arguments == arguments:
@@ -237,17 +213,11 @@ class Recorder:
             writer.write(begun)
         recorder = cls(
             turn, steps, clock, work, writer, before, unrecorded, release_events,
-            is_effect=is_effect, is_retry=is_retry, answered=None if is_retry else last,
+            is_effect=is_effect, answered=None if is_retry else last,
         )  # fmt: skip
         if cancels or CANCELLED in recorder._records[""].timers:
-            outside_s = before.outside_s if turn.keys.behaviours.replays_strictly else math.inf
-            recorder._sequencer.cancel_after_replay(recorder._records[""], recorder._cancel, outside_s)
+            recorder._sequencer.cancel_after_replay(recorder._records[""], recorder._cancel, before.outside_s)
         return recorder
-
-    def note_state(self, note: bytes) -> None:
-        """Append a record of changes to the agent's attributes. The next step's write also waits for this record."""
-        if not self._writer.is_closed:
-            self._noted = self._writer.write(StateNoted(note))
 
     def _cancel(self) -> bool:
         """Cancel the agent's running code; return False if it has not started.
@@ -285,10 +255,6 @@ class Recorder:
     def note_ungoverned(self, entry: Ungoverned) -> None:
         """Add a transcript entry for a request that the agent's code made without passing through the guard."""
         self._writer.write(entry)
-
-    def halt(self) -> None:
-        """Cancel all waiting steps after the capability was stopped, so that its remaining asyncio tasks can end."""
-        self._sequencer.close(goes_on=False)
 
     async def drain(self) -> None:
         """Let the other tasks finish after the capability has raised. Interrupting an effect would leave its outcome unknown."""
@@ -400,13 +366,9 @@ class Recorder:
                 asked.follows_cancelled |= (asked.capability, asked.payload) in self._unrecorded.cancelled
                 if ended is not None:
                     return await self._outcome(slot, asked, ended)
-                if (unsettled := self._numbering.unsettled(slot)) is not None:
-                    unsettled.keys.pop(begun.key, None)
-                    asked.unsettled = unsettled
                 if self.has_records:
                     await self._let_others_replay(slot, asked)
                 if asked.has_code:
-                    self._code.performs()
                     self.trace.enter(asked.origin.serial, begun.number, slot.record)
                 if asked.event:
                     make = functools.partial(self._wait_for_event, slot, asked, make)
@@ -425,9 +387,6 @@ class Recorder:
 
     async def _let_others_replay(self, slot: Slot, asked: StepRequest) -> None:
         """Delay a step that is about to run until the changes that it must see have been replayed."""
-        if asked.has_code and self.state.notes and not self._has_settled:
-            await self._code.settle()  # Let the other tasks replay their state changes first.
-            self._has_settled = True
         was_cut_off = slot.record is not None and not slot.place
         if asked.is_of_framework or (was_cut_off and is_in_framework(slot)):
             await self._catch_up(slot)
@@ -489,7 +448,6 @@ class Recorder:
             # may be waiting for that step, which would cause a deadlock.
             async with contextlib.nullcontext() if slot.place else self._catching_up:
                 await self._sequencer.outlast_replays(is_behind, is_awaited)
-        self._code.behind = self._records[""].functions_behind
 
     async def stream(
         self,
@@ -503,7 +461,6 @@ class Recorder:
             try:
                 begun, ended = await self._begin(slot, asked, check)
                 if ended is None:
-                    slot.lane.records.is_strict |= slot.record is not None and asked.kind != "model"
                     parts = Parts(asked.kind == "model", STEP_BYTES_MAX)
                     try:
                         async with aclosing(make(begun.target, begun.key)) as live:
@@ -617,15 +574,13 @@ class Recorder:
             # Code in a sandbox must be sent an error as its reply. Local code gets `CancelledError`, which retry loops do not
             # catch.
             raise Cancelled("the attempt has ended") if self._is_remote else asyncio.CancelledError
-        identity = identity_of(asked, self._turn.keys.behaviours.replays_strictly)
-        slot = Slot(
-            self._lanes.of(asked), identity, Event(identity), has_code=asked.has_code, is_older=self.is_older
-        )
+        identity = identity_of(asked)
+        slot = Slot(self._lanes.of(asked), identity, Event(identity), has_code=asked.has_code)
         if asked.has_code:
             self._lanes.parents[asked.origin.serial], slot.is_of_framework = slot, asked.is_of_framework
         if asked.event:
             self._event_waits[slot] = asked, asyncio.current_task()
-        if asked.kind == "call" and not asked.has_code and self._turn.keys.behaviours.cancels_called_work:
+        if asked.kind == "call" and not asked.has_code:
             self._calls.open.add(slot)
         self._sequencer.enter(slot)
         try:
@@ -722,7 +677,7 @@ class Recorder:
         """Raise `StepsDiverged` if running the step might repeat a side effect."""
         slot.lane.records.is_cut_off = False
         self.divergence.admit(slot, asked)
-        if record is None and asked.kind == "effect" and self._numbering.keyless.is_taken(asked.key):
+        if record is None and asked.kind == "effect" and self._numbering.is_repeat(slot, asked):
             raise equal_effect(asked.capability, asked.origin.values.where if asked.origin.values else "")
 
     def _write_ahead(self, slot: Slot, asked: StepRequest) -> asyncio.Future[None] | None:
@@ -732,8 +687,7 @@ class Recorder:
             return self._writer.write_begun(slot, asked)
         if asked.event and not slot.is_written and not self._writer.is_closed:
             return self._writer.write_begun(slot, asked)
-        # Before a checkpoint saves the agent's state, the records of the state changes must be in the journal.
-        return self._noted if slot.asked.family == "step aip.checkpoint" else None
+        return None
 
     async def _take_turn(self, slot: Slot) -> None:
         """Wait until no other call with the same `Origin.group` is running, before this call is recorded as begun.
@@ -889,12 +843,7 @@ class Recorder:
         slot.lane.events.append(Event(slot.asked, place=place, is_setback=error is not None, error=error))
         if error is None or slot.begun is None:
             return
-        if (
-            slot.asked.kind == "call"
-            and not slot.has_code
-            and error.code == DeadlineExceeded.code
-            and self._turn.keys.behaviours.cancels_called_work
-        ):
+        if slot.asked.kind == "call" and not slot.has_code and error.code == DeadlineExceeded.code:
             self._calls.note_timed_out(slot, asked, slot.begun, place)
         # A call without an explicit idempotency key must be retried at the same replica of the agent. Only that replica's
         # ledger lists the effects of the first call.

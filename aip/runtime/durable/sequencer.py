@@ -159,7 +159,6 @@ class Slot:
     cancelled_s: float | None = None
     has_code: bool = False
     is_of_framework: bool = False
-    is_older: bool = False  # True if the work began in a release that did not record frameworks' inner steps.
     is_cut_off: bool = False  # True if the end of the attempt cancelled one of this step's inner steps.
     inner: Lane | None = None
     error: AIPError | None = None
@@ -243,7 +242,7 @@ class Sequencer:
     async def replay(self, slot: Slot) -> None:
         """Wait until the recorded events before `slot.place` have happened."""
         is_next = next(iter(slot.lane.records.due), 0) == slot.place and slot.cancelled_s is None
-        # Wait only if the record is listed in `due`, the replay order. That list omits nested steps from older AIP releases.
+        # Wait only if the record is listed in `due`, the replay order.
         if (
             not self.is_over
             and slot.place in slot.lane.records.due
@@ -377,10 +376,7 @@ class Sequencer:
         """
         self.move(slot, "paused")
         while not self.is_over:
-            if not any(
-                other.state == "running" and other.start.is_act and not _is_graph_tool(other)
-                for other in slot.lane.slots
-            ):
+            if not any(other.state == "running" and other.start.is_act for other in slot.lane.slots):
                 break
             await asyncio.sleep(LOOK_S)
         self.move(slot, "running")
@@ -576,12 +572,6 @@ class Sequencer:
             # Replay the stream early: its reader's steps were recorded before its end.
             return self._give(stream)
         timeouts = [slot for slot in held if slot.timer == "timeout"]
-        if timeouts and lane.records.is_behind_older and all(map(_was_recorded_before, lane.slots)):
-            earliest = min(timeouts, key=lambda slot: slot.due_s)
-            # The earlier attempt ran under an older AIP release, which did not record timeouts. That attempt got past this
-            # point, so the earliest timeout must have fired. Fire it in the replay too.
-            earliest.due_s, earliest.timer = 0.0, "sleep"
-            return self._give(earliest)
         is_patient = self._loop.time() - self._active_s < self._limit_s(PATIENCE_S)
         if timeouts and is_patient and lane.records.is_behind_other_code:
             # Do not start the timeouts yet: a code update may have added steps, whose duration must not trigger them.
@@ -597,11 +587,7 @@ class Sequencer:
         in_the_way = (slot for slot in harmless if _is_among(slot, behind))
         if self._give(*(slot for slot in in_the_way if slot.timer != "timeout" or first is None)):
             return True
-        busy = [
-            slot
-            for slot in lane.slots
-            if slot.state in ("running", "due", "ready") and not _is_graph_tool(slot)
-        ]
+        busy = [slot for slot in lane.slots if slot.state in ("running", "due", "ready")]
         is_busy = any(slot.timer in ("", "wake") or (slot.timer == "sleep" and is_patient) for slot in busy)
         if is_busy and (first or lane.records.has_acts) and is_patient:
             return False
@@ -699,15 +685,6 @@ def _is_among(slot: Slot, branches: set[Path]) -> bool:
     return any(is_related(slot.asked.origin.branch, path) for path in branches)
 
 
-def _was_recorded_before(slot: Slot) -> bool:
-    """Return whether `slot` is waiting for the replay, and holds a timeout or a long-established kind of step.
-
-    A kind of step is long-established if older AIP releases already recorded it.
-    """
-    is_newer_kind = slot.timer in ("sleep", "wake") or slot.asked.family.startswith(("send ", "step aip."))
-    return slot.state in ("held", "replayed") and not is_newer_kind
-
-
 def _is_performing(slot: Slot) -> bool:
     return slot.state == "running" and not slot.timer and not (slot.inner and slot.inner.slots)
 
@@ -720,14 +697,6 @@ def _is_cut_short(slot: Slot) -> bool:
     )
 
 
-def _is_graph_tool(slot: Slot) -> bool:
-    """Return whether `slot` is a LangChain tool call in work from an older release.
-
-    Those releases recorded the tool's inner steps under the enclosing graph task, not under the tool.
-    """
-    return slot.is_older and slot.has_code and slot.asked.kind == "call" and slot.lane.name.startswith("/")
-
-
 def _is_at_work(slot: Slot, working: set[int], is_patient: bool) -> bool:
     """Return whether the running step in `slot` will finish on its own.
 
@@ -738,6 +707,4 @@ def _is_at_work(slot: Slot, working: set[int], is_patient: bool) -> bool:
     is_working = slot.asked.origin.serial in working
     if slot.inner is not None and any(inner.timer in ("", "wake") for inner in slot.inner.slots):
         return is_working and is_patient
-    if _is_graph_tool(slot) and any(other.state in ("held", "ready", "parked") for other in slot.lane.slots):
-        return False
     return is_working or is_patient or bool(slot.inner and slot.inner.slots)

@@ -6,12 +6,12 @@ import msgspec
 
 from ...base.ids import plain_type
 from ..ports import Clock
-from ..transcripts.transcript import PARTED, Step, StepBegun, TooManySteps, Transcript, Values
+from ..transcripts.transcript import PARTED, Step, StepBegun, TooManySteps, Transcript
 from .keyless import KeylessKeys
 from .lanes import Lanes
 from .sequencer import RecordedTurn, Slot
-from .step_request import StepRequest
-from .turn_keys import StepKeys, Unsettled
+from .step_request import StepRequest, short_digest
+from .turn_keys import StepKeys
 
 # The maximum number of steps in a piece of work, since each attempt reads them all. It leaves room for an `LLMAgent` that makes
 # 2,000 model requests with 16 tool calls each.
@@ -20,14 +20,6 @@ STEPS_MAX = 50_000
 
 def _call(slot: Slot) -> tuple[str, str, bytes]:
     return slot.lane.name, slot.asked.family, slot.asked.digest
-
-
-def _as_recorded(values: Values, slot: Slot, asked: StepRequest) -> Values:
-    """Return a step's `values` without the digest of its variables, if a later attempt must not rely on that digest."""
-    if asked.diverged:
-        return msgspec.structs.replace(values, live=PARTED)
-    # A later attempt could skip a side effect that this one has not reached, if its variables matched the digest.
-    return values if slot.lane.records.unreached() is None else msgspec.structs.replace(values, live=b"")
 
 
 def same_replica(target: str, before: str) -> str:
@@ -53,11 +45,22 @@ class StepNumbering:
         self._number = max(before.steps, default=0)  # The number of the latest step.
         self._keys = StepKeys()
         self.keyless = KeylessKeys(turn.idempotency_key)
+        # The keys of the keyless effects whose records have another key than this attempt would derive, by their digests.
+        self._given_keys: dict[bytes, str] = {}
         for step in before.steps.values():
-            if step.begun.lane is not None and not step.is_dropped:
-                self._keys.reserve(step.begun.capability, step.begun.key)
-                if step.cancelled_s is None and not (step.ended and step.ended.error and step.ended.replays):
-                    self.keyless.keep(step.begun.key)
+            if step.is_dropped:
+                continue
+            begun = step.begun
+            self._keys.reserve(begun.capability, begun.key)
+            if begun.kind == "effect" and begun.digest != short_digest(begun.key.encode()):
+                self._given_keys[begun.digest] = begun.key
+                self.keyless.cover(begun.key)
+            if step.cancelled_s is None and not (step.ended and step.ended.error and step.ended.replays):
+                self.keyless.keep(begun.key)
+
+    def is_repeat(self, slot: Slot, asked: StepRequest) -> bool:
+        """Return whether a keyless effect equals one that is running or has happened."""
+        return self.keyless.is_taken(self._given_keys.get(slot.asked.digest, asked.key))
 
     def adopt(self, slot: Slot, asked: StepRequest, found: Step) -> None:
         """Give a step the number, the recipient and the key of its record `found`."""
@@ -78,15 +81,12 @@ class StepNumbering:
         identity, record, values, slot.is_written = slot.asked, slot.record, asked.origin.values, False
         has_request = (record is None and asked.kind != "model") or (values and values.given)
         request = asked.payload if has_request else b"\xc0"
-        branch = record.begun.branch if record and record.begun.lane is not None else asked.origin.branch
-        if record and record.may_have_acted and identity.is_loose and not asked.has_code:
-            # The earlier attempt may have sent this request. Resend the same payload, so the receiver can deduplicate it.
-            asked.payload, values = record.begun.request, record.begun.values
-        elif values is not None:
-            values = _as_recorded(values, slot, asked)
+        branch = record.begun.branch if record else asked.origin.branch
+        if values is not None and asked.diverged:
+            values = msgspec.structs.replace(values, parted=PARTED)
         self._lanes.note_run(slot, number)
         slot.begun = StepBegun(
-            number, self._clock(), asked.kind, identity.former[0], identity.digest, target, asked.capability, key, request,
+            number, self._clock(), asked.kind, identity.name, identity.digest, target, asked.capability, key, request,
             slot.lane.name, identity.family, branch, 0, values,
         )  # fmt: skip
         return slot.begun
@@ -94,26 +94,16 @@ class StepNumbering:
     def _key_and_target(self, slot: Slot, asked: StepRequest, number: int) -> tuple[str, str]:
         """Return a step's idempotency key and recipient, which are those of its earlier try if it has had one."""
         before, is_keyless = slot.begun, self.keyless.covers(asked.key)
-        if (
-            before is None
-            and asked.kind == "call"
-            and (asked.origin.is_numbered or is_keyless or not asked.key)
-        ):
+        if before is None and asked.kind == "call" and (is_keyless or not asked.key):
             before = self._keys.cut_off.pop(_call(slot), None)
         if before is not None:
             self.keyless.keep(before.key)
             return before.key, same_replica(asked.target, before.target)
         if is_keyless:
-            return self.keyless.take(asked.key), asked.target
+            return self.keyless.take(self._given_keys.get(slot.asked.digest, asked.key)), asked.target
         if asked.key and asked.origin.is_numbered:
             return self._keys.fresh(asked.capability, asked.key, number), asked.target
         return asked.key or f"{self._turn.idempotency_key}:{self._work_id[-8:]}-{number}", asked.target
 
     def note_cut_off(self, slot: Slot, begun: StepBegun) -> None:
         self._keys.cut_off[_call(slot)] = begun
-        if (unsettled := self.unsettled(slot)) is not None:
-            unsettled.keys[begun.key] = None
-
-    def unsettled(self, slot: Slot) -> Unsettled | None:
-        is_keyless = slot.asked.kind == "effect" and slot.asked.origin.is_numbered and slot.has_code
-        return self._keys.unsettled[slot.lane.name, slot.asked.family] if is_keyless else None

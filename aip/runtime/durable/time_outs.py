@@ -1,6 +1,6 @@
 """Decides what becomes of the asyncio timers that are running when durable work is suspended (semantics W34).
 
-Under `aip/v2`, a time-out around `ctx.sleep` or `ctx.wait_for_event` keeps its deadline, which the attempt's outcome records. Any
+A time-out around `ctx.sleep` or `ctx.wait_for_event` keeps its deadline, which the attempt's outcome records. Any
 other timer starts anew in the next attempt, and a warning says so. A time-out around a call is usually meant for the call itself,
 and not for the hours that its approval takes.
 """
@@ -83,8 +83,7 @@ def lasting_deadlines(turn: RecordedTurn, slots: Sequence[Slot]) -> list[Deadlin
     ]
     deadlines, restarted = [], dict[str, None]()
     for slot in slots:
-        may_last = slot.timer == "timeout" and turn.keys.behaviours.timeouts_outlast_waits
-        if may_last and (slot.has_lasted or any(_encloses(slot, wait) for wait in waits)):
+        if slot.timer == "timeout" and (slot.has_lasted or any(_encloses(slot, wait) for wait in waits)):
             deadlines.append(Deadline(slot.lane.name, slot.name, slot.due_s, slot.duration_s))
             continue
         is_long_sleep = slot.timer == "sleep" and slot.due_s - turn.cell.clock() >= REPORTED_SLEEP_S_MIN

@@ -9,24 +9,22 @@ from __future__ import annotations
 
 import asyncio
 import zlib
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
-from dataclasses import astuple, dataclass
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol
 
-from ...base.versions import Behaviours
-from ...errors import AIPError, EventTimeout, UsageError
-from .api_versions import Action as Action, Inference, Line, Perform, StepRules
+from ...errors import AIPError
 
 if TYPE_CHECKING:
     from ..transcripts.transcript import Origin, StepBegun
+    from .explicit_steps import KeylessActs
+    from .introspection import Line
 
+Action = Callable[[], Any]
 Send = Callable[["Origin", Any], Awaitable[Any]]
-
-# A sleep of at least this length counts as periodic work, not as a pause before a retry.
-PERIOD_S_MIN = 3_600.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,92 +56,17 @@ _SCOPE: ContextVar[tuple[TurnKeys, Callable[[], Scope]] | None] = ContextVar("ai
 _HANDLED: ContextVar[tuple[TurnKeys, tuple[str, ...]] | None] = ContextVar("aip_handled", default=None)
 
 
-@dataclass(slots=True)
-class History:
-    """Counts the failures and waits in a turn. `since` gives the counts between two snapshots, such as between two effects."""
-
-    failures: int = 0  # The number of calls, steps and effects that raised.
-    pauses: int = 0  # The number of sleeps shorter than `PERIOD_S_MIN`.
-    periods: int = 0  # The number of sleeps of at least `PERIOD_S_MIN`.
-    answers: int = 0  # The number of received events and of questions to people.
-    lapses: int = 0  # The number of waits that timed out or were cancelled.
-
-    def since(self, earlier: History) -> History:
-        return History(*(now - then for now, then in zip(astuple(self), astuple(earlier), strict=True)))
-
-
-class Unsettled:
-    """Holds the idempotency keys of interrupted effects that share one name.
-
-    A later effect with that name may be a retry of one of them, even if its values differ.
-    """
-
-    def __init__(self) -> None:
-        self.keys: dict[str, None] = {}
-        self._asking = asyncio.Lock()
-
-    async def check(self, perform: Perform) -> None:
-        """Raise `EffectInDoubt` if the outcome of one of the interrupted effects is still unknown."""
-        async with self._asking:
-            while self.keys:
-                key = next(iter(self.keys))
-                try:
-                    await perform(key, _not_done)
-                except UsageError as error:
-                    if "is_not_done" not in error.details:
-                        raise
-                self.keys.pop(key, None)
-
-
-@dataclass(slots=True)
-class FunctionProgress:
-    """The progress of a step's function, measured in the inner steps that it has requested."""
-
-    asked: int = 0
-    waiting: int = 0  # The number of inner steps that have not returned.
-    has_part: bool = False  # True if the latest inner step is a stream that has delivered a part.
-    has_tasks: bool = False  # True if the function has started tasks, which may run while it waits.
-    before_move: Callable[[], None] | None = None
-
-    @property
-    def is_waiting(self) -> bool:
-        return self.waiting > 0
-
-    @property
-    def may_run(self) -> bool:
-        return self.has_tasks or not self.waiting
-
-    @property
-    def position(self) -> int:
-        """The function's progress as a number that is the same in every attempt.
-
-        It is twice the number of steps requested so far, minus one while the function awaits the latest step.
-        """
-        return 2 * self.asked - (self.is_waiting and not self.has_part)
-
-    def moves(self) -> None:
-        if self.before_move is not None:
-            self.before_move()
-
-
 class Code(Protocol):
     """The recorder's interface to the agent's running code. It is implemented by `Branches`, and by a proxy for sandboxes."""
 
     is_remote: bool
     has_begun: bool  # False until the agent's code starts running; a sandbox must start first.
-    # The number of step functions that are still replaying records from an interrupted attempt. The recorder sets it.
-    behind: int
 
     def origin(self, key: str | None = None, action: Any = None) -> Origin: ...
-    async def ask(
-        self, origin: Origin, send: Send, action: Action | None = None, kind: str = "", is_part: bool = False
-    ) -> Any: ...
+    async def ask(self, origin: Origin, send: Send, action: Action | None = None, kind: str = "") -> Any: ...
     async def settle(self, inspects: bool = False) -> set[int]: ...
     def gives(self, origin: Origin, place: float) -> None:
         """Report that the step `origin` is about to receive its outcome, which is stored at the journal position `place`."""
-
-    def performs(self) -> None:
-        """Report that the function of a step is about to run."""
 
     def cancel(self, place: float) -> None:
         """Raise `CancelledError` in the capability. Its later steps, such as those in `finally` blocks, still run.
@@ -157,17 +80,12 @@ class Code(Protocol):
 class Local(Protocol):
     """The interface of `Branches` that an agent's `Context` uses."""
 
-    behind: int
-
     is_past_records: bool  # True once the code has received an outcome that no earlier attempt had.
     work: str
 
-    def position(self) -> tuple[Sequence[Line], tuple[int, ...], tuple[int, ...]]: ...
-    def progress(self) -> FunctionProgress: ...
+    def position(self) -> tuple[Sequence[Line], tuple[int, ...]]: ...
     def refuse(self, key: str, error: AIPError) -> None: ...
-    def checkpoint(
-        self, state: Any, save: Callable[[Any], Awaitable[None]], step: Callable[[Action], Awaitable[Any]]
-    ) -> Awaitable[None] | None: ...
+    def check_checkpoint(self) -> None: ...
 
 
 class TurnKeys:
@@ -175,12 +93,10 @@ class TurnKeys:
 
     __slots__ = (
         "_counts",
-        "_rules",
+        "_keyless",
         "adapter",
         "at_end",
-        "behaviours",
         "branches",
-        "cancelled_before",
         "cancelled_tools",
         "code",
         "effects_begun",
@@ -188,10 +104,7 @@ class TurnKeys:
         "graph_tasks",
         "has_begun_tools",
         "has_ended_waits",
-        "history",
-        "inference",
         "key",
-        "made",
         "misuse",
         "model_calls",
         "refusal",
@@ -202,26 +115,16 @@ class TurnKeys:
         "undecided",
     )
 
-    def __init__(
-        self,
-        idempotency_key: str,
-        task: asyncio.Task[Any] | None,
-        behaviours: Behaviours,
-        inference: Callable[[], Inference],
-    ) -> None:
+    def __init__(self, idempotency_key: str, task: asyncio.Task[Any] | None) -> None:
         self.key = idempotency_key
-        # The recorder overrides these for durable work, which keeps the version that it began with.
-        self.behaviours = behaviours
-        self.inference = inference  # This function loads the rules of `aip/v1`.
-        self._rules: StepRules | None = None
+        self._keyless: KeylessActs | None = None
         # An optional callback that is awaited after the durable capability returns, to save the agent's state again.
         self.at_end: Callable[[], Awaitable[None]] | None = None
         self.task = task  # The turn's main asyncio task.
-        self.history = History()
         # The number of effects that have begun, excluding those that definitely failed.
         self.effects_begun = 0
         self.refusal: AIPError | None = None  # This error ends the turn, even if the code catches it.
-        # The first error for breaking a rule of `aip/v2`. Once this error is set, the turn performs no more side effects.
+        # The first error for breaking a rule of durable code. Once this error is set, the turn performs no more side effects.
         self.misuse: AIPError | None = None
         # `code` with its full interface; None if the code runs in another process.
         self.branches: Local | None = None
@@ -240,10 +143,6 @@ class TurnKeys:
         self.steps_run = 0  # How many steps this attempt has performed rather than replayed.
         # The calls of a framework's tools that the code has cancelled in this attempt, by name and arguments.
         self.cancelled_tools: dict[tuple[str, bytes], bool] = {}
-        self.cancelled_before: set[str] = (
-            set()
-        )  # The capabilities of which an earlier attempt has cancelled a call.
-        self.made: set[str | None] = set()  # The keys that `next_key` has generated.
         # The arguments of each tool call that a model requested, by idempotency key. Lists and objects that the model sent as
         # JSON strings are decoded here. The transcript keeps the arguments as the model sent them.
         self.model_calls: dict[str, dict[str, Any]] = {}
@@ -254,24 +153,20 @@ class TurnKeys:
         self.adapter: Any = None
 
     @property
-    def rules(self) -> StepRules:
-        if self._rules is None:
-            # Imported lazily, since most turns have no step or effect.
-            from .explicit_steps import ExplicitSteps
+    def keyless(self) -> KeylessActs:
+        if self._keyless is None:
+            from .explicit_steps import KeylessActs  # Imported lazily, since most turns have no effect.
 
-            self._rules = (
-                self.inference().steps(self) if self.behaviours.infers_steps else ExplicitSteps(self)
-            )
-        return self._rules
+            self._keyless = KeylessActs(self)
+        return self._keyless
 
     def broken(self, error: AIPError) -> AIPError:
-        """Record that the code has broken a rule of `aip/v2`, and return the error to raise.
+        """Record that the code has broken a rule of durable code, and return the error to raise.
 
         The error is remembered because code that catches it, as `gather(return_exceptions=True)` does, could skip a side effect
         or take another path.
         """
-        if self.behaviours.misuse_is_final:
-            self.misuse, self.refusal = self.misuse or error, self.refusal or error
+        self.misuse, self.refusal = self.misuse or error, self.refusal or error
         return error
 
     @property
@@ -292,11 +187,6 @@ class TurnKeys:
         """Return the next result of `numbered` without consuming it."""
         scoped = _joined(self.scope().name, name)
         return f"{scoped}-{self._counts[scoped] + 1}"
-
-    def next_key(self, name: str) -> str:
-        """Return a new idempotency key for this use of `name`."""
-        self.made.add(key := f"{self.key}:{self.numbered(name)}")
-        return key
 
     def count(self, name: str) -> tuple[str, int]:
         """Count a use of `name` in the current scope. Return the scoped name and the count."""
@@ -332,43 +222,9 @@ class TurnKeys:
             with suppress(ValueError):  # `reset` fails if the coroutine is closed from another context.
                 _HANDLED.reset(token)
 
-    @contextmanager
-    def counting(self) -> Iterator[None]:
-        """Count a failure in `history` if the enclosed step raises."""
-        try:
-            yield
-        except BaseException:
-            self.history.failures += 1
-            raise
-
-    @contextmanager
-    def waiting(self, sleep_s: float | None = None) -> Iterator[None]:
-        """Count the enclosed wait in `history`. The counter depends on whether the wait completes, is cut short, or fails.
-
-        `sleep_s` is the duration of a sleep, or None if the block waits for an event.
-        """
-        try:
-            yield
-        except asyncio.CancelledError, EventTimeout:
-            self.history.lapses += 1
-            raise
-        except BaseException:
-            self.history.failures += 1
-            raise
-        if sleep_s is None:
-            self.history.answers += 1
-        elif sleep_s < PERIOD_S_MIN:
-            self.history.pauses += 1
-        else:
-            self.history.periods += 1
-
     def follow(self, name: Callable[[], str]) -> None:
         """Call `name` to get the current scope's name from now on, in this task and in the tasks that it starts."""
         _SCOPE.set((self, lambda: Scope(name())))
-
-
-async def _not_done() -> None:
-    raise UsageError("the effect was interrupted before it ran", is_not_done=True, outcome_unknown=False)
 
 
 class StepKeys:
@@ -378,9 +234,6 @@ class StepKeys:
         # The calls that got no answer. A retry of such a call reuses the idempotency key. Each call is identified by its
         # enclosing step, the called agent and capability, and the digest of its arguments.
         self.cut_off: dict[tuple[str, str, bytes], StepBegun] = {}
-        # The interrupted effects without an explicit idempotency key. The dict's key is the enclosing step and the effect's
-        # name.
-        self.unsettled: defaultdict[tuple[str, str], Unsettled] = defaultdict(Unsettled)
         self._taken: set[tuple[str, str]] = set()
         self._given: dict[tuple[str, str], str] = {}
 

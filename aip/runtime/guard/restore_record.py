@@ -8,6 +8,8 @@ when a person resolves the work, or when the original platform's audit log shows
     a message, timer or turn    `aip/messaging/restored.py`
     a run with tasks            `aip/orchestration/machine/run.py`
     a missed schedule           `aip/orchestration/schedules.py`
+
+The same hold keeps work that an earlier release has begun, and that might act twice under today's rules (`aip/migrations`).
 """
 
 from __future__ import annotations
@@ -21,9 +23,12 @@ import msgspec
 
 from ...errors import Corrupt, WorkRestored
 from ...storage import stores
+from ...storage.at_rest import read_file
 from ...storage.settings import Home
 
 WARNING = "Restored from a backup of"
+UPGRADED = "Begun under the rules of an earlier release:"
+RUN_HOLD = "held.json"  # The file in a run's folder that holds the run after an upgrade.
 # A release from hold is dated at least this long after the restore, so that it takes effect even if the clock is behind.
 AFTER_S = 0.001
 
@@ -46,6 +51,7 @@ class Restore(msgspec.Struct, frozen=True, omit_defaults=True):
     log_head: str = ""
     is_traced: bool = False  # Whether the original platform's audit log names the work behind each effect.
     is_drill: bool = False
+    why: str = ""  # The reason for the hold, if that is no restore.
 
     def holds(self, changed_at_s: float) -> bool:
         """Return whether unfinished work is on hold after the restore.
@@ -69,7 +75,9 @@ class Restore(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def error(self) -> WorkRestored:
         """Return the error for work that is on hold after the restore. Listings show it, and actions on that work raise it."""
-        return WorkRestored(f"{WARNING} {self._taken}: this may have been done or cancelled since.")
+        return WorkRestored(
+            self.why or f"{WARNING} {self._taken}: this may have been done or cancelled since."
+        )
 
     @property
     def _taken(self) -> str:
@@ -86,6 +94,43 @@ class Restore(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 NO_RESTORE = Restore()
+
+
+class Upgrade(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What the first start of this release has found of older work. Messages are named by their ids and by `Message.work`."""
+
+    at_s: float = 0.0
+    held: dict[str, str] = {}  # The reason why a message must not go on by itself.
+    begun: frozenset[str] = (
+        frozenset()
+    )  # These messages are held, and do not fail, if today's rules stop them.
+    under_own_id: frozenset[str] = (
+        frozenset()
+    )  # These have begun under their id, and not under their client's key.
+
+
+def last_upgrade(home: Home) -> Upgrade:
+    try:
+        return msgspec.json.decode(stores.UPGRADE.at(home).read_bytes(), type=Upgrade)
+    except FileNotFoundError:
+        return Upgrade()
+    except msgspec.DecodeError as error:
+        raise Corrupt(f"{stores.UPGRADE.at(home)} is damaged: {error}", hint="restore a backup") from None
+
+
+def has_holds(home: Home) -> bool:
+    """Return whether a restore or an upgrade may have put work on hold."""
+    return stores.UPGRADE.at(home).exists() or bool(last_restore(home).held_before_s)
+
+
+def hold_of_run(home: Home, run: str) -> Restore:
+    """Return the record that decides whether a run is on hold: that of the last restore, or the run's own if that is later."""
+    restore = last_restore(home)
+    try:
+        own = msgspec.json.decode(read_file(home.runs / run / RUN_HOLD), type=Restore)
+    except FileNotFoundError:
+        return restore
+    return own if own.held_before_s > restore.held_before_s else restore
 
 
 def record_path(home: Home) -> Path:

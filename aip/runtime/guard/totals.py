@@ -6,9 +6,6 @@
     on approval        the approval stores the totals that the approver saw; by default, those of the request
     on the retry       the call needs a new approval if a total has grown beyond its approved value (`turns/review.py`)
 
-Under `aip/v1`, a plan without rules is an exception. If the approver's decision names no totals, the call is approved at any
-total. Released programs rely on that.
-
 The retry checks the totals and reserves the call's amount in one operation, so no other call can come between.
 """
 

@@ -100,8 +100,8 @@ from .host import Host
 
 if TYPE_CHECKING:
     from ...agent import Context
-    from ..durable.api_versions import Inference, WatchCall
     from ..durable.playback import Player
+    from ..ports import WatchCall
     from ..terms import Approval, Function
     from ..transcripts.transcript import Steps
     from ..turns.agent_type import AgentType
@@ -219,11 +219,6 @@ class Cell:
         from ..turns.handling import context_of  # Imported lazily: a client's cell runs no turns.
 
         return context_of
-
-    def inference(self) -> Inference:
-        from .. import inference  # Imported lazily: only work under `aip/v1` needs it.
-
-        return inference
 
     def new_id(self) -> str:
         self._count += 1

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Protocol, cast
+from typing import TYPE_CHECKING, Protocol
 
 from ...base.ids import project_of
 from ...base.shield import shield
@@ -19,7 +19,7 @@ from ..delivery.placement import EpochWaiter
 from ..envelope import Envelope, HandOver, Kind
 from ..guard.authority import Authority
 from ..guard.sessions import plan_rules
-from ..ports import Activated, PlatformCheckpoints
+from ..ports import Activated
 from ..turns.activation import Activation
 from ..turns.turn import CURRENT, CellPort, CellTurn
 from .claims import HAND_OVER_WAIT_S, Claims
@@ -108,8 +108,7 @@ class Starts:
         refusal = cell.guard.fence.enters(turn.envelope, cell.clock())
         if refusal is not None:
             raise refusal  # A kill order covers the agent or the agent that spawned it.
-        has_state = hasattr(instance, "State") and turn.behaviours.declares_state
-        if has_state or defines(instance, "on_start"):
+        if hasattr(instance, "State") or defines(instance, "on_start"):
             await turn.load_rules()
             await self._on_start(turn, instance, granted.written_by)
         else:
@@ -166,11 +165,9 @@ class Starts:
             await turn.uncancel()
 
     async def _ask_incarnation(self, activation: Activation, force: bool) -> Activated:
-        cell, address, answer = self._cell, activation.address, None
+        cell, address = self._cell, activation.address
         cell.locator.addresses.check_may_start(address)
-        if cell.locator.addresses.paused_owner(address):
-            answer = await cast(PlatformCheckpoints, cell.checkpoints).make_way(address)
-        answer = answer or await cell.checkpoints.activate(address, cell.name, cell.locator.epoch, force)
+        answer = await cell.checkpoints.activate(address, cell.name, cell.locator.epoch, force)
         self._host.run_queue.end_start(activation)  # The rest of the start may wait for other agents.
         return answer
 

@@ -65,7 +65,6 @@ class Asks(Enum):
 
     IDEMPOTENT = auto()  # The author has declared that the act may be repeated.
     EQUAL = auto()  # The arguments are those on record, or one side has no digest of them.
-    REPEAT = auto()  # The requester of a call repeats it with other arguments, which may hold the time.
     RESTART = auto()  # The work that has asked before starts again, and has no steps to keep its arguments.
     ANYTHING = auto()
 
@@ -85,12 +84,10 @@ STEPS = {
     },
     State.DONE: {
         Asks.EQUAL: Step.REPLAY,
-        Asks.REPEAT: Step.REPLAY,
         Asks.ANYTHING: Step.REFUSE,
     },
     State.ENTERED: {
         Asks.EQUAL: Step.REPLAY,
-        Asks.REPEAT: Step.REPLAY,
         Asks.RESTART: Step.REPLAY,
         Asks.ANYTHING: Step.REFUSE,
     },
@@ -104,7 +101,7 @@ class Outcome(Enum):
     REFUSED = auto()  # A kill order or a new policy has come between the intent and the action.
     FAILED = auto()  # The error proves that nothing has changed, as `EffectFailed` does.
     RAISED = auto()  # The error may have come after the change.
-    REPEATABLE = auto()  # The same holds, but the author or the plan's version allows another try.
+    REPEATABLE = auto()  # The same holds, but the author or the plan allows another try.
     UNKNOWN = auto()  # The act was cut off, its answer was lost, or its result could not be recorded.
 
 
@@ -142,7 +139,6 @@ class Decision(NamedTuple):
 def decide(record: Record, request: EffectRequest, idempotent: bool = False) -> Decision:
     """Return the next step for a request under the key of `record`."""
     first = record.request
-    is_call = first.is_call and request.is_call
     holds = {
         # A try from before its function became a transaction has left no receipt.
         Asks.IDEMPOTENT: idempotent
@@ -150,21 +146,10 @@ def decide(record: Record, request: EffectRequest, idempotent: bool = False) -> 
         Asks.EQUAL: first.is_call != request.is_call
         or not (first.arguments and request.arguments)
         or first.arguments == request.arguments,
-        Asks.REPEAT: is_call
-        and not (first.is_exact or request.is_exact)
-        and _is_same_requester(first, request),
         Asks.RESTART: bool(request.work) and request.work == first.work,
         Asks.ANYTHING: True,
     }
     return next(Decision(step, asks) for asks, step in STEPS[record.state].items() if holds[asks])
-
-
-def _is_same_requester(first: EffectRequest, again: EffectRequest) -> bool:
-    """A later run repeats an earlier one, whoever has started it. A part that an older record lacks fits anybody."""
-    if first.run and again.run and first.run != again.run:
-        return True
-    parts = zip((first.task, first.person, first.agent), (again.task, again.person, again.agent), strict=True)
-    return all(recorded in (None, asking) for recorded, asking in parts)
 
 
 # Records ----------------------------------------------------------------------------------------------------------------

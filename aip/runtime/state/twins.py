@@ -103,22 +103,6 @@ def decide_take_over(
     return TakeOverRecord(agent, twins, next((twin for twin in twins if table.state(twin) is not None), ""))
 
 
-def decide_way(table: CheckpointTable, book: AddressBook, twin: str) -> Activated | None:
-    """Return the answer that keeps a twin from starting while its service is paused, or None if it may start.
-
-    The twin starts only if the service's agent has nothing stored and does not run, so that agent can take it over later.
-    """
-    if not (own := book.paused_owner(twin)):
-        return None if (public := book.public(twin)) == twin else Activated(successor=public)
-    records = {address: table.store[address] for address in _records(table, own)}
-    if any(stored.state is not None or stored.effects for stored in records.values()):
-        return Activated(successor=book.public(own))
-    for address, stored in records.items():
-        if stored.cell:
-            return Activated(held_by=stored.cell, epoch=stored.epoch, predecessor=address)
-    return None
-
-
 def decide_choice(table: CheckpointTable, book: AddressBook, agent: str, keep: str) -> TakeOverRecord:
     """Return the record by which an agent goes on with the state of `keep`. Raises `NotFound` and `UsageError`."""
     if (conflict := conflict_of(table, book, agent)) is None:

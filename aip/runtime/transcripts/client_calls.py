@@ -12,7 +12,7 @@ agent's cell records the call before its first act or call (`turns/client_call.p
     is repeated with other arguments           stays, but gets a `refusal`: the second call may have done the rest
     is repeated in a later run of its service  stays, under a new id: the second call cannot know what the first has done
     is not repeated by `lists_at_s`            is listed as abandoned (`stranded.py`) if the call has acted, and else deleted
-    the same, after a crash                    becomes a durable message instead, if it is durable work of `aip/v3`
+    the same, after a crash                    becomes a durable message instead, if it is durable work
 
 The records lie in the journal of steps, which is synced before any effect begins, and which erasure and compaction cover.
 """

@@ -10,7 +10,7 @@ validates it, and no type information travels beside it that could override the 
     receiver    a field is given by its name, and only its alias is read        `InvalidPayload`
 
 The first two are only warnings, since the receiver may want just the plain data, or just the class that it declares.
-Under `aip/v3` a capability refuses both, a field that its model drops without saying so, and a date or `Decimal` that is misread.
+A capability refuses both, a field that its model drops without saying so, and a date or `Decimal` that is misread.
 """
 
 from __future__ import annotations

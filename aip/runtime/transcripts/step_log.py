@@ -103,12 +103,15 @@ _snapshot = msgspec.msgpack.Decoder(tuple[dict[str, Log], Days, dict[str, Client
 
 # The format versions of the journal. Version 2 adds spending totals, and version 3 entries for timers and cancellations.
 # Version 4 adds entries for agent state and for the variables of step functions. Version 5 adds steps for frameworks' nodes,
-# callbacks and handoffs, with their context changes, and entries for ungoverned requests. Version 6 adds work under `aip/v2`,
+# callbacks and handoffs, with their context changes, and entries for ungoverned requests. Version 6 adds
 # steps that update an agent's state, and digests of the data that a framework's context held before a call. Version 7 adds the
 # deadlines of time-outs, the answers of `ctx.patched`, and the changes to LangGraph's `configurable`. Version 8 adds the lengths
-# of time-outs that have expired. Version 9 adds the calls of clients. Version 10 has attempts that name their `apiVersion`.
+# of time-outs that have expired. Version 9 adds the calls of clients. Version 10 has attempts that name their rules.
+# Version 11 has attempts with the tag `B`, which have the only rules.
 _WITH_CALLS = Lift(state=lambda state: _encode((*msgspec.msgpack.decode(state, type=list[msgspec.Raw]), {})))
-FORM = Form((Lift(state=lambda logs: _encode((msgspec.Raw(logs), {}))), *(Lift(),) * 6, _WITH_CALLS, Lift()))
+FORM = Form(
+    (Lift(state=lambda logs: _encode((msgspec.Raw(logs), {}))), *(Lift(),) * 6, _WITH_CALLS, Lift(), Lift())
+)
 
 
 def joined(filed: Log | None, known: Log) -> Log:

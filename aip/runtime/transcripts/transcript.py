@@ -9,7 +9,7 @@ This module does no I/O.
     StepCancelled    The agent's code has cancelled a step, possibly after the step ended.
     StepSeen         The code receives the outcome of a step that ended earlier.
     TimerFired       A sleep or a timeout in the code has expired, or the work is cancelled.
-    StateNoted       The code has read or changed attributes of its agent (`inference/state_notes.py`).
+    Spacer           Nothing has happened. An earlier release stored other data here, and later entries keep their places.
     Ungoverned       The code has made a request that bypasses the guard, or tried to. Replays ignore this entry.
     Outcome          The attempt has ended. This entry is missing after a crash.
 
@@ -29,13 +29,11 @@ import hashlib
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from enum import IntEnum
 from typing import Annotated, Any, Literal, Protocol
 
 import msgspec
 
 from ...base.ids import name_in_plan, plain_type
-from ...base.versions import UNSTATED, VERSIONS, ApiVersion, Behaviours, flagged
 from ...errors import (
     MAY_HAVE_ACTED,
     AgentLost,
@@ -74,10 +72,6 @@ CANCELLED = "cancelled"  # The name of the `TimerFired` at which the work was ca
 REHEARSAL = "aip.rehearsal"
 ID_CHARS = 32  # The length of a work's id: 128 bits in hex.
 BRANCH_DEPTH_MAX = 32  # Tasks that are nested deeper share the path of their parent.
-VALUE_BYTES = 6  # The size of one variable's digest.
-# The maximum number of variable digests per step function. Further variables share the last digest.
-HELD_MAX = 16
-CALLERS_MAX = 4
 WHERE_CHARS_MAX = 120
 SHOWN_BYTES_MAX = 2**16  # Larger arguments are still compared, but are omitted from the transcript.
 
@@ -128,45 +122,30 @@ ENDS_THE_ATTEMPT = (*WAITS, *CUT_OFF, Killed, Cancelled)
 
 _Path = Annotated[tuple[int, ...], msgspec.Meta(max_length=BRANCH_DEPTH_MAX)]
 _Digest = Annotated[bytes, msgspec.Meta(max_length=16)]
+_Spare = Annotated[bytes, msgspec.Meta(max_length=96)]
 
 
 # A replay that has diverged from its records may still make a call, but forbids that call to have effects. Such a call has this
-# marker in `Values.live`, instead of a digest.
+# marker in `Values.parted`.
 PARTED = b"\0"
 
 
 class Values(msgspec.Struct, frozen=True, array_like=True):
-    """The source line that requested a step, and digests of the values that the step depends on (`inference/values.py`)."""
+    """The source line that requested a step, and the digest of its arguments. Stored records have the spare positions too."""
 
     where: Annotated[str, msgspec.Meta(max_length=WHERE_CHARS_MAX)] = ""
-    # A code digest for each of the innermost calling functions, to detect whether an update changed them.
-    code: Annotated[bytes, msgspec.Meta(max_length=CALLERS_MAX * VALUE_BYTES)] = b""
+    spare_1: _Spare = b""
     given: _Digest = b""  # Digest of the arguments passed through `ctx.step` or `ctx.effect`.
-    # One digest for each variable of the step's function.
-    held: Annotated[bytes, msgspec.Meta(max_length=HELD_MAX * VALUE_BYTES)] = b""
-    # Digest of the step function's variables, minus timestamps and random ids. Empty if the variables contain neither.
-    stable: _Digest = b""
-    # Digest of the variables that the code reads after the step, or the constant `PARTED`.
-    live: _Digest = b""
-    items: _Digest = b""  # Digest of the loop variables of the loops around the step.
-    is_in_loop: bool = False
-    # True if the step uses a timestamp or random id that the agent's code also uses outside the step.
-    is_fresh_used: bool = False
+    spare_3: _Spare = b""
+    spare_4: _Spare = b""
+    parted: _Digest = b""  # `PARTED`, if the step was made after its replay had diverged.
 
 
-class StateRecords(msgspec.Struct, frozen=True, array_like=True):
-    """The records from which a replay restores the attributes of an agent (`inference/state_view.py`)."""
+class AttemptStart(msgspec.Struct, frozen=True, array_like=True):
+    """Tells the process that runs the agent's code which work it does, and where the records of earlier attempts end."""
 
     work: str
-    notes: list[bytes]
-    # The transcript positions of the replayed step outcomes, without those of nested steps.
-    places: list[float]
     first_new_place: int
-    # Entries before this transcript position come from an older AIP, which did not record the agent's attributes.
-    older_place: float = 0
-    is_retry: bool = False
-    is_edited: bool = False
-    has_succeeded: bool = False
 
 
 class Origin(msgspec.Struct, frozen=True, array_like=True):
@@ -184,8 +163,6 @@ class Origin(msgspec.Struct, frozen=True, array_like=True):
     fingerprint: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
     is_numbered: bool = False  # True if the step's idempotency key is derived from its start order.
     is_alone: bool = True  # True if the agent's code has no other asyncio task and no timer in progress.
-    # A hash of the user's source lines that requested the step. It is equal in all iterations of a loop.
-    site: int = 0
     # The paths of the asyncio tasks that have failed, and that the agent's code has not awaited yet.
     unread: Annotated[tuple[_Path, ...], msgspec.Meta(max_length=16)] = ()
     values: Values | None = None  # None for the steps that AIP itself makes.
@@ -245,18 +222,7 @@ class PlatformSteps(Steps, Protocol):
         """Return the first of these ids whose work has begun, or ""."""
 
 
-class Recording(IntEnum):
-    """What the release that made an attempt has recorded. Each level includes those before it."""
-
-    OUTCOMES = 0
-    ORDER = 1  # `StepBegun.lane` and `Outcome.again`.
-    NOTES = 2  # `StateNoted`.
-    FRAMEWORKS = 3  # Nodes, handoffs and nested agents are steps.
-    METHOD_CALLS = 4  # Guarded method calls are steps.
-    ORDER_COMPARED = 5  # A replay has compared the order of the records (`durable/record_order.py`).
-
-
-class Attempt(msgspec.Struct, frozen=True, array_like=True, tag="A"):
+class Attempt(msgspec.Struct, frozen=True, array_like=True, tag="B"):
     at_s: float
     agent: str
     message: str  # The id of the attempt's message, as it appears in the trace.
@@ -264,8 +230,6 @@ class Attempt(msgspec.Struct, frozen=True, array_like=True, tag="A"):
     arguments: bytes | None = None  # The capability's encoded arguments. Only the first attempt stores them.
     # True if the previous attempt failed, or if the run rejected that attempt's answer. An outage does not count as a failure.
     is_retry: bool = False
-    recording: Recording = Recording.OUTCOMES
-    api_version: ApiVersion = UNSTATED.version  # The first attempt's version holds for all of the work.
 
 
 class StepBegun(msgspec.Struct, frozen=True, array_like=True, tag="b"):
@@ -281,7 +245,7 @@ class StepBegun(msgspec.Struct, frozen=True, array_like=True, tag="b"):
     at_s: float
     kind: StepKind
     name: str
-    digest: bytes
+    digest: bytes  # An empty digest fits any arguments.
     target: str = ""
     capability: str = ""
     key: str = ""
@@ -332,8 +296,8 @@ class TimerFired(msgspec.Struct, frozen=True, array_like=True, tag="t"):
     )
 
 
-class StateNoted(msgspec.Struct, frozen=True, array_like=True, tag="n"):
-    note: bytes
+class Spacer(msgspec.Struct, frozen=True, array_like=True, tag="n"):
+    pass
 
 
 class Ungoverned(msgspec.Struct, frozen=True, array_like=True, tag="u"):
@@ -366,15 +330,7 @@ class Outcome(msgspec.Struct, frozen=True, array_like=True, tag="o"):
 
 
 Entry = (
-    Attempt
-    | StepBegun
-    | StepEnded
-    | StepCancelled
-    | StepSeen
-    | TimerFired
-    | StateNoted
-    | Ungoverned
-    | Outcome
+    Attempt | StepBegun | StepEnded | StepCancelled | StepSeen | TimerFired | Spacer | Ungoverned | Outcome
 )
 _entry: msgspec.msgpack.Decoder[Entry] = msgspec.msgpack.Decoder(Entry)
 
@@ -383,20 +339,29 @@ def encode_entry(entry: Entry) -> bytes:
     return _encode(entry)
 
 
-def _former_attempt(data: bytes) -> Attempt:
-    """Convert an attempt with the tag `a`. It ends with a flag for each level of `Recording`, and one for `aip/v2` among them."""
-    fields = msgspec.msgpack.decode(data, type=list[Any])
-    attempt, levels = msgspec.convert(["A", *fields[1:7]], Attempt), fields[7:11] + fields[12:13]
-    version = flagged(True in fields[11:12]).version
-    return msgspec.structs.replace(attempt, recording=Recording(levels.count(True)), api_version=version)
+def is_former_attempt(data: bytes) -> bool:
+    # The first byte has the length of the array, and the next two its tag.
+    return data[1:3] in (b"\xa1a", b"\xa1A")
 
 
 def decode_entry(data: bytes) -> Entry:
     try:
-        # The first byte has the length of the array, and the next two its tag.
-        return _former_attempt(data) if data[1:3] == b"\xa1a" else _entry.decode(data)
+        if is_former_attempt(data):
+            from ...migrations.transcripts import attempt_of
+
+            return attempt_of(data)
+        return _entry.decode(data)
     except msgspec.DecodeError as error:
         raise Corrupt(f"an entry of a transcript cannot be read: {error}") from None
+
+
+def decode_entries(entries: Sequence[bytes], work_key: str) -> Iterable[Entry]:
+    """Return a transcript's entries in the form that a replay needs. `work_key` is the idempotency key of its work."""
+    if entries and is_former_attempt(entries[0]):
+        from ...migrations.transcripts import converted
+
+        return converted(entries, work_key)
+    return map(decode_entry, entries)
 
 
 def party(address: str) -> str:
@@ -481,8 +446,6 @@ class Step:
     place: float = 0
     cancelled_s: float | None = None
     version: str = ""  # The type of the agent that began the step, including the digest of its code.
-    # Whether the attempt that began the step recorded its agent's attributes (`StateNoted`).
-    has_notes: bool = False
     inner: list[Step] = field(default_factory=list)  # The steps made inside this step's function.
     has_lost_outcome: bool = False  # True if the step was restarted while it was still open (`is_open`).
     # The key under which the step was last held in doubt, if its later tries have only waited for an approval.
@@ -522,7 +485,6 @@ class Transcript:
         self.steps: dict[int, Step] = {}  # By number, in the order of their first entries.
         self.timers: dict[float, TimerFired] = {}  # Keyed by position.
         self.deadlines: dict[tuple[str, str], Deadline] = {}  # Keyed by the time-out's lane and name.
-        self.notes: list[bytes] = []
         # The first report of each ungoverned request over all attempts, keyed by (what was requested, whether it was refused).
         self.ungoverned: dict[tuple[str, bool], Ungoverned] = {}
         self.starts: list[int] = []  # The index of each attempt's first entry.
@@ -531,8 +493,6 @@ class Transcript:
         self._left_step_s = -math.inf
         self._is_cancelled = False
         self._count = 0
-        # In an old-format attempt, the steps that have failed since the last step began.
-        self._errors: list[Step] = []
         for entry in entries:
             self.apply(entry)
 
@@ -541,24 +501,15 @@ class Transcript:
         """The outcome of the latest attempt; None if that attempt has not ended."""
         return self.outcomes.get(len(self.attempts) - 1)
 
-    @property
-    def behaviours(self) -> Behaviours:
-        """The behaviours of the work, which keeps the version of its first attempt."""
-        return VERSIONS[self.attempts[0].api_version] if self.attempts else UNSTATED
-
     def apply(self, entry: Entry) -> None:
         place, self._count = getattr(entry, "place", 0) or self._count, self._count + 1
         self._follow_time_outside(entry)
         match entry:
             case Attempt():
-                if self.attempts and self.attempts[-1].recording < Recording.ORDER:
-                    self._end_older_attempt()
                 if entry.is_retry:
                     self._drop_last_answers()
                 self.attempts.append(entry)
                 self.starts.append(int(place))
-            case StateNoted():
-                self.notes.append(entry.note)
             case Ungoverned():
                 self.ungoverned.setdefault((entry.what, entry.is_refused), entry)
             case StepBegun():
@@ -571,13 +522,6 @@ class Transcript:
                     step.doubt_key = str(entry.error.details.get("key", ""))
                 elif step.is_open or not entry.error or entry.error.code != ApprovalNeeded.code:
                     step.doubt_key = ""
-                if entry.error is not None and not (
-                    self.attempts and self.attempts[-1].recording >= Recording.ORDER
-                ):
-                    is_handed_on = not isinstance(from_record(entry.error), ENDS_THE_ATTEMPT)
-                    if entry.replays or (step.begun.kind in ("step", "effect") and is_handed_on):
-                        step.is_replayed, step.place = True, place
-                        self._errors.append(step)
             case StepCancelled() | StepSeen():
                 step = self.steps[entry.number]
                 step.place, step.cancelled_s = place, getattr(entry, "after_s", None)
@@ -607,7 +551,6 @@ class Transcript:
                 self.outside_s = math.inf if entry.state == "waiting" else entry.at_s - self._left_step_s
 
     def _begin(self, entry: StepBegun, place: float) -> None:
-        self._errors.clear()  # The work continued after these errors, so a replay must raise them again.
         step = self.steps.get(entry.number)
         if step is not None and step.is_open:
             step.has_lost_outcome = True
@@ -626,7 +569,6 @@ class Transcript:
             step.doubt_key = ""
         step.ended, step.is_replayed, step.place, step.cancelled_s = None, False, 0, None
         step.version = self.attempts[-1].agent.partition("/")[0] if self.attempts else ""
-        step.has_notes = bool(self.attempts) and self.attempts[-1].recording >= Recording.NOTES
 
     def _forget(self, places: set[float]) -> None:
         """Discard the outcomes at these positions, so that the next attempt runs those steps again."""
@@ -653,21 +595,6 @@ class Transcript:
     def _forget_timers(self, places: list[float]) -> None:
         for timer in map(self.timers.pop, places):
             self.deadlines.pop((timer.lane, timer.name), None)
-
-    def _end_older_attempt(self) -> None:
-        """Discard the step errors that ended an attempt recorded by an older AIP, so that those steps run again.
-
-        Newer attempts list these steps in `Outcome.again`. Older attempts lack that field, so this method infers the steps.
-        """
-        outcome = self.outcome
-        last = outcome and outcome.error
-        ending = [] if outcome and outcome.state == "waiting" else list(self._errors)
-        for step in self.steps.values():
-            error = step.ended and step.ended.error
-            if last and error and error.code == last.code and last.message.startswith(error.message):
-                ending.append(step)
-        self._forget({step.place for step in ending} - {0})
-        self._errors.clear()
 
     def _drop_last_answers(self) -> None:
         """Drop the latest model answers before a retry, since they may have caused the failure.

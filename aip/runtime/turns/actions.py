@@ -45,7 +45,7 @@ from ..durable.step_request import kind_of
 from ..envelope import WAITED_S_MAX, Envelope, Kind, ProgressUpdate, redirected, work_ids
 from ..guard import question
 from ..guard.credential import MAY, condition, end_after
-from ..new_message import CHAT, OPENING, Timer
+from ..new_message import CHAT, Timer
 from ..outages import note_callee
 from ..ports import Act, Logged
 from ..state.version_routing import MOVES_MAX
@@ -54,7 +54,6 @@ from ..waits import WAITS
 from . import own_effect, updates
 from .acts import acting, acts_of, id_of, plain_acts_of
 from .audit_note import PREFIX, audit_note
-from .built_in_agents import with_version
 from .call_order import in_order
 from .chat_charges import note_charge
 from .claimed_acts import note_act
@@ -66,7 +65,7 @@ from .effect_ledger import sharing
 from .recorded_costs import durable_acts_of, refused_as_before
 from .repeated_acts import with_occasions
 from .rules import judge_tell, label_untrusted
-from .second_update import after_update, before_update, noted, only_reads
+from .second_update import before_update, noted, only_reads
 from .turn import CURRENT, CellTurn, PartTurn, is_placed
 
 PART = re.compile(r"[a-z][a-z0-9_-]{0,31}\Z")
@@ -83,7 +82,6 @@ LIMIT_RENEWED = (
     "%s sleeps past the %g s of its call, and that limit begins anew when it wakes; "
     "for a deadline that lasts, race the call against ctx.sleep with ctx.first"
 )
-UNSEEN = "the person will not see the answer to this message to `%s`: only from aip/v2 on does it appear in their chat"
 
 
 class _Done:
@@ -155,7 +153,7 @@ class Actions:
         if turn.may_record_call and kind_of(target, capability) == "call":
             await before_call(turn)
         envelope = turn.new_envelope(Kind.CALL, target, capability, arguments, timeout_s, key)
-        envelope = with_occasions(turn, with_version(turn, envelope))
+        envelope = with_occasions(turn, envelope)
         follow = functools.partial(turn.cell.follow, listener=turn.hear)
         try:
             answer = (
@@ -312,13 +310,6 @@ class Actions:
             given_key=sendable(given_key),
             chat=turn.labels.get(CHAT, ""),
         )
-        if (
-            target == turn.agent
-            and capability in OPENING
-            and "conversation" in turn.labels
-            and not turn.behaviours.chats_show_own_messages
-        ):
-            Context(cast(Any, turn)).log.warning(UNSEEN, capability)
         if not (new.timer and new.timer.cancels):
             await turn.stand_for_twin(target)  # A durable message does not inherit this turn's labels.
             # A memory's consolidation is no act of the turn: it is safe to repeat, and never reports back.
@@ -400,7 +391,6 @@ class Actions:
             result = await action()
         if acts := plain_acts_of(turn):
             await acts.keep(key, codec.encode(result))
-        await after_update(turn, name)
         return result
 
     def update_in_one_commit(
@@ -494,11 +484,7 @@ class Actions:
             activation.spawned += 1
             parent = turn.agent.partition("/")[2]
             # Outside of runs, agents of different types may have the same key, and must not share their children.
-            if (
-                turn.behaviours.separates_children
-                and is_standing(turn.agent)
-                and base_type(name) != base_type(turn.agent)
-            ):
+            if is_standing(turn.agent) and base_type(name) != base_type(turn.agent):
                 parent += f".{zlib.crc32(base_type(turn.agent).encode()):08x}"
             child = key or f"{parent}.{activation.incarnation}-{activation.spawned}"
         address = check_address(f"{name}/{child}")

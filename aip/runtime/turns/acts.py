@@ -1,4 +1,4 @@
-"""Makes what a capability does through `ctx` count once for its message, also if it records no steps (`aip/v2`, semantics W30).
+"""Makes what a capability does through `ctx` count once for its message, also if it records no steps (semantics W30).
 
 A capability without `durable=True` starts again after each approval, question, retry and crash. Its *acts* are its updates,
 sent messages, tells, effects without a key, and those calls without a key under which the callee has acted. Each is written to
@@ -363,16 +363,11 @@ class Acts:
 
 
 def acts_of(turn: CellTurn) -> Acts | None:
-    """Return the log of the work that `turn` does; None unless a user's capability has `logs_acts`, and may run again."""
+    """Return the log of the work that `turn` does; None unless it is a user's capability, and may run again."""
     turn = turn.whole
     if turn.running is None or _is_in_on_failure(turn):
         return None
-    if (
-        turn.acts is None
-        and turn.behaviours.logs_acts
-        and turn.envelope.kind != Kind.TELL
-        and turn.is_authors
-    ):
+    if turn.acts is None and turn.envelope.kind != Kind.TELL and turn.is_authors:
         turn.acts = Acts(turn, turn.running.durable and turn.cell.steps is not None)
     acts: Acts | None = turn.acts
     return acts

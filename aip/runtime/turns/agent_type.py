@@ -13,15 +13,11 @@ from typing import Any
 
 from ...agent import Agent, agent_of, configuration
 from ...base.ids import TOOLS_ONCE_PER, capability_name
-from ...base.versions import UNSTATED, Behaviours, flagged
 from ...errors import UserError
+from ...migrations.versions import deployed_code
 from ..agent_error import copy_hint, own_line
 from ..thread_hooks import hook_pools
 from .frameworks import watch_imports
-
-# A config key that makes an agent's steps return plain values instead of their original Python types. The flag is stored in the
-# config so that it reaches sandboxes too.
-PLAIN_RESULTS = "aip:plain_results"
 
 
 @dataclass(slots=True)
@@ -37,19 +33,9 @@ class AgentType:
     refuses_ungoverned: bool = False  # Whether the plan has `ungoverned: refuse`.
     repeated_tools: tuple[str, ...] | None = None  # The plan's `repeat_framework_tools`.
     has_plan_rules: bool = False  # Whether the plan has rules. The agent then refuses calls that bypass them.
-    behaviours: Behaviours = UNSTATED  # Those of the plan's `apiVersion`.
     # Called before the agent's class is imported. It applies the plan's environment, or loads the class into `cls` itself.
     before_import: Callable[[], None] | None = None
     reproduction: str = ""  # A shell command that reproduces this import, for error hints.
-
-    @property
-    def is_explicit(self) -> bool:
-        """The former way to choose between two versions, kept for tests that set it on a result of `aip.testing.configured`."""
-        return not self.behaviours.infers_steps
-
-    @is_explicit.setter
-    def is_explicit(self, value: bool) -> None:
-        self.behaviours = flagged(value)
 
     def make(self) -> Agent:
         """Create a configured instance. Raises `UserError` if the code or its configuration is invalid."""
@@ -57,10 +43,6 @@ class AgentType:
         hook_pools()
         instance = kind()
         config = dict(self.config)
-        if config.pop(PLAIN_RESULTS, False) and not any(
-            "step_results" in vars(cls) for cls in kind.__mro__ if cls is not Agent
-        ):
-            vars(instance).setdefault("step_results", "plain")
         if once_per := config.pop(TOOLS_ONCE_PER, None):
             if own := next((name for name in once_per if capability_name(name) in kind.capabilities), None):
                 raise UserError(
@@ -80,7 +62,8 @@ class AgentType:
             module, _, attribute = self.entry.partition(":")
             _add_src(self.code_root, module.partition(".")[0])
             try:
-                loaded = importlib.import_module(module)
+                with deployed_code():
+                    loaded = importlib.import_module(module)
                 _check_not_shadowed(loaded, self.code_root)
                 if not hasattr(loaded, attribute):
                     raise _no_such_agent(loaded, attribute)

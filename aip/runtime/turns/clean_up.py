@@ -1,4 +1,4 @@
-"""Runs the clean-ups of the callees whose calls an attempt has cancelled (`aip/v2`, semantics W31).
+"""Runs the clean-ups of the callees whose calls an attempt has cancelled (semantics W31).
 
 The calls are sent again with the label `CANCEL` when the attempt ends, and not at once: code that repeats a call after a
 time-out still continues its callee's work. The caller's work waits for these clean-ups, and fails if one of them fails.

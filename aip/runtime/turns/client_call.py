@@ -110,9 +110,7 @@ def _call_of(turn: CellTurn, has_acted: bool) -> ClientCall | None:
             msgspec.structs.replace(message, payload=b""),
             "its arguments were too large to record",
         )
-    elif turn.recorder is None and not (
-        turn.behaviours.logs_acts and envelope.idempotency_key and turn.is_authors
-    ):
+    elif turn.recorder is None and not (envelope.idempotency_key and turn.is_authors):
         refusal = "it has no record of what it has done, and would do that again"
     return ClientCall(
         id,
@@ -128,5 +126,5 @@ def _call_of(turn: CellTurn, has_acted: bool) -> ClientCall | None:
         getattr(turn.recorder, "id", ""),
         refusal,
         has_acted,
-        continues=turn.recorder is not None and turn.behaviours.continues_called_work,
+        continues=turn.recorder is not None,
     )

@@ -16,17 +16,14 @@ The second mark also keeps the arguments of a client's call, and so notices if i
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Sequence
 from contextlib import suppress
-
-import msgspec
 
 from ...errors import AIPError, EffectInDoubt
 from ..ports import ANY_REQUEST
 from ..state import effect_table
 from ..state.act_log import log_key
-from ..state.effect_table import Asks, Record, Step
+from ..state.effect_table import Record, Step
 from ..terms import Terms
 from ..transcripts.transcript import StepsDiverged
 from .acts import BEGIN_ANEW, acts_of, id_of, ids_as_twin, is_repeated_by_caller, work_of
@@ -34,11 +31,6 @@ from .effect_doubts import consult, doubt_of
 from .effect_ledger import count, find, request_of_call, sharing
 from .turn import CellTurn, PartTurn
 
-OTHER_WORK = (
-    "%s was called again under one idempotency key with other arguments, and acts again as other work; "
-    "give each distinct call its own key, which aip/v3 demands"
-)
-_log = logging.getLogger("aip.agent")  # This is the logger of `ctx.log`.
 BEGUN = " begun"  # The end of the key of a mark that is left before acting.
 EFFECT, DURABLE, PLAIN = "with effect=True", "with durable=True", "without durable=True or effect=True"
 # The kinds whose work each kind cannot continue. Durable work adopts a log of acts.
@@ -92,17 +84,15 @@ async def note_kind(turn: CellTurn) -> None:
 async def _claim_key(turn: CellTurn, name: str) -> None:
     request = ANY_REQUEST
     if has_clients_key(turn):
-        request = msgspec.structs.replace(request_of_call(turn), is_exact=turn.behaviours.keys_bind_arguments)
+        request = request_of_call(turn)
     elif not (turn.is_authors or ONCE_PER in name):
         return
     first = effect_table.read(await find(turn, log_key(name, _begun(turn)), effect_table.claim(request)))
-    if (decision := effect_table.decide(first, request)).step is Step.REFUSE:
+    if effect_table.decide(first, request).step is Step.REFUSE:
         raise StepsDiverged(
             f"{turn.envelope.capability} was called under this idempotency key with other arguments",
             hint="use a new key for each distinct call, and the same arguments when you repeat one",
         )
-    if decision.because is Asks.REPEAT:
-        _log.warning(OTHER_WORK, turn.envelope.capability)
 
 
 def _begun(turn: CellTurn) -> str:

@@ -14,10 +14,11 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from ...base.ids import ACROSS_RUNS, is_standing, served_parts, type_of
-from ...errors import AIPError, ApprovalNeeded, Cancelled, EffectInDoubt, Killed, Sleeping, UsageError
+from ...errors import AIPError, ApprovalNeeded, Cancelled, EffectInDoubt, Killed, Sleeping
 from .. import codec
 from ..agent_error import agent_error
 from ..durable.branches import Branches
+from ..durable.explicit_steps import fingerprint
 from ..durable.keyless import at_line, is_derived
 from ..durable.open_calls import HAS_CLEANED_UP
 from ..durable.recorder import Recorder, StepRequest, kind_of
@@ -30,14 +31,14 @@ from ..terms import Approval, Function, Terms
 from ..transcripts.transcript import (
     CUT_OFF,
     ENDS_THE_ATTEMPT,
+    AttemptStart,
     Origin,
-    StateRecords,
     StepKind,
     StepsDiverged,
     Values,
     party,
 )
-from ..waits import CANCEL, OF_DURABLE_WORK, WAITS, cancelled, combined, stop_of
+from ..waits import CANCEL, OF_DURABLE_WORK, WAITS, cancelled, combined
 from .actions import SENT, Actions
 from .acts import id_of, ids_as_twin
 from .clean_up import cancel_recorded_calls
@@ -81,18 +82,10 @@ async def attempt(
                     )  # An earlier attempt may be listed as abandoned, and a replay makes no call.
                 elif cancels:
                     raise cancelled(turn.agent)
-                code.follow_state(
-                    recorder.state, envelope.capability, recorder.note_state, lambda: stop_of(turn.stopped)
-                )
+                code.begin(recorder.start, envelope.capability)
                 answer = await _run(turn, recorder, code, handle)
-        except BaseException as raised:
-            code.close(raised)
-            if hint := turn.keys.rules.hint_for(raised):
-                failed = agent_error(raised, turn.activation.kind.code_root)
-                failed.hint = hint
-                raise failed from raised
-            raise
-        code.close()
+        finally:
+            code.close()
         if turn.stopped is not None:  # The code has swallowed its cancellation.
             raise turn.stopped
         if isinstance(recorder, Recorder) and recorder.has_cancelled_calls:
@@ -108,7 +101,6 @@ async def attempt(
         raise
     turn.recorder = None
     await recorder.close(None if envelope.kind == Kind.STREAM else answer, None)
-    code.succeeded()
     return answer
 
 
@@ -167,18 +159,12 @@ async def _run(
 ) -> bytes:
     """Run the capability until all its branches have ended."""
     try:
-        try:
-            answer = await handle()
-        except (Exception, asyncio.CancelledError) as raised:
-            await _end_branches(turn, recorder, code, raised)
-            raise
-        if code.is_cancelled and _is_running(turn):
-            await code.unwound()
-    except asyncio.CancelledError:
-        if turn.stopped is not None and code.has_other_tasks and not turn.cell.tasks.ended:
-            recorder.halt()
-            await code.settle()  # Wait for the other tasks' `finally` blocks, which may change the agent.
+        answer = await handle()
+    except (Exception, asyncio.CancelledError) as raised:
+        await _end_branches(turn, recorder, code, raised)
         raise
+    if code.is_cancelled and _is_running(turn):
+        await code.unwound()
     try:
         code.finished()
         if turn.stopped is None:
@@ -234,21 +220,9 @@ class DurableTurn:
         return code
 
     @property
-    def is_older(self) -> bool:
-        return self._recorder.is_older
-
-    @property
-    def ran_methods_in_place(self) -> bool:
-        return self._recorder.ran_methods_in_place
-
-    @property
-    def state_records(self) -> StateRecords | None:
-        """The records from which a replay restores the agent's attributes. A sandbox reads them through this property."""
-        return self._recorder.state if isinstance(self._recorder, Recorder) else None
-
-    def note_state(self, note: bytes) -> None:
-        if isinstance(self._recorder, Recorder):
-            self._recorder.note_state(note)
+    def attempt_start(self) -> AttemptStart | None:
+        """The start of this attempt, which a sandbox is sent."""
+        return self._recorder.start if isinstance(self._recorder, Recorder) else None
 
     def only(self, capabilities: Sequence[str]) -> DurableTurn:
         return DurableTurn(self._actions.only(capabilities).turn, self._recorder)
@@ -299,11 +273,7 @@ class DurableTurn:
         # Such a tool makes guarded calls, or has a business key, and so has no act of its own to record here.
         is_covered = function is not None and (function.only_delegates or bool(once_per_of(turn, capability)))
         acts = function is not None and not (is_covered or function.only_admits)
-        is_effect = (
-            acts
-            and turn.behaviours.framework_tools_are_effects
-            and bool(unlisted([capability], turn.repeated_tools))
-        )
+        is_effect = acts and bool(unlisted([capability], turn.repeated_tools))
         # The code may have cancelled an equal call, as a time-out of a graph's node does. That call's outcome is unknown.
         call, cancelled = (capability, asked.payload), turn.keys.cancelled_tools
         asked.follows_cancelled = is_effect and cancelled.pop(call, False)
@@ -363,8 +333,8 @@ class DurableTurn:
         payload, (name, number) = codec.encode(message, turn.cell.limits), turn.keys.count(SENT)
         whom = self._party(target, capability) if "/" in target else target
         name, key = f"send {whom}.{capability}", f"{name}-{number}"
-        asked = self._asked("tell", name, payload, capability or "send", key, {"": message})
-        self._known_by(asked, hashlib.sha256(payload).digest(), timer and timer["key"], is_numbered=True)
+        asked = self._asked("tell", name, payload, capability or "send", key)
+        asked.origin = msgspec.structs.replace(asked.origin, is_numbered=True)
 
         def make(_: str, key: str, __: None) -> Awaitable[str]:
             return self._actions.send(target, _raw(asked), capability, timer, given_key, _counted(key))
@@ -412,7 +382,7 @@ class DurableTurn:
 
         async with aclosing(self._recorder.stream(asked, make, lambda: self._check(asked))) as parts:
             following = functools.partial(self._code.ask, asked.origin, lambda *_: anext(parts, None))
-            while (part := await following(is_part=True)) is not None:
+            while (part := await following()) is not None:
                 yield codec.decode(part)
 
     async def effect(
@@ -427,21 +397,14 @@ class DurableTurn:
     ) -> Any:
         asked = self._effect(name, None, key, action)
 
-        def perform(given: str, function: Action, arguments: bytes = b"") -> Awaitable[Any]:
-            return self._actions.effect(
-                name, function, self._effect_key(given, key), idempotent, timeout_s, arguments, bound
-            )
-
-        async def make(_: str, given: str, function: Action) -> Any:
-            if asked.unsettled is not None and not idempotent:
-                await asked.unsettled.check(perform)
-            return await perform(given, function, arguments)
+        def make(_: str, given: str, function: Action) -> Awaitable[Any]:
+            own_key = self._effect_key(given, key)
+            return self._actions.effect(name, function, own_key, idempotent, timeout_s, arguments, bound)
 
         return await noted(self.turn, self._step(asked, make, action), name, key)
 
     async def ask_effect(self, connector: str, request: Any, key: str | None, timeout_s: float | None) -> Any:
         asked = self._effect(connector, request, key, {"": request})
-        self._known_by(asked, hashlib.sha256(asked.payload).digest())
 
         def make(_: str, given: str, __: None) -> Awaitable[Any]:
             # Use the encoded request, since the agent may mutate the original while the step waits.
@@ -575,24 +538,13 @@ class DurableTurn:
             address = str(
                 await self._code.ask(
                     origin,
-                    lambda *_: self._recorder.prepare(
-                        finding, lambda: self._find(target, capability, chosen)
-                    ),
+                    lambda *_: self._recorder.prepare(finding, lambda: turn.find(target, capability, chosen)),
                 )
             )
         # A short address names its step as it is written, whichever agent it resolves to.
         name = f"{self._party(target if '/' in target else address, capability) if target else 'any'}.{capability}"
         kind = kind or kind_of(address, capability)
         return StepRequest(kind, scope, name, payload, address, capability, key, origin=origin)
-
-    async def _find(self, target: str | None, capability: str, key: str) -> str:
-        try:
-            return await self.turn.find(target, capability, key)
-        except UsageError:
-            if target is None or "/" not in target or not self._has_step(party(target), capability):
-                raise
-            kind, _, key = target.partition("/")  # An earlier release has accepted the address for this step.
-            return f"{self.turn.of_own_code(kind)}/{key}"
 
     def _party(self, address: str, capability: str) -> str:
         """Return an agent's name in the names of steps. Work that has steps with the agent's twin goes on with that name."""
@@ -621,7 +573,6 @@ class DurableTurn:
         payload: bytes = b"\xc0",
         capability: str = "",
         key: str = "",
-        request: Any = None,
     ) -> StepRequest:
         return StepRequest(
             kind,
@@ -631,7 +582,7 @@ class DurableTurn:
             "",
             capability,
             key,
-            origin=self._code.origin(action=request),
+            origin=self._code.origin(),
         )
 
     def _effect(self, name: str, request: Any, key: str | None, action: Any) -> StepRequest:
@@ -642,14 +593,12 @@ class DurableTurn:
             "effect", turn.keys.scope(), f"effect {name}", payload, "", name, key, False, origin
         )
 
-    def _known_by(self, asked: StepRequest, *values: Any, **more: Any) -> None:
-        """Give the step `asked` a fingerprint of `values`. A replay recognises a step without a function by this fingerprint."""
-        fingerprint = self.keys.rules.fingerprint({"": values})
-        if (
-            self.keys.behaviours.replays_strictly and asked.event
-        ):  # Stop a replay that waits for a different event.
-            more["values"] = msgspec.structs.replace(asked.origin.values or Values(), given=fingerprint)
-        asked.origin = msgspec.structs.replace(asked.origin, fingerprint=fingerprint, **more)
+    def _known_by(self, asked: StepRequest, value: Any) -> None:
+        """Give the step `asked` a fingerprint of `value`. A replay recognises a step without a function by this fingerprint."""
+        digest, values = fingerprint({"": (value,)}), asked.origin.values
+        if asked.event:  # Stop a replay that waits for a different event.
+            values = msgspec.structs.replace(values or Values(), given=digest)
+        asked.origin = msgspec.structs.replace(asked.origin, fingerprint=digest, values=values)
 
     def _caller(self, asked: StepRequest) -> Actions:
         turn = self.turn
@@ -667,7 +616,7 @@ class DurableTurn:
                 except ApprovalNeeded as needed:
                     raise self._unapproved(needed) from None
                 except StepsDiverged as stop:
-                    if not self.keys.behaviours.infers_steps and asked.origin.values:
+                    if asked.origin.values:
                         raise at_line(stop, key, asked.origin.values.where) from None
                     raise
 

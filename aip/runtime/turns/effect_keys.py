@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import logging
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, nullcontext
 from typing import TYPE_CHECKING
@@ -31,14 +30,13 @@ if TYPE_CHECKING:
     from ...agent import Capability
 
 FIRST_CALLERS_MAX = 256  # For how many effects an activation remembers the caller.
-_log = logging.getLogger("aip.agent")  # This is the logger of `ctx.log`.
 
 
 async def under_given_key(turn: CellTurn, spec: Capability | None) -> Envelope:
     """Return the turn's durable message under the idempotency key that its sender has chosen, which a call may have had too.
 
-    A message is otherwise handled under its id. That still holds for a client's message under `aip/v1`. It also holds if another
-    person's message has had the key at this agent, since the broker promises each person keys of their own.
+    A message is otherwise handled under its id. That still holds if another person's message has had the key at this agent,
+    since the broker promises each person keys of their own.
     """
     envelope, labels = turn.envelope, turn.labels
     key, sender = labels[GIVEN_KEY], labels.get("sender", "")
@@ -49,11 +47,8 @@ async def under_given_key(turn: CellTurn, spec: Capability | None) -> Envelope:
     has_acted = any(name.startswith(f"{envelope.capability} ") for name in turn.activation.logging)
     if spec is not None and spec.context_parameter is None and not (spec.terms.effect or has_acted):
         return envelope
-    if sender.startswith("client/") and not (
-        turn.behaviours.messages_keep_client_keys and await _is_first_sender(turn, key, sender)
-    ):
+    if sender.startswith("client/") and not await _is_first_sender(turn, key, sender):
         return envelope
-    turn.has_given_key = True
     return msgspec.structs.replace(envelope, idempotency_key=key)
 
 
@@ -122,7 +117,7 @@ async def _keyed_effect(turn: CellTurn, name: str, key: str | None) -> AsyncIter
     await turn.stand_for_twin(turn.agent)
     key = await _ledger_key(turn, name, key)
     turn.check_may_act(name, key or turn.idempotency_key)
-    if KEYLESS in turn.idempotency_key and not turn.behaviours.infers_steps and (is_keyless or not key):
+    if KEYLESS in turn.idempotency_key and (is_keyless or not key):
         _check_second_caller(turn, name, key or turn.idempotency_key)
     async with acting(turn, id_of(name, key) if key else "", f"effect {name}", is_logged=is_keyless):
         await note_kind(turn)
@@ -130,23 +125,16 @@ async def _keyed_effect(turn: CellTurn, name: str, key: str | None) -> AsyncIter
 
 
 def _check_second_caller(turn: CellTurn, name: str, key: str) -> None:
-    """Refuse or warn if two agents that work under one idempotency key share an effect of their callee.
+    """Raise `StepsDiverged` if two agents that work under one idempotency key share an effect of their callee.
 
     That is right for a client that fails over from one agent to another, and wrong for one that has meant two payments.
     """
     callers = turn.activation.first_callers = turn.activation.first_callers or {}
     caller = " > ".join(map(party, turn.envelope.chain))
     if (first := callers.setdefault(hash((name, key)), caller)) != caller:
-        if turn.behaviours.refuses_second_callers:
-            raise StepsDiverged(
-                f"{name} was asked for by {first} and by {caller}, which work under one idempotency key",
-                hint="repeat a call at the same agent; for two acts, give the two calls two keys",
-            )
-        _log.warning(
-            "%s runs once for %s and %s, which work under one idempotency key; to have it run for each, give them two keys",
-            name,
-            first,
-            caller,
+        raise StepsDiverged(
+            f"{name} was asked for by {first} and by {caller}, which work under one idempotency key",
+            hint="repeat a call at the same agent; for two acts, give the two calls two keys",
         )
     if len(callers) > FIRST_CALLERS_MAX:
         del callers[next(iter(callers))]

@@ -38,16 +38,12 @@ async def sharing(turn: CellTurn, key: str) -> str:
     if key.startswith(ACROSS_RUNS) and not is_standing(turn.agent):
         return SHARED + await turn.cell.services.plan_name(turn.agent.partition("/")[2].partition(".")[0])
     # Each replica starts and stops by itself, so the effects of `on_start` and `on_stop` are its own.
-    return (
-        SHARED
-        if turn.behaviours.replicas_share_effects and is_further_replica(turn.agent) and not turn.is_lifecycle
-        else ""
-    )
+    return SHARED if is_further_replica(turn.agent) and not turn.is_lifecycle else ""
 
 
 def request_of_call(turn: CellTurn, key: str = "") -> EffectRequest:
     """Describe the turn's whole call as a request for an effect. `key` is the effect's key, if that is not the call's."""
-    envelope, labels, behaviours = turn.envelope, turn.labels, turn.behaviours
+    envelope, labels = turn.envelope, turn.labels
     if (
         not envelope.idempotency_key or KEYLESS in envelope.idempotency_key
     ):  # No other arguments can come under this key.
@@ -60,8 +56,7 @@ def request_of_call(turn: CellTurn, key: str = "") -> EffectRequest:
     return EffectRequest(
         digest_of(codec.decode(turn.sent)),
         is_call=True,
-        is_exact=behaviours.keys_bind_arguments
-        or (turn.has_given_key and behaviours.effects_compare_arguments),
+        is_exact=True,
         run=run,
         task=task,
         person=hashlib.sha256(person.encode()).hexdigest()[:16],

@@ -4,8 +4,7 @@ An effect that such a rule names is reviewed like a call: it counts in the rule'
 arguments. An approval covers one effect with exactly those arguments.
 
 In a rule on an effect, `args` holds the arguments of the call that the agent is handling. Released rules depend on that, so an
-effect's argument never takes their place. If the two differ under a name that a rule reads, the effect is refused. Before
-`aip/v3`, a warning says so.
+effect's argument never takes their place. If the two differ under a name that a rule reads, the effect is refused.
 """
 
 from __future__ import annotations
@@ -55,7 +54,7 @@ def review_of(turn: CellTurn, effect: Envelope, bound: Bound | None, digest: byt
         and effect.capability not in turn.keys.functions
         and not capability_of(turn)[1].recorded_as
     ):
-        if turn.behaviours.rules_name_effect_arguments and not is_whole_call:
+        if not is_whole_call:
             _refuse_other_arguments(turn, effect, bound, reads.of_call)
         elif bound is not None:
             _warn_of_other_arguments(turn, effect, bound, reads.of_call)

@@ -16,7 +16,7 @@ from ...agent import Agent, Capability, Context, unknown_capability
 from ...agent.files import answer_with_files, load_files
 from ...agent.method_calls import admitted
 from ...agent.reservation import whole_amounts
-from ...errors import ApprovalNeeded, Cancelled, DeadlineExceeded, InvalidPayload
+from ...errors import ApprovalNeeded, Cancelled, DeadlineExceeded
 from .. import codec
 from ..codec import all_parts
 from ..delivery.calls import receipt_check
@@ -35,12 +35,12 @@ from ..waits import CANCEL, cancelled
 from . import once
 from .actions import Actions
 from .acts import acts_of, ids_as_twin
-from .built_in_agents import FOLLOWERS, follow_plan
 from .claimed_acts import note_act
 from .declared_kind import check_kind, has_clients_key, key_for_caller, key_of_kind, leave_kind, note_kind
 from .effect_keys import under_given_key
 from .once_per import once_per
 from .own_effect import of_call, of_capability
+from .planned_tools import FOLLOWERS, follow_plan
 from .recorded_costs import durable_acts_of, has_paid_cost
 from .repeated_acts import hold
 from .review import Review
@@ -248,19 +248,11 @@ async def _begin(
 
 
 async def _bind_clients_key(turn: CellTurn, spec: Capability | None) -> None:
-    """Refuse other arguments under a client's key before any code runs, if the version demands that."""
-    if (
-        spec is not None
-        and turn.envelope.idempotency_key
-        and turn.behaviours.keys_bind_arguments
-        and has_clients_key(turn)
-    ):
-        given = codec.decode(turn.envelope.payload)
-        try:
-            spec.bind(given, turn.behaviours, turn.labels)
-        except InvalidPayload:  # Invalid arguments must not use up the key.
-            spec.bind(given)
-            return  # The attempt refuses lossy ones, unless the work has begun under an older version.
+    """Refuse other arguments under a client's key before any code runs."""
+    if spec is not None and has_clients_key(turn):
+        spec.bind(
+            codec.decode(turn.envelope.payload), turn.labels
+        )  # Invalid arguments must not use up the key.
         await note_kind(turn)
 
 
@@ -348,8 +340,8 @@ async def _handle(
 
 async def _invoke(turn: CellTurn, instance: Agent, spec: Capability, given: Any) -> bytes:
     if turn.envelope.for_model:
-        spec = spec.for_model(turn.behaviours.tools_follow_pydantic)
-    arguments = spec.bind(given, turn.behaviours, turn.labels)
+        spec = spec.for_model()
+    arguments = spec.bind(given, turn.labels)
     for name in spec.file_parameters:
         await load_files(Actions(turn), arguments.get(name))
     if spec.context_parameter is not None:
@@ -357,7 +349,7 @@ async def _invoke(turn: CellTurn, instance: Agent, spec: Capability, given: Any)
     method = getattr(instance, spec.method)
     if not spec.terms.is_guarded:
         return await _run_method(turn, spec, method, arguments)
-    with admitted(turn, spec, method) as (spec, method):
+    with admitted(turn, spec):
         return await _run_method(turn, spec, method, arguments)
 
 

@@ -37,7 +37,7 @@ from ..state import business_keys, effect_table
 from ..state.business_keys import State
 from ..state.effect_table import Record, Step
 from ..state.shared_keys import BUSINESS, business_key
-from ..terms import METHOD_CALL, Terms
+from ..terms import Terms
 from ..transcripts.transcript import id_of_work
 from ..waits import WAITS, arguments_digest, cancelled
 from .acts import id_of, ids_as_twin, work_of
@@ -89,9 +89,9 @@ def of_call(turn: CellTurn, spec: Capability | None, terms: Terms) -> Request:
     envelope, sent = turn.envelope, codec.decode(turn.envelope.payload)
     arguments = spec.with_defaults(sent) if spec else _with_defaults(sent, terms.schema)
     name = terms.once_as or f"{plain_type(turn.agent)}.{envelope.capability}"
-    # A method call has a result of another form, and a personal login has results for one person.
+    # A personal login has results for one person. Stored claims have a digest of this pair.
     person = turn.cell.services.acting_for(envelope)
-    form = METHOD_CALL in turn.idempotency_key, person if terms.recorded_as and terms.recorded_as[1] else ""
+    form = False, person if terms.recorded_as and terms.recorded_as[1] else ""
     # A request is equal if it is sent alike, or if it means the same. A new default argument changes only the second.
     digests = arguments_digest(codec.as_json(sent)), digest_of(sorted(arguments.items())).hex()
     is_effect = terms.effect or not terms.durable

@@ -8,8 +8,8 @@
     is cut off, or loses its answer      UNKNOWN           `EffectInDoubt`, or the cancellation (`unknown_outcome.py`)
     raises any other exception           RAISED            that exception
 
-For an idempotent effect, and without the behaviour `errors_are_final`, RAISED is REPEATABLE instead. Without that behaviour, an
-exception also counts as FAILED if no request was sent, or if it signals a wait.
+For an idempotent effect, and for a tool with `repeat_after_errors`, RAISED is REPEATABLE instead. Their exception also counts as
+FAILED if no request was sent, or if it signals a wait.
 """
 
 from __future__ import annotations
@@ -19,7 +19,6 @@ import functools
 import inspect
 import itertools
 import logging
-import os
 import sys
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
@@ -41,8 +40,6 @@ from ...errors import (
 from .. import codec
 from ..agent_error import agent_error, mark_acted
 from ..backoff import Backoff
-from ..current_turn import in_effect
-from ..durable import guesses
 from ..envelope import OWN, Envelope, Kind, work_ids
 from ..executor import ADMIT_EFFECT, NOT_BEGUN
 from ..guard.approval import Grants, digest_of, used
@@ -50,7 +47,7 @@ from ..guard.checks import RULED
 from ..ports import EffectRequest
 from ..state import effect_table
 from ..state.doubt import Doubt, report
-from ..state.effect_table import ENDINGS, Asks, Decision, Outcome, Record, State, Step
+from ..state.effect_table import ENDINGS, Decision, Outcome, Record, State, Step
 from ..state.shared_keys import BUSINESS
 from ..transcripts import typed_values
 from ..unknown_outcome import UNKNOWN, leaves_unknown, was_never_sent
@@ -67,14 +64,10 @@ if TYPE_CHECKING:
     from .effect_review import EffectReview
 
 FAILED_EFFECT = "failed_effect"  # The error detail that names the effect that definitely failed.
-IS_FINAL = "is_final"  # With this detail, an error is final also without the behaviour `errors_are_final`.
+IS_FINAL = "is_final"  # With this detail, a tool server says that an error is final.
 RAISED_WARNING = (
     "effect %r has raised %s, and may have acted before that, so a retry may act twice; "
     "raise aip.EffectFailed if nothing was done, or aip.EffectInDoubt to have a person check"
-)
-REPEAT_WARNING = (
-    "%s was called again under one idempotency key with other arguments, and returns the first call's result without acting; "
-    "give each distinct call its own key, which aip/v3 demands"
 )
 # A record never changes. So the outcome of outside work has its own, under this prefix, which stands in for that of its start.
 COMPLETED = "aip.completed:"
@@ -261,8 +254,6 @@ class OwnEffect:
         if decision.step is Step.REFUSE:
             self._note_refusal(refusal := other_arguments(self._name))
             raise refusal
-        if decision.because is Asks.REPEAT:
-            _log.warning(REPEAT_WARNING, self._name)
         result = codec.decode(record.result)
         is_step = self._request.arguments and self._function and self._turn.recorder is not None
         return _as_declared(result, self._function) if is_step and record.state is State.ENTERED else result
@@ -301,8 +292,7 @@ class OwnEffect:
         """Run the action, and record its outcome."""
         turn, handled = self._turn, sys.exception()
         try:
-            with in_effect():
-                result = await self._in_time(action, timeout_s)
+            result = await self._in_time(action, timeout_s)
         except GeneratorExit:
             raise
         except asyncio.CancelledError as cancelled:
@@ -366,9 +356,7 @@ class OwnEffect:
     async def _fail(self, error: BaseException, handled: BaseException | None) -> NoReturn:
         """Classify the action's exception, record that outcome, and raise the error for the agent's code."""
         is_final = isinstance(error, AIPError) and error.details.pop(IS_FINAL, False)
-        # A tool server decides this itself. Business keys are newer than the versions whose errors are not final.
-        if capability_of(self._turn)[1].recorded_as is None and not self._idempotent:
-            is_final |= self._turn.behaviours.errors_are_final or BUSINESS in self._key
+        is_final |= capability_of(self._turn)[1].recorded_as is None and not self._idempotent
         outcome = Outcome.RAISED if is_final else Outcome.REPEATABLE
         if has_failed(error) or (not is_final and _is_taken_for_failed(error, handled)):
             outcome = Outcome.FAILED
@@ -378,7 +366,6 @@ class OwnEffect:
             mark_acted(error)
         elif not self._idempotent:
             _log.warning(RAISED_WARNING, self._name, type(error).__name__)
-            _note_guess(self._name, error)
         await self._end(outcome, error=_reason(error))
         raise error
 
@@ -486,10 +473,9 @@ def of_function(
     turn: CellTurn, name: str, key: str | None, arguments: bytes, idempotent: bool, function: Any
 ) -> OwnEffect:
     """Return the request of a `ctx.effect`. `arguments` is the digest of its function's arguments."""
-    may_restart = turn.recorder is None or not turn.behaviours.effects_compare_arguments
     request = EffectRequest(
         arguments,
-        work=id_of(turn.idempotency_key) if may_restart else "",
+        work=id_of(turn.idempotency_key) if turn.recorder is None else "",
         has_receipt=is_transaction(function),
     )
     return OwnEffect(turn, name, key, request, idempotent)
@@ -523,16 +509,10 @@ async def of_capability(
 
     timeout_s = None if spec is None else spec.timeout_s
 
-    async def perform(key: str) -> Any:
-        async with keyed_effect(turn, name, key):
-            return await of_call(turn, name, key).run(
-                action, timeout_s, turn.review.note_raised if turn.review else None
-            )
-
     # Take the lock before the effect is recorded as begun, or a crash while waiting for the lock would leave it in doubt.
-    async with turn.alone():
-        done = await (
-            turn.keys.rules.effect(name, action, perform) if turn.behaviours.infers_steps else perform("")
+    async with turn.alone(), keyed_effect(turn, name, ""):
+        done = await of_call(turn, name).run(
+            action, timeout_s, turn.review.note_raised if turn.review else None
         )
     return turn.reply(done)
 
@@ -565,13 +545,6 @@ def _cannot_wait(name: str, wait: BaseException) -> UsageError:
         f"effect {name!r} cannot wait, since it would then run again from its first line: {_reason(wait)}",
         hint="ask or sleep before the effect: give the capability durable=True, and act in `ctx.effect`",
     )
-
-
-def _note_guess(name: str, error: BaseException) -> None:
-    if guesses.is_collecting():
-        place = agent_error(error, os.getcwd()).details.get("location", "").partition(" ")[0]
-        text = f"effect {name!r} may run again after {type(error).__name__}"
-        guesses.note_guess(os.path.basename(place), text, guesses.RAISE_FAILED)
 
 
 def speak_only_for(name: str, error: BaseException) -> None:

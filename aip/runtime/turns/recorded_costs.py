@@ -1,4 +1,4 @@
-"""Lets a replay of durable work meet its budget as the earlier attempts did (`aip/v2`, semantics W30).
+"""Lets a replay of durable work meet its budget as the earlier attempts did (semantics W30).
 
     in an earlier attempt                          a replay
     the capability's `cost` was paid               pays nothing, even if new code names another cost

@@ -49,7 +49,7 @@ def _name(*parts: Any) -> str:
 
 def _of_node(turn: CellTurn, name: str, arguments: Callable[[], bytes]) -> list[Occasion]:
     """Return the occasions of an act in a graph's node. A graph within that node may get new task ids in each run."""
-    tasks = turn.keys.graph_tasks() if turn.behaviours.holds_resumed_nodes else ()
+    tasks = turn.keys.graph_tasks()
     shared = [_name(tasks, name), _name(tasks[0], name, arguments())] if tasks else []
     return [Occasion(name, _name(turn.idempotency_key)) for name in shared]
 
@@ -61,7 +61,7 @@ def _carried(envelope: Envelope) -> list[Occasion]:
 
 def with_occasions(turn: CellTurn, call: Envelope, is_tool: bool = False) -> Envelope:
     """Return a call of `turn` with its occasions. `is_tool` says that it runs a framework's tool."""
-    if not (turn.behaviours.holds_repeated_calls and call.idempotency_key):
+    if not call.idempotency_key:
         return call
 
     def arguments() -> bytes:

@@ -28,7 +28,6 @@ from ..guard import approval
 from ..guard.checks import Recall, admit_and_count
 from ..guard.correction import Correction, check_schema, corrections
 from ..guard.question import SCHEMA_BYTES_MAX, decode_answers
-from ..guard.sessions import plan_rules
 from ..guard.totals import covers_totals
 from ..terms import Approval, Function, Terms
 from ..unknown_outcome import was_never_sent
@@ -403,9 +402,7 @@ class Review:
 
     def _totals(self) -> tuple[RuleTotal, ...]:
         totals = self._recall.totals() if self._recall else ()
-        if totals and (self._turn.behaviours.sums_bind_approvals or plan_rules(self._turn.envelope)):
-            return tuple(total._replace(is_binding=True) for total in totals)
-        return totals
+        return tuple(total._replace(is_binding=True) for total in totals)
 
     def _covers_total(self, rule: str, *digests: str) -> bool:
         """Return whether the running total that `rule` limits is still at most the value that the approver accepted."""

@@ -2,21 +2,20 @@
 
 An effect happens once for its key, but an update once for its work. The two differ if the key is not derived from the work's
 own. A turn remembers such effects and calls. Its next update leaves a mark for each in the effect ledger, and the first work to
-do so keeps the mark. Any other work is refused before its update, or before `aip/v3` warned after it.
+do so keeps the mark. Any other work is refused before its update.
 
 The mark of an effect is shared like that effect. The mark of a call belongs to the project, since any agent may make the call.
-Only a callee knows whether its capability is an effect, so it is asked before a warning. A callee with `once_per` needs no
+Only a callee knows whether its capability is an effect, so it is asked before a refusal. A callee with `once_per` needs no
 mark, since it reports that other work has made its result.
 """
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Awaitable
 from typing import Any, TypeVar
 
 from ...base.ids import ONCE, plain_type, unversioned
-from ...errors import AIPError, UsageError
+from ...errors import UsageError
 from .. import codec
 from ..envelope import Kind
 from ..ports import EffectRequest
@@ -29,13 +28,7 @@ from .turn import CellTurn
 T = TypeVar("T")
 
 REMEMBERED_MAX = 16  # An update checks this many of the latest effects and calls, since each costs a request.
-DESCRIBE_S_MAX = 2.0  # The longest time for which a busy callee may delay the code after an update.
-# The warning omits the keys of the effect and of the agent, since each may hold personal data.
-WARNING = (
-    "the update %r follows the effect %r, which other work has made under the same key, so the effect has happened once "
-    "and may be counted twice; declare the whole capability %r with durable=True and once_per="
-)
-_log = logging.getLogger("aip.agent")  # This is the logger of `ctx.log`.
+DESCRIBE_S_MAX = 2.0  # The longest time for which a busy callee may delay an update.
 
 
 def only_reads(request: Any) -> bool:
@@ -58,32 +51,22 @@ def noted(turn: CellTurn, act: Awaitable[T], name: str, key: str | None, callee:
 
 async def before_update(turn: CellTurn, update: str) -> None:
     """Mark the effects and calls that a new update follows, and refuse it if other work holds such a mark."""
-    if not turn.behaviours.refuses_second_updates:
-        return
     # Work with a business key of its own happens once as a whole.
     for name, key, callee in () if turn.whole.business_key else dict.fromkeys(turn.keys.shared_acts):
         if await _is_second(turn.whole, name, key, callee):
-            cause, _, cure = (WARNING % (update, name, turn.envelope.capability)).rpartition("; ")
-            raise turn.keys.broken(
-                UsageError(cause, hint=f"{cure}, or make an update that counts each request first")
+            # The error omits the keys of the effect and of the agent, since each may hold personal data.
+            error = UsageError(
+                f"the update {update!r} follows the effect {name!r}, which other work has made under the same key, "
+                "so the effect has happened once and may be counted twice",
+                hint=f"declare the whole capability {turn.envelope.capability!r} with durable=True and once_per=, "
+                "or make an update that counts each request first",
             )
+            raise turn.keys.broken(error)
     turn.keys.shared_acts = ()
 
 
 async def _is_second(turn: CellTurn, name: str, key: str, callee: str) -> bool:
     return not key or (await _is_followed(turn, name, key, callee) and await _is_effect(turn, name, callee))
-
-
-async def after_update(turn: CellTurn, update: str) -> None:
-    """Mark the effects and calls that a new update has followed, and warn of those whose mark other work holds."""
-    acts, turn.keys.shared_acts, turn = turn.keys.shared_acts, (), turn.whole
-    for name, key, callee in dict.fromkeys(acts):
-        try:
-            if await _is_second(turn, name, key, callee):
-                _log.warning(WARNING, update, name, turn.envelope.capability)
-        except (AIPError, AttributeError) as error:
-            # The update has been made, so neither an outage nor a callee's malformed description may fail it.
-            _log.info("cannot tell whether other work has made %r: %s", name, type(error).__name__)
 
 
 async def _is_followed(turn: CellTurn, name: str, key: str, callee: str) -> bool:

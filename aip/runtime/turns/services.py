@@ -16,14 +16,13 @@ from typing import TYPE_CHECKING, Any, Protocol
 import msgspec
 
 from ...base.ids import type_of
-from ...base.versions import UNSTATED
 from ...errors import AIPError, BudgetExceeded, ErrorRecord, NotFound, UsageError, from_record, to_record
 from ..agent_error import sendable
 from ..envelope import Envelope
 from ..guard.conversations import conversation_owner
 from ..guard.credential import Claims, CredentialInvalid, Credentials, person_of
 from ..new_message import IN_BACKGROUND, OUTSIDE_CALL, NewMessage
-from ..ports import Audit, Budgets, DataLabels, Effects, PlanTerms, Resolver
+from ..ports import Audit, Budgets, DataLabels, Effects, PlannedTools, Resolver
 
 LABEL = re.compile(r"[a-z][a-z0-9_.-]{0,62}\Z")
 if TYPE_CHECKING:
@@ -147,8 +146,8 @@ class TurnServices:
     async def plan_name(self, run: str) -> str:
         return await self._resolver.plan_name(run) if self._resolver is not None else ""
 
-    async def plan_terms(self, run: str) -> PlanTerms:
-        return await self._resolver.plan_terms(run) if run and self._resolver else (UNSTATED.version, {})
+    async def planned_tools(self, run: str) -> PlannedTools:
+        return await self._resolver.planned_tools(run) if run and self._resolver else {}
 
     async def is_open(self, tenant: str, root: str, asker: str = "") -> bool | None:
         return await self._resolver.is_open(tenant, root, asker) if self._resolver is not None else None

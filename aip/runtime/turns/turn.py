@@ -9,11 +9,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import functools
 import hashlib
 import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping, Sequence
-from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeGuard, TypeVar, cast
@@ -32,8 +30,7 @@ from ...base.ids import (
     served_parts,
     type_of,
 )
-from ...base.versions import VERSIONS, Behaviours
-from ...errors import AIPError, ApprovalNeeded, Fenced, InputDeclined, NotFound, UsageError
+from ...errors import AIPError, Fenced, InputDeclined, NotFound, UsageError
 from .. import codec
 from ..addresses import of_same_code
 from ..agent_error import agent_error, note_cure, sendable
@@ -42,14 +39,12 @@ from ..durable.turn_keys import TurnKeys
 from ..envelope import WAITED_S_MAX, Envelope, Kind, Part, ProgressUpdate
 from ..guard import question
 from ..guard.authority import Authority
-from ..guard.checks import Callee
 from ..guard.conversations import HASH_CHARS, conversation_key, conversation_of
 from ..guard.credential import person_of
 from ..guard.question import Question
 from ..guard.sessions import agent_session
 from ..outages import RESTARTS, outside_cause
 from ..ports import Audit, PlatformCheckpoints
-from ..terms import STATED_VERSION
 from .activation import Activation
 
 if TYPE_CHECKING:
@@ -59,7 +54,6 @@ if TYPE_CHECKING:
     from ...storage.settings import Limits
     from ..delivery.live_text import LiveText
     from ..delivery.router import Router
-    from ..durable.api_versions import Inference
     from ..durable.playback import Player
     from ..durable.recorder import Recorder, References
     from ..executor import Tasks, Threads
@@ -141,7 +135,6 @@ class CellPort(Protocol):
     player_of: Callable[[Envelope], Player | None] | None
 
     def new_id(self) -> str: ...
-    def inference(self) -> Inference: ...
     @property
     def context_of(self) -> Callable[[CellTurn], Context]: ...
     async def successor(self, address: str) -> str: ...
@@ -181,12 +174,10 @@ class CellTurn:
         "credited",
         "envelope",
         "has_failed",
-        "has_given_key",
         "has_noted_kind",
         "may_record_call",
         "on_thread",
         "parts",
-        "planned",
         "planned_tools",
         "questions",
         "recorder",
@@ -215,9 +206,7 @@ class CellTurn:
         # The write that records a client's call (`client_call.py`); False if there is none, and None before the first act.
         self.client_call: asyncio.Future[Any] | Literal[False] | None = None
         self.may_record_call = not envelope.chain  # False once `before_call` has nothing left to do.
-        self.has_given_key = False  # True if a durable message runs under the key that its sender chose.
-        # A built-in agent's turn has these from its plan (`built_in_agents.py`).
-        self.planned: Behaviours | None = None
+        # A built-in agent's turn has this from its plan (`planned_tools.py`).
         self.planned_tools: PlannedTools | None = None
         self.has_noted_kind = (
             False  # True once the ledger knows how this work is declared (`declared_kind.py`).
@@ -260,22 +249,8 @@ class CellTurn:
     @property
     def keys(self) -> TurnKeys:
         if self._keys is None:
-            self._keys = TurnKeys(self.idempotency_key, self.task, self.behaviours, self.cell.inference)
+            self._keys = TurnKeys(self.idempotency_key, self.task)
         return self._keys
-
-    @property
-    def behaviours(self) -> Behaviours:
-        """The behaviours of this turn's `apiVersion`.
-
-        The version comes from the work's recorded steps, or else from the agent's class, or else from the plan.
-        """
-        return self.declared_behaviours if self._keys is None else self._keys.behaviours
-
-    @property
-    def declared_behaviours(self) -> Behaviours:
-        """The behaviours that new work of this agent gets."""
-        stated = getattr(self.activation.instance, STATED_VERSION, "")
-        return VERSIONS[stated] if stated else self.planned or self.activation.kind.behaviours
 
     @property
     def reported(self) -> Envelope:
@@ -370,9 +345,8 @@ class CellTurn:
         return self.activation.kind.refuses_ungoverned
 
     @property
-    def repeated_tools(self) -> tuple[str, ...] | None:
-        listed = self.activation.kind.repeated_tools
-        return () if listed is None and self.behaviours.framework_tools_are_effects else listed
+    def repeated_tools(self) -> tuple[str, ...]:
+        return self.activation.kind.repeated_tools or ()
 
     @property
     def recording(self) -> Recorder | Player | None:
@@ -500,45 +474,6 @@ class CellTurn:
         """Whether this turn runs `on_start` or `on_stop`."""
         return self.envelope.capability == "aip.lifecycle"
 
-    def objection_to(self, capability: str, terms: Terms, arguments: Mapping[str, Any]) -> str:
-        """Return why a guarded capability must not run as a plain method call, or "" if it may. Safe from any thread."""
-        if terms.once_per:
-            return "it happens once per " + ", ".join(terms.once_per)
-        if terms.approval is None and not self.has_rules():
-            return ""
-        ask = functools.partial(self._objection_to, capability, terms, arguments)
-        if self.task is None or asyncio._get_running_loop() is (loop := self.task.get_loop()):
-            return ask()
-        answer: Future[str] = Future()  # The policy engine must run on the loop's thread.
-
-        def ask_on_loop() -> None:
-            try:
-                answer.set_result(ask())
-            except Exception as error:  # noqa: BLE001 - the waiting thread raises it
-                answer.set_exception(error)
-
-        loop.call_soon_threadsafe(ask_on_loop)
-        return answer.result(self.cell.limits.call_timeout_s)
-
-    def _objection_to(self, capability: str, terms: Terms, arguments: Mapping[str, Any]) -> str:
-        from ..guard.arguments import plain_values
-
-        def demand(needed: Approval, rule: str = "") -> None:
-            holds = self.cell.services.holds
-            if not needed.when or holds is None or holds(needed.when, plain_values(arguments)):
-                raise ApprovalNeeded(f"the call needs the approval of {', '.join(needed.approvers)}")
-
-        call, judge = self.as_call(self.agent, capability), self.cell.guard.judge
-        try:
-            if judge is not None and judge.applies(call):
-                judge.judge(call, Callee(lambda: arguments, writes=terms.effect, is_call=True, demand=demand))
-            if terms.approval is not None:
-                demand(terms.approval)
-        except AIPError as refusal:
-            self.cell.note_refusal(call, refusal)
-            return refusal.message
-        return ""
-
     def in_thread(self, action: Callable[[], Any], *, is_effect: bool = False) -> Awaitable[Any]:
         """Run the agent's blocking code in a thread. `is_effect` says that `action` is the whole function of an effect."""
         return self.cell.threads.run(CURRENT.get(), action, self._check_in_thread, is_effect=is_effect)
@@ -665,13 +600,8 @@ class CellTurn:
         if "@" in target:
             return target
         book, (kind, _, key) = self.cell.locator.addresses, target.partition("/")
-        try:
-            if address := book.resolve(target, self.agent):
-                return address
-        except UsageError as error:
-            if self.behaviours.refuses_outside_addresses:
-                raise
-            _log.warning("%s is an agent outside the service (%s): %s", target, error.message, error.hint)
+        if address := book.resolve(target, self.agent):
+            return address
         if self.run and "@" in self.agent and kind != WORKSPACE and kind.partition(".")[0] not in SERVERS:
             with contextlib.suppress(NotFound, UsageError):  # Then delivery reports the unknown type.
                 kind = type_of(await self.cell.services.named(self.run, kind))
@@ -815,7 +745,7 @@ class PartTurn(CellTurn):
         self.restored = whole.restored
         self.parts = whole.parts
         self.review = whole.review
-        self.planned, self.planned_tools = whole.planned, whole.planned_tools
+        self.planned_tools = whole.planned_tools
         self._keys = whole.keys
 
     @property

@@ -24,7 +24,7 @@ from .acts import Acts, logs_of_callers, plain_acts_of
 from .claimed_acts import counted
 from .client_call import before_act
 from .declared_kind import key_for_caller
-from .second_update import after_update, before_update
+from .second_update import before_update
 from .turn import CellTurn
 
 AGAIN_S = 1.0  # The pause before a commit with an unknown outcome is repeated.
@@ -87,7 +87,6 @@ async def update(
         raise
     if acts:
         acts.ended(id, None)
-    await after_update(turn, name)
     return result
 
 

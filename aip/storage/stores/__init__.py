@@ -60,7 +60,7 @@ RUNS = Store(
     files=(
         *journal("journal"),
         Files("", r"log\.jsonl", Copy.LOG, Encryption.FILE),
-        Files("", r"spec\.msgpack|view\.json|log\.old\.jsonl", Copy.WHOLE, Encryption.FILE),
+        Files("", r"spec\.msgpack|view\.json|held\.json|log\.old\.jsonl", Copy.WHOLE, Encryption.FILE),
     ),
     readable="",
     erasure=Erasure("runs", _SAID),
@@ -209,7 +209,7 @@ STEPS = Store(
     name="steps",
     path="state/steps",
     holds="the recorded steps of unfinished work, and the calls of clients that act",
-    version=10,
+    version=11,
     files=journal(),
     readable="",
     erasure=Erasure("transcripts", ""),
@@ -621,6 +621,13 @@ RESTORED = _note(
     "the last restore, and its hold",
     _PLAIN_FILE,
     "restored work that is not held yet goes on",
+)
+UPGRADE = _note(
+    "upgrade",
+    "state/upgrade.json",
+    "the work that had begun under the rules of an earlier release, and its hold",
+    _PLAIN_FILE,
+    "such work that is not held yet goes on",
 )
 BACKUPS = _note(
     "backups",
