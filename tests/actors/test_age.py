@@ -22,7 +22,7 @@ from aip.actors.runs import history
 from aip.cli import doctor
 from aip.client.deployment import project_use
 from aip.client.deployment.project_use import StoredBytes, stored_by
-from aip.client.local import StoredRuns
+from aip.client.local_runs import StoredRuns
 from aip.errors import NotFound, UsageError
 from aip.orchestration.stored_runs.index import RunFilter
 from aip.orchestration.stored_runs.listing import RunList, run_list

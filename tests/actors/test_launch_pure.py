@@ -129,7 +129,7 @@ def test_a_head_without_an_address_is_still_starting_and_not_yet_found(home: Hom
 
 def test_two_programs_never_hold_the_launch_lock_together(home: Home) -> None:
     code = (
-        "import sys, time; from pathlib import Path; from aip.actors.launch import record\n"
+        "import sys, time; from pathlib import Path; from aip.actors.records import platform as record\n"
         "from aip.storage.settings import Home\n"
         "with record.locked(Home(Path(sys.argv[1]))):\n"
         "    print(time.monotonic(), flush=True); time.sleep(0.2); print(time.monotonic())"

@@ -21,7 +21,8 @@ from aip.runtime import codec
 from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.log import Journal
 from aip.storage.settings import Home
-from aip.testing import RUN, configured, platform
+from aip.testing import configured, platform
+from aip.testing.local_platform import RUN
 
 PLAN = b"""\
 apiVersion: aip/v1

@@ -10,7 +10,8 @@ from typing import Any
 from aip.errors import InputNeeded
 from aip.runtime.guard.conversations import conversation_key
 from aip.runtime.guard.question import questions_in
-from aip.testing import CREDENTIALS, ScriptedModel, TestPlatform, configured, platform, tool_call
+from aip.testing import ScriptedModel, TestPlatform, configured, platform, tool_call
+from aip.testing.local_platform import CREDENTIALS
 
 AGENT = f"support/{conversation_key(CREDENTIALS.owner, 'chat')}"
 

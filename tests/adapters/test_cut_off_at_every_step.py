@@ -18,7 +18,8 @@ import aip
 from aip.errors import ApprovalNeeded, EffectInDoubt, to_record
 from aip.runtime.guard.approval import APPROVED, Grant, label
 from aip.runtime.waits import approval_in
-from aip.testing import RUN, TestPlatform, configured, platform
+from aip.testing import TestPlatform, configured, platform
+from aip.testing.local_platform import RUN
 
 SAMPLE = 7  # Of the writes, every seventh; all with `scripts/test --random`.
 

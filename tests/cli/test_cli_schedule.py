@@ -17,7 +17,7 @@ from aip.cli.framework.session import Session
 from aip.cli.main import aip as command
 from aip.errors import NotFound
 from aip.orchestration import schedules
-from aip.orchestration.schedules import CatchUp, Overlap, Progress, Schedule
+from aip.orchestration.schedules import CatchUp, Overlap, Schedule, ScheduleState as Progress
 from aip.storage.settings import Home
 
 Json = dict[str, Any]

@@ -21,7 +21,8 @@ from anyio.from_thread import start_blocking_portal
 import aip
 from aip.adapters.deepagents import WorkspaceBackend
 from aip.runtime.guard.conversations import conversation_key
-from aip.testing import CREDENTIALS, platform
+from aip.testing import platform
+from aip.testing.local_platform import CREDENTIALS
 
 FOLDER = Path(os.environ["AIP_LANGCHAIN_TESTS"])
 CALL_S = 600.0

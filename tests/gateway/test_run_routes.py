@@ -12,7 +12,7 @@ import httpx2
 import pytest
 from stored_home import ENDED, WAITS, unpack
 
-from aip.client.local import StoredRuns
+from aip.client.local_runs import StoredRuns
 from aip.gateway.app import application
 from aip.gateway.rest.run_routes import patched
 from aip.governance.projects import DEFAULT, ProjectStore, Role

@@ -13,12 +13,13 @@ from aip.base.ids import key_of, owner_of_memory, well_known
 from aip.memory import Memory
 from aip.runtime.guard.conversations import conversation_key
 from aip.runtime.guard.credential import Claims
+from aip.testing.local_platform import CREDENTIALS
 
 KEY = conversation_key("user:ada", "c1")
 
 
 def sent_for(person: str, *roles: str) -> dict[str, Any]:
-    return {"credential": aip.testing.CREDENTIALS.issue(Claims(person, roles, expires_at=time.time() + 600))}
+    return {"credential": CREDENTIALS.issue(Claims(person, roles, expires_at=time.time() + 600))}
 
 
 async def test_conversation_memory_is_listed_for_and_erased_with_its_person(

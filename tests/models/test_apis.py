@@ -19,7 +19,8 @@ from aip.errors import ApprovalNeeded, to_record
 from aip.models import LLMAgent
 from aip.runtime.guard.approval import APPROVED, Grant, label
 from aip.runtime.waits import approval_in
-from aip.testing import RUN, configured, platform
+from aip.testing import configured, platform
+from aip.testing.local_platform import RUN
 
 HELLO = [{"role": "user", "content": "hello"}]
 ADD = {"type": "function", "function": {"name": "add", "parameters": {"type": "object"}}}

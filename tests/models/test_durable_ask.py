@@ -16,7 +16,8 @@ from aip.models.input.window import READ_TOOL
 from aip.runtime.guard.approval import APPROVED, Grant, denial, label
 from aip.runtime.transcripts.transcript import Transcript, decode_entry
 from aip.runtime.waits import approval_in
-from aip.testing import RUN, configured, platform
+from aip.testing import configured, platform
+from aip.testing.local_platform import RUN
 
 KEY = {"idempotency_key": "work"}
 made: list[str] = []

@@ -11,7 +11,8 @@ from scripted_server import Say, scripted
 import aip
 from aip.errors import BudgetExceeded, Killed
 from aip.models import CallLimitReached, LLMAgent
-from aip.testing import RUN, Level, configured, platform
+from aip.testing import Level, configured, platform
+from aip.testing.local_platform import RUN
 
 done: list[str] = []
 waiting: list[asyncio.Event] = []

@@ -29,7 +29,8 @@ from aip.models.meter import bound
 from aip.runtime.guard.approval import APPROVED, Grant, label
 from aip.runtime.turns.agent_type import AgentType
 from aip.runtime.waits import approval_in
-from aip.testing import RUN, configured, platform
+from aip.testing import configured, platform
+from aip.testing.local_platform import RUN
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(900)]
 

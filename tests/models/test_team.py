@@ -31,7 +31,8 @@ from aip.models.errors import CallLimitReached
 from aip.models.team import LOST_MAX, PartSpent
 from aip.runtime.guard.approval import APPROVED, Grant, denial, label
 from aip.runtime.waits import approval_in
-from aip.testing import RUN, configured, platform
+from aip.testing import configured, platform
+from aip.testing.local_platform import RUN
 
 words = itertools.count()
 seen: list[str] = []

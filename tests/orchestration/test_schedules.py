@@ -14,7 +14,7 @@ from hypothesis import given, settings, strategies as st
 
 from aip.errors import UsageError
 from aip.orchestration import schedules as tt
-from aip.orchestration.schedules import CatchUp, Overlap, Progress, Schedule
+from aip.orchestration.schedules import CatchUp, Overlap, Schedule, ScheduleState as Progress
 
 ZURICH = "Europe/Zurich"
 MINUTE = 60.0

@@ -155,8 +155,8 @@ import asyncio, os, signal, sys
 from pathlib import Path
 
 sys.path.insert(0, sys.argv[2])
-from aip.orchestration import run_driver
-from aip.runtime import state_journal
+from aip.orchestration.machine import run_driver
+from aip.runtime.journal import state_journal
 from test_service_journal import DiskStorage, Service
 
 run_driver.SERVICE_RECORDS, state_journal.SYNC_EVERY_S = 20, 0.0

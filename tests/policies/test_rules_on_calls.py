@@ -21,7 +21,8 @@ from aip.runtime.envelope import Envelope, Kind
 from aip.runtime.guard.conversations import conversation_key
 from aip.runtime.guard.credential import Claims
 from aip.runtime.guard.sessions import served_session
-from aip.testing import CREDENTIALS, ScriptedModel, configured, platform, tool_call
+from aip.testing import ScriptedModel, configured, platform, tool_call
+from aip.testing.local_platform import CREDENTIALS
 
 RULES = """
 rules:

@@ -17,7 +17,8 @@ from aip.errors import ApprovalDenied, ApprovalNeeded, Denied, EffectInDoubt, Pl
 from aip.governance.policy import rule_memory
 from aip.governance.policy.decision import BundleRejected
 from aip.runtime.guard.credential import Claims
-from aip.testing import CREDENTIALS, ScriptedModel, platform, tool_call
+from aip.testing import ScriptedModel, platform, tool_call
+from aip.testing.local_platform import CREDENTIALS
 
 RETURNS = Path(__file__).parents[2] / "examples" / "returns"
 DAILY = "{capability: [refund, pay, tip], total: {of: args.usd, by: args.customer, per: day}, when: total > 500, then: %s}"

@@ -184,9 +184,9 @@ def test_a_process_of_the_platform_can_end_it_from_inside(home: Home, platform: 
         class Root:
             def end(self):
                 from pathlib import Path
-                from aip.actors.launch import launcher
+                from aip.actors.records import processes
                 from aip.storage.settings import Home
-                launcher.stop_from_inside(Home(Path({str(home.root)!r})), 5.0)
+                processes.stop_from_inside(Home(Path({str(home.root)!r})), 5.0)
         root = Root.remote()
         try:
             ray.get(root.end.remote())

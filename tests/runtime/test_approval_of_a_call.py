@@ -13,7 +13,8 @@ from aip.agent import manifest
 from aip.errors import ApprovalDenied, ApprovalNeeded, InvalidPayload, Sleeping, UsageError, to_record
 from aip.runtime.guard.approval import APPROVED, Grant, denial, label
 from aip.runtime.waits import WaitRequest, approval_in
-from aip.testing import RUN, platform
+from aip.testing import platform
+from aip.testing.local_platform import RUN
 
 made: list[object] = []
 

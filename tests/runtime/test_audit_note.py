@@ -17,6 +17,7 @@ from aip.runtime.delivery.mailbox import Mailbox
 from aip.runtime.turns.activation import Activation
 from aip.runtime.turns.agent_type import AgentType
 from aip.storage.settings import DEFAULT_LIMITS
+from aip.testing.local_platform import RUN
 
 
 class Clerk(aip.Agent):
@@ -44,10 +45,10 @@ async def test_note_has_a_prefixed_kind_and_cannot_forge_run_or_person() -> None
         await platform.call("clerk/1", "write", kind="mail.refused", detail=said)
         ((subject, detail),) = platform.audit.of("note.mail.refused")
     assert subject == "clerk/1"
-    assert (detail["run"], detail["said"]) == (testing.RUN, said)
+    assert (detail["run"], detail["said"]) == (RUN, said)
     entry = {"kind": "note.mail.refused", "subject": subject, "detail": detail}
     assert (entry_fields.run_of(entry), entry_fields.person_of(entry), entry_fields.is_refusal(entry)) == (
-        testing.RUN,
+        RUN,
         "",
         False,
     )

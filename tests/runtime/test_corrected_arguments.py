@@ -13,7 +13,8 @@ from aip.errors import ApprovalDenied, InvalidPayload, UsageError
 from aip.runtime.guard import approval
 from aip.runtime.guard.correction import correct, corrections
 from aip.runtime.waits import WaitRequest
-from aip.testing import CREDENTIALS, ScriptedModel, platform, tool_call
+from aip.testing import ScriptedModel, platform, tool_call
+from aip.testing.local_platform import CREDENTIALS
 
 RULES = """
 rules:

@@ -9,6 +9,7 @@ import aip.testing
 from aip.runtime.envelope import Envelope, Kind
 from aip.runtime.guard.credential import Claims
 from aip.runtime.guard.question import encode_answers
+from aip.testing.local_platform import CREDENTIALS
 
 
 class Relay(aip.Agent):
@@ -43,7 +44,7 @@ async def test_call_inherits_fields_from_the_causing_message() -> None:
         "conversation": "talk",
         "labels": (("task", "t"),),
         "answers": encode_answers({"name": "Ada"}),
-        "credential": aip.testing.CREDENTIALS.issue(Claims("user:ada", project="acme", expires_at=2e10)),
+        "credential": CREDENTIALS.issue(Claims("user:ada", project="acme", expires_at=2e10)),
     }
     async with aip.testing.platform(Relay, checks=[recorder]) as p:
         assert await p.call("relay/a", "relay", fields=inherited) == "end of 7"

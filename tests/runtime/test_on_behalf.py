@@ -6,6 +6,7 @@ import aip
 import aip.testing
 from aip.errors import Denied, UsageError
 from aip.runtime.guard.credential import Claims, attributes_of
+from aip.testing.local_platform import CREDENTIALS
 
 
 class Desk(aip.Agent):
@@ -55,7 +56,7 @@ class Clerk(aip.Agent):
 
 def credential():
     ada = Claims("user:ada", ("viewer",), attributes_of({"team": "red"}), expires_at=2e10)
-    return {"credential": aip.testing.CREDENTIALS.issue(ada)}
+    return {"credential": CREDENTIALS.issue(ada)}
 
 
 async def test_an_agent_knows_the_person_however_many_agents_are_in_between():

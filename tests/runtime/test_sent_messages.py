@@ -6,7 +6,7 @@ from typing import Any
 
 import aip
 from aip import testing
-from aip.testing import LocalResolver
+from aip.testing.ports import LocalResolver
 
 
 class Writer(aip.Agent):

@@ -84,7 +84,7 @@ VICTIM = """
     from pathlib import Path
     sys.path.insert(0, sys.argv[2])
     from test_state_journal import Total
-    from aip.runtime import state_journal
+    from aip.runtime.journal import state_journal
     from aip.runtime.journal.disk import DiskStorage
     state_journal.SYNC_EVERY_S = 0.001
 

@@ -236,7 +236,7 @@ def modules(package: str) -> Iterator[Any]:
 
 def routes() -> list[str]:
     """Each path of the gateway, with a method that it takes."""
-    from aip.settings import Home
+    from aip.storage.settings import Home
 
     application = next(one.application for one in modules("aip.gateway") if hasattr(one, "application"))
 

@@ -20,6 +20,7 @@ from aip.models.agent import ModelAgent
 from aip.runtime import codec
 from aip.runtime.journal.log import open_copy
 from aip.runtime.state import checkpoint
+from aip.runtime.state.checkpoint_records import FORM
 from aip.testing import configured, platform
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "models"))
@@ -80,7 +81,7 @@ def test_a_home_of_3b230011_prints_the_same_fields(command: str, later_home: Pat
 async def test_an_llm_agent_goes_on_with_a_conversation_of_3b230011(later_home: Path) -> None:
     """Its plan names an endpoint that is gone, so the stored checkpoint is handed to an agent of this process."""
     table = checkpoint.CheckpointTable()
-    for record in open_copy(later_home / "state" / "checkpoint-0", checkpoint.FORM).replay():
+    for record in open_copy(later_home / "state" / "checkpoint-0", FORM).replay():
         table.apply(checkpoint.decode_record(record.payload))
     address = next(
         row["agent"] for row in LATER["running"]["reputation list"] if row["agent"].endswith("/ada")

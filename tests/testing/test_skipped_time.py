@@ -9,7 +9,8 @@ import pytest
 import aip
 from aip.errors import InputNeeded, Sleeping, UsageError
 from aip.runtime.guard.credential import Claims
-from aip.testing import CREDENTIALS, platform, work
+from aip.testing import local_platform as work, platform
+from aip.testing.local_platform import CREDENTIALS
 
 DAY_S = 86_400
 attempts: list[str] = []

@@ -14,7 +14,7 @@ from aip.runtime import codec
 from aip.runtime.delivery.placement import NO_FACTS
 from aip.runtime.envelope import Envelope, Kind
 from aip.runtime.guard.checks import Callee
-from aip.testing import CREDENTIALS
+from aip.testing.local_platform import CREDENTIALS
 from aip.testing.policy import enforced
 
 from .row import Row, measured

@@ -19,6 +19,7 @@ from aip.models import Unreachable
 from aip.models.routing.fallback import NEXT
 from aip.runtime.guard.approval import APPROVED, Grant, label
 from aip.runtime.waits import approval_in
+from aip.testing.local_platform import RUN
 
 FOLDER, ENTRY = Path(__file__).parent / "looping", "looping_agents:Support"
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -75,7 +76,7 @@ async def test_the_loop_goes_on_at_the_call_that_was_approved(p) -> None:
     fields = {"idempotency_key": "approved"}
     with pytest.raises(ApprovalNeeded) as raised:
         await p.call("support/a", "ask", prompt="80", fields=fields)
-    question = approval_in(to_record(raised.value), aip.testing.RUN)
+    question = approval_in(to_record(raised.value), RUN)
     fields["labels"] = ((APPROVED, label([Grant(question.digest, "role:editor")])),)
     assert await p.call("support/a", "ask", prompt="80", fields=fields) == "paid"
     assert (paid, len(requests)) == ([question.arguments["usd"]], 2)

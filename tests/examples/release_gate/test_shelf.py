@@ -16,7 +16,8 @@ from hypothesis import given, settings, strategies as st
 from aip.actors.records.run_spec import RunSpec, write_spec
 from aip.records import Records
 from aip.storage.settings import Home
-from aip.testing import RUN, configured, platform
+from aip.testing import configured, platform
+from aip.testing.local_platform import RUN
 
 JSON = st.recursive(
     st.none() | st.booleans() | st.integers() | st.text() | st.just("\udc80"),

@@ -21,8 +21,8 @@ from aip.governance.audit_export.compliance_report import (
     DAY_S,
     LISTED_MAX,
     Basis,
+    ComplianceReport as Report,
     LogState,
-    Report,
     log_facts,
     report,
 )

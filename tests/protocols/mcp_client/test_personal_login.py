@@ -37,7 +37,8 @@ from aip.runtime.guard.credential import Claims
 from aip.runtime.guard.question import encode_answers
 from aip.storage.at_rest.conversion import open_files, seal_home, seal_rest
 from aip.storage.settings import Home
-from aip.testing import CREDENTIALS, ScriptedModel, configured, platform
+from aip.testing import ScriptedModel, configured, platform
+from aip.testing.local_platform import CREDENTIALS
 
 ADA, BOB = "user:ada", "user:bob"
 

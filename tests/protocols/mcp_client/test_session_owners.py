@@ -14,7 +14,7 @@ from aip.orchestration.parse.plan_upgrade import upgraded
 from aip.protocols.mcp.config import ServerConfig
 from aip.protocols.mcp.sessions import Sessions
 from aip.runtime.guard.credential import Claims
-from aip.testing import CREDENTIALS
+from aip.testing.local_platform import CREDENTIALS
 
 ADA, BOB, EVE = ("ada",), ("bob",), ("eve",)
 
