@@ -1,8 +1,8 @@
-"""Reads every `__all__` of a release, with the signatures of its functions, constructors and methods, and their defaults.
+"""Reads the names of `aip/public_api.py`, with the signatures of their functions, constructors and methods, and their defaults.
 
-`exported-COMMIT.json` is what it read, and is never written again. For a further commit, in a checkout of it:
+`exported.json` is what it read at commit 251e56f4. For a later release, run this in a checkout of it:
 
-    PYTHONPATH=. python THIS_FILE > exported-COMMIT.json
+    PYTHONPATH=. python tests/surface/exported.py > exported.json
 """
 
 from __future__ import annotations
@@ -10,14 +10,11 @@ from __future__ import annotations
 import importlib
 import inspect
 import json
-import re
-from pathlib import Path
 from typing import Any, is_typeddict
 
-from surface import PROGRAMS, signature
+from surface import signature
 
-# What the manuals offered beside `PROGRAMS` and outside of any `__all__`.
-CLIENTS = {"aip.client": ["Place", "RemotePlatform"], "aip.client.chat": ["ChatAPI", "error_of"]}
+from aip import public_api
 
 
 def call_of(function: Any) -> dict[str, Any]:
@@ -38,7 +35,7 @@ def shape_of(value: Any) -> dict[str, Any]:
         return {"()": call_of(value)} if inspect.isfunction(value) else {}
     found: dict[str, Any] = {}
     for base in reversed(value.__mro__):
-        if base.__module__.partition(".")[0] in ("aip", "actors"):
+        if base.__module__.partition(".")[0] == "aip":
             for name, member in vars(base).items():
                 function = getattr(member, "__func__", member)
                 if not name.startswith("_"):
@@ -49,27 +46,12 @@ def shape_of(value: Any) -> dict[str, Any]:
 
 
 def main() -> None:
-    offered = {module: set(names) for module, names in (PROGRAMS | CLIENTS).items()}
-    for path in [*Path("aip").rglob("*.py"), *Path("actors").rglob("*.py")]:
-        name = ".".join(path.with_suffix("").parts).removesuffix(".__init__")
-        if re.search(r"^__all__\b", path.read_text(encoding="utf-8"), re.M):
-            offered.setdefault(name, set()).update(importlib.import_module(name).__all__)
-        if name.startswith(("aip.results", "aip.errors")):
-            classes = inspect.getmembers(importlib.import_module(name), inspect.isclass)
-            offered.setdefault(name, set()).update(
-                key for key, one in classes if one.__module__ == name and key[0] != "_"
-            )
-    lines = []
-    for name, names in sorted(offered.items()):
-        if "." in name and not list(Path().glob(name.replace(".", "/") + "*")):  # Of a later release.
-            continue
-        module = importlib.import_module(name)
-        assert Path(str(module.__file__)).is_relative_to(Path.cwd()), module
-        lines += [
-            f'"{name}:{one}":{json.dumps(shape_of(getattr(module, one)), separators=(",", ":"))}'
-            for one in sorted(names)
-            if hasattr(module, one)
-        ]
+    shapes = {
+        f"{module}:{name}": shape_of(getattr(importlib.import_module(module), name))
+        for module in sorted(public_api.MODULES)
+        for name in sorted(public_api.names_of(module))
+    }
+    lines = [f'"{path}":{json.dumps(shape, separators=(",", ":"))}' for path, shape in shapes.items()]
     print("{\n" + ",\n".join(lines) + "\n}")
 
 

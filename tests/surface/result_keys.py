@@ -1,6 +1,6 @@
-"""Runs the example `hello`, and reads the keys of what the client returns. For a further commit, in a checkout of it:
+"""Runs the example `hello`, and reads the keys of what the client returns. For a later release, in a checkout of it:
 
-PYTHONPATH=. python THIS_FILE result-keys-COMMIT.json && scripts/aip down
+PYTHONPATH=. python THIS_FILE result-keys.json && scripts/aip down
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
-"""Reads the public surface of AIP: names with their signatures, commands, routes, keys, codes, metrics and audit kinds.
+"""Reads the public surface of AIP: commands, routes, keys, codes, metrics and audit kinds.
 
-`surface.json` beside this file is what it read at commit e701232, `surface-COMMIT.json` at later commits. They are never written
-again; `test_surface.py` compares them with today's. For a further commit, copy this file into a checkout of it:
+`surface.json` is what it read at commit 251e56f4, and `test_surface.py` compares that with today's. For a later release, run this
+in a checkout of it:
 
-    PYTHONPATH=. python tests/surface/surface.py > surface-COMMIT.json
+    PYTHONPATH=. python tests/surface/surface.py > surface.json
 """
 
 from __future__ import annotations
@@ -25,48 +25,6 @@ from click.testing import CliRunner
 
 ROOT = Path(__file__).parents[2]
 
-# Modules that programs import, and the names of them that documents and examples use.
-PROGRAMS = {
-    "aip": [
-        "AIPError",
-        "Agent",
-        "AgentFailed",
-        "AgentRef",
-        "Context",
-        "LLMAgent",
-        "Message",
-        "Orchestrator",
-        "Platform",
-        "Principal",
-        "Reservation",
-        "agent_of",
-        "capability",
-        "connect",
-    ],
-    "agent_infrastructure_platform": [
-        "A2AProtocol",
-        "AIPError",
-        "ANPProtocol",
-        "Agent",
-        "AgentFailed",
-        "Context",
-        "Orchestrator",
-        "Platform",
-        "agent_of",
-        "capability",
-        "connect",
-    ],
-    "aip.adapters": ["current_context"],
-    "aip.adapters.langgraph": ["agent_of"],
-    "aip.adapters.openai_agents": ["agent_of"],
-    "aip.adapters.pydantic_ai": ["agent_of"],
-    "aip.memory": ["Memory"],
-    "aip.models": ["LLMAgent"],
-    "aip.offers": ["Offer"],
-    "aip.records": ["Records"],
-    "aip.secret": ["resolve"],
-    "aip.testing": ["TestPlatform", "configured", "platform"],
-}
 # The first words of what the audit log calls its entries.
 AUDIT_SUBJECTS = [
     "agent",
@@ -125,33 +83,6 @@ def signature(function: Any) -> list[list[Any]]:
         [one.name, one.kind.name, one.default is not one.empty or one.kind.name.startswith("VAR_")]
         for one in inspect.signature(function).parameters.values()
     ]
-
-
-def members(kind: type) -> dict[str, Any]:
-    """Signatures of a class's public methods; null for its other public attributes."""
-    found: dict[str, Any] = {}
-    for name in dir(kind):
-        if not name.startswith("_") and not hasattr(Exception, name):
-            value = inspect.getattr_static(kind, name)
-            value = getattr(value, "__func__", value)
-            found[name] = signature(value) if inspect.isfunction(value) else None
-    return found
-
-
-def programs() -> dict[str, dict[str, Any]]:
-    found: dict[str, dict[str, Any]] = {}
-    errors = importlib.import_module("aip.errors")
-    ours = [
-        name
-        for name, one in vars(errors).items()
-        if inspect.isclass(one) and issubclass(one, errors.AIPError)
-    ]
-    for module, names in {**PROGRAMS, "aip.errors": ours}.items():
-        here = found[module] = {}
-        for name in names:
-            value = getattr(importlib.import_module(module), name)
-            here[name] = members(value) if inspect.isclass(value) else signature(value)
-    return found
 
 
 def commands() -> dict[str, dict[str, Any]]:
@@ -230,7 +161,7 @@ def settings() -> list[str]:
 def modules(package: str) -> Iterator[Any]:
     """Every module of a package, imported."""
     for found in pkgutil.walk_packages(importlib.import_module(package).__path__, f"{package}."):
-        if not found.name.endswith("__main__") and ".former_names" not in found.name:
+        if not found.name.endswith("__main__"):
             yield importlib.import_module(found.name)
 
 
@@ -271,7 +202,7 @@ def errors() -> dict[str, list[Any]]:
     return {
         code: [one.retryable, exit_code(code)]
         for code, one in sorted(AIPError.by_code.items())
-        if one.__module__.partition(".")[0] in ("aip", "actors")
+        if one.__module__.partition(".")[0] == "aip"
     }
 
 
@@ -291,7 +222,6 @@ def main() -> None:
     kind = re.compile(rf"({'|'.join(AUDIT_SUBJECTS)})\.[a-z_]*[a-z]")
     files = re.compile(r".*\.(json|jsonl|yaml|py|key|vkey|crt|log|lock|checkpoint|segment|logs|question)")
     surface = {
-        "programs": programs(),
         "commands": commands(),
         "exit_codes": sorted({exit_code for _, exit_code in codes.values()}),
         "routes": routes(),

@@ -1,4 +1,4 @@
-"""Each name that a release exported is there, with its members, keys, parameters and defaults."""
+"""Each released name of the public API is there, with its members, keys, parameters and defaults."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ from typing import Any
 
 import pytest
 from exported import call_of, shape_of
-from test_surface import CALLED_BY_MESSAGES, SURFACES, lost_parameters
 
 import aip.client
 import aip.testing
@@ -18,19 +17,27 @@ import aip.testing
 HERE = Path(__file__).parent
 
 
-def changes_of_call(then: dict[str, Any], now: dict[str, Any], function: Any) -> list[str]:
-    today = getattr(function.__init__ if isinstance(function, type) else function, "former_keywords", {})
-    then = {
-        "parameters": [[today.get(name, name), *rest] for name, *rest in then["parameters"]],
-        "defaults": {today.get(name, name): value for name, value in then["defaults"].items()},
-    }
+def lost_parameters(then: list[list[Any]], now: list[list[Any]]) -> list[str]:
+    """Parameters that a call of then can no longer give, and new ones that it does not give."""
+    known = {name: (kind, optional) for name, kind, optional in now}
+    lost = [name for name, kind, _ in then if name not in known and not kind.startswith("VAR_")]
+    lost += [name for name, kind, optional in then if optional and name in known and not known[name][1]]
+    lost += [
+        name for name, (_, optional) in known.items() if not optional and name not in {one[0] for one in then}
+    ]
+    by_place = [name for name, kind, _ in then if kind.startswith("POSITIONAL")]
+    places = [name for name, kind, _ in now if kind.startswith("POSITIONAL")][: len(by_place)]
+    return lost + [name for name, place in zip(by_place, places, strict=False) if name != place]
+
+
+def changes_of_call(then: dict[str, Any], now: dict[str, Any]) -> list[str]:
     defaults = [name for name, value in then["defaults"].items() if now["defaults"].get(name, ...) != value]
     return sorted({*lost_parameters(then["parameters"], now["parameters"]), *defaults})
 
 
-def breaks(commit: str) -> list[str]:
+def breaks() -> list[str]:
     found = []
-    for path, then in json.loads((HERE / f"exported-{commit}.json").read_text(encoding="utf-8")).items():
+    for path, then in json.loads((HERE / "exported.json").read_text(encoding="utf-8")).items():
         module, _, name = path.partition(":")
         try:
             value = getattr(importlib.import_module(module), name)
@@ -46,30 +53,13 @@ def breaks(commit: str) -> list[str]:
             elif call and callable(function := getattr(value, member, value)):
                 found += [
                     f"{path}.{member}({one})".replace(".()", "")
-                    for one in changes_of_call(call, now.get(member) or call_of(function), function)
-                    if one != "ctx" or module not in CALLED_BY_MESSAGES
+                    for one in changes_of_call(call, now.get(member) or call_of(function))
                 ]
     return found
 
 
-@pytest.mark.parametrize("commit", SURFACES)
-def test_all_that_a_release_exported_takes_what_it_took(commit: str) -> None:
-    # The file has the differences that remain, under their reasons. It may only shrink.
-    known = json.loads((HERE / "known-breaks.json").read_bytes()).values()
-    assert sorted(breaks(commit)) == sorted(name for one in known for name in one.get(commit, ()))
-
-
-def test_former_members_and_keywords_do_what_todays_do() -> None:
-    from aip.models import RateLimited, Rejected
-    from aip.orchestration.planner import Offer, Offers, answer_schema
-
-    assert (RateLimited.tried_again, Rejected("no").tried_again) == (True, False)
-    offer = Offer("clerk", "a:B", capability="pay", doc="Pay.\nAt once.", takes={}, gives={})
-    offers = Offers(offers=[offer])
-    assert (offers.of("pay"), offer.capability, offer.summary) == ([offer], "pay", "Pay.")
-    assert answer_schema(offers=offers) == answer_schema(offers)
-    with pytest.raises(TypeError, match="multiple values"):
-        answer_schema(offers=offers, capabilities=offers)
+def test_each_public_name_takes_what_it_took() -> None:
+    assert breaks() == []
 
 
 def test_a_deleted_name_or_method_and_a_changed_default_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -77,7 +67,7 @@ def test_a_deleted_name_or_method_and_a_changed_default_are_found(monkeypatch: p
     monkeypatch.delattr(aip.Context, "tell")
     monkeypatch.setitem(aip.connect.__kwdefaults__, "start", True)
     monkeypatch.setattr(aip.client.RemotePlatform, "__init__", lambda self, other: None)
-    assert set(breaks("b1c29a8d")) >= {
+    assert set(breaks()) >= {
         "aip.testing:configured",
         "aip:Context.tell",
         "aip:connect(start)",

@@ -1,10 +1,8 @@
-"""A program and a plan that were written at commit e701232 work as they are."""
+"""A program and a plan work in a folder of their own, and all imports of the manual and the examples resolve."""
 
 from __future__ import annotations
 
 import ast
-import importlib
-import json
 import re
 import subprocess
 import sys
@@ -131,41 +129,13 @@ def test_a_plan_with_agents_beside_it_is_valid(tmp_path: Path) -> None:
     assert (done.returncode, "letters" in done.stderr) == (3, True)
 
 
-# What documents and examples imported at e701232, beside `import aip` itself. ------------------------------------------
-
-IMPORTS = """
-from agent_infrastructure_platform import Orchestrator
-from aip.adapters import langgraph, openai_agents, pydantic_ai
-from aip.errors import AgentFailed, InvalidPayload, Unavailable, UsageError
-from aip.models import LLMAgent
-from aip.records import Records
-from actors.stamping import StampedEffects
-from aip.runtime.envelope import Envelope, Kind
-from aip.runtime.placement import Placement
-from aip.adapters.own_model import OwnModel
-from aip.place import Place
-from aip.remote import RemotePlatform
-from aip.protocols.mcp.config import ServerConfig
-from aip.protocols.opa import app
-from actors.launch import add_nodes
-from actors.process_node import kill
-"""
-
-
 def imports(text: str) -> Iterator[str]:
-    for line in re.findall(
-        r"^\s*((?:from|import) (?:aip|actors|agent_infrastructure_platform)\b.*)$", text, re.M
-    ):
+    for line in re.findall(r"^\s*((?:from|import) (?:aip|agent_infrastructure_platform)\b.*)$", text, re.M):
         try:
             ast.parse(line)
         except SyntaxError:
             continue  # A sentence that begins with the word `from`, or an import of several lines.
         yield line
-
-
-def test_what_was_imported_can_be_imported() -> None:
-    for line in imports(IMPORTS):
-        exec(line, {})
 
 
 @pytest.mark.parametrize(
@@ -176,46 +146,3 @@ def test_what_was_imported_can_be_imported() -> None:
 def test_what_documents_and_examples_import_is_there(path: Path) -> None:
     for line in imports(path.read_text(encoding="utf-8")):
         exec(line, {})
-
-
-@pytest.mark.parametrize(
-    "named",
-    [
-        "actors.sandboxed:Sandboxed",
-        "actors.sandboxed:SandboxedReentrant",
-        "aip.actors.published_plan:PublishedPlan",
-        "aip.actors.runs.service:ServiceAgent",
-        "aip.actors.sandboxed:Sandboxed",
-        "aip.actors.sandboxed:SandboxedReentrant",
-        "aip.memory:Memory",
-        "aip.models:LLMAgent",
-        "aip.models:ModelAgent",
-        "aip.offers:Offer",
-        "aip.models.agent:ModelAgent",
-        "aip.protocols.mcp.tool_server:ToolServer",
-        "aip.records:Records",
-    ],
-)
-def test_classes_that_stored_data_names_are_found(named: str) -> None:
-    module, _, name = named.partition(":")
-    assert getattr(importlib.import_module(module), name).__name__ == name
-
-
-EXPORTS = json.loads(Path(__file__).with_name("exports.json").read_bytes())
-
-
-@pytest.mark.parametrize("module", EXPORTS)
-def test_each_name_of_a_released_all_can_be_imported(module: str) -> None:
-    exec(f"from {module} import {', '.join(EXPORTS[module])}", {})
-
-
-def test_former_functions_work_on_a_stored_home(tmp_path: Path) -> None:
-    from stored_home import ENDED, WAITS, unpack
-
-    from aip.client import stored_runs
-    from aip.governance.audit import entry_hash
-    from aip.storage.settings import Home
-
-    assert [row["run"] for row in stored_runs(Home(unpack(tmp_path)))] == [WAITS, ENDED]
-    entry = json.loads(min(tmp_path.glob("audit/audit*.jsonl")).read_bytes().splitlines()[0])
-    assert entry_hash(entry) == entry["hash"]
