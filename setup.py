@@ -34,12 +34,8 @@ setup(
         *find_namespace_packages(include=["aip", "aip.*"], exclude=left_out),
         *(f"aip.actors.{name}" for name in find_packages("actors")),
         *("aip.actors", "aip.policies", "aip.policies.aip", "aip.policies.strict"),
-        "actors",
     ],
-    package_dir={
-        **{f"aip.{name}": name for name in LINKED},
-        "actors": "aip/base/former_names",  # Older programs import the actors under this name.
-    },
+    package_dir={f"aip.{name}": name for name in LINKED},
     package_data={
         "": ["py.typed", "*.json", "*.tmpl", "*.html", "*.rego"],
         "aip.gateway.static": ["*"],

@@ -22,7 +22,6 @@ if sys.platform == "win32":
     sys.excepthook = _show
     raise _refusal
 
-from .base import former_names
 from .storage.settings import VERSION
 
 if TYPE_CHECKING:
@@ -41,7 +40,6 @@ if TYPE_CHECKING:
     from .runtime.thread_hooks import around_tools
 
 __version__ = VERSION
-former_names.install()
 __all__ = [
     "AIPError",
     "Agent",
@@ -98,6 +96,6 @@ def __getattr__(name: str) -> Any:
         globals()[name] = value
         return value
     # These submodules are available as attributes after a plain `import aip`.
-    if name in ("agent", "errors") or f"{__name__}.{name}" in former_names.MODULES:
+    if name in ("agent", "errors", "rehearsals", "settings"):
         return import_module(f".{name}", __name__)
     raise AttributeError(f"module 'aip' has no attribute {name!r}")

@@ -1,6 +1,6 @@
 """Lists the public API.
 
-All other modules and names are internal. `former_names` keeps the names of earlier releases importable.
+All other modules and names are internal.
 """
 
 from importlib import import_module

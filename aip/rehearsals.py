@@ -1,4 +1,4 @@
-"""Lets type checkers resolve `aip.rehearsals`. At run time that name is an alias of `aip.orchestration.rehearsals`."""
+"""The public names of `aip.orchestration.rehearsals`."""
 
 from .orchestration.rehearsals import report, violations
 

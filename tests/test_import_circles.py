@@ -18,7 +18,6 @@ ROOT = Path(__file__).parents[1]
 IMPORTERS = {"import_module", "resolve_name", "__import__"}
 # Each of these modules loads plug-ins from a table, and the plug-ins are built on it. The value is the start of their names.
 PLUG_INS = {
-    "aip.base.former_names": "aip.",  # The present module behind a former name.
     "aip.documents.formats": "aip.documents.formats.",  # A parser calls the package for each attachment.
     "aip.runtime.turns.frameworks": "aip.adapters.",  # The hooks in agent frameworks, which act on turns.
     "aip.storage.settings.file": "aip.",  # The model of each section of aip.yaml.

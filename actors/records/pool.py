@@ -34,9 +34,9 @@ from typing import Any
 
 import msgspec
 
-from aip.base.former_names import current
 from aip.base.ids import node_of_cell
 from aip.base.versions import VERSIONS, ApiVersion, Behaviours, flagged
+from aip.migrations.class_paths import current
 from aip.runtime.addresses import Service
 from aip.runtime.delivery.placement import CellRecord
 from aip.storage.settings import DEFAULT_LIMITS, Limits

@@ -6,5 +6,4 @@ shield.py        protects work from the cancellation of a task that waits for it
 time_scale.py    the factor by which tests shorten leases and grace periods
 formats          amounts, canonical JSON, JSON Schema, cron lines and text files
 system           the differences between Linux and macOS, private files, optional dependencies
-former_names     the names under which older programs and stored data know a module
 """

@@ -289,7 +289,7 @@ class Platform(LocalConnection, PlatformAPI):
         return RuleMemoryClient(self.peers)
 
     def ask(self, name: str, method: str, timeout_s: float = TIMEOUT_S, /, **arguments: Any) -> Any:
-        """Call a method of a platform actor by name, without type checks. Kept for older programs; AIP itself uses `get`."""
+        """Call a method of a platform actor by name, without type checks. It serves tests and scripts; AIP itself uses `get`."""
         payload = msgspec.msgpack.encode(arguments)
         answer = self.get(self.peers.request_with_retry(name, method, payload, timeout_s))
         return msgspec.msgpack.decode(answer or b"\xc0")

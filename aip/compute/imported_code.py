@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 from ..agent import Agent, agent_of, manifest
 from ..base.system.private_file import write_private
 from ..errors import PlanInvalid
+from ..migrations.class_paths import current
 from ..runtime.turns.frameworks import watch_imports
 from ..storage.settings import Home
 
@@ -67,7 +68,7 @@ class ImportedCode:
         watch_imports()
         if entry in self.classes:
             return self.classes[entry]
-        name, _, attribute = entry.partition(":")
+        name, _, attribute = (current(entry) if entry.startswith("aip.") else entry).partition(":")
         module = self._module(name)
         hiding = self._hiding(name, module)
         if not hasattr(module, attribute):

@@ -183,7 +183,7 @@ def test_no_request_is_sent_or_handled_by_a_string():
         "actors/broker/partitions.py",  # Wraps declared handlers in their routes.
         "actors/clients/cell.py",  # Frames of messages, which are bytes both ways.
         "actors/nodes/agent.py",  # The relay of `ipc/peers.py`.
-        "aip/client/local.py",  # `Platform.ask`, for earlier programs.
+        "aip/client/local.py",  # `Platform.ask`, for tests and scripts.
     }
 
 

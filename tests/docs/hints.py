@@ -48,7 +48,7 @@ def trees() -> dict[str, ast.Module]:
     return {
         name: ast.parse(path.read_bytes())
         for path in sorted(files)
-        if not (name := str(path.relative_to(ROOT))).startswith(("aip/actors/", "aip/base/former_names/"))
+        if not (name := str(path.relative_to(ROOT))).startswith("aip/actors/")
     }
 
 

@@ -15,11 +15,11 @@ import re
 from collections.abc import Iterator
 from typing import Any
 
-from ...base.former_names import current
 from ...base.ids import WORKSPACE_CLASS
 from ...errors import NotFound, UsageError
 from ...governance.projects import Project
 from ...governance.projects.project import origin_of
+from ...migrations.class_paths import current
 from ...orchestration.parse import Problem
 from ...orchestration.parse.vocabulary import CLOUD_KEYS
 from ...orchestration.plan import AgentSpec, Isolation, Plan

@@ -26,6 +26,7 @@ from typing import Any, cast
 import msgspec
 
 from ...errors import AIPError, InvalidPayload
+from ...migrations.class_paths import current
 from .. import codec
 from . import record_fit
 from .transcript import StepsDiverged
@@ -298,7 +299,7 @@ def _name(kind: type) -> str:
 
 def class_named(name: str) -> type:
     """Find a class by name: in its module, among the locals of calling functions, or among the classes created at run time."""
-    module, _, path = name.partition(":")
+    module, _, path = current(name).partition(":")
     with contextlib.suppress(ImportError, AttributeError):
         target: Any = importlib.import_module(module)
         for part in path.split("."):

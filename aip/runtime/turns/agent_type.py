@@ -15,6 +15,7 @@ from ...agent import Agent, agent_of, configuration
 from ...base.ids import TOOLS_ONCE_PER, capability_name
 from ...base.versions import UNSTATED, Behaviours, flagged
 from ...errors import UserError
+from ...migrations.class_paths import current
 from ..agent_error import copy_hint, own_line
 from ..thread_hooks import hook_pools
 from .frameworks import watch_imports
@@ -77,7 +78,9 @@ class AgentType:
         if self.cls is None and self.before_import is not None:
             self.before_import()
         if self.cls is None:
-            module, _, attribute = self.entry.partition(":")
+            # A stored plan may name one of AIP's classes by an earlier path. `actors` may be the program's own package.
+            entry = current(self.entry) if self.entry.startswith("aip.") else self.entry
+            module, _, attribute = entry.partition(":")
             _add_src(self.code_root, module.partition(".")[0])
             try:
                 loaded = importlib.import_module(module)

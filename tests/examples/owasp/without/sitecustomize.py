@@ -117,7 +117,7 @@ def make_switchable(module: ModuleType) -> None:
 
 
 def install() -> None:
-    """Extend the loader of all source files. A finder would miss the modules that `aip.base.former_names` finds first."""
+    """Extend the loader of all source files."""
     original = SourceFileLoader.exec_module
 
     def exec_module(loader: SourceFileLoader, module: ModuleType) -> None:
