@@ -1,6 +1,5 @@
 """The classes that stored data names are found, also if their modules have moved."""
 
-from importlib import import_module
 from pkgutil import resolve_name
 
 import msgspec
@@ -41,9 +40,9 @@ def test_each_agent_class_that_a_release_stored_is_found(path):
     assert resolve_name(current(path)).__name__ == path.partition(":")[2]
 
 
-def test_each_module_of_the_table_exists():
-    for module in MOVED.values():
-        import_module(module)
+def test_each_class_of_the_table_exists():
+    for path in MOVED:
+        assert isinstance(resolve_name(current(path)), type), path
 
 
 def test_a_stored_pool_names_a_class_by_its_former_module():

@@ -71,6 +71,7 @@ NO_METRICS = {
     "aip_reins",
     "aip_schema_steps",
     "aip_starting_tool",
+    "aip_test_",
     "aip_top",
     "aip_turn",
     "aip_turn_limits",
