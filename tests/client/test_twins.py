@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from address_kit import write_bank
-from simulation.programs.releases import ROOT, has_commit
+from simulation.releases import ROOT, has_commit
 from warm_python import WARM_PYTHON
 
 RELEASE = "4a47d73b"

@@ -4,7 +4,7 @@ import json
 
 import pytest
 from database_machines import EMBED, until
-from simulation.programs import releases
+from simulation import releases
 
 PRODUCTION, PYTEST = {"AIP_ENVIRONMENT": "production"}, {"PYTEST_VERSION": "8.2"}
 CONNECTION = "__import__('psycopg').connect(os.environ['AIP_DATABASE_URL'])"

@@ -6,7 +6,7 @@ from dataclasses import replace
 import psycopg
 import pytest
 from database_machines import EMBED, until
-from simulation.programs import releases
+from simulation import releases
 
 from aip.actors.database.notices import EXPORT, Notice
 from aip.consensus.postgres import frames, lease

@@ -21,10 +21,7 @@ Mutant = Callable[[pytest.MonkeyPatch], None]
 
 
 def test_no_user_action_breaks_a_guarantee(thorough: bool) -> None:
-    results = [
-        simulate(seed, lifecycle=True, both_versions=True)
-        for seed in range(SEEDS_OF_ALL if thorough else SEEDS)
-    ]
+    results = [simulate(seed, lifecycle=True) for seed in range(SEEDS_OF_ALL if thorough else SEEDS)]
     broken = [(each.seed, each.violations[0]) for each in results if each.violations]
     assert not broken, f"replay with scripts/simulate lifecycle --verbose {broken[0][0]}: {broken}"
     assert set(LIFECYCLE) <= sum((each.checked for each in results), Counter()).keys()

@@ -9,7 +9,6 @@ import pytest
 from simulation.plans.lives import batches
 from simulation.plans.lives.accounts import Listed, books_of, faults_of, planned
 from simulation.plans.lives.generate import EVENT_KINDS, PIECE_KINDS, Piece, life_of, pieces_of
-from simulation.programs import releases
 
 LIFE = 50  # This life is short, and restarts three times after a release.
 CALL = Piece("s1p0", 1, "call", (0.0,))
@@ -45,17 +44,6 @@ def test_all_work_is_accounted_for_in_a_life_of_an_embedded_application() -> Non
     counts = batches.row_of(outcomes)
     assert counts["pieces"].keys() == PIECE_KINDS.keys()
     assert {"continue call", "resolve", "retry message"} <= counts["operator"].keys()
-
-
-@pytest.mark.nightly
-@pytest.mark.timeout(900)
-def test_the_faults_of_1a29a092_are_found() -> None:
-    if not releases.has_commit("1a29a092"):
-        pytest.skip("git does not have the commit 1a29a092, as in a shallow clone")
-    with releases.checkout_of("1a29a092") as checkout:
-        counts = batches.row_of(list(batches.simulate("embedded", range(50, 100), checkout, life=LIFE)))
-    found = counts["wrong_seeds_by_cause"].keys()
-    assert {"dead letter", "abandoned call", "dropped time", "unlisted run"} <= found
 
 
 def test_the_seeds_draw_each_kind_of_piece_and_event() -> None:

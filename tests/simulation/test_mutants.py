@@ -76,7 +76,7 @@ def test_simulated_acts_detect_each_mutant_of_a_road(
     mutant(monkeypatch)
     rows, first = OF_ACTS[mutant]
     for seed in (first, *range(SEEDS_MAX)):
-        if violations := simulate(seed, acts=True, both_versions=True).violations:
+        if violations := simulate(seed, acts=True).violations:
             assert violations[0].row in rows, f"seed {seed}: {violations[0]}"
             return
     raise AssertionError(f"{SEEDS_MAX} seeds did not notice")

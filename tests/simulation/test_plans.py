@@ -9,7 +9,6 @@ from simulation.plans import hosts
 from simulation.plans.generate import JOB_KINDS, Account, Job, Operation, Routine, generate
 from simulation.plans.verdict import disagreement, faults_of, observed
 from simulation.plans.writer import files_of
-from simulation.programs import releases
 
 ADA = Account("account", "ada")
 PAYMENT = Job(
@@ -40,16 +39,6 @@ def test_ray_gives_the_same_outcome_as_the_other_hosts() -> None:
     assert [line for job in wrong for line in job.summary()] == []
     assert row["jobs_by_number_of_hosts"][3] >= 20
     assert all(host["faults"]["death"] for host in row["hosts"].values())
-
-
-@pytest.mark.nightly
-def test_the_faults_of_4a47d73b_are_found() -> None:
-    if not releases.has_commit("4a47d73b"):
-        pytest.skip("git does not have the commit 4a47d73b, as in a shallow clone")
-    with releases.checkout_of("4a47d73b") as checkout:
-        _, wrong = hosts.simulate(hosts.shares_of("testing", range(40)), checkout)
-    assert {"ending", "unpaid", "state", "money", "spend"} <= {row for job in wrong for row, _ in job.faults}
-    assert any("--- agents.py" in text for text in wrong[0].listing())
 
 
 def test_a_seed_repeats_its_files_and_the_seeds_have_every_kind_of_job() -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import inspect
 import random
 import uuid
@@ -14,7 +15,9 @@ from simulation.clock import VirtualLoop
 from simulation.programs import outside
 from simulation.programs.broker import Ending
 from simulation.programs.families import FAMILIES
+from simulation.programs.holdings import Holdings
 from simulation.programs.loading import loaded
+from simulation.programs.spelling import Spelling
 from simulation.programs.verdict import fault_of
 from simulation.programs.world import World
 from simulation.programs.writer import Program, Writer
@@ -24,7 +27,20 @@ from aip.errors import Cancelled
 
 
 class PlainContext:
-    restored = None
+    def __init__(self) -> None:
+        self._state = Holdings()
+
+    def key(self, *parts: Any) -> str:
+        return ""
+
+    async def state(self) -> Holdings:
+        return copy.deepcopy(self._state)
+
+    async def update(self, function: Any, /, *arguments: Any) -> Any:
+        changed = copy.deepcopy(self._state)
+        result = function(changed, *arguments)
+        self._state = changed
+        return result
 
     async def step(self, name: str, function: Any, /, *arguments: Any, key: str = "", **named: Any) -> Any:
         result = function(*arguments, **named) if callable(function) else outside.post(**function)
@@ -32,7 +48,10 @@ class PlainContext:
 
     effect = step
 
-    async def call(self, target: str, capability: str, arguments: dict) -> str:
+    async def call(self, target: str, capability: str, arguments: dict, **_: str) -> str:
+        return await outside.pay(**arguments)
+
+    async def call_own(self, capability: str, arguments: dict, **_: str) -> str:
         return await outside.pay(**arguments)
 
     async def send(self, target: str, message: dict, capability: str) -> str:
@@ -59,8 +78,7 @@ class PlainContext:
 def plain_run(name: str, seed: int) -> tuple[Program, outside.Observed, Ending]:
     """One attempt with all forms of steps and effects, and with a cancellation or other messages at any moment."""
     family, rng, books = FAMILIES[name], random.Random(seed), outside.Observed(World(seed))
-    writer = Writer(family, seed, closures_only=False)
-    writer.has_arguments = writer.has_values = True
+    writer = Writer(family, Spelling(seed))
     program, ctx, visitors = writer.write(family.generate(seed)), PlainContext(), []
 
     async def run(agent: Any) -> Ending:
@@ -77,7 +95,7 @@ def plain_run(name: str, seed: int) -> tuple[Program, outside.Observed, Ending]:
         ending = Ending(Cancelled.code) if work.cancelled() else Ending("done", work.result())
         ending.visitors, ending.states = (
             visitors,
-            {"in memory": agent.saved()} if hasattr(agent, "saved") else {},
+            {"in memory": await agent.show(ctx)} if hasattr(agent, "show") else {},
         )
         return ending
 
@@ -117,7 +135,7 @@ def test_a_run_in_plain_asyncio_is_right_and_one_more_act_is_wrong(family: str) 
 )
 def test_stop_must_name_the_line_and_the_fix(message: str, hint: str, row: str | None) -> None:
     runs = (plain_run("items", seed) for seed in range(20))
-    program, books, _ = next(run for run in runs if run[0].careless)
+    program, books, _ = next(run for run in runs if run[0].careless and not run[0].spelling.has_slipped)
     del books.acts[1:]
     stop = Ending("steps.diverged", None, message, hint)
     assert row_of(program, books, stop) == row

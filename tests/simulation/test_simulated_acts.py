@@ -15,9 +15,7 @@ SEEDS, SEEDS_OF_ALL = 36, 72
 
 @pytest.fixture(scope="module")
 def results(thorough: bool) -> list[Result]:
-    return [
-        simulate(seed, acts=True, both_versions=True) for seed in range(SEEDS_OF_ALL if thorough else SEEDS)
-    ]
+    return [simulate(seed, acts=True) for seed in range(SEEDS_OF_ALL if thorough else SEEDS)]
 
 
 def test_the_simulator_has_a_way_to_take_each_road() -> None:
@@ -52,9 +50,9 @@ def test_every_fault_happened_and_every_row_was_checked(results: list[Result]) -
 
 @pytest.mark.parametrize("seed", [4, 5])
 def test_a_seed_replays_to_the_last_event(results: list[Result], seed: int) -> None:
-    assert simulate(seed, acts=True, both_versions=True).digest == results[seed].digest
+    assert simulate(seed, acts=True).digest == results[seed].digest
 
 
 @pytest.mark.parametrize("seed", [65, 135, 203])
 def test_a_tool_that_a_stopped_turn_or_a_loss_of_power_has_cut_off_does_not_run_again(seed: int) -> None:
-    assert not simulate(seed, acts=True, both_versions=True).violations
+    assert not simulate(seed, acts=True).violations

@@ -24,7 +24,7 @@ ROOT = Path(__file__).resolve().parents[2]
 
 @pytest.fixture(scope="module")
 def results(thorough: bool) -> list[Result]:
-    return [simulate(seed, both_versions=True) for seed in range(SEEDS_OF_ALL if thorough else SEEDS)]
+    return [simulate(seed) for seed in range(SEEDS_OF_ALL if thorough else SEEDS)]
 
 
 def total(results: list[Result], of: str) -> Counter[str]:

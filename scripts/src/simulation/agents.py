@@ -52,7 +52,7 @@ def is_scripted(failure: AIPError) -> bool:
 
 
 class _Act:
-    """The action of one effect. It is an object, since `aip/v2` refuses an inner function that uses local variables."""
+    """The action of one effect. It is an object, since AIP refuses an inner function that uses local variables."""
 
     def __init__(self, turn: CellTurn, uid: str, key: str, how: str, idempotent: bool) -> None:
         self._turn, self._world = turn, WORLD.get()

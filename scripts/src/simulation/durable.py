@@ -5,8 +5,7 @@
 
 The model never words anything the same way twice. A refund of more than 50 dollars waits for a person, who approves or denies
 it. At any stage, or a moment later, a cell, the shard or the caller may crash, or the power may fail. The caller keeps its
-message and its approvals, as a run or the broker does in its journal, and sends it again until it has an answer. Even seeds run
-under `aip/v2`, and odd ones under `aip/v1`.
+message and its approvals, as a run or the broker does in its journal, and sends it again until it has an answer.
 
     W1    no request builds on another answer than the one before it did; a stage is repeated only for a crash at that stage
     W2    a tool that is called again has the same arguments and the same idempotency key
@@ -205,7 +204,7 @@ class ShardSteps(ShardCheckpoints):
 class DurableWorld(World):
     def __init__(self, seed: int, loop: VirtualLoop) -> None:
         super().__init__(seed, loop)
-        self.profile, self.is_explicit = CRASHES, seed % 2 == 0
+        self.profile = CRASHES
         self.network.conditions = CALM
         self.checker.strict, self.checker.doubtful = False, False
         self.runs_wanted = []

@@ -186,7 +186,6 @@ class LoadWorld(World):
         super().__init__(seed, loop)
         self.profile, self.network.conditions = LOADED, CALM
         self.checker: LoadChecker = LoadChecker(loop.time)
-        self.is_explicit = True
         self.runs_wanted = []
         self.types = {type_name(kind): kind for kind in (Depot, Ferry, Hub, Truck)}
         self._breakers: list[Breakers] = []

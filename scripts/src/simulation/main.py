@@ -1,6 +1,6 @@
 """`scripts/simulate NAME --seeds N [--first S] [--json] [--verbose SEED]`: exit 1 where a promise was broken.
 
-`programs` also takes `--family NAME`, `--api-version VERSION`, and `--against COMMIT` for a comparison with a release.
+`programs` also takes `--family NAME`.
 `plans` takes `--host NAME`, `--keep FOLDER`, `--parallel N`, and `--against COMMIT` to run on that release instead.
 `plans --lives` takes these too, and `--life SEED`.
 """
@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Callable
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any, NoReturn
@@ -19,11 +19,11 @@ import click
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[3]))
 
-from simulation import consensus, council, replication, rollouts, simulate
+from simulation import consensus, council, releases, replication, rollouts, simulate
 from simulation.plans import generate, hosts
 from simulation.plans.lives import batches
 from simulation.plans.lives.generate import pieces_of
-from simulation.programs import FAMILIES, releases, simulate as simulate_program, spelling, tools
+from simulation.programs import FAMILIES, simulate as simulate_program, tools
 
 
 def raft(seed: int, *, verbose: bool = False) -> simulate.Result:
@@ -36,20 +36,14 @@ def raft(seed: int, *, verbose: bool = False) -> simulate.Result:
     return result
 
 
-def programs(seed: int, *, api_version: str = "", **options: Any) -> simulate.Result:
-    """Run a generated program under the version that is named, or else under the one of its seed."""
-    version = api_version or spelling.version_of(seed, len(FAMILIES))
-    return simulate_program(seed, api_version=version, **options)
-
-
 SIMULATIONS: dict[str, Callable[..., simulate.Result]] = {
-    "platform": partial(simulate.simulate, both_versions=True),
-    "road": partial(simulate.simulate, both_versions=True),
-    "lifecycle": partial(simulate.simulate, lifecycle=True, both_versions=True),
+    "platform": simulate.simulate,
+    "road": simulate.simulate,
+    "lifecycle": partial(simulate.simulate, lifecycle=True),
     "durable": partial(simulate.simulate, durable=True),
     "load": partial(simulate.simulate, load=True),
-    "acts": partial(simulate.simulate, acts=True, both_versions=True),
-    "programs": programs,
+    "acts": partial(simulate.simulate, acts=True),
+    "programs": simulate_program,
     "tools": tools.simulate,
     "consensus": raft,
     "council": council.simulate,
@@ -87,13 +81,7 @@ LISTINGS_MAX = 3  # The files of so many failed jobs are printed. The others get
 @click.option(
     "--against",
     metavar="COMMIT",
-    help="programs: run them on this release too. What it has finished rightly must finish here. "
-    "plans: run them on this release instead.",
-)
-@click.option(
-    "--api-version",
-    type=click.Choice([spelling.V1, spelling.V2, spelling.V3]),
-    help="programs, tools: write them for these rules. By default the seeds take turns among all.",
+    help="plans: run them on this release instead.",
 )
 @click.option(
     "--host",
@@ -132,7 +120,6 @@ def main(
     replicas: str,
     family: str | None,
     against: str | None,
-    api_version: str | None,
     host: str | None,
     lives: bool,
     life: int | None,
@@ -140,10 +127,8 @@ def main(
     parallel: int,
 ) -> None:
     if name == "plans":
-        if family or api_version or replicas != "1":
-            raise click.UsageError(
-                "--family, --api-version and --replicas are not for the simulation `plans`"
-            )
+        if family or replicas != "1":
+            raise click.UsageError("--family and --replicas are not for the simulation `plans`")
         chosen = (
             range(first, first + seeds) if verbose_seed is None else range(verbose_seed, verbose_seed + 1)
         )
@@ -156,42 +141,35 @@ def main(
             raise click.UsageError("--life and --host database need --lives")
         row = plans(hosts.shares_of(host or "bulk", chosen), against, keep, verbose_seed, parallel)
         report(name, row, as_json)
-    if host or keep or parallel > 1 or lives or life is not None:
+    if against or host or keep or parallel > 1 or lives or life is not None:
         raise click.UsageError(
-            "--host, --keep, --parallel, --lives and --life are for the simulation `plans`"
+            "--against, --host, --keep, --parallel, --lives and --life are for the simulation `plans`"
         )
     run: Callable[..., simulate.Result] = SIMULATIONS[name]
-    if family or against:
+    if family:
         if name != "programs":
-            raise click.UsageError("--family and --against are for the simulation `programs`")
-        run = partial(run, family=family or "")
-    if api_version and (name not in ("programs", "tools") or (against and api_version != spelling.V1)):
-        raise click.UsageError("--api-version is for `programs` and `tools`, and --against runs only aip/v1")
-    if api_version or against:
-        run = partial(run, api_version=api_version or spelling.V1)
+            raise click.UsageError("--family is for the simulation `programs`")
+        run = partial(run, family=family)
     if replicas != "1":
         if name not in ("platform", "road"):
             raise click.UsageError("--replicas is for the simulation `platform`")
         run = partial(run, replicas=int(replicas))
-    try:
-        if verbose_seed is not None:
-            if against:
-                click.echo(f"On {against}:", err=True)
-                show(releases.run_on(against, [verbose_seed], family or "", shrinks=True)[0])
-                click.echo("Here:", err=True)
-                run = partial(run, closures_only=True)
-            result = run(verbose_seed, verbose=True)
-            show(result)
-            sys.exit(bool(result.violations))
-        if against:
-            row, failed = releases.compare(against, range(first, first + seeds), family or "")
-        else:
-            row, failed = simulate.simulate_many(range(first, first + seeds), run)
-    except releases.Unavailable as error:
-        raise click.ClickException(str(error)) from None
+    if verbose_seed is not None:
+        result = run(verbose_seed, verbose=True)
+        show(result)
+        sys.exit(bool(result.violations))
+    row, failed = simulate.simulate_many(range(first, first + seeds), run)
     for result in failed:
         show(result)
     report(name, row, as_json)
+
+
+def checkout_for(against: str | None) -> AbstractContextManager[Path]:
+    """Return the checkout on which plans run: that of the commit, or else this one."""
+    if not against:
+        return nullcontext(hosts.ROOT)
+    releases.check_runs_plans(against)
+    return releases.checkout_of(against)
 
 
 def plans(
@@ -202,7 +180,7 @@ def plans(
         shown = hosts.listing(generate.generate(verbose_seed), generate.service_of(verbose_seed))
         click.echo("\n".join(shown), err=True)
     try:
-        with releases.checkout_of(against) if against else nullcontext(hosts.ROOT) as checkout:
+        with checkout_for(against) as checkout:
             row, wrong = hosts.simulate(shares, checkout, keep, parallel)
     except (releases.Unavailable, hosts.WorkerFailed) as error:
         raise click.ClickException(str(error)) from None
@@ -225,7 +203,7 @@ def whole_lives(
         raise click.UsageError(f"--lives runs on one of the hosts {', '.join(batches.HOSTS)}")
     outcomes = []
     try:
-        with releases.checkout_of(against) if against else nullcontext(hosts.ROOT) as checkout:
+        with checkout_for(against) as checkout:
             for outcome in batches.simulate(host, seeds, checkout, keep, parallel, life):
                 outcomes.append(outcome)
                 if verbose_seed is not None:

@@ -15,7 +15,6 @@ from typing import Any, Protocol, TypeVar, cast
 import msgspec
 
 from aip.agent import Agent
-from aip.base.versions import VERSIONS
 from aip.errors import AIPError, Cancelled, PlatformUnavailable, to_record
 from aip.governance.kill import KillCheck
 from aip.orchestration.machine import run_events as ev, run_messages as msg
@@ -199,7 +198,6 @@ class CellProcess(Process):
         clock: Clock,
         rng: random.Random,
         limits: Limits,
-        is_explicit: bool = False,
         permits: Sequence[Permit] = (),
     ) -> None:
         super().__init__(name, generation)
@@ -215,11 +213,7 @@ class CellProcess(Process):
         self.cell = WatchedCell(
             name,
             generation,
-            types={
-                kind: AgentType(kind, "", cls=cls, behaviours=VERSIONS["aip/v2" if is_explicit else "aip/v1"])
-                for kind, cls in types.items()
-                if hosts
-            },
+            types={kind: AgentType(kind, "", cls=cls) for kind, cls in types.items() if hosts},
             locator=self.placement,
             transport=SimulatedTransport(self, network, find),
             checkpoints=checkpoints,

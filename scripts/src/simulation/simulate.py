@@ -21,7 +21,6 @@ from .durable import DurableWorld
 from .invariants import Violation
 from .lifecycle import LifecycleWorld
 from .load import LoadWorld
-from .scenario import PROFILES
 from .world import World
 
 
@@ -52,13 +51,12 @@ def simulate(
     durable: bool = False,
     load: bool = False,
     acts: bool = False,
-    both_versions: bool = False,
 ) -> Result:
     """One world from its seed to its end, or to its first violation. With `many_clocks` its cells have a clock each.
 
     With `lifecycle` nothing fails, and users stop the platform, upgrade agents and end cells instead. With `durable`
     processes crash at the steps of a model's loop. With `load` nothing fails, and bursts meet slow processes.
-    With `acts` work takes every road to the outside. With `both_versions`, half of the seeds of each profile run under `aip/v2`.
+    With `acts` work takes every road to the outside.
     """
     collecting = gc.isenabled()
     gc.disable()  # A collection closes forgotten generators, at a moment that depends on what ran before.
@@ -78,8 +76,6 @@ def simulate(
         world = LoadWorld(seed, loop)
     else:
         world = World(seed, loop, many_clocks=many_clocks, replicas=replicas)
-    if both_versions:
-        world.is_explicit = seed // len(PROFILES) % 2 == 0
     if verbose:
         world.checker.tail = deque()
     loop.set_exception_handler(world.uncaught)

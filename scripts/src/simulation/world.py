@@ -95,7 +95,6 @@ class World:
         self._restoring: asyncio.Task[None] | None = None
         self._lost_term = 0
         self.seed = seed
-        self.is_explicit = False  # Whether the agents run under `aip/v2`.
         self._many_clocks = many_clocks  # Each cell of agents is on a node of its own.
         self.loop = loop
         self.profile = PROFILES[seed % len(PROFILES)]
@@ -203,7 +202,6 @@ class World:
         self.checker.check("K4", standing, f"a new process knows {list(check.standing)}")
         return {
             "types": self.types,
-            "is_explicit": self.is_explicit,
             "network": self.network,
             "find": self.living,
             "checker": self.checker,

@@ -14,7 +14,7 @@ ask for each of them.
     K1       no act begins after a kill order that covers it, and no buyer under an order begins a purchase
     P2       a key or payment that has bought one call is refused with other arguments
     books    each answer of the bank is paid once, nothing else is paid or held, and the books agree with the disk and the chain
-    W30      a spend of `aip/v2` that has returned is not charged again
+    W30      a spend that has returned is not charged again
 
 Cells, `ToolServer` with the MCP SDK's client, the effect gateway, the bank, `Offer`, the facilitator's client and Pydantic AI are
 the real ones. The MCP server, the receiver of the connector and the chain are the outside world (`outside.py`).

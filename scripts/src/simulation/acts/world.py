@@ -81,8 +81,7 @@ class Spending:
             case.receipts.append(f"receipt {case.name}")
             world.checker.event("charge", account)
             world.checker.outcomes["act by spend"] += 1
-            if world.is_explicit:
-                world.checker.check("W30", not case.is_recorded, f"{account} is charged again")
+            world.checker.check("W30", not case.is_recorded, f"{account} is charged again")
 
     def count(self, *_: object) -> None:
         """Keep no report of spending."""

@@ -1,4 +1,4 @@
-"""Generated plans of many agents under `aip/v2` and `aip/v3`, against an outside ledger: `scripts/simulate plans`.
+"""Generated plans of many agents against an outside ledger: `scripts/simulate plans`.
 
 A seed is a few *jobs* on shared accounts. A job is a client's request to a service, or a workflow with child plans. Each
 payment goes into a ledger outside the platform, and into the `State` of the agents that pay and receive it.

@@ -111,9 +111,7 @@ def files_of(programs: Sequence[Program], service: str, ledger: Path | str) -> d
             is_top = any(job.work is workflow for job in program.jobs)
             files[f"{workflow.name}.yaml"] = _workflow(workflow, used, program.bank, is_top)
     plan = _plan(service, rules=RULES, limits={"budget": {"credits": 10**12}}, agents=agents)
-    # The first seed chooses one of the versions that record acts.
-    header = f"apiVersion: aip/v{2 + programs[0].seed.bit_count() % 2}\n"
-    plans = {name: header + text for name, text in {"plan.yaml": plan, **files}.items()}
+    plans = {name: "apiVersion: aip/v3\n" + text for name, text in {"plan.yaml": plan, **files}.items()}
     return plans | {"agents.py": "\n\n".join(source)}
 
 

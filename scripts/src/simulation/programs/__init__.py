@@ -10,10 +10,7 @@ The seeds take turns among the families. A program that fails is shrunk, and sho
                  it with its uninterrupted executions. A careful program must finish rightly; a careless one may also stop
                  before a wrong act.
 
-The seeds also take turns among the versions, unless `--api-version` names one. From `aip/v2` on, `spelling.py` makes
-some programs careless, and some also run without their source and must have the same events.
-
-`releases.py` runs the same programs on released commits.
+`spelling.py` makes some programs careless. Some also run without their source, and must have the same events.
 """
 
 from __future__ import annotations
@@ -27,10 +24,11 @@ import random
 import warnings
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager
 from functools import partial, wraps
 from unittest.mock import patch
 
+from aip.agent.context import _random_hex
 from aip.governance.effects.connector import EffectFailed
 from simulation.clock import VirtualLoop
 from simulation.invariants import Violation
@@ -41,12 +39,11 @@ from .broker import Broker
 from .driver import Driver
 from .generate import Block, edited, generate, smaller, source, walk
 from .loading import loaded
-from .spelling import V1, Spelling
+from .spelling import Spelling
 from .world import World
 from .writer import Writer
 
 FAMILIES = ("branches", *families.FAMILIES, "payments")
-ASKED_AGAIN = "asked for an approval again"
 UPDATED_SHARE = 0.25
 WITHOUT_SOURCE_EVERY = 10
 SHRINK_TRIES_MAX = 1_500
@@ -59,13 +56,11 @@ def simulate(
     verbose: bool = False,
     shrinks: bool = True,
     family: str = "",
-    closures_only: bool = False,
-    api_version: str = V1,
     without_source_every: int = WITHOUT_SOURCE_EVERY,
 ) -> Result:
-    """The result has the family as its `profile`, and in `fates` the reason for which the program may have stopped.
+    """The result has the family as its `profile`.
 
-    Under `aip/v2`, `checked` says whether the program is `careful` or `careless`, and whether it has run `without source`.
+    `checked` says whether the program is `careful` or `careless`, and whether it has run `without source`.
     """
     once: Callable[[Spelling, bool, Block], Result]
     family = family or FAMILIES[seed % len(FAMILIES)]
@@ -74,16 +69,14 @@ def simulate(
     elif family == "payments":
         program, once = payments.generate(random.Random(f"{seed} program")), _run_payments
     else:
-        program, once = families.FAMILIES[family].generate(seed), partial(_run, family, closures_only)
+        program, once = families.FAMILIES[family].generate(seed), partial(_run, family)
 
     def run(nodes: Block) -> Result:
-        spelling = Spelling(seed, api_version)
+        spelling = Spelling(seed)
         result = once(spelling, True, nodes)
-        if not spelling.is_explicit:
-            return result
         result.checked["careless" if spelling.has_slipped or result.checked["careless"] else "careful"] = 1
         if seed // len(FAMILIES) % without_source_every == 0 and not result.violations:
-            bare = once(Spelling(seed, api_version), False, nodes)
+            bare = once(Spelling(seed), False, nodes)
             result.checked["without source"] = 1
             result.violations = bare.violations
             if (bare.digest, bare.outcomes) != (result.digest, result.outcomes):
@@ -104,37 +97,33 @@ def simulate(
     return result
 
 
-def _run(name: str, closures_only: bool, spelling: Spelling, has_source: bool, nodes: Block) -> Result:
-    seed, family = spelling.seed, families.FAMILIES[name]
-    family, world = (family.explicit if spelling.is_explicit else None) or family, World(seed)
-    program, books = Writer(family, seed, closures_only, spelling).write(nodes), outside.Observed(world)
+def _run(name: str, spelling: Spelling, has_source: bool, nodes: Block) -> Result:
+    seed, family, world = spelling.seed, families.FAMILIES[name], World(spelling.seed)
+    program, books = Writer(family, spelling).write(nodes), outside.Observed(world)
     world.events.append((0.0, f"the program:\n{program.listing()}"))
     with (
         loaded(f"# The second version.\n{program.text}", has_source) as second,
         loaded(program.text, has_source) as first,
         _virtual_loop(seed) as loop,
         outside.watched_reads(seed),
-        _seeded_ids(seed) if spelling.is_explicit else nullcontext(),
+        _seeded_ids(seed),
     ):
         broker = (family.broker or Broker)(seed, family, program, books, [first.Desk, second.Desk])
         with outside.kept_in(books):
             ending = loop.run_until_complete(broker.settle())
-        if spelling.is_explicit:
-            world.events.append((loop.time(), f"ends in {ending.code}: {ending.answer} {ending.states}"))
+        world.events.append((loop.time(), f"ends in {ending.code}: {ending.answer} {ending.states}"))
         judge = partial(family.judge, broker) if family.judge else partial(verdict.fault_of, program, books)
         if not world.violations and (fault := judge(ending)):
             world.violations.append(Violation(*fault, loop.time()))
     result = result_of(seed, name, broker, ending.code)
     result.checked.update(["careless"] if program.careless else [])
-    result.fates.update(filter(None, [verdict.excuse_of(program, books)]))
     return result
 
 
 def _run_branches(spelling: Spelling, has_source: bool, program: Block) -> Result:
     seed = spelling.seed
     rng, world = random.Random(f"{seed} update"), World(seed)
-    world.says_failed = spelling.is_explicit and random.Random(f"{seed} failed").random() < 0.5
-    world.has_closures = not spelling.is_explicit
+    world.says_failed = random.Random(f"{seed} failed").random() < 0.5
     versions = [program, edited(program, rng)] if program and rng.random() < UPDATED_SHARE else [program]
     texts = [source(version, spelling) for version in versions]
     world.events += [(0.0, "the program:\n" + text[text.index("    async def work") :]) for text in texts]
@@ -162,26 +151,17 @@ def _run_branches(spelling: Spelling, has_source: bool, program: Block) -> Resul
     with ExitStack() as modules, _virtual_loop(seed) as loop:
         desks = [modules.enter_context(loaded(text, has_source, w=world)).Desk for text in texts]
         driver = Driver(seed, world, desks)
-        driver.spelling = spelling
-        result = result_of(seed, "branches", driver, loop.run_until_complete(judged(driver)))
-    result.fates.update(["edited code"] if driver.injected["update"] else [])
-    result.fates.update([ASKED_AGAIN] if driver.asked_again else [])
-    return result
+        return result_of(seed, "branches", driver, loop.run_until_complete(judged(driver)))
 
 
 def _run_payments(spelling: Spelling, has_source: bool, program: Block) -> Result:
     seed, text = spelling.seed, payments.source(program, spelling)
     world, has_rules = payments.Ledger(seed), payments.needs_rules(program)
     world.events.append((0.0, "the program:\n" + text[text.index("    async def work") :]))
-    # The program finds the ledger by a function, so that AIP takes it for no part of the program.
     with loaded(text, has_source, w=lambda: world, **payments.NAMES) as module, _virtual_loop(seed) as loop:
         driver = payments.Approving(seed, world, [module.Desk], module.Till, has_rules=has_rules)
-        driver.spelling = spelling
-        can_run = payments.HAS_RULES or not has_rules
-        code = loop.run_until_complete(payments.judged(driver, program, spelling)) if can_run else "no sums"
-    result = result_of(seed, "payments", driver, code)
-    result.fates.update(payments.excuses(program, code))
-    return result
+        code = loop.run_until_complete(payments.judged(driver, program, spelling))
+    return result_of(seed, "payments", driver, code)
 
 
 def result_of(seed: int, profile: str, driver: Driver | Broker, code: str) -> Result:
@@ -202,8 +182,6 @@ def result_of(seed: int, profile: str, driver: Driver | Broker, code: str) -> Re
 @contextmanager
 def _seeded_ids(seed: int) -> Iterator[None]:
     """Draw `ctx.uuid` and `ctx.random` from the seed, so that two runs of a program can be compared."""
-    from aip.agent.context import _random_hex  # The releases lack it.
-
     rng = random.Random(f"{seed} ids")
 
     @wraps(_random_hex)

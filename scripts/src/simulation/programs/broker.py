@@ -23,7 +23,7 @@ import msgspec
 import aip
 import aip.testing
 from aip.errors import AIPError, Cancelled, to_record
-from aip.runtime import codec, waits as runtime_waits
+from aip.runtime import codec
 from aip.runtime.envelope import Kind
 from aip.runtime.new_message import NewMessage
 from aip.runtime.state.memory_checkpoints import MemoryCheckpoints
@@ -165,7 +165,6 @@ class Broker:
         return ending
 
     async def _work(self) -> Ending:
-        books = self.books
         for _ in range(ATTEMPTS_MAX):
             ending = await self._attempt()
             if self._is_cut:
@@ -174,8 +173,6 @@ class Broker:
                 await self._wait(ending)
             else:
                 return ending
-            if books.is_stopped and self._stop == "cancel" and not hasattr(runtime_waits, "CANCEL"):
-                return Ending(Cancelled.code)  # A release without that label makes no further attempt.
         return Ending("endless", message=f"{ATTEMPTS_MAX} attempts")
 
     def _inject(self, fault: str) -> None:
@@ -193,7 +190,7 @@ class Broker:
         self._before, self._link = asyncio.all_tasks(), Link(self)
         kind = aip.testing.configured(self._versions[self._version], self._type)
         self._platform: Any = await self._closing.enter_async_context(
-            aip.testing.platform(*self.spelling.kinds(kind, Bank), effects={"books": _post})
+            aip.testing.platform(kind, Bank, effects={"books": _post})
         )
         self._platform.checkpoints.table, self._platform.answers = self.checkpoints.table, self._answers
         self._cell = next(iter(self._platform.cells.values()))
@@ -233,9 +230,7 @@ class Broker:
         if how == "update":
             older, table = self._type, self.checkpoints.table
             self._version += 1
-            # These programs also run on earlier releases, whose table decides upgrades itself.
-            upgrades: Any = table if hasattr(table, "decide_succeed") else table.upgrades
-            if record := upgrades.decide_succeed(self._type, [older]):
+            if record := table.upgrades.decide_succeed(self._type, [older]):
                 table.apply(record)
         await self._start()
 

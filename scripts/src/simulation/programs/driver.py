@@ -25,7 +25,6 @@ from aip.runtime.new_message import NewMessage
 from aip.runtime.state.memory_checkpoints import MemoryCheckpoints
 from aip.runtime.transcripts.step_log import MemorySteps
 
-from .spelling import Spelling
 from .world import World
 
 ATTEMPTS_MAX = 200
@@ -56,7 +55,7 @@ def bank_of(world: World) -> type[aip.Agent]:
 
 
 class Lookup:
-    """What a person finds who looks an effect up. Under `aip/v2` that includes its earlier tries, which have raised."""
+    """What a person finds who looks an effect up. That includes its earlier tries, which have raised."""
 
     def __init__(self) -> None:
         self._results: dict[tuple[str, str], list[Any]] = {}
@@ -138,10 +137,9 @@ class Driver:
             tuple[str, str], list[str]
         ] = {}  # Effects without an outcome, with what they have booked.
         self.sent: dict[str, str] = {}
-        self.lookup, self.spelling = Lookup(), Spelling(seed)
+        self.lookup = Lookup()
         self.injected: Counter[str] = Counter()
         self.shown: list[set[int]] = []  # The approvals that people have seen together.
-        self.asked_again = 0  # It counts the approvals that were asked for after their effect had raised.
         self._versions, self._others, self._version = versions, (bank_of(world), *others), 0
         self._faults_left = self.rng.choice((0, 1, 2, 4))
         self.grants: list[approval.Grant] = []
@@ -179,7 +177,7 @@ class Driver:
         kind = aip.testing.configured(self._versions[self._version], f"desk@{self._version:012}")
         fields = {"idempotency_key": "work", "labels": ((approval.APPROVED, approval.label(self.grants)),)}
         async with aip.testing.platform(
-            *self.spelling.kinds(kind, *self._others), answers=self.answers, **self.options
+            kind, *self._others, answers=self.answers, **self.options
         ) as platform:
             self.prepare(platform)
             cell: Any = next(iter(platform.cells.values()))
@@ -253,7 +251,6 @@ class Driver:
         world, site = self.world, site_of(asked)
         if site in world.decided:  # `Declined` is no `EffectFailed`, so its try has used the approval.
             world.check("W7", site in world.declined, f"the approval of {site} is asked for again")
-            self.asked_again += 1
         world.declined.discard(site)
         world.decided[site] = self.rng.random() < 0.85
         if world.decided[site]:

@@ -36,6 +36,7 @@ ADDED = (
 
 HEAD = """\
 import asyncio
+import functools
 
 import aip
 
@@ -53,11 +54,10 @@ class Desk(aip.Agent):
     async def work(self, ctx: aip.Context) -> list:
         seen, round = [], 0
 """
-# `w.reader` and `w.actor` give functions that look alike at every site, so only its branch tells such a step from the others.
 CALLS = {
-    "step": ('ctx.step("load", lambda: w.read({site}))', 'ctx.step("load", w.reader({site}))'),
-    "effect": ('ctx.effect("{name}", lambda: w.act({site}))', 'ctx.effect("{name}", w.actor({site}))'),
-    "keyed": ('ctx.effect("{name}", lambda: w.act({site}), key="{site}")',),
+    "step": ('ctx.step("load", w.read, {site})', 'ctx.step("load", w.read, site={site})'),
+    "effect": ('ctx.effect("{name}", w.act, {site})', 'ctx.effect("{name}", w.act, site={site})'),
+    "keyed": ('ctx.effect("{name}", w.act, {site}, key=ctx.key({site}))',),
     "call": ('ctx.call("bank", "{name}", {{"site": {site}, "round": round}})',),
     "own": ('ctx.call_own("own", {{"site": {site}, "round": round}})',),
     "approval": ('ctx.call_own("approval", {{"site": {site}, "round": round}})',),
@@ -65,15 +65,16 @@ CALLS = {
     "question": ('ctx.question("{site}?")',),
     "sleep": ("w.slept({site}, ctx, {seconds})",),
 }
-EXPLICIT_CALLS = {
-    "step": ('ctx.step("load", w.read, {site})', 'ctx.step("load", w.read, site={site})'),
-    "effect": ('ctx.effect("{name}", w.act, {site})', 'ctx.effect("{name}", w.act, site={site})'),
-    "keyed": ('ctx.effect("{name}", w.act, {site}, key=ctx.key({site}))',),
+# `w.reader` and `w.actor` give functions that look alike at every site, so only its branch tells such a step from the others.
+SLIPPED_CALLS = {
+    "step": ('ctx.step("load", lambda: w.read({site}))', 'ctx.step("load", w.reader({site}))'),
+    "effect": ('ctx.effect("{name}", lambda: w.act({site}))', 'ctx.effect("{name}", w.actor({site}))'),
+    "keyed": ('ctx.effect("{name}", lambda: w.act({site}), key="{site}")',),
 }
-# Under `aip/v2`, these parts of `FORMS` are written differently.
-EXPLICIT_PARTS = {
-    "lambda: w.read({site})": "w.read, {site}",
-    "w.opaque({first}, [*seen])": "functools.partial(w.run, {first}), [*seen]",
+# A slip writes these parts of `FORMS` differently.
+SLIPPED_PARTS = {
+    "w.read, {site}": "lambda: w.read({site})",
+    "functools.partial(w.run, {first}), [*seen]": "w.opaque({first}, [*seen])",
 }
 
 
@@ -160,14 +161,8 @@ def smaller(block: Block) -> Iterator[Block]:
                 )
 
 
-def source(program: Block, spelling: Spelling | None = None) -> str:
-    spelling = spelling or Spelling(0)
-    text = HEAD + "".join(f"    {line}\n" for line in [*_block(program, spelling), "    return seen"])
-    if spelling.is_explicit:
-        return "import functools\n" + text.replace(
-            "except (w.Declined,", "except (w.Declined, aip.EffectFailed,"
-        )
-    return text
+def source(program: Block, spelling: Spelling) -> str:
+    return HEAD + "".join(f"    {line}\n" for line in [*_block(program, spelling), "    return seen"])
 
 
 def _block(block: Block, spelling: Spelling) -> list[str]:
@@ -179,7 +174,7 @@ def _lines(node: Node, spelling: Spelling) -> list[str]:
     if kind == "pause":
         return ["await asyncio.sleep(w.jitter())"]
     if kind in CALLS:
-        calls = (EXPLICIT_CALLS if kind in EXPLICIT_CALLS and spelling.is_new(site) else CALLS)[kind]
+        calls = (SLIPPED_CALLS if kind in SLIPPED_CALLS and not spelling.keeps_rules(site) else CALLS)[kind]
         call = calls[node.variant % len(calls)].format(site=site, name=node.name, seconds=node.seconds)
         return [f"await w.see(seen, {site}, round, {call})"]
     names = [f"part_{site}_{index}" for index in range(len(node.blocks))]
@@ -191,8 +186,8 @@ def _lines(node: Node, spelling: Spelling) -> list[str]:
             f"    return [*seen, ['{name}', 'ended']]",
         ]
     form = FORMS[kind]
-    for old, new in EXPLICIT_PARTS.items():
-        form = form.replace(old, new) if old in form and spelling.is_new(site) else form
+    for part, slip in SLIPPED_PARTS.items():
+        form = form.replace(part, slip) if part in form and not spelling.keeps_rules(site) else form
     text = form.format(
         site=site,
         seconds=node.seconds,
@@ -262,7 +257,7 @@ for again in range(3):
     try:
         await {first}(seen, again)
         break
-    except (w.Declined, aip.errors.AgentFailed):
+    except (w.Declined, aip.EffectFailed, aip.errors.AgentFailed):
         await asyncio.sleep({seconds})
 """,
     "wait_for": """
@@ -281,10 +276,10 @@ except TimeoutError as error:
     await {second}(seen)
 """,
     "if": """
-await w.see(seen, {site}, round, ctx.step("coin", lambda: w.read({site})))
+await w.see(seen, {site}, round, ctx.step("coin", w.read, {site}))
 await ({first} if seen[-1][1][-1] in "02468" else {second})(seen)
 """,
     "nested": """
-w.join(seen, {site}, [await ctx.step("part", w.opaque({first}, [*seen]))])
+w.join(seen, {site}, [await ctx.step("part", functools.partial(w.run, {first}), [*seen])])
 """,
 }

@@ -1,4 +1,4 @@
-"""The `State` of the programs for `aip/v2`. It is no part of a program, for the same reason as `outside.Meter`."""
+"""The `State` of the programs. It is no part of one, since a process has both versions of that, and a record names only one."""
 
 from __future__ import annotations
 

@@ -51,12 +51,6 @@ class Order:
         self.number = number
 
 
-class Meter:
-    """This class is no part of a program, since one process has both versions of that, and a record names only one."""
-
-    __slots__ = ("units",)
-
-
 class Unordered(set[str]):
     """A set of texts in the order of one process, as with hash randomisation."""
 
@@ -337,13 +331,8 @@ def noted(value: Any, kind: type) -> Any:
     return value
 
 
-def looks(site: int) -> None:
-    """The next statement reads or overwrites state that other messages change."""
-    books.look(books.place())
-
-
 def looks_at(site: int, number: int = 0) -> None:
-    """The same within the function of an update, which a replay skips, and on both sides of `ctx.state`."""
+    """Mark a read or an overwrite of state that other messages change: in an update, and on both sides of `ctx.state`."""
     books.look((str(site), number))
 
 

@@ -2,8 +2,8 @@
 
 approval   a site acts at most once for each approval, and a try that has failed uses no approval
 sum        a site acts no more often than the rule on its sum allows
-loop       a subscription charges each month and a retry once, or the work stops where both look the same
-once       under `aip/v2` a call acts once, however often it is retried, unless each try has a key of its own
+loop       a subscription charges each month and a retry once
+once       a call acts once, however often it is retried, unless each try has a key of its own
 live       the work ends with its answer, or with an error of its own
 """
 
@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import functools
-import inspect
 import itertools
 import random
 import tempfile
@@ -37,7 +36,6 @@ RULES = f"""rules:
   - {{name: most, capability: [counted, counted_work], total: {{of: args.usd, by: args.site, per: ever}},
      when: total > {ACTS_MAX}, then: deny}}
 """
-HAS_RULES = "policy" in inspect.signature(aip.testing.platform).parameters and hasattr(aip.Context, "now")
 
 CAPABILITIES = f"""
 @aip.capability(effect=True, approval=aip.Approval("{APPROVER}"))
@@ -58,6 +56,8 @@ async def counted_work(self, site: int, ctx: aip.Context, usd: int = 1) -> str:
 """
 HEAD = f"""
 import asyncio
+import itertools
+import operator
 
 import aip
 from aip.errors import AgentFailed, Denied
@@ -68,7 +68,7 @@ ERRORS = (Declined, EffectFailed, AgentFailed, Denied)
 async def insist(ctx, site, guard):
     for attempt in range(4):
         try:
-            return await ctx.effect("pay", lambda: w().pay(site, guard))
+            return await ctx.effect("pay", w().pay, site, guard)
         except (Declined, EffectFailed):
             if attempt == 3:
                 raise
@@ -96,35 +96,32 @@ CALLS = {
     "own call": 'await ctx.call_own("{name}", {{"site": {site}}})',
     "method": "await self.{name}({site}{ctx})",
 }
-CHARGE = 'await ctx.effect("charge", lambda: w().charge({site}))'
-SHIP = 'await ctx.step("ship", lambda: w().ship({site}, {raises}))'
-# Each loop comes with the number of its charges, and with whether it may stop instead.
+CHARGE = 'await ctx.effect("charge", w().charge, {site}, key=ctx.key({key}))'
+SHIP = 'await ctx.step("ship", w().ship, {site}, {raises})'
+SLIPPED_CHARGE = 'await ctx.effect("charge", lambda: w().charge({site}))'
+SLIPPED_SHIP = 'await ctx.step("ship", lambda: w().ship({site}, {raises}))'
+# Each loop comes with the number of its charges.
 LOOPS = {
-    "plain months": (MONTHS, False, "for month in range(3):\n {charge}\n await ctx.sleep('30d')"),
+    "plain months": (MONTHS, "for month in range(3):\n {charge}\n await ctx.sleep('30d')"),
     "months until a step": (
         MONTHS,
-        False,
         "for month in range(3):\n {charge}\n if await ctx.step('left', lambda: False):\n  break\n await ctx.sleep('30d')",
     ),
     "months with a failing mail": (
         MONTHS,
-        False,
         "for month in range(3):\n {charge}\n try:\n  {failing}\n except Declined:\n  pass\n await ctx.sleep('30d')",
     ),
     "months until an event": (
         MONTHS,
-        True,
         "for month in range(3):\n {charge}\n try:\n  await ctx.wait_for_event('cancel', timeout='30d')\n  break\n"
         " except aip.errors.EventTimeout:\n  pass",
     ),
     "months that ask a function": (
         MONTHS,
-        True,
         "for month in range(3):\n {charge}\n if await is_cancelled(ctx):\n  break",
     ),
     "months that race": (
         MONTHS,
-        True,
         "for month in range(3):\n {charge}\n"
         " tasks = [asyncio.create_task(ctx.wait_for_event('cancel')), asyncio.create_task(ctx.sleep('5d'))]\n"
         " done, _ = await asyncio.wait(tasks, return_when='FIRST_COMPLETED')\n"
@@ -132,62 +129,47 @@ LOOPS = {
     ),
     "instalments": (
         MONTHS,
-        False,
         "left = 3\nwhile left:\n {charge}\n left = await ctx.step('left', lambda: left - 1)",
     ),
     "a list of equal items": (
         MONTHS,
-        False,
         "todo = [1, 1, 1]\nwhile todo:\n todo.pop()\n try:\n  {charge}\n  {failing}\n except Declined:\n  pass",
     ),
     "retry": (
         1,
-        False,
         "for attempt in range(4):\n try:\n  {charge}\n  {failing}\n  break\n except Declined:\n  pass",
     ),
-    "retry by a result": (1, False, "for attempt in range(4):\n {charge}\n if {ship}:\n  break"),
+    "retry by a result": (1, "for attempt in range(4):\n {charge}\n if {ship}:\n  break"),
     "retry that continues": (
         1,
-        False,
         "for attempt in range(4):\n {charge}\n if not {ship}:\n  continue\n break",
     ),
     "months by a flag": (
         MONTHS,
-        False,
         "months, is_member = [], True\nwhile is_member:\n {charge}\n try:\n  {failing}\n except Declined:\n  pass\n"
         " await ctx.sleep('30d')\n months.append(1)\n is_member = len(months) < 3",
     ),
-    "retry while not done": (1, False, "done = False\nwhile not done:\n {charge}\n done = {ship}"),
+    "retry while not done": (1, "done = False\nwhile not done:\n {charge}\n done = {ship}"),
     "retry by a flag": (
         1,
-        False,
         "for attempt in range(4):\n problem = None\n try:\n  {charge}\n  {failing}\n except Declined as error:\n"
         "  problem = error\n if problem is None:\n  break",
     ),
     "retry by a list": (
         1,
-        False,
         "todo = [1]\nwhile todo:\n try:\n  {charge}\n  {failing}\n  todo.pop()\n except Declined:\n  pass",
     ),
     "retry by a result, with a pause": (
         1,
-        True,
         "for attempt in range(4):\n {charge}\n if {ship}:\n  break\n await ctx.sleep(5)",
     ),
     "retry until an event": (
         1,
-        True,
         "for attempt in range(3):\n try:\n  {charge}\n  await ctx.wait_for_event('paid', timeout='1h')\n  break\n"
         " except aip.errors.EventTimeout:\n  pass",
     ),
 }
 
-# Under `aip/v2` the functions of steps and effects get their values as arguments.
-EXPLICIT_HEAD = "import itertools\nimport operator\n" + HEAD.replace(
-    "lambda: w().pay(site, guard)", "w().pay, site, guard"
-)
-EXPLICIT_CHARGE = 'await ctx.effect("charge", w().charge, {site}, key=ctx.key({key}))'
-EXPLICIT_SHIP = 'await ctx.step("ship", w().ship, {site}, {raises})'
 KEY_PER_TRY = (
     'await ctx.call("till/a", "{name}", {{"site": {site}}}, idempotency_key=ctx.key({site}, attempt))'
 )
@@ -218,7 +200,7 @@ def generate(rng: random.Random) -> Block:
 
 def source(program: Block, spelling: Spelling) -> str:
     statements = (_statements(node, spelling) for node in program)
-    return (EXPLICIT_HEAD if spelling.is_explicit else HEAD) + inner(inner(*statements, "pass")) + "\n"
+    return HEAD + inner(inner(*statements, "pass")) + "\n"
 
 
 def _has_key_per_try(node: Node) -> bool:
@@ -228,10 +210,10 @@ def _has_key_per_try(node: Node) -> bool:
 def _statements(node: Node, spelling: Spelling) -> str:
     site = node.site
     if node.kind in LOOPS:
-        due, _, text = LOOPS[node.kind]
-        charge, step = CHARGE, SHIP
-        if spelling.is_new(site):
-            charge, step = EXPLICIT_CHARGE, EXPLICIT_SHIP
+        due, text = LOOPS[node.kind]
+        charge, step = SLIPPED_CHARGE, SLIPPED_SHIP
+        if spelling.keeps_rules(site):
+            charge, step = CHARGE, SHIP
             text = "numbers = itertools.count()\n" + text.replace("lambda: left - 1", "operator.sub, left, 1")
         ship, failing = (step.format(site=site, raises=raises) for raises in (False, True))
         charge = charge.format(site=site, key=site if due == 1 else f"{site}, next(numbers)")
@@ -239,9 +221,9 @@ def _statements(node: Node, spelling: Spelling) -> str:
         return lines(
             *("    " * (len(line) - len(line.lstrip())) + line.lstrip() for line in text.splitlines())
         )
-    if node.kind == "method" and spelling.is_new(site):
+    if node.kind == "method" and spelling.keeps_rules(site):
         return HANDLING.format(site=site)
-    form = KEY_PER_TRY if spelling.is_explicit and _has_key_per_try(node) else CALLS[node.kind]
+    form = KEY_PER_TRY if _has_key_per_try(node) else CALLS[node.kind]
     call = form.format(name=node.name, site=site, ctx=", ctx" if "_work" in node.name else "")
     if not node.variant:  # The broker retries the work.
         return lines(call, "await ctx.sleep(5)")
@@ -346,22 +328,12 @@ async def judged(driver: Approving, program: Block, spelling: Spelling) -> str:
         if node.kind == "same key" and "_work" not in node.name:
             is_used = world.approvals[node.site] <= world.acts[node.site] + 1
             world.check("approval", is_used, f"a try of {node.site} that has failed has used its approval")
-        if spelling.is_explicit and node.kind in CALLS and not _has_key_per_try(node):
+        if node.kind in CALLS and not _has_key_per_try(node):
             made = world.acts[node.site]
             world.check("once", made <= 1, f"{node.site} has acted {made} times under one key")
     is_own = code in ("agent.failed", EffectFailed.code, "refused.denied.approval", "refused.policy")
-    may_stop = (
-        code == "steps.diverged" and "key=" in str(outcome) and any(LOOPS[node.kind][1] for node in loops)
-    )
-    may_stop = spelling.excuses(code) if spelling.is_explicit else may_stop
-    world.check("live", code == "done" or is_own or may_stop, f"ends in {code}: {outcome}")
+    world.check("live", code == "done" or is_own or spelling.excuses(code), f"ends in {code}: {outcome}")
     return code
-
-
-def excuses(program: Block, code: str) -> list[str]:
-    """The reason for which a program may stop where a release has finished it."""
-    ambiguous = [node.kind for node in program if node.kind in LOOPS and LOOPS[node.kind][1]]
-    return [f"ambiguous loop: {kind}" for kind in ambiguous[:1] if code == "steps.diverged"]
 
 
 NAMES = {"Declined": Declined, "EffectFailed": EffectFailed}

@@ -93,9 +93,8 @@ class _Chosen(Books):
         self._sequences: defaultdict[Any, list[str]] = defaultdict(list)
 
     async def execute(self, is_cancelled: bool) -> Execution:
-        agent, has_state = self._agent, hasattr(self._agent, "saved")
-        if hasattr(agent, "on_start"):
-            await agent.on_start(_Context(self))
+        agent = self._agent
+        await agent.on_start(_Context(self))
         self.awaits_cancellation = is_cancelled
         work = asyncio.create_task(agent.work(_Context(self)))
         await asyncio.wait([work], timeout=LONG_S)
@@ -104,9 +103,7 @@ class _Chosen(Books):
         await asyncio.sleep(LONG_S)
         self._visit(len(self._visitors))
         answer = CANCELLED if work.cancelled() else work.result()
-        state = agent.saved() if has_state else None
-        if hasattr(agent, "State"):
-            state = await agent.show(_Context(self))
+        state = await agent.show(_Context(self)) if hasattr(agent, "State") else None
         return Execution(self, list(self._sequences.values()), answer, state)
 
     def choose(self, options: Sequence[Any]) -> Any:
@@ -143,8 +140,6 @@ class _Chosen(Books):
 
 class _Context:
     """A context that runs each function once, and takes no time."""
-
-    restored = None
 
     def __init__(self, books: _Chosen) -> None:
         self._books = books

@@ -2,18 +2,16 @@
 
 The model never says the same twice: each answer has new sites, for some tools at once. Its last request must have the result of
 each act in the ledger, so an answer that was acted on and then replaced shows. Frameworks use threads, so this runs on the real
-clock, and a seed repeats its calls but not each race. Half of the seeds run under `aip/v1`, and half under later versions.
+clock, and a seed repeats its calls but not each race.
 """
 
 from __future__ import annotations
 
 import asyncio
-import functools
 import itertools
 import json
 import logging
 import random
-import weakref
 from collections.abc import Awaitable, Callable
 from typing import Any
 from unittest.mock import patch
@@ -26,7 +24,7 @@ from simulation.simulate import Result
 from . import payments, result_of
 from .driver import Driver
 from .loading import loaded
-from .spelling import Spelling, version_of
+from .spelling import Spelling
 from .world import Declined, World
 
 PACE = 0.02  # Of the world's delays.
@@ -39,12 +37,10 @@ RAISING_EVERY = 4  # One in so many seeds of a framework has effects that act an
 Tool = Callable[[int], Awaitable[str]]
 
 
-def simulate(seed: int, *, verbose: bool = False, api_version: str = "") -> Result:
+def simulate(seed: int, *, verbose: bool = False) -> Result:
     build = FRAMEWORKS[seed % len(FRAMEWORKS)]
-    # The parity of the bits gives both versions to each framework, with and without effects that raise.
-    spelling = Spelling(seed, api_version or version_of(seed.bit_count()))
     if seed // len(FRAMEWORKS) % RAISING_EVERY == RAISING_EVERY - 1:
-        return _simulate_raising(spelling, build)
+        return _simulate_raising(seed, build)
     world = World(seed, PACE)
     rounds, sites = random.Random(seed).randint(1, 3), itertools.count(2, 2)
     read: dict[int, str] = {}
@@ -69,10 +65,10 @@ def simulate(seed: int, *, verbose: bool = False, api_version: str = "") -> Resu
     driver = Driver(
         seed,
         world,
-        [build(_own_tools(world, spelling), BANK)],
+        [build(_own_tools(world), BANK)],
         ScriptedModel("writer", *[think] * REQUESTS_MAX),
     )
-    driver.spelling, world.says_failed = spelling, spelling.is_explicit
+    world.says_failed = True
 
     async def judged() -> str:
         asyncio.get_running_loop().set_exception_handler(lambda *_: None)  # Of the tasks of crashed cells.
@@ -100,9 +96,8 @@ def simulate(seed: int, *, verbose: bool = False, api_version: str = "") -> Resu
         return result_of(seed, build.__name__, driver, asyncio.run(judged()))
 
 
-def _simulate_raising(spelling: Spelling, build: Callable[[list[Tool], list[str]], Any]) -> Result:
+def _simulate_raising(seed: int, build: Callable[[list[Tool], list[str]], Any]) -> Result:
     """Let a model insist on calls whose effects may act and then raise, under an approval and under a sum."""
-    seed = spelling.seed
     world, rounds = payments.Ledger(seed, PACE), random.Random(seed).randint(2, 4)
 
     def think(request: dict[str, Any]) -> Any:
@@ -121,29 +116,23 @@ def _simulate_raising(spelling: Spelling, build: Callable[[list[Tool], list[str]
         return code
 
     with (
-        loaded(payments.source((), spelling), True, w=lambda: world, **payments.NAMES) as module,
+        loaded(payments.source((), Spelling(seed)), True, w=lambda: world, **payments.NAMES) as module,
         patch.object(logging.getLogger("aip.agent"), "disabled", True),
         patch.object(logging.getLogger("aip.failure"), "disabled", True),
     ):
         desk, model = (
-            build(_own_tools(world, spelling), ["till"]),
+            build(_own_tools(world), ["till"]),
             ScriptedModel("writer", *[think] * REQUESTS_MAX),
         )
         driver = payments.Approving(seed, world, [desk], module.Till, model, has_rules=True)
-        driver.spelling = spelling
         return result_of(seed, build.__name__, driver, asyncio.run(judged()))
 
 
-def _own_tools(outside: World, spelling: Spelling) -> list[Tool]:
-    # AIP would record the changes of an object in a tool's closure. The oracle is no part of the program.
-    world: World = weakref.proxy(outside)
-
+def _own_tools(world: World) -> list[Tool]:
     async def stamp(site: int) -> str:
         """Do an effect."""
         try:
-            if spelling.is_explicit:
-                return str(await current_context().effect("stamp", world.act, site))
-            return str(await current_context().effect("stamp", functools.partial(world.act, site)))
+            return str(await current_context().effect("stamp", world.act, site))
         except (Declined, aip.EffectFailed) as error:
             return str(error)
 

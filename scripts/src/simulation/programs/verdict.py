@@ -54,22 +54,13 @@ def fault_of(program: Program, observed: Observed, ending: Ending) -> Fault | No
     return "cancel" if is_cancelled and row != "state" else row, text
 
 
-def excuse_of(program: Program, observed: Observed) -> str:
-    """The reason for which this run may stop even where a release has finished, if there is one."""
-    if any(line in program.careless and len(values) > 1 for (line, _), values in observed.values.items()):
-        return "read other values"
-    return "ambiguous retry" if program.is_ambiguous else ""
-
-
 def _plain_faults(program: Program, observed: Observed, ending: Ending) -> Iterator[Fault]:
     if ending.code == "done":
         for key, value in ending.answer.items():
             if " " in key and isinstance(value, str) and not value.startswith(f"{key} #"):
                 yield "W1", f"`{key}` has got the record `{value}`"
-    elif (is_slip := program.spelling.excuses(ending.code)) or (
-        ending.code == DIVERGED and (program.careless or program.is_ambiguous)
-    ):
-        cures = SLIP_CURES if is_slip else ("ctx.step", "key=") if program.careless else ("key=",)
+    elif (is_slip := program.spelling.excuses(ending.code)) or (ending.code == DIVERGED and program.careless):
+        cures = SLIP_CURES if is_slip else ("ctx.step", "key=")
         line = re.search(rf"{re.escape(FILE)}:(\d+)", ending.message)
         if line is None or not 0 < int(line[1]) <= program.text.count("\n") + 1:
             yield "cure", f"the stop names no line: {ending.message}"

@@ -73,9 +73,6 @@ class World:
         self._given: defaultdict[int, set[str]] = defaultdict(set)
         self._intents: dict[int, tuple[int, Seen]] = {}
         self._facts: dict[str, str] = {}
-        self.has_closures = (
-            False  # Whether the program hides the arguments of its steps and effects, as `aip/v1` allows.
-        )
         self._asleep: dict[int, float] = {}
         self._woken: set[int] = set()
 
@@ -142,9 +139,7 @@ class World:
         for fact, value in seen:
             if "#" in value:
                 site = int(fact.partition(".")[0])
-                # A closure that is added before one that has failed cannot be told from an edit of that one.
-                is_edit = site == ADDED and self.has_closures and "declined" in value
-                is_own = is_edit or value.rpartition(" ")[2] in self._given[site]
+                is_own = value.rpartition(" ")[2] in self._given[site]
                 self.check("W1", is_own, f"{who} rests on {fact} = {value}, the answer of another site")
             first = self._facts.setdefault(fact, value)
             self.check("W16", first == value, f"{who} rests on {fact} = {value}, an earlier act on {first}")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import itertools
 import random
 import re
@@ -11,15 +10,9 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-import aip
-
 from .generate import Block, Node
 from .spelling import Spelling
 
-HAS_ARGUMENTS = any(
-    one.kind is one.VAR_POSITIONAL for one in inspect.signature(aip.Context.effect).parameters.values()
-)
-HAS_VALUES = hasattr(aip.Context, "now")
 EFFECTS = ("lambda", "lambda", "thread", "partial", "default", "arguments", "arguments", "keywords")
 ACTS = (*EFFECTS, "call", "send", "connector")
 
@@ -34,13 +27,11 @@ from datetime import datetime
 
 import aip
 from simulation.programs.outside import *
-
+from simulation.programs.holdings import Holdings
 
 class Desk(aip.Agent):
 """
-# The imports of a program for `aip/v2` have as many lines.
-EXPLICIT_IMPORTS = IMPORTS.replace("*\n\n", "*\nfrom simulation.programs.holdings import Holdings\n")
-EXPLICIT_AGENT = """\
+AGENT = """\
 till: aip.Service[Till]
 
 async def on_start(self, ctx: aip.Context) -> None:
@@ -59,7 +50,6 @@ class Program:
     text: str = ""
     is_durable: bool = True
     careless: set[str] = field(default_factory=set)  # Its lines that may read outside a step.
-    is_ambiguous: bool = False  # No runtime can tell its retry from a repetition.
     once: set[str] = field(default_factory=set)  # Sites of retry loops, whose equal acts are one.
 
     def listing(self) -> str:
@@ -79,7 +69,6 @@ class Family:
     forms: Mapping[str, Form]
     agent: Callable[[random.Random], str] = lambda _: "{work}"
     last: str = ""  # The statement before the answer.
-    explicit: Family | None = None  # It stands in under `aip/v2`, if the forms cannot serve both versions.
     has_visitors: bool = False
     is_cancelled: bool = False
     # For programs that `reference.py` cannot execute: a subclass of `Broker`, and the oracle that takes it with its `Ending`.
@@ -94,24 +83,16 @@ class Family:
 
 
 class Writer:
-    """Each node has a stream of choices of its own, so it reads the same in a smaller program.
+    """Each node has a stream of choices of its own, so it reads the same in a smaller program."""
 
-    With `closures_only` the program has nothing that the releases lack.
-    """
-
-    def __init__(
-        self, family: Family, seed: int, closures_only: bool, spelling: Spelling | None = None
-    ) -> None:
-        self.program, self.rng = Program(spelling or Spelling(seed)), random.Random(f"{seed} agent")
-        self.is_explicit = self.program.spelling.is_explicit
-        self.has_arguments = HAS_ARGUMENTS and not closures_only
-        self.has_values = HAS_VALUES and not closures_only
+    def __init__(self, family: Family, spelling: Spelling) -> None:
+        self.program, self.rng = Program(spelling), random.Random(f"{spelling.seed} agent")
         self._family = family
 
     def write(self, nodes: Block) -> Program:
         body = lines("answer = {}", self.block(nodes), self._family.last, "return answer")
-        # Under `aip/v2` an effect that has raised is held in doubt, and only durable work goes on after that.
-        needs_records = (self.is_explicit and "except (Declined" in body) or re.search(
+        # An effect that has raised is held in doubt, and only durable work goes on after that.
+        needs_records = "except (Declined" in body or re.search(
             r"ctx\.(step|sleep|question|now|uuid|random|checkpoint)", body
         )
         is_durable = self.program.is_durable = bool(
@@ -122,8 +103,8 @@ class Writer:
             "async def work(self, ctx: aip.Context) -> dict:",
             inner(body),
         )
-        agent = EXPLICIT_AGENT * self.is_explicit + self._family.agent(self.rng).replace("{work}", work)
-        self.program.text = (EXPLICIT_IMPORTS if self.is_explicit else IMPORTS) + inner(agent) + "\n"
+        agent = AGENT + self._family.agent(self.rng).replace("{work}", work)
+        self.program.text = IMPORTS + inner(agent) + "\n"
         return self.program
 
     def block(self, nodes: Block) -> str:
@@ -138,21 +119,21 @@ class Writer:
         self.program.careless.update(line.strip() for line in text.splitlines())
         return text
 
-    def is_new(self) -> bool:
-        """Whether the next place gets the spelling of `aip/v2`."""
-        return self.is_explicit and self.program.spelling.is_new(self.rng.random())
+    def keeps_rules(self) -> bool:
+        """Whether the next place keeps the rules."""
+        return self.program.spelling.keeps_rules(self.rng.random())
 
     def key(self, parts: str) -> str:
         """The argument that tells equal acts apart, unless the author leaves it out."""
-        return f", key=ctx.key({parts})" if parts and self.is_new() else ""
+        return f", key=ctx.key({parts})" if parts and self.keeps_rules() else ""
 
     def act(
         self, site: str, item: str, how: str = "", name: str = "", function: str = "pay", key: str = ""
     ) -> str:
-        """The awaitable of an act. Effects of different sites often share their name. Only `aip/v2` uses `key`."""
+        """The awaitable of an act. Effects of different sites often share their name. A slip leaves `key` out."""
         how, shared = how or self.rng.choice(ACTS), self.rng.choice(("pay", site))
         effect, message = f'ctx.effect("{name or shared}", ', f'{{"site": "{site}", "item": name_of({item})}}'
-        if self.is_new():
+        if self.keeps_rules():
             parts = f'"{site}", {key or f"name_of({item})"}' if key or how == "keyed" else ""
             keyed = self.key(parts)
             given, call = (
@@ -170,11 +151,9 @@ class Writer:
                 written["partial"] = f"{effect}self.till.pay, {given}"
                 written["default"] = f'ctx.call_own("settle", {call}'
             return written.get(how, f"{effect}{function}, {given}")
-        if self.is_explicit and function == "pay" and self.rng.random() < 0.1:
+        if function == "pay" and self.rng.random() < 0.1:
             return f'self.settle("{site}", name_of({item}))'
-        if (how in ("arguments", "keywords") and not self.has_arguments) or (
-            how == "default" and not item.isidentifier()
-        ):
+        if how == "default" and not item.isidentifier():
             how = "partial"
         return {
             "lambda": f'{effect}lambda: {function}("{site}", {item}))',
@@ -190,7 +169,7 @@ class Writer:
         }[how]
 
     def step(self, name: str, function: str, *arguments: str) -> str:
-        if (self.rng.random() < 0.5 and self.has_arguments) or self.is_new():
+        if self.rng.random() < 0.5 or self.keeps_rules():
             return f'ctx.step("{name}", {", ".join((function, *arguments))})'
         return f'ctx.step("{name}", lambda: {function}({", ".join(arguments)}))'
 

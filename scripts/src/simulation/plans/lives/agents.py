@@ -4,7 +4,6 @@ A request carries its *job*: the fields of its piece, the folder of the ledger, 
 """
 
 import asyncio
-from datetime import datetime
 from typing import Any
 
 from pydantic import BaseModel
@@ -62,10 +61,6 @@ async def pay(ctx: aip.Context, job: Job, n: int | str, part: str, payer: str) -
     await ctx.effect(f"pay-{ref}", move, job, ref, part, payer)
 
 
-def seconds(stamp: str) -> int:
-    return round(datetime.fromisoformat(stamp).timestamp())
-
-
 def planned_s(ctx: aip.Context) -> int:
     assert ctx.scheduled_at is not None, "the work does not know its planned time"
     return round(ctx.scheduled_at.timestamp())
@@ -98,16 +93,12 @@ class Account(aip.Agent):
 
     @aip.capability(durable=True)
     async def tick(self, job: Job, ctx: aip.Context) -> None:
-        """Pay for one planned time. A release without `ctx.scheduled_at` tells its firings apart only by their keys."""
-        if job["knows_time"]:
-            await self._pay_both(ctx, job, planned_s(ctx))
-        else:
-            await self._pay_both(ctx, job, "".join(filter(str.isalnum, ctx.idempotency_key))[-40:])
+        """Pay for one planned time."""
+        await self._pay_both(ctx, job, planned_s(ctx))
 
     @aip.capability(durable=True)
     async def triggered(self, job: Job, event: dict[str, Any], ctx: aip.Context) -> None:
-        planned = planned_s(ctx) if job["knows_time"] else seconds(event["id"])
-        await self._pay_both(ctx, job, planned)
+        await self._pay_both(ctx, job, planned_s(ctx))
 
     @aip.capability(durable=True)
     async def open(self, job: Job, timer: dict[str, Any], partner: str, ctx: aip.Context) -> str:
@@ -142,8 +133,8 @@ class Clerk(aip.Agent):
     """This agent does the tasks and compensations of the scheduled plans."""
 
     @aip.capability(durable=True)
-    async def book(self, job: Job, scheduled_at: str, part: str, ctx: aip.Context) -> None:
+    async def book(self, job: Job, part: str, ctx: aip.Context) -> None:
         n = 0
         if job["kind"] == "schedule":
-            n = planned_s(ctx) if job["knows_time"] else seconds(scheduled_at)
+            n = planned_s(ctx)
         await pay(ctx, job, n, part, job["id"])

@@ -20,14 +20,13 @@ AGENTS = "lives_shop.lives.agents"
 
 @dataclass(frozen=True)
 class Application:
-    """`is_current` is false for a release that lacks `ctx.scheduled_at` and the inbox's rows for runs, calls and times."""
+    """The code and the plans of one batch of seeds, on one host."""
 
     host: str
     folder: Path
     first: int
     seeds: int
     life_seed: int
-    is_current: bool = True
 
     @cached_property
     def life(self) -> Life:
@@ -63,14 +62,12 @@ class Application:
             "phase": self.life.phases_of(piece)[-1],
             "waits_s": [self.wait_s(piece, phase) for phase in range(len(self.life.events) + 1)],
             "is_opened": piece.kind in ("timer", "repeating timer", "topic", "address"),
-            "knows_time": self.is_current,
         }
 
     def rules_of(self, piece: Piece) -> dict[str, str]:
-        """Return the `overlap` and `catch_up` that a piece states. An earlier release has them only for schedules."""
+        """Return the `overlap` and `catch_up` that a piece states."""
         rules = {"overlap": piece.overlap, "catch_up": piece.catch_up}
-        may_state = self.is_current or piece.kind == "schedule"
-        return {name: value for name, value in rules.items() if value and may_state}
+        return {name: value for name, value in rules.items() if value}
 
     def write(self, version: int) -> None:
         """Write the files of a release. Equal versions have equal files, so a rollback restores earlier code."""
@@ -83,11 +80,7 @@ class Application:
         changes = "".join(f"RELEASE = {number}\n" for number in range(1, version + 1))
         (package / "lives/agents.py").write_text(f"{(here / 'agents.py').read_text()}\n\n{changes}")
         for name, plan in self._plans().items():
-            # Lives take turns between the two versions that record acts. An earlier release may lack the newer one.
-            header = {
-                "apiVersion": f"aip/v{2 + (self.is_current and self.life_seed.bit_count() % 2 == 0)}",
-                "kind": "Plan",
-            }
+            header = {"apiVersion": "aip/v3", "kind": "Plan"}
             self.plan.with_name(name).write_text(json.dumps(header | plan, indent=1))
 
     def _plans(self) -> dict[str, dict[str, Any]]:
@@ -111,14 +104,14 @@ class Application:
 
 def _workflow(piece: Piece) -> dict[str, Any]:
     def book(part: str) -> dict[str, Any]:
-        arguments = {"job": "${{ inputs.job }}", "scheduled_at": "${{ inputs.scheduled_at }}", "part": part}
+        arguments = {"job": "${{ inputs.job }}", "part": part}
         return {"agent": "clerk", "capability": "book", "with": arguments}
 
     undo = {"compensate": book("refund")} if piece.compensates else {}
     return {
         "metadata": {"name": piece.id},
         "untrusted": "allow",
-        "inputs": {"job": {"type": "object"}, "scheduled_at": {"type": "string", "default": ""}},
+        "inputs": {"job": {"type": "object"}},
         "defaults": {"retry": {"attempts": 3, "backoff": {"initial": "200ms"}}},
         "agents": {"clerk": {"use": f"{AGENTS}:Clerk"}},
         "tasks": {"a": book("a") | undo, "b": book("b") | {"needs": ["a"]}},

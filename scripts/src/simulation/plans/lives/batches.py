@@ -70,12 +70,9 @@ def simulate(
 
     `life` is the seed of the life of all batches, in place of each one's first seed.
     """
-    is_current = checkout == ROOT or "def scheduled_at(" in (checkout / "aip/agent/context.py").read_text()
     size = BATCH_SEEDS[host]
     batches = [
-        Application(
-            host, Path(), first, min(size, seeds.stop - first), first if life is None else life, is_current
-        )
+        Application(host, Path(), first, min(size, seeds.stop - first), first if life is None else life)
         for first in seeds[::size]
     ]
     with ThreadPoolExecutor(batches_at_once) as pool:

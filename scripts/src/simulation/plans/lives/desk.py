@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator
-from dataclasses import replace
 from typing import Any, TypeVar
 
 from aip.client import Platform
@@ -35,8 +34,7 @@ T = TypeVar("T")
 LOOK_EVERY_S = 0.25
 # A fault that lasts so long is a violation. Only a wrong platform makes the check wait, so the time is generous.
 GRACE_S = 60.0
-# A release without the inbox's newer rows will not list anything later, and goes wrong in most batches.
-EARLIER_GRACE_S = 25.0
+# A piece with only these faults can still end, so the check goes on waiting for it.
 NEVER_LISTED = ("unlisted run", "dropped time")
 RETRIES_MAX = 8
 QUIET_S = 25.0  # Dropped times are dismissed only if the next time is further away.
@@ -106,10 +104,6 @@ class Desk:
     def faults(self, piece: Piece, since_s: float) -> Iterator[Fault]:
         """Yield the faults of the latest look that are not yet reported."""
         known, is_given_up = self.causes(piece.id), self.is_given_up(piece.id)
-        if not self._application.is_current:
-            # There a schedule's counters are the only account of its dropped times, and a timer states no rules.
-            is_counted = piece.kind != "repeating timer"
-            piece = replace(piece, overlap="skip" * is_counted, catch_up="one" * is_counted)
         for cause, text in faults_of(
             piece, self.books[piece.id], self.listed[piece.id], since_s, time.time()
         ):
@@ -122,8 +116,8 @@ class Desk:
         A call that was cut off counts as running for some seconds. Unless the check `awaits_calls`, it leaves such a call to a
         later check, so that events also strike before the call is listed.
         """
-        is_current, since_s = self._application.is_current, time.time()
-        until_s = time.monotonic() + (GRACE_S if is_current else EARLIER_GRACE_S)
+        since_s = time.time()
+        until_s = time.monotonic() + GRACE_S
         pieces = list(self._application.pieces.values())
         while pieces:
             self.look()
@@ -132,31 +126,19 @@ class Desk:
                 for cause, text in self.faults(piece, since_s):
                     if cause == "abandoned call" and not awaits_calls:
                         continue
-                    if is_late or cause in FINAL or self._is_certain(piece, cause, since_s):
+                    if is_late or cause in FINAL:
                         self.report(piece.id, cause, text)
                     elif piece not in suspects:
                         suspects.append(piece)
             if pieces := suspects:
                 time.sleep(LOOK_EVERY_S)
 
-    def _is_certain(self, piece: Piece, cause: str, since_s: float) -> bool:
-        """Return whether an earlier release has settled a fault that none of its lists could ever show."""
-        if self._application.is_current:
-            return False
-        timers = self.listed[piece.id].timers
-        has_moved_on = bool(timers) and timers[0]["due_at"] > since_s
-        return cause == "unlisted run" or (cause == "dropped time" and has_moved_on)
-
     def attend(self) -> None:
         """Act once on each row of the latest look."""
         for id, piece in self._application.pieces.items():
             if self.is_given_up(id):
                 continue
-            listed = self.listed[id]
-            rows = [*listed.inbox]
-            if not self._application.is_current:  # An operator who searches the list of runs finds them.
-                rows += [{**run, "kind": FAILED_RUN} for run in listed.runs if run["state"] == "failed"]
-            for row in rows:
+            for row in self.listed[id].inbox:
                 try:
                     self._handle(piece, row)
                 except (NotFound, UsageError) as error:
@@ -188,23 +170,20 @@ class Desk:
     def _handle_run(self, piece: Piece, row: Row) -> None:
         """Dismiss a run that compensates, and retry any other. A compensation never waits, so a person finishes one in doubt."""
         run = row["run"]
-        platform, ledger, is_current = self._platform, self._ledger, self._application.is_current
+        platform, ledger = self._platform, self._ledger
         if piece.compensates:
-            error = None if is_current else ask(platform.run, run)["error"]
-            named = error["details"] if error else row
-            if named.get("not_undone"):
+            if row.get("not_undone"):
                 if self.listed[piece.id].rows("doubt"):
                     return
                 for (ref,) in self.books[piece.id].notes["owed"]:
                     if not ledger.has_booked(ref):
                         ledger.write("act", ref, piece.id, "shop", 1)
                         ledger.write("operator", piece.id, "refund by hand", run)
-            if is_current:
-                ask(platform.dismiss_work, run)
+            ask(platform.dismiss_work, run)
             ledger.write("operator", piece.id, "dismiss run", run)
         elif self.books[piece.id].notes["operator"].count(["retry run", run]) < RETRIES_MAX:
             ledger.write_once("mended", piece.id)
-            if is_current and piece.seed % 2:
+            if piece.seed % 2:
                 ask(platform.continue_work, run)
             else:
                 for name, task in ask(platform.run, run)["tasks"].items():

@@ -296,10 +296,7 @@ class _Phase:
             books = desk.books[piece.id]
             if piece.every_s != SHORT_PERIOD_S:
                 return False
-            if self._application.is_current:
-                return not any(int(n) > self._began_s for n in books.paid)
-            rows = desk.listed[piece.id].messages
-            return not any(row["state"] == "done" and row["accepted_at"] > self._began_s for row in rows)
+            return not any(int(n) > self._began_s for n in books.paid)
 
         def is_behind(piece: Piece) -> bool:
             """The end of a piece would withdraw the times that still wait for their start."""

@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 from ..generate import Block, Node
 from ..writer import Family, Writer, inner, lines
-from . import state, updates
+from . import state
 
 
 def draw(rng: random.Random, node: Callable[..., Node]) -> Block:
@@ -30,14 +30,12 @@ def _hold(write: Writer, node: Node) -> str:
     rng, site = write.rng, node.site
     handler = rng.choice(("finally:", "finally:", "except asyncio.CancelledError:"))
     counts = handler == "finally:" and rng.random() < 0.3
-    enter, save, leave = "self.busy += 1", state.SAVE, lines("self.busy -= 1", state.SAVE)
-    if write.is_explicit:
-        enter, save, leave = updates.update("occupy, 1"), "", updates.update("occupy, -1")
+    enter, leave = state.update("occupy, 1"), state.update("occupy, -1")
     return lines(
         f"held{site} = await " + write.act(f"hold{site}", '"seat"'),
         enter * counts,
         "try:",
-        inner(f"began({site})", save * counts, write.block(node.blocks[0]), f"ended({site})"),
+        inner(f"began({site})", write.block(node.blocks[0]), f"ended({site})"),
         handler,
         inner(
             leave * counts,
@@ -48,11 +46,4 @@ def _hold(write: Writer, node: Node) -> str:
     )
 
 
-FAMILY = Family(
-    draw,
-    {"hold": _hold},
-    lambda rng: state.agent(rng, ""),
-    "ended(0)",
-    explicit=Family(draw, {"hold": _hold}, updates.agent, "ended(0)", is_cancelled=True),
-    is_cancelled=True,
-)
+FAMILY = Family(draw, {"hold": _hold}, state.agent, "ended(0)", is_cancelled=True)

@@ -38,16 +38,16 @@ def _used_twice(write: Writer, node: Node, value: str) -> str:
 
 def _recorded(write: Writer, node: Node) -> str:
     offered, stepped = write.rng.choice(RECORDED), write.rng.choice(VALUES)
-    is_offered = write.rng.random() < 0.7 and write.has_values
+    is_offered = write.rng.random() < 0.7
     return _used_twice(write, node, offered if is_offered else f'await ctx.step("value", lambda: {stepped})')
 
 
 def _once(write: Writer, node: Node) -> str:
-    """A closure with a time or a fresh id, in an effect that happens once."""
+    """A time or a fresh id, in an effect that happens once. A slip reads it outside a step."""
     name, site = f"fresh{node.site}", f"stamp{node.site}"
     how = write.rng.choice(("lambda", "lambda", "thread", "partial", "default"))
     act, fresh = write.act(site, name, how, name=site), write.rng.choice(FRESH)
-    if write.is_new():
+    if write.keeps_rules():
         fresh = f'await ctx.step("fresh", lambda: {fresh})'
     return lines(f"{name} = {fresh}", f'answer["{site}"] = await {act}')
 
@@ -55,9 +55,7 @@ def _once(write: Writer, node: Node) -> str:
 def _inside(write: Writer, node: Node) -> str:
     """An effect whose function reads a time or a fresh id."""
     site, fresh = f"stamp{node.site}", write.rng.choice(FRESH)
-    if write.is_explicit:
-        return f'await ctx.effect("{site}", lambda: pay("{site}", {fresh}))'
-    return "await " + write.act(site, fresh, "lambda")
+    return f'await ctx.effect("{site}", lambda: pay("{site}", {fresh}))'
 
 
 def _compared(write: Writer, node: Node) -> str:

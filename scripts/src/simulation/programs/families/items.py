@@ -21,16 +21,14 @@ def loop(write: Writer, node: Node) -> str:
         found = f"await {write.step('unpaid', 'unpaid', *query)}"
     if kind in UNRECORDED and how in ("arguments", "keywords"):
         how = "lambda"
-    given = f"name_of({item})" if kind in UNRECORDED and write.is_explicit else item
+    given = f"name_of({item})" if kind in UNRECORDED else item
 
     def keep(about: str) -> str:
         return f'answer[f"{about} {{name_of({item})}}"] = '
 
     wait = write.wait(node.site)
     at_one = lines(f'if name_of({item}) == name_of(fetch("{kind}", {rng.randrange(count)})):', inner(wait))
-    load = f'ctx.step("load", lambda: load("load{node.site}", {item}))'
-    if kind not in UNRECORDED or write.is_explicit:
-        load = write.step("load", "load", f'"load{node.site}"', given)
+    load = write.step("load", "load", f'"load{node.site}"', given)
     act, answers = write.act(site, given, how), rng.random() < 0.8
     body = lines(
         rng.choice(("", "", at_one)),

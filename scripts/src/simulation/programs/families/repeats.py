@@ -1,4 +1,4 @@
-"""Equal effects: repetitions, which all happen, and retries, which happen once. Only under `aip/v2` do they have keys."""
+"""Equal effects: repetitions, which all happen, and retries, which happen once. Their keys tell them apart."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ def _confirm(write: Writer, node: Node, key: str = "") -> str:
     """A step or an effect that fails at first."""
     arguments = f'"confirm{node.site}"', str(write.rng.randint(1, 2))
     effect = f'ctx.effect("confirm", lambda: confirm({", ".join(arguments)}))'
-    if write.is_new():
+    if write.keeps_rules():
         effect = f'ctx.effect("confirm", confirm, {", ".join(arguments)}{write.key(key)})'
     return "await " + write.rng.choice((write.step("confirm", "confirm", *arguments), effect))
 
 
 def _retried(write: Writer, node: Node, *body: str) -> str:
     pause = write.rng.choice(("continue", "await asyncio.sleep(0.1)", write.wait(node.site)))
-    handler = "except (Declined, EffectFailed):" if write.is_explicit else "except Declined:"
+    handler = "except (Declined, EffectFailed):"
     return lines("for attempt in range(4):", inner("try:", inner(*body, "break"), handler, inner(pause)))
 
 
@@ -38,14 +38,13 @@ def _months(write: Writer, node: Node) -> str:
             lines("try:", inner(charge, keep, wait), "except Declined:", inner('answer["declined"] = True')),
         )
     )
-    month = "month" * write.is_explicit
-    helper = lines(f"async def bill{node.site}({month}):", inner(charge, keep, wait))
+    helper = lines(f"async def bill{node.site}(month):", inner(charge, keep, wait))
     return rng.choice(
         (
             lines("for month in range(3):", inner(body)),
             lines("month = 0", "while month < 3:", inner("month += 1", body)),
-            lines(helper, "for month in range(3):", inner(f"await bill{node.site}({month})")),
-            lines(month and "month = 1", charge, keep, wait, month and "month = 2", charge, keep),
+            lines(helper, "for month in range(3):", inner(f"await bill{node.site}(month)")),
+            lines("month = 1", charge, keep, wait, "month = 2", charge, keep),
         )
     )
 
@@ -57,9 +56,9 @@ def _together(write: Writer, node: Node) -> str:
 
 def _outbox(write: Writer, node: Node) -> str:
     arguments = f'"mail{node.site}", {write.rng.randint(2, 4)}'
-    takes_arguments = write.rng.random() < 0.5 and write.has_arguments
+    takes_arguments = write.rng.random() < 0.5
     action = f"send_next, {arguments}" if takes_arguments else f"lambda: send_next({arguments})"
-    if write.is_new():
+    if write.keeps_rules():
         action = f"send_next, {arguments}" + write.key(f"{node.site}, rounds")
     return lines(
         "rounds = 1",
@@ -72,11 +71,10 @@ def _outbox(write: Writer, node: Node) -> str:
 def _retry(write: Writer, node: Node) -> str:
     """The charge succeeds, and what follows it fails: a step, or the code itself, of which there is no record."""
     write.program.once.add(f"charge{node.site}")
-    function = write.rng.choice(("pay", "pay_and_raise")) if write.is_explicit else "pay"
+    function = write.rng.choice(("pay", "pay_and_raise"))
     charge = _charge(write, node, write.rng.choice((*EFFECTS, "connector")), function, '"order"')
     fails = _confirm(write, node)
     if node.kind == "unrecorded_retry":
-        write.program.is_ambiguous = not write.is_explicit
         fails = lines("if attempt == 0:", inner('raise Declined("not yet")'))
     return lines(
         _retried(write, node, charge, fails), f'answer["charge{node.site} ada"] = receipt{node.site}'
@@ -85,14 +83,13 @@ def _retry(write: Writer, node: Node) -> str:
 
 def _declined_month(write: Writer, node: Node) -> str:
     """The charge of the second month is declined once."""
-    function = write.rng.choice(("charge", "charge_or_fail")) if write.is_explicit else "charge"
+    function = write.rng.choice(("charge", "charge_or_fail"))
     charge = _charge(write, node, write.rng.choice(("lambda", "partial", "arguments")), function)
     return lines("for month in range(3):", inner(_retried(write, node, charge), write.wait(node.site)))
 
 
 def _confirmed_month(write: Writer, node: Node) -> str:
     """A recorded failure lies between two charges, but its retry does not include the charge."""
-    write.program.is_ambiguous = not write.is_explicit
     retry = _retried(write, node, _confirm(write, node, f"{node.site}, month"))
     return lines("for month in range(3):", inner(_charge(write, node), retry, write.wait(node.site)))
 
