@@ -30,7 +30,7 @@ _ROADS = (
     Road("function", "`ctx.effect` runs a function.", "act", "effects", "cell", True),
     Road("capability", "A capability has `effect=True`.", "call", "effects", "cell", True),
     Road("listed_mcp", "An MCP tool is listed under `effects`.", "call", "effects", "tool server", True),
-    Road("unlisted_mcp", "The plan lists an MCP tool nowhere.", None, None, "tool server", False),
+    Road("unlisted_mcp", "The plan lists an MCP tool nowhere.", "call", "effects", "tool server", True),
     Road(
         "connector", "`ctx.effect` sends a request to a connector.", "act", "effects", "effect gateway", True
     ),
