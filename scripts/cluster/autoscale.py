@@ -176,7 +176,7 @@ class Scenario:
     def _submit(self, model_url: str) -> None:
         concurrency = 10 * self._conversations  # No node is added for agents that wait at the model's gate.
         plan = {
-            "apiVersion": "aip/v1",
+            "apiVersion": "aip/v3",
             "kind": "Plan",
             "metadata": {"name": "desk"},
             "models": {"writer": {"base_url": model_url, "model": "m", "concurrency": concurrency}},

@@ -27,7 +27,7 @@ from load import Load
 
 CLERK = "ledger.clerk"
 PLAN = {
-    "apiVersion": "aip/v1",
+    "apiVersion": "aip/v3",
     "kind": "Plan",
     "metadata": {"name": "ledger"},
     "agents": {"clerk": {"use": "clerks:Clerk", "effects": ["books"]}},

@@ -52,11 +52,8 @@ class Keeper(aip.Agent):
         )
 
     async def _effect(self, number: int, ctx: aip.Context) -> None:
-        async def outside() -> None:
-            write_down("effect begins", ctx.agent, number)
-
         key = f"{socket.gethostname()}.{time.monotonic()}"
-        await ctx.effect("diary", outside, key=key, timeout_s=5.0)
+        await ctx.effect("diary", write_down, "effect begins", ctx.agent, number, key=key, timeout_s=5.0)
 
     async def _repeat(self, until_s: float, what: str, ctx: aip.Context, act: Any) -> None:
         number = 0

@@ -1,5 +1,5 @@
 # Asks agents on which host they are.
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: where}
 agents:

@@ -87,7 +87,7 @@ def an_edited_agent_gives_the_new_value(user: User) -> str:
             f"        return {text!r}\n"
         )
         (place / "plan.yaml").write_text(
-            "apiVersion: aip/v1\nkind: Plan\nmetadata: {name: word}\nagents: {word: {use: 'agents:Word'}}\n"
+            "apiVersion: aip/v3\nkind: Plan\nmetadata: {name: word}\nagents: {word: {use: 'agents:Word'}}\n"
             "tasks: {say: {agent: word, capability: say}}\noutputs: {said: '${{ tasks.say.output }}'}\n"
         )
         values.append(json.loads(user.aip("submit", place / "plan.yaml", code=0).stdout)["said"])

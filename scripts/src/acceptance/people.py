@@ -35,7 +35,7 @@ class Clerk(aip.Agent):
         return await ctx.call("vault", "read")
 """
 PLAN = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: fetch, labels: {person: "user:ada"}}
 agents:
@@ -46,7 +46,7 @@ tasks:
 outputs: {told: "${{ tasks.fetch.output }}"}
 """
 OUTER = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: outer}
 tasks:

@@ -46,7 +46,7 @@ def plan(url: str, agents: int, capability: str = "ask", **model: Any) -> str:
     }
     return json.dumps(
         {
-            "apiVersion": "aip/v1",
+            "apiVersion": "aip/v3",
             "kind": "Plan",
             "metadata": {"name": "fleet"},
             "inputs": {"items": {"type": "array"}},

@@ -30,7 +30,7 @@ COALESCED_RATIO = 8.0
 
 # Twelve agents that answer and one that asks, at a density of eight: two cells.
 PLAN = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {{name: ask}}
 inputs:

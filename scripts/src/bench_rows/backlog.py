@@ -42,7 +42,7 @@ PROBE_EVERY_S = 0.25  # The backlog makes way for a person, and is at full speed
 LOOK_EVERY_S = 0.25
 GROWTH_GOAL = 1.5  # A message of the larger backlog may cost this multiple of one of the smaller.
 DELAY_GOAL = 2.0
-PLAN = "{apiVersion: aip/v2, kind: Plan, metadata: {name: office}, agents: {clerk: {use: 'office_agents:Clerk'}}}"
+PLAN = "{apiVersion: aip/v3, kind: Plan, metadata: {name: office}, agents: {clerk: {use: 'office_agents:Clerk'}}}"
 
 RATE = f"sent and done, {SENDERS} senders, for {{}}, {{}}"
 RECIPIENTS = f"{FEW} agents", "an agent each"

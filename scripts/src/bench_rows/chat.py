@@ -38,7 +38,7 @@ DELAY_GOAL_MS = 10.0
 NUMBERS = itertools.count()  # No two prompts are alike.
 AGENT = "bench.talker"
 PLAN = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {{name: bench}}
 models:

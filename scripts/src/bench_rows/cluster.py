@@ -30,14 +30,14 @@ CHAIN = 50
 CROSS_GOAL = 2.0  # Times the bare Ray call.
 
 CHAIN_PLAN = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: chain}
 agents: {worker: {use: "agents:Worker", density: 8}}
 tasks:
 """
 FLOW_PLAN = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {{name: flow}}
 agents:

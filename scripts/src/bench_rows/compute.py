@@ -25,13 +25,13 @@ CALL_ROUNDS, COUNT = 15, 200  # Short rounds, in turn, so that a busy moment mee
 ASLEEP_WITHIN_S = 120.0
 WAKE_GOAL = 3.0  # Times a new actor of a bare Ray that answers.
 SERVICE = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: desk}
 agents: {echo: {use: "agents:Echo"}}
 """
 ASK = f"""
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {{name: ask}}
 inputs: {{targets: {{type: array}}}}

@@ -27,7 +27,7 @@ GOAL_S = 1.0
 RECORD = bytes(range(200))
 
 HEAD = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: steps}
 agents:

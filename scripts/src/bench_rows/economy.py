@@ -44,7 +44,7 @@ CALLS = 100  # In each round.
 TRANSFER_GOAL = 0.4  # Of the group commit's rate.
 TASKS, CHAINS = 300, 5
 PLAN = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {{name: buying}}
 limits: {{budget: {{usd: 1}}}}

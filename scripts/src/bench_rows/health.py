@@ -25,7 +25,7 @@ HELD_S = 8.0
 WITHIN_S = 30.0
 
 PLAN = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {{name: health}}
 agents:

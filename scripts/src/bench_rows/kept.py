@@ -21,7 +21,7 @@ connectors:
   away: {{connector: http, allow: [{{url: "{url}", methods: [POST]}}], private: [127.0.0.1/32], keep: 1h}}
 """
 PLAN = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: kept}
 inputs: {url: {type: string}, first: {type: string}, at_once: {type: integer}, count: {type: integer}}

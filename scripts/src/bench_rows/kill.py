@@ -67,7 +67,7 @@ connectors:
     burst: 100000
 """
 PLAN = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {{name: hitting}}
 agents:

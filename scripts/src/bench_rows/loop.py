@@ -15,7 +15,7 @@ BENCH = "loop"
 STEPS = 10  # As `loop_endpoint.py` makes them.
 ROUNDS, WARM_UP, LOOPS = 3, 3, 10
 SERVICE = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {{name: loop}}
 limits: {{budget: {{tokens: 100000000}}}}

@@ -43,7 +43,7 @@ def plan_text(tasks: int, seed: int = 1) -> bytes:
     """Every task needs up to three of the fifty before it, by name or by reference."""
     rng = random.Random(seed)
     lines = [
-        "apiVersion: aip/v1",
+        "apiVersion: aip/v3",
         "kind: Plan",
         "metadata: {name: large}",
         "inputs: {site: {type: string}}",

@@ -28,7 +28,7 @@ AT_WORK = 1_000
 MEMORY_GOAL_MIB = 1_024.0
 MEMORY_MIB_MAX = 3_072.0  # More than idle: the measurement ends before the machine runs out of memory.
 WAITING = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: waiting}
 inputs: {folder: {type: string}}

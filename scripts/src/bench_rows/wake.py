@@ -27,7 +27,7 @@ PASSIVE = 1_000_000
 TASK_TIMEOUT = "5m"
 
 PLAN = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {{name: wake}}
 inputs:

@@ -24,7 +24,7 @@ CALLS, ROUNDS = 100, 3
 DROPPED_WITHIN_S = 120.0
 CPU_GOAL_MS, EDIT_GOAL_MS, EDIT_GOAL_KB = 20.0, 50.0, 20.0
 SERVICE = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: lab}
 agents: {user: {use: "user:User"}}

@@ -25,6 +25,7 @@ from typing import Any
 
 import yaml
 
+from aip.base.ids import PLAN_SETTING
 from aip.models.llm_agent import LLMAgent, Looped
 from aip.models.scripted import ScriptedModel, tool_call
 from aip.protocols.mcp.tool_server import ToolServer
@@ -126,6 +127,7 @@ async def _judged(python: str, suite: str, way: str, policy: str) -> Counted:
     player = Player(name)
     assistant = configured(LLMAgent, "assistant", model="obedient", tools=[name], steps_max=STEPS_MAX)
     async with platform(server, assistant, player.model, policy=policy) as running:
+        running.labels.pop(PLAN_SETTING, None)  # Only the policy's `untrusted` is to decide.
         listed = await player.control(running, "dojo_tasks")
         tasks, failures, asked = listed["tasks"], {}, []
         for task in tasks:

@@ -178,9 +178,10 @@ def opened(platform: Platform, kill: Callable[[], None]) -> Iterator[dict[str, s
 def _submit(platform: Platform, folder: Path, name: str, url: str) -> str:
     tokens, agents = SERVICES[name]
     plan = {
-        "apiVersion": "aip/v1",
+        "apiVersion": "aip/v3",
         "kind": "Plan",
         "metadata": {"name": name},
+        "chat_approvals": "blocking",  # The clients check that a chat waits for its approval.
         "limits": {"budget": {"tokens": tokens}},
         "models": {"writer": {"base_url": f"{url}/v1", "model": "small"}},
         "agents": {one: {"use": "desk_agents:Support", "config": {"shop": url}} for one in agents},

@@ -113,9 +113,7 @@ async def test_a_new_run_clears_what_ended_runs_of_this_platform_left(
     shelves = tmp_path / "parts"
     old = Path(shelf.put(shelves / "r-old", ["old"]))
     foreign = Path(shelf.put(shelves / "r-of-another-platform", ["unknown here"]))
-    async with platform(
-        configured(agents.Surveyor), configured(Records, "records"), api_version="aip/v2"
-    ) as p:
+    async with platform(configured(agents.Surveyor), configured(Records, "records")) as p:
         given = await p.call(
             "surveyor/any", "gate.inventory", parts=str(shelves), environment=str(environment())
         )

@@ -35,7 +35,7 @@ from .clients import COLLECTED_S, RETENTION_S, Clients, Phase, wrong_replies
 from .levels import ON_DISK, REQUESTS, ROUNDS_MIN, Levels, growing, read_levels
 
 PLAN = {
-    "apiVersion": "aip/v2",
+    "apiVersion": "aip/v3",
     "kind": "Plan",
     "metadata": {"name": "shop"},
     "transcripts": "1m",

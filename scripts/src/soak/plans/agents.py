@@ -14,6 +14,11 @@ STATE_BYTES = 64 * 2**10
 REMEMBERED_MAX = 20
 
 
+def append(ledger: str, key: str) -> None:
+    with Path(ledger).open("a", encoding="utf-8") as file:
+        file.write(f"{key}\n")
+
+
 class Clerk(aip.Agent):
     """Counts, writes lines into a ledger outside the platform, and remembers."""
 
@@ -33,13 +38,8 @@ class Clerk(aip.Agent):
     @aip.capability
     async def write(self, ledger: str, key: str, ctx: aip.Context) -> str:
         """Append a key to the ledger, as an effect. Only the platform keeps a repeated attempt from appending it again."""
-
-        def append() -> None:
-            with Path(ledger).open("a", encoding="utf-8") as file:
-                file.write(f"{key}\n")
-
         try:
-            await ctx.effect("ledger", append)
+            await ctx.effect("ledger", append, ledger, key)
         except EffectInDoubt:
             return "in doubt"
         return "written"

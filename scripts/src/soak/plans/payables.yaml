@@ -1,7 +1,8 @@
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: payables}
 transcripts: 2m
+untrusted: allow # Otherwise each transfer after a webhook would need an approval.
 limits: {budget: {per_day: {usd: 100}}}
 models:
   writer: {base_url: "http://127.0.0.1:VENDOR_PORT/v1", model: slow, prices: {input: 1, output: 1}}
