@@ -30,7 +30,7 @@ from aip.runtime.state.memory_checkpoints import MemoryCheckpoints
 from aip.runtime.transcripts.step_log import MemorySteps
 
 from . import outside
-from .driver import ATTEMPT_S, ATTEMPTS_MAX, WAITS, Lookup
+from .driver import ATTEMPT_S, ATTEMPTS_MAX, PLAN, WAITS, Lookup
 from .outside import Observed
 from .writer import Family, Program
 
@@ -190,7 +190,7 @@ class Broker:
         self._before, self._link = asyncio.all_tasks(), Link(self)
         kind = aip.testing.configured(self._versions[self._version], self._type)
         self._platform: Any = await self._closing.enter_async_context(
-            aip.testing.platform(kind, Bank, effects={"books": _post})
+            aip.testing.platform(kind, Bank, plan=PLAN, effects={"books": _post})
         )
         self._platform.checkpoints.table, self._platform.answers = self.checkpoints.table, self._answers
         self._cell = next(iter(self._platform.cells.values()))

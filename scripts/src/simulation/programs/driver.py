@@ -12,6 +12,7 @@ import re
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
+from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -27,6 +28,7 @@ from aip.runtime.transcripts.step_log import MemorySteps
 
 from .world import World
 
+PLAN = Path(__file__).parent / "plan/plan.yaml"
 ATTEMPTS_MAX = 200
 FAILURES_MAX = 3
 ATTEMPT_S = 600.0
@@ -177,7 +179,7 @@ class Driver:
         kind = aip.testing.configured(self._versions[self._version], f"desk@{self._version:012}")
         fields = {"idempotency_key": "work", "labels": ((approval.APPROVED, approval.label(self.grants)),)}
         async with aip.testing.platform(
-            kind, *self._others, answers=self.answers, **self.options
+            kind, *self._others, plan=PLAN, answers=self.answers, **self.options
         ) as platform:
             self.prepare(platform)
             cell: Any = next(iter(platform.cells.values()))

@@ -20,7 +20,6 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from aip.base.ids import PLAN_SETTING
 from aip.errors import Cancelled
 from aip.runtime import codec
 
@@ -181,8 +180,6 @@ class EventBroker(Broker):
 
     async def _start(self) -> None:
         await super()._start()
-        # As with `untrusted: allow`. Otherwise an act after an event would need an approval.
-        self._platform.labels.pop(PLAN_SETTING, None)
         link, services = self._link, self._cell.services
 
         async def request(action: Callable[[], Any]) -> Any:
