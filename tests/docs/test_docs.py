@@ -21,9 +21,8 @@ from typing import Any, NamedTuple
 import click
 import pytest
 from generators.plan_keys_page import tables
-from pydantic import BaseModel
 
-from aip import errors, testing
+from aip import Agent, errors, testing
 from aip.agent import manifest
 from aip.cli.framework.exit_code import ExitCode
 from aip.cli.framework.session import Session
@@ -172,15 +171,13 @@ def test_every_python_block_compiles(block: Block) -> None:
 def defined_in(block: Block) -> dict[str, Any]:
     """The classes and functions that a Python block defines."""
     names: dict[str, Any] = {"__name__": "of_a_document"}
-    exec(block.text, names)
+    exec(compile(block.text, str(block), "exec", dont_inherit=True), names)
     return {name: one for name, one in names.items() if getattr(one, "__module__", "") == "of_a_document"}
 
 
 @pytest.mark.parametrize("block", [b for b in blocks("python") if "Agent):" in b.text], ids=str)
 def test_every_agent_in_the_documents_works(block: Block) -> None:
-    agents = [
-        one for one in defined_in(block).values() if isinstance(one, type) and not issubclass(one, BaseModel)
-    ]
+    agents = [one for one in defined_in(block).values() if isinstance(one, type) and issubclass(one, Agent)]
     assert agents
     assert [agent for agent in agents if not manifest(agent)["capabilities"]] == []
 

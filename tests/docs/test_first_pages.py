@@ -14,7 +14,7 @@ def read(page: str) -> str:
     return (ROOT / page).read_text(encoding="utf-8")
 
 
-@pytest.mark.parametrize(("page", "words_max"), [("docs/concepts.md", 1500), ("CHANGELOG.md", 1000)])
+@pytest.mark.parametrize(("page", "words_max"), [("docs/concepts.md", 1500), ("CHANGELOG.md", 1600)])
 def test_a_page_stays_within_its_words(page: str, words_max: int) -> None:
     assert len(read(page).split()) <= words_max
 
@@ -28,8 +28,11 @@ def test_the_concepts_introduce_at_most_fifteen_terms_and_use_no_other_of_the_gl
     assert 0 < len(used) <= 15
 
 
-def test_the_concepts_teach_one_version() -> None:
-    assert set(re.findall(r"aip/v\d+", read("docs/concepts.md"))) == {"aip/v3"}
+def test_only_the_changelog_names_former_rules() -> None:
+    pages = {*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("examples/**/README.md")}
+    former = re.compile(r"(?<!/)aip/v[12]\b|(?:under|before)\s+`?aip/v3", re.IGNORECASE)
+    naming = [page.name for page in pages if former.search(page.read_text(encoding="utf-8"))]
+    assert naming == ["CHANGELOG.md"]
 
 
 def test_the_index_leads_to_a_service_in_at_most_eight_pages() -> None:

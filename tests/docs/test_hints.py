@@ -14,7 +14,6 @@ IN_FILE = {
     ("aip/agent/context.py", "timeout_s"),  # It is a parameter of `ctx.effect`.
     ("aip/runtime/delivery/calls.py", "timeout_s"),  # It is a parameter of a call.
     ("aip/runtime/durable/step_request.py", "aip.question"),  # It is the name of a step.
-    ("aip/runtime/inference/inferred_steps.py", "step_results"),  # It is an attribute of an agent's class.
     ("aip/cli/policy/draft.py", "mode: log"),  # It is a key of a rule.
     (
         "aip/operations/cluster/ignored.py",

@@ -24,10 +24,10 @@ def excerpt(page, words):
     return block
 
 
-def shop(body="pass", members="", version="aip/v2", **names):
+def shop(body="pass", members="", **names):
     """An agent whose durable capability `work` has this body."""
     source = (
-        f"class Shop(aip.Agent, api_version={version!r}):\n{textwrap.indent(members, ' ' * 4)}\n"
+        f"class Shop(aip.Agent):\n{textwrap.indent(members, ' ' * 4)}\n"
         "    @aip.capability(durable=True)\n"
         f"    async def work(self, ctx: aip.Context) -> object:\n{textwrap.indent(body, ' ' * 8)}"
     )
@@ -41,7 +41,7 @@ def refunding(paid, orders, body="pass"):
         raise ValueError("the mail has bounced")
 
     refund = excerpt("concepts.md", "def refund")
-    return shop(body, refund, "aip/v3", orders=orders, pay=lambda *payment: paid.append(payment), mail=mail)
+    return shop(body, refund, orders=orders, pay=lambda *payment: paid.append(payment), mail=mail)
 
 
 async def test_a_refund_is_retried_only_after_effect_failed():
@@ -81,19 +81,6 @@ async def test_code_that_the_pages_rule_out_stops_before_it_acts(body, said, exp
         with pytest.raises(AIPError, match=said):
             await p.call("shop/a", "work")
     assert paid == expected
-
-
-async def test_work_that_began_under_the_older_rules_keeps_them():
-    """W29."""
-    paid = []
-    body = 'await ctx.question("Go?", name="go")\nfor _ in range(2):\n    await ctx.effect("pay", paid.append, 10)'
-    async with platform(shop(body, version="aip/v1", paid=paid)) as older:
-        with pytest.raises(aip.errors.InputNeeded):
-            await older.call("shop/a", "work", fields=WORK)
-    async with platform(shop(body, paid=paid), answers={"go": "yes"}) as p:
-        p.steps.table = older.steps.table
-        await p.call("shop/a", "work", fields=WORK)
-    assert paid == [10, 10]
 
 
 async def test_an_event_races_against_a_deadline():

@@ -20,9 +20,8 @@ UNITS = {
 HEAD = """\
 # Limits and rare cases
 
-This page is for looking up. It has a section for each guide, with the sizes, times and special cases that hold under `aip/v3`.
+This page is for looking up. It has a section for each guide, with its sizes, times and special cases.
 The [guarantees](semantics.md) say what holds in every case, and the [settings](settings.md) which limits you can change.
-[Older versions](aip-v1.md) have a page of their own.
 """
 
 
