@@ -94,7 +94,7 @@ def _builtins(value: Any) -> Any:
 
 def _key(key: Any) -> Any:
     if type(key) in (str, int):
-        return _converted(key, False)
+        return _converted(key)
     return next(iter(to_jsonable_python({key: None}, bytes_mode="base64", fallback=codec.plain)))
 
 

@@ -34,7 +34,7 @@ HELD_SHOWN_MAX = 20
     """,
 )
 def restored() -> None:
-    """Handle the work that is on hold after a restore from backup or an upgrade of AIP: list, settle, release, resolve, cancel."""
+    """Handle the work that a restore from backup or an upgrade of AIP has put on hold."""
 
 
 @restored.command(

@@ -13,6 +13,7 @@ Nothing stored is rewritten.
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
@@ -99,7 +100,7 @@ def _digest(step: StepBegun, work_key: str) -> bytes:
         scope = step.name.removesuffix(f"effect {step.capability}").strip()
         return short_digest(derived_key(work_key, scope, step.capability, arguments).encode())
     if step.kind == "tell" and step.family.startswith("send "):
-        return short_digest(step.request)
+        return digest_of({"": (hashlib.sha256(step.request).digest(), None)})
     if step.kind != "step" or step.digest == short_digest(step.request):
         return step.digest
     if step.family in (SLEEP, DEADLINE, CLAIM_FAMILY) and isinstance(
@@ -110,8 +111,9 @@ def _digest(step: StepBegun, work_key: str) -> bytes:
 
 
 def _is_closure(step: StepBegun) -> bool:
-    values = step.values
-    return values is not None and not values.given and bool(values.spare_3) and step.family != CHECKPOINT
+    if step.values is None or step.kind == "tell" or step.family == CHECKPOINT:
+        return False
+    return bool(step.values.spare_3) and not step.values.given
 
 
 def _decoded(data: bytes) -> Entry:

@@ -14,7 +14,7 @@ from ..agent.base import manifest
 from ..base.formats.amounts import OF_TRIGGER
 from ..base.ids import SERVERS, type_name
 from ..client.deployment.build import invalid, read_plan
-from ..client.deployment.plan_rules import BESIDE, checked_rules, warn_of_unbound_work
+from ..client.deployment.plan_rules import BESIDE, checked_rules
 from ..migrations.versions import check_version
 from ..models.scripted import ScriptedModel
 from ..orchestration.parse import parse
@@ -96,7 +96,6 @@ def _rules_of(
     rules, problems = checked_rules(plan, str(path), folder, folder, manifests)
     if problems:
         raise invalid(str(path), problems)
-    warn_of_unbound_work(plan, str(path), folder)
     return rules
 
 

@@ -6,7 +6,7 @@ import os
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
-from functools import lru_cache
+from functools import cache, lru_cache
 from pathlib import Path
 
 from aip.actors.guard.local_policy import Approvals, LocalPolicy
@@ -35,7 +35,7 @@ def enforced(
 ) -> Iterator[LocalPolicy]:
     """Activate the policy at this path, with its labels in a temporary folder. Raises `BundleRejected`."""
     engine = RegorusEngine()
-    engine.load(_checked(rollout.read(Path(path))))
+    engine.load(_shipped() if Path(path) == rollout.shipped() else _checked(rollout.read(Path(path))))
     with tempfile.TemporaryDirectory(prefix="aip-policy-") as folder:
         home = Home(Path(folder))
         home.make()
@@ -52,6 +52,12 @@ def enforced(
             policy.rules.memory = LocalMemory(clock)
             policy.activate(engine)
             yield policy
+
+
+@cache
+def _shipped() -> Bundle:
+    """Read AIP's own policy once, since every test platform without another enforces it."""
+    return _checked(rollout.read(rollout.shipped()))
 
 
 @lru_cache(BUNDLES_KEPT)

@@ -13,7 +13,6 @@ from ...compute.bundle import IGNORE_FILE, files_of, files_with_ignored, some_na
 from ...errors import PlanInvalid
 from ...orchestration.parse import parse
 from ...orchestration.plan import Isolation, Plan
-from .plan_rules import warn_of_unbound_work
 
 _PAGE_BYTES_MIN = 512  # The size of a database file is always a multiple of this number.
 _HEADER = re.compile(rb"SQLite format 3\0|.{8}DUCK", re.DOTALL)
@@ -64,7 +63,6 @@ def warn_of_upload(source: bytes, plan_path: Path) -> None:
         plan, folder = parse(source, str(plan_path)), plan_path.resolve().parent
         for warning in copy_warnings(plan, folder, is_local=False):
             warn_once(f"warning: {plan_path}: {warning}")
-        warn_of_unbound_work(plan, str(plan_path), folder)
 
 
 def is_database(path: Path) -> bool:

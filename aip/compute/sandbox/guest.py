@@ -442,7 +442,7 @@ class Guest:
 
         def frame() -> Awaitable[wire.Answer]:
             return (
-                code.ask(origin, lambda *_: self._frame(number), is_part=True)
+                code.ask(origin, lambda *_: self._frame(number))
                 if code and origin
                 else self._frame(number)
             )
@@ -486,12 +486,12 @@ def _with_raised(error: AIPError) -> Exception:
     return error if raised[1] else cause
 
 
-def _record(error: BaseException) -> ErrorRecord:
+def _record(error: BaseException, hint: str = "") -> ErrorRecord:
     record = to_record(agent_error(error, CODE))
     details = record.details if len(codec.encode(record.details)) <= ERROR_BYTES_MAX else {}
     if leaves_unknown(error):
         details = {**details, UNKNOWN: True}
-    return ErrorRecord(record.code, record.message, record.retryable, record.hint, details)
+    return ErrorRecord(record.code, record.message, record.retryable, hint or record.hint, details)
 
 
 def _returned(convert: Callable[[Any], Any], result: Any) -> Any:

@@ -673,7 +673,7 @@ def _match(lane: Lane, new: list[Slot]) -> dict[Slot, None]:
             step.begun.branch in lane.moved
             or not any(is_related(owner, step.begun.branch) for owner in owners)
         ):
-            slot.record = records.use(step, slot.asked)
+            slot.record = records.use(step)
             lane.moved.add(slot.asked.origin.branch)
     if not any(slot.record for slot in movable):
         for slot in new:

@@ -108,7 +108,7 @@ def identity_of(asked: StepRequest) -> Identity:
     else:
         name = f"{scope.name} {asked.name}" if scope.name else asked.name
         family = f"{scope.name.rpartition('/')[2]} {asked.name}" if scope.single else asked.name
-        digest = short_digest(content)
+        digest = (kind == "tell" and asked.origin.fingerprint) or short_digest(content)
     is_single = scope.single and kind not in ACTS
     is_like = is_single and family.startswith(LIKE)
     # A code update may change the duration of a sleep.

@@ -334,6 +334,7 @@ class DurableTurn:
         whom = self._party(target, capability) if "/" in target else target
         name, key = f"send {whom}.{capability}", f"{name}-{number}"
         asked = self._asked("tell", name, payload, capability or "send", key)
+        self._known_by(asked, hashlib.sha256(payload).digest(), timer and timer["key"])
         asked.origin = msgspec.structs.replace(asked.origin, is_numbered=True)
 
         def make(_: str, key: str, __: None) -> Awaitable[str]:
@@ -593,9 +594,9 @@ class DurableTurn:
             "effect", turn.keys.scope(), f"effect {name}", payload, "", name, key, False, origin
         )
 
-    def _known_by(self, asked: StepRequest, value: Any) -> None:
-        """Give the step `asked` a fingerprint of `value`. A replay recognises a step without a function by this fingerprint."""
-        digest, values = fingerprint({"": (value,)}), asked.origin.values
+    def _known_by(self, asked: StepRequest, *known: Any) -> None:
+        """Give the step `asked` a fingerprint of `known`. A replay recognises a step without a function by this fingerprint."""
+        digest, values = fingerprint({"": known}), asked.origin.values
         if asked.event:  # Stop a replay that waits for a different event.
             values = msgspec.structs.replace(values or Values(), given=digest)
         asked.origin = msgspec.structs.replace(asked.origin, fingerprint=digest, values=values)
