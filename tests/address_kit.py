@@ -167,7 +167,7 @@ agents:
   silver: {{use: "{module}:Vault"}}
 """
 TASKS = """
-apiVersion: aip/v2
+apiVersion: aip/v3
 kind: Plan
 metadata: {{name: payday}}
 inputs:

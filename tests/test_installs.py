@@ -90,7 +90,7 @@ server.run()
 ''')
 tools = {"clock": {"command": [sys.executable, "clock.py"], "allow": ["*"]}}
 tasks = {"read": {"agent": "tools.clock", "capability": "hour"}}
-plan = {"apiVersion": "aip/v2", "kind": "Plan", "metadata": {"name": "desk"}, "tools": tools, "tasks": tasks}
+plan = {"apiVersion": "aip/v3", "kind": "Plan", "metadata": {"name": "desk"}, "tools": tools, "tasks": tasks}
 Path("plan.yaml").write_text(repr(plan | {"outputs": {"hour": "${{ tasks.read.output }}"}}))
 with aip.embed("plan.yaml") as platform:
     assert "noon" in str(platform.result(platform.submit("plan.yaml", {})))

@@ -15,7 +15,7 @@ from wheel_kit import build, clone, install, run_desk
 from aip.base.system.extras import SLIM
 
 PLAN = """
-apiVersion: aip/v2
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: desk}
 models:

@@ -103,7 +103,7 @@ class Support(aip.LLMAgent):
         return f"refunded {usd} USD"
 """
 DESK_PLAN = """
-apiVersion: aip/v2
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: desk}
 limits: {budget: {usd: 5}}

@@ -65,7 +65,7 @@ def list_held(session: Session) -> None:
 def preview(session: Session) -> None:
     """List the work of an earlier release that this one would hold at its first start. Nothing is changed.
 
-    Run it before you start this release, and let that work finish first if you can. Exit code 3 if there is any.
+    Run it before you start this release, and let that work finish first if you can. Exit code 4 if there is any.
     """
     from ..migrations.waiting_work import preview as held_in
 

@@ -59,7 +59,7 @@ POOL = "0123456789ab"
 TYPES = {f"{name.lower()}@{POOL}": f"{__name__}:{name}" for name in ("Echo", "Asker", "Waiter", "Talker")}
 ASKED_AT_ONCE = 256
 PLAN = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: costs}
 agents:

@@ -24,7 +24,7 @@ from aip.orchestration.parse import parse
 from aip.storage.settings import DEFAULT_LIMITS, Home
 
 PLAN = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: bills}
 agents: {clerk: {use: "a2a://partner.example/a2a/clerk"}, other: {use: "a2a://partner.example/a2a/clerk"}}

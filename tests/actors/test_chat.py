@@ -14,6 +14,7 @@ from typing import Any, ClassVar
 import httpx2
 import processes_kit
 import pytest
+from aip.runtime.durable.older_marks import GAP
 from messages_kit import Sender, sending
 from processes_kit import POOL
 
@@ -27,7 +28,6 @@ from aip.governance.projects import DEFAULT, Project, ProjectStore, Role
 from aip.governance.projects.project import mint
 from aip.messaging import QueueFull, chats
 from aip.messaging.chat_context import STOPPED, WITHDRAWN
-from aip.runtime.durable.older_marks import GAP
 
 ADA = Caller("user:ada", Project(DEFAULT), Role.OPERATOR)
 USAGE = {"input_tokens": 7, "output_tokens": 3, "tokens": 10, "usd_micro": 5, "requests": 1}

@@ -28,7 +28,7 @@ def run(*pools: PoolUse, plans: Mapping[str, RunSpec] | None = None) -> RunSpec:
 
 # From the plan to its pools --------------------------------------------------------------------------------------------
 
-HEAD = "apiVersion: aip/v1\nkind: Plan\nmetadata: {name: p}\ntasks: {t: {agent: a, capability: c}}\n"
+HEAD = "apiVersion: aip/v3\nkind: Plan\nmetadata: {name: p}\ntasks: {t: {agent: a, capability: c}}\n"
 
 
 def test_the_plans_own_agents_are_one_group_and_records_stay_where_they_are(tmp_path: Path) -> None:

@@ -13,7 +13,6 @@ import aip
 from aip.actors.clients.shard import ShardClient
 from aip.actors.ipc import peers
 from aip.actors.shard.process import CheckpointShard
-from aip.base.versions import VERSIONS
 from aip.runtime.turns.agent_type import AgentType
 
 
@@ -49,9 +48,7 @@ async def test_first_calls_share_their_ray_calls_and_syncs(trucks, tmp_path, mon
         (cell,) = made.cell_processes()
         (shard,) = (one for one in made._opened if isinstance(one, CheckpointShard))
         for name, kind in ((f"echo@{POOL}", Truck), (f"asker@{POOL}", Depot)):
-            cell.cell.host.types[name] = AgentType(
-                name, f"{__name__}:{kind.__name__}", "", behaviours=VERSIONS["aip/v2"]
-            )
+            cell.cell.host.types[name] = AgentType(name, f"{__name__}:{kind.__name__}", "")
 
         class Handle:
             """The shard's Ray actor, as a cell calls it."""

@@ -19,7 +19,7 @@ from aip.runtime.journal.log import Journal
 from aip.storage.settings import Home
 
 PLAN = """\
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: p}
 agents: {a: {use: "m:A", replicas: 2}}

@@ -39,7 +39,7 @@ from aip.runtime.delivery.peer_identity import PeerIdentity, PeerProver, peer_ke
 
 AGENT, CELL = "writer@0123456789ab/1", "cell-0123456789ab-0"
 PLAN = b"""
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: writing}
 agents:

@@ -17,7 +17,7 @@ from aip.models.profiles import catalogue as model_catalogue
 from aip.orchestration.parse import parse
 from aip.storage.settings import Home
 
-HEAD = "apiVersion: aip/v1\nkind: Plan\nmetadata: {name: p}\nmodels: {w: 'openai:gpt-6-sol'}\n"
+HEAD = "apiVersion: aip/v3\nkind: Plan\nmetadata: {name: p}\nmodels: {w: 'openai:gpt-6-sol'}\n"
 INNER = HEAD + "tasks: {t: {agent: models.w, capability: chat, with: {messages: []}}}\n"
 PLAN = HEAD + "agents: {a: {use: agents:A}}\ntasks: {t: {agent: a, capability: a}, u: {plan: inner.yaml}}\n"
 CODE = "import aip\n\nclass A(aip.Agent):\n    @aip.capability\n    async def a(self) -> int:\n        return 1\n"

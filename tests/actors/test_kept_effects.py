@@ -28,7 +28,7 @@ from aip.runtime.delivery.frame_auth import SenderNotAllowed
 
 AGENT, CELL = f"echo@{POOL}/till.1", f"cell-{POOL}-0"
 PLAN = b"""
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: shop}
 agents:

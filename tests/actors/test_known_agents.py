@@ -16,7 +16,7 @@ from aip.runtime.delivery.placement import AgentFacts, Placement
 
 RUN = "r-0123456789abcdefgh"
 PLAN = b"""
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: names}
 models:

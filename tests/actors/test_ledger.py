@@ -35,7 +35,7 @@ from aip.runtime.turns.turn import CURRENT
 from aip.storage.settings import Home
 
 SOURCE = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: desk}
 limits: {budget: %s}

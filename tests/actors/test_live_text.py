@@ -38,7 +38,7 @@ pytestmark = pytest.mark.timeout(120)
 
 RUN = "r-000000000000000001"
 PLAN = b"""
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: shop}
 agents:

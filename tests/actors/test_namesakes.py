@@ -28,7 +28,7 @@ class Greeter(aip.Agent):
         return __name__
 """
 PLAN = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {{name: p}}
 agents:

@@ -16,7 +16,7 @@ from aip.orchestration.parse import parse
 from aip.protocols.mcp.tools import AgentTools
 
 PLAN = b"""
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: ship-it, description: Ship a thing.}
 inputs:

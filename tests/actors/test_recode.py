@@ -16,7 +16,7 @@ from aip.errors import PlanInvalid, UsageError
 from aip.storage.settings import Home
 
 PLAN = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: letters}
 agents: {writer: {use: agents:Writer, isolation: process}, reader: {use: agents:Reader}}

@@ -25,7 +25,7 @@ from aip.testing import configured, platform
 from aip.testing.local_platform import RUN
 
 PLAN = b"""\
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: p}
 defaults: {retry: {attempts: 1}}

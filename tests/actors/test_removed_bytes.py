@@ -59,7 +59,7 @@ class Clerk(aip.Agent):
 
 
 PLAN = {
-    "apiVersion": "aip/v1",
+    "apiVersion": "aip/v3",
     "metadata": {"name": "shop"},
     "models": {"writer": {"base_url": "http://127.0.0.1:9/v1", "model": "m"}},
     "agents": {

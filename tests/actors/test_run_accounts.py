@@ -25,7 +25,7 @@ from aip.runtime.delivery.placement import CellRecord
 from aip.runtime.journal.disk import DiskStorage
 
 SOURCE = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: spending}
 limits: {budget: {tokens: 100}}

@@ -124,7 +124,7 @@ def test_a_tool_server_starts_again_only_if_its_own_file_was_edited(tmp_path: Pa
 async def test_a_grant_revoked_by_an_update_also_ends_for_the_older_type(tmp_path: Path) -> None:
     def granting(kind: str, effects: str) -> RunSpec:
         agents = f"agents: {{a: {{use: 'agents:A', effects: [{effects}]}}}}"
-        source = f"apiVersion: aip/v1\nkind: Plan\nmetadata: {{name: desk}}\n{agents}"
+        source = f"apiVersion: aip/v3\nkind: Plan\nmetadata: {{name: desk}}\n{agents}"
         return msgspec.structs.replace(spec(RUN, a=kind), plan_source=source.encode())
 
     home, known = Home(tmp_path), granting("old", "mail, shop")

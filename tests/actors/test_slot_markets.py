@@ -179,7 +179,7 @@ def test_slots_and_tasks_share_the_budget_of_a_run(home: Home, tmp_path: Path) -
 
     def bid(usd: float) -> RunSpec:
         text = f"""
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {{name: p}}
 limits: {{deadline: 2h, slot_price: {{gpu: 0.40}}, budget: {{usd: {usd}}}}}

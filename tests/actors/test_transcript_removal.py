@@ -120,7 +120,7 @@ async def test_a_message_to_a_runs_agent_gets_the_plans_retention_and_the_sender
     shard: Shard,
 ) -> None:
     plan = (
-        b"{apiVersion: aip/v1, kind: Plan, metadata: {name: a}, transcripts: 7d, agents: {a: {use: 'a:A'}}}"
+        b"{apiVersion: aip/v3, kind: Plan, metadata: {name: a}, transcripts: 7d, agents: {a: {use: 'a:A'}}}"
     )
     write_spec(shard.home, RunSpec(RUN, plan, "plan.yaml", b"\x80", {}, [], "user:ada", 0.0))
     labels = {"message": "m-1", "sender": f"talker@p/{conversation_key('user:ada', 'c1')}"}

@@ -23,7 +23,7 @@ from aip.storage import stores
 from aip.storage.settings import Home
 
 PLAN = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: books}
 agents: {clerk: {use: "bookkeeping:Clerk", data: books}}

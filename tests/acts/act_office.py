@@ -50,9 +50,8 @@ class Office:
     """One application for all cells. `cells` has the road of each cell by its name, and `rules` its rules by their place."""
 
     def __init__(
-        self, root: Path, outside: Outside, stack: ExitStack, cells: Mapping[str, str], rules, version: str
+        self, root: Path, outside: Outside, stack: ExitStack, cells: Mapping[str, str], rules
     ) -> None:
-        self.version = version
         self.folder, self.home, self._log = root / "app", root / "home", root / "worker.log"
         self.outside, self._stack, self._cells, self._rules = outside, stack, cells, rules
         self.unruled: set[str] = set()  # The cells whose rules the policy has refused.
@@ -115,11 +114,10 @@ class Office:
         roads = {self._cells[name] for name in names}
         connectors = sorted(names.intersection(self.names("connector")))
         plan = {
-            "apiVersion": self.version,
+            "apiVersion": "aip/v3",
             "kind": "Plan",
             "metadata": {"name": title.replace("_", "-")},
             "untrusted": "allow",
-            "ungoverned": "refuse",  # Under aip/v1 the framework would otherwise need its vendor's key.
             "agents": {"clerk": {"use": "acting:Clerk", "effects": connectors}},
         }
         if len(names) == 1 and (once_per := self._once_per("framework", names)):
@@ -273,11 +271,11 @@ class Office:
 
 
 @contextmanager
-def opened(root: Path, cells: Mapping[str, str], rules: dict, version: str) -> Iterator[Office]:
+def opened(root: Path, cells: Mapping[str, str], rules: dict) -> Iterator[Office]:
     with ExitStack() as stack:
         outside = stack.enter_context(outside_world(root / "ledger"))
         patch = stack.enter_context(pytest.MonkeyPatch.context())
         patch.setenv("AIP_HOME", str(root / "home"))
         patch.setenv("ACTS_OUTSIDE", outside.url)
         patch.setenv("ACTS_CELLS", str(root / "cells.json"))
-        yield Office(root, outside, stack, cells, rules, version)
+        yield Office(root, outside, stack, cells, rules)

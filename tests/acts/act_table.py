@@ -253,69 +253,6 @@ CELLS = {
     for road in roads.split()
 }
 
-NEWEST = "aip/v3"  # The version of the table.
-# The cells in which each older version differs from the next newer one, by check. None means that the check does not apply.
-OLDER: dict[str, dict[str, dict[str | None, str]]] = {
-    "aip/v2": {
-        "equal_in_work": {"acts twice": "unlisted_mcp"},
-        "equal_by_client": {"acts twice": "unlisted_mcp"},
-        "other_in_work": {"first result": "capability listed_mcp", "acts twice": "unlisted_mcp"},
-        "other_item": {"acts twice": "unlisted_mcp"},
-        "other_person": {"acts twice": "unlisted_mcp"},
-        "other_by_client": {
-            "first result, warns": "capability listed_mcp",
-            "acts twice, warns": "unlisted_mcp framework spend",
-        },
-        "equal_keyless": {"acts twice": "unlisted_mcp framework"},
-        "acts_then_fails": {"acts twice": "listed_mcp unlisted_mcp"},
-        "answer_lost": {"acts twice": "unlisted_mcp"},
-        "entered_by_client": {"first result, warns": "capability listed_mcp", None: "unlisted_mcp"},
-        "entered_other_person": {None: "unlisted_mcp"},
-        "certainly_fails": {"acts once": "listed_mcp unlisted_mcp"},
-        "repeat_sum": {None: "unlisted_mcp"},
-        "repeat_full_sum": {None: "unlisted_mcp"},
-        "repeat_approved": {None: "unlisted_mcp"},
-        "repeat_denied": {None: "unlisted_mcp"},
-        "killed_at_last": {None: "unlisted_mcp"},
-        "audited": {"none": "unlisted_mcp"},
-        "crash_after_intent": {"acts once": "unlisted_mcp"},
-        "crash_after_act": {"acts twice": "unlisted_mcp"},
-        "changed_effect": {None: "unlisted_mcp"},
-        "changed_durable": {None: "unlisted_mcp"},
-        "whole_crash_after_intent": {"acts once": "unlisted_mcp"},
-        "whole_crash_after_act": {"acts twice": "unlisted_mcp"},
-    },
-    "aip/v1": {
-        "equal_by_client": {"acts twice": "spend"},
-        "other_by_client": {"acts twice": "framework"},
-        "equal_keyless": {"acts twice": "function capability listed_mcp connector"},
-        "acts_then_fails": {"acts twice": "function capability connector framework"},
-        "answer_lost": {"acts twice": "framework"},
-        "entered_by_client": {"first result, warns": "function"},
-        "killed_at_last": {None: "framework"},
-        "audited": {"none": "framework"},
-        "crash_after_intent": {"acts once": "framework"},
-        "crash_after_act": {"acts twice": "framework", None: "spend"},
-        "crash_after_record": {"acts twice": "spend"},
-        "changed_effect": {"acts twice": "framework"},
-        "changed_durable": {"acts twice": "framework"},
-        # A script's retry begins anew, and a plan's rules do not bind its schedules.
-        "final_error": {"acts twice": "listed_mcp"},
-        "scheduled_repeat": {None: "capability"},
-        # The outcomes of business keys are not tabulated for this version.
-        **{check: {None: " ".join(ROADS)} for check in ON_ACT | ON_WHOLE},
-    },
-}
-
-
-def cells_of(version: str, variants: dict[tuple[str, str], str]) -> dict[tuple[str, str], object]:
-    """Return the cells of a version. `variants` has the newest outcomes of the checks that are no rows."""
-    cells: dict[tuple[str, str], object] = {**CELLS, **variants}
-    for older in list(OLDER)[: [NEWEST, *OLDER].index(version)]:
-        for check, row in OLDER[older].items():
-            cells |= {(road, check): outcome for outcome, roads in row.items() for road in roads.split()}
-    return cells
-
 
 def block() -> str:
     """Return the manual's section on the matrix."""
@@ -337,7 +274,7 @@ def block() -> str:
 
     introduction = (
         "A *road* is a way to change the outside world. The tests try each road against each check, with a ledger that does not "
-        "deduplicate as their witness, and with `kill -9` for each crash. The plans are under `aip/v3` with its defaults. "
+        "deduplicate as their witness, and with `kill -9` for each crash. The plans have the default settings. "
         "For a function and a connector, the key of a check is that of `ctx.effect`. "
         "Without one, they act as a framework's tool does under a client's key."
     )

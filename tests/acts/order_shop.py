@@ -21,8 +21,7 @@ CALL_S = 120
 
 
 class Shop:
-    def __init__(self, root: Path, model_url: str, version: str) -> None:
-        self.version = version
+    def __init__(self, root: Path, model_url: str) -> None:
         self._folder, self._home, self._outside = root / "app", root / "home", root / "outside"
         self._log, self._clients = root / "worker.log", ThreadPoolExecutor(64)
         shutil.copytree(Path(__file__).parent / "orders_app", self._folder)
@@ -48,7 +47,7 @@ class Shop:
         self._write_plan("shop", agents=agents, models={"writer": model})
 
     def _write_plan(self, name: str, **keys: object) -> Path:
-        plan = {"apiVersion": self.version, "kind": "Plan", "metadata": {"name": name}, "untrusted": "allow"}
+        plan = {"apiVersion": "aip/v3", "kind": "Plan", "metadata": {"name": name}, "untrusted": "allow"}
         (path := self._folder / f"{name}.yaml").write_text(json.dumps(plan | {"rules": "rules.yaml", **keys}))
         return path
 

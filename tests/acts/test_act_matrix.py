@@ -7,23 +7,21 @@
     act_office.py     the application, in a process that the tests kill
     act_outside.py    the ledger, which is the witness
 
-The id of a cell is VERSION-ROAD-CHECK, so `-k v3-connector-killed` tries one cell, and `-k v3-connector-` one road. The
+The id of a cell is ROAD-CHECK, so `-k connector-killed` tries one cell, and `-k connector-` one road. The
 application is built for the selected cells only. Cells that wait for the same crash or policy share it.
 
 The roads share the code of business keys. So CI tries each of those checks on one or two roads in turn, and the night on all.
-The night also tries the older versions.
 """
 
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack
-from functools import lru_cache
+from collections.abc import Iterator
+from contextlib import AbstractContextManager
 from pathlib import Path
 
 import pytest
 from act_checks import CHECKS, VARIANTS, Check, Unexpected, rule_for
 from act_drivers import Driver, driver_of
 from act_office import Office, opened
-from act_table import NEWEST, OLDER, cells_of
+from act_table import CELLS
 from once_checks import ONCE_CHECKS
 from simulation.roads import ROADS
 
@@ -40,29 +38,24 @@ OF_VARIANTS = {
 Cell = tuple[str, str]
 
 
-def expected(version: str) -> dict[Cell, str]:
-    cells = cells_of(version, OF_VARIANTS)
-    return {cell: outcome for cell, outcome in cells.items() if isinstance(outcome, str)}
-
-
-EXPECTED = {version: expected(version) for version in (NEWEST, *OLDER)}
+EXPECTED = {cell: outcome for cell, outcome in (CELLS | OF_VARIANTS).items() if isinstance(outcome, str)}
 
 
 def check_of(cell: Cell) -> Check:
     return (CHECKS | ONCE_CHECKS | VARIANTS)[cell[1]]
 
 
-def in_order(version: str) -> list[Cell]:
+def in_order() -> list[Cell]:
     """Return the cells with those last that change the application for all others."""
     events = "", "policy", "restart", "release"
-    return sorted(EXPECTED[version], key=lambda cell: events.index(check_of(cell).shares))
+    return sorted(EXPECTED, key=lambda cell: events.index(check_of(cell).shares))
 
 
-def is_nightly(version: str, cell: Cell) -> bool:
+def is_nightly(cell: Cell) -> bool:
     road, check = cell
-    if version != NEWEST or check not in ONCE_CHECKS:
-        return version != NEWEST
-    roads = [other for other in ROADS if (other, check) in EXPECTED[version]]
+    if check not in ONCE_CHECKS:
+        return False
+    roads = [other for other in ROADS if (other, check) in EXPECTED]
     turn = (roads.index(road) + list(ONCE_CHECKS).index(check)) % len(roads)
     return turn not in ((0, 2) if check.startswith("once_") else (0,))
 
@@ -136,7 +129,7 @@ def rules_of(cell: Cell, rules: tuple[dict, ...]) -> list[dict]:
     return [rule_for(cell[0], "_".join(cell), rule) for rule in rules]
 
 
-def opened_for(version: str, cells: list[Cell], root: Path) -> AbstractContextManager[Office]:
+def opened_for(cells: list[Cell], root: Path) -> AbstractContextManager[Office]:
     rules = {}
     for cell in cells:
         plan, policy = check_of(cell).plan, check_of(cell).policy
@@ -146,44 +139,26 @@ def opened_for(version: str, cells: list[Cell], root: Path) -> AbstractContextMa
             ("plan", "_".join(cell)): rules_of(cell, plan),
             ("policy", "_".join(cell)): rules_of(cell, policy),
         }
-    return opened(root, {"_".join(cell): cell[0] for cell in cells}, rules, version)
+    return opened(root, {"_".join(cell): cell[0] for cell in cells}, rules)
 
 
 @pytest.fixture(scope="module")
-def matrix_of(request, tmp_path_factory) -> Iterator[Callable[[str], Matrix]]:
-    """Yield a function that gives the matrix of a version. One office is open at a time."""
-    chosen = [
-        item.callspec.params
+def matrix(request, tmp_path_factory) -> Iterator[Matrix]:
+    cells = [
+        item.callspec.params["cell"]
         for item in request.session.items
-        if item.path == request.path
-        and "matrix_of" in item.fixturenames
-        and not item.get_closest_marker("skip")
+        if item.path == request.path and "matrix" in item.fixturenames and not item.get_closest_marker("skip")
     ]
-    with ExitStack() as stack:
-
-        @lru_cache(1)
-        def matrix(version: str) -> Matrix:
-            stack.close()
-            cells = [params["cell"] for params in chosen if params["version"] == version]
-            return Matrix(
-                stack.enter_context(opened_for(version, cells, tmp_path_factory.mktemp("acts"))), cells
-            )
-
-        yield matrix
+    with opened_for(cells, tmp_path_factory.mktemp("acts")) as office:
+        yield Matrix(office, cells)
 
 
 @pytest.mark.parametrize(
-    ("version", "cell"),
+    "cell",
     [
-        pytest.param(
-            version,
-            cell,
-            marks=[pytest.mark.nightly] * is_nightly(version, cell),
-            id="-".join((version[-2:], *cell)),
-        )
-        for version in EXPECTED
-        for cell in in_order(version)
+        pytest.param(cell, marks=[pytest.mark.nightly] * is_nightly(cell), id="-".join(cell))
+        for cell in in_order()
     ],
 )
-def test_an_act_has_the_outcome_that_the_table_says(matrix_of, version: str, cell: Cell):
-    assert matrix_of(version).outcome(cell) == EXPECTED[version][cell]
+def test_an_act_has_the_outcome_that_the_table_says(matrix, cell: Cell):
+    assert matrix.outcome(cell) == EXPECTED[cell]

@@ -5,13 +5,11 @@ from pathlib import Path
 
 import pytest
 from act_office import opened
-from test_act_matrix import Matrix, expected
+from test_act_matrix import EXPECTED, Matrix
 
 import aip
 from aip.runtime.state.effect_table import ENDINGS, STEPS
 
-VERSION = "aip/v2"  # Only this version takes all decisions.
-EXPECTED = expected(VERSION)
 WITNESSES = {
     "NEW ANYTHING": "function-equal_in_work",
     "OPEN IDEMPOTENT": "function-idempotent_after_loss",
@@ -47,7 +45,7 @@ def test_a_cell_fails_without_the_decision(decision, is_removed, tmp_path, monke
     road, check = cell = tuple(WITNESSES[decision].split("-"))
     monkeypatch.setenv("ACTS_WITHOUT", decision if is_removed else "")
     monkeypatch.setattr("act_office.PATIENCE_S", 30)
-    with opened(tmp_path, {f"{road}_{check}": road}, {}, VERSION) as office:
+    with opened(tmp_path, {f"{road}_{check}": road}, {}) as office:
         try:
             outcome = Matrix(office, [cell]).outcome(cell)
         except AssertionError as error:  # The cell has waited in vain.

@@ -3,7 +3,7 @@
 from itertools import product
 
 from act_checks import CHECKS
-from act_table import CELLS, OUTCOMES, SEMANTICS, TABLE, DoesNotApply, cells_of, with_block
+from act_table import CELLS, OUTCOMES, SEMANTICS, TABLE, DoesNotApply, with_block
 from once_checks import ONCE_CHECKS
 from simulation.roads import ROADS
 
@@ -18,11 +18,10 @@ def test_each_outcome_is_explained_and_occurs():
 
 
 def test_the_registry_says_of_each_road_what_the_table_says():
-    cells = cells_of("aip/v2", {})  # From aip/v3 on, an MCP tool that is not listed is an effect too.
     for name, road in ROADS.items():
-        assert road.has_doubts == (cells[name, "crash_after_act"] == "doubt"), name
-        assert (road.key is None) == (cells[name, "other_by_client"] == "acts twice, warns"), name
-        assert (road.record is None) == (cells[name, "equal_by_client"] == "acts twice"), name
+        assert road.has_doubts == (CELLS[name, "crash_after_act"] == "doubt"), name
+        assert (road.key is None) == (CELLS[name, "other_by_client"] == "acts twice, warns"), name
+        assert (road.record is None) == (CELLS[name, "equal_by_client"] == "acts twice"), name
 
 
 def test_the_manual_has_the_current_table():

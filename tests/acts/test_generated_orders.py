@@ -29,7 +29,6 @@ from act_outside import outside_world
 from order_scenarios import ACCOUNTS, CARRIERS, KINDS, Order, Step, scenario
 from order_shop import Shop
 
-from aip.base.versions import VERSIONS
 from aip.errors import AIPError, ApprovalNeeded, NotFound, UsageError
 from aip.runtime.state.shared_keys import SHARED
 
@@ -128,12 +127,7 @@ class Play:
     def _decide(self, row: dict) -> None:
         platform = self.shop.platform
         if row["kind"] == "abandoned":
-            try:
-                self._note("continued", row["id"], platform.continue_work(row["id"]))
-            except UsageError as error:
-                if "has no record of what it has done" not in error.message or self.shop.version != "aip/v1":
-                    raise
-                self._note("dismissed", row["id"], platform.dismiss_work(row["id"]))
+            self._note("continued", row["id"], platform.continue_work(row["id"]))
         elif row["kind"] == "doubt":
             payment = self._payment(order := self._order_in(row))
             platform.resolve_effect(row["id"], bool(payment), payment and payment[2])
@@ -168,9 +162,8 @@ class Play:
         for order, holder in holders.items():
             kind, _, id = holder["work"].removeprefix("the ").partition(" ")
             try:
-                # A model has read the error, or a call of aip/v1 could not be continued.
-                is_lost_call = holder["work"] == "a client's call" and self.shop.version == "aip/v1"
-                if is_lost_call or (kind == "message" and platform.message(id)["state"] == "done"):
+                # A model has read the error.
+                if kind == "message" and platform.message(id)["state"] == "done":
                     self.shop.repeat(order, holder["idempotency_key"])
                 elif kind == "message":
                     platform.retry_message(id)
@@ -257,27 +250,25 @@ class Play:
 
 
 def cases() -> list:
-    """CI tries two seeds under the newest version. The night's seeds take turns among all versions."""
+    """CI tries two seeds, and the night the others."""
     first, _, last = os.environ.get("ORDER_SEEDS", "0-13").partition("-")
-    is_chosen, versions = "ORDER_SEEDS" in os.environ, list(VERSIONS)
+    is_chosen = "ORDER_SEEDS" in os.environ
     return [
         pytest.param(
             seed,
-            version := versions[-1 if seed < 2 else seed % len(versions)],
             marks=[pytest.mark.nightly] * (seed >= 2 and not is_chosen),
-            id=f"seed-{seed}-{version[-2:]}",
+            id=f"seed-{seed}",
         )
         for seed in range(int(first), int(last or first) + 1)
     ]
 
 
-@pytest.mark.parametrize(("seed", "version"), cases())
-def test_each_order_is_paid_once_and_the_books_agree(seed, version, tmp_path, monkeypatch):
+@pytest.mark.parametrize("seed", cases())
+def test_each_order_is_paid_once_and_the_books_agree(seed, tmp_path, monkeypatch):
     monkeypatch.setenv("ORDERS_OUTSIDE", str(tmp_path / "outside"))
-    monkeypatch.setenv("ORDERS_VERSION", version)
     orders, steps = scenario(seed)
     with outside_world(tmp_path / "unused") as outside:
-        play = Play(shop := Shop(tmp_path, outside.url, version), orders, seed)
+        play = Play(shop := Shop(tmp_path, outside.url), orders, seed)
         try:
             shop.start()
             for step in steps:

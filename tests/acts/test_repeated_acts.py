@@ -1,6 +1,7 @@
-"""Under aip/v3, an act that a model or a resumed node repeats under a new key waits for a person."""
+"""An act that a model or a resumed node repeats under a new key waits for a person."""
 
 import functools
+from contextlib import asynccontextmanager
 from typing import TypedDict
 
 import pytest
@@ -13,8 +14,8 @@ from pydantic_ai import Agent as PydanticAgent
 import aip
 import aip.testing
 from aip.adapters import current_context, langgraph, pydantic_ai
-from aip.base.versions import VERSIONS
 from aip.errors import ApprovalNeeded
+from aip.runtime.guard.sessions import PLAN_SETTING
 from aip.testing import ScriptedModel, tool_call
 
 paid: list[str] = []
@@ -98,12 +99,13 @@ each_desk = pytest.mark.parametrize("desk", DESKS.values(), ids=DESKS)
 LAMP, MUG = tool_call("pay", ref="lamp"), tool_call("pay", ref="mug")
 
 
-def platform(desk, *script, version="aip/v3"):
-    """Return a platform that has the behaviours of a plan with `untrusted: allow`, so that only a repeat needs an approval."""
+@asynccontextmanager
+async def platform(desk, *script):
+    """Trust the results of tools, as `untrusted: allow` does, so that only a repeat needs an approval."""
     agents = aip.testing.configured(desk, "desk"), aip.testing.configured(Till)
-    for agent in agents:
-        agent.behaviours = VERSIONS[version]
-    return aip.testing.platform(*agents, ScriptedModel("writer", *script))
+    async with aip.testing.platform(*agents, ScriptedModel("writer", *script)) as p:
+        p.labels[PLAN_SETTING] = "allow"
+        yield p
 
 
 @each_desk
@@ -130,11 +132,9 @@ async def test_a_call_after_a_certain_failure_or_in_the_next_turn_is_no_repeat(d
     assert paid == ["lamp", "lamp"]
 
 
-@pytest.mark.parametrize(
-    ("desk", "version"), [(Unlimited, "aip/v3"), (Reader, "aip/v3"), (WithCapability, "aip/v2")]
-)
-async def test_a_declared_repeat_a_read_and_an_older_version_need_no_approval(desk, version):
-    async with platform(desk, LAMP, LAMP, "Done.", version=version) as p:
+@pytest.mark.parametrize("desk", [Unlimited, Reader])
+async def test_a_declared_repeat_and_a_read_need_no_approval(desk):
+    async with platform(desk, LAMP, LAMP, "Done.") as p:
         await p.call("desk/1", "ask", prompt="Pay me back.")
     assert paid == ["lamp", "lamp"]
 

@@ -20,7 +20,7 @@ UPDATE = {"update": True}
 @pytest.fixture(scope="module")
 def office(tmp_path_factory) -> Iterator[Office]:
     with opened(
-        tmp_path_factory.mktemp("updates"), {name: cell[0] for name, cell in CELLS.items()}, {}, "aip/v2"
+        tmp_path_factory.mktemp("updates"), {name: cell[0] for name, cell in CELLS.items()}, {}
     ) as office:
         yield office
 

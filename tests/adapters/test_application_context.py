@@ -1,4 +1,4 @@
-"""The application's context: given for each person, kept through waits and chats, or the work stops (semantics W23)."""
+"""The application's context: given for each person, kept through waits and chats, or the work stops (semantics W28)."""
 
 from __future__ import annotations
 
@@ -30,7 +30,6 @@ from aip.adapters import langgraph, openai_agents
 from aip.adapters.pydantic_ai import agent_of
 from aip.errors import UsageError
 from aip.runtime.durable.recorder import StepsDiverged
-from aip.runtime.inference.context_changes import ContextChanges
 from aip.runtime.turns.object_forms import is_authors
 from aip.testing import ScriptedModel, configured, platform, tool_call
 
@@ -316,22 +315,3 @@ def test_a_pip_installed_package_in_any_folder_is_not_author_code(
     for name in ("vendored_db", "own_shop"):
         monkeypatch.setitem(sys.modules, name, SimpleNamespace(__path__=[str(tmp_path / name)]))
     assert [is_authors("vendored_db.engine"), is_authors("own_shop")] == [False, True]
-
-
-@pytest.mark.parametrize("is_written", [False, True])
-def test_a_context_change_by_an_unrecorded_concurrent_step_raises_steps_diverged(is_written: bool) -> None:
-    first, wallet = ContextChanges(), Wallet("ann")
-    reads, pays = (first.begin(name, [wallet], None) for name in ("reads", "pays"))
-    wallet.usd -= 30
-    first.end(pays)
-    if is_written:
-        first.written(pays)
-    record: Any = first.end(reads)
-    assert record["beside"] == ({} if is_written else {"pays": 1})
-    if not is_written:  # Only the record of `reads` has survived the crash.
-        second, wallet = ContextChanges(), Wallet("ann")
-        second.restore(record, [wallet], "tool reads")
-        pays = second.begin("pays", [wallet], None)
-        wallet.usd -= 30
-        with pytest.raises(StepsDiverged, match="may have made this change twice"):
-            second.end(pays)

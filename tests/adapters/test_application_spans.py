@@ -53,8 +53,7 @@ def paths() -> Counter[str]:
     return Counter(map(path, spans.values()))
 
 
-@pytest.mark.parametrize("version", ["aip/v1", "aip/v2"])
-async def test_a_turn_with_waits_is_one_trace_that_its_export_shares(version: str, tmp_path: Any) -> None:
+async def test_a_turn_with_waits_is_one_trace_that_its_export_shares(tmp_path: Any) -> None:
     def refund(order: str, reason: str = "none") -> str:
         mark("sql")
         return order
@@ -69,7 +68,7 @@ async def test_a_turn_with_waits_is_one_trace_that_its_export_shares(version: st
     calls = tool_call("look"), [tool_call("refund", order="A"), tool_call("refund", order="B")]
     things = configured(agent_of(agent), "shop"), ScriptedModel("writer", *calls, "Done")
     (rules := tmp_path / "rules.yaml").write_text("rules: [{capability: refund, then: approval}]")
-    options = {"policy": rules, "approver": lambda _: True, "skip_time": True, "api_version": version}
+    options = {"policy": rules, "approver": lambda _: True, "skip_time": True}
     async with platform(*things, **options, repeat_framework_tools=["look"]) as p:
         await (ada := p.as_user("ada", app="shop")).call(
             "shop/a", "ask", prompt="Refund.", fields={"labels": {"conversation": "c-1"}}

@@ -56,7 +56,7 @@ def charge(config: RunnableConfig) -> str:
 
 @pytest.fixture
 def buy(monkeypatch, tmp_path):
-    async def buy(new_cart, api_version):
+    async def buy(new_cart):
         graph = create_agent("openai:gpt-4o", [coupon, charge])
 
         class Shop(aip.Agent):
@@ -69,7 +69,7 @@ def buy(monkeypatch, tmp_path):
             "writer", tool_call("coupon"), tool_call("coupon"), tool_call("charge"), "Done."
         )
         (rules := tmp_path / "rules.yaml").write_text("rules: [{capability: charge, then: approval}]")
-        options = {"api_version": api_version, "policy": rules, "approver": lambda asked: True}
+        options = {"policy": rules, "approver": lambda asked: True}
         async with platform(configured(Shop, "shop"), model, **options) as p:
             await p.call("shop/a", "buy")
 
@@ -79,11 +79,9 @@ def buy(monkeypatch, tmp_path):
         yield buy
 
 
-@pytest.mark.parametrize(("new_cart", "api_version"), [(lambda: {"usd": 100}, "aip/v1"), (Cart, "aip/v2")])
-async def test_a_replay_changes_the_turns_own_objects_again_and_leaves_shared_ones(
-    buy, new_cart, api_version, caplog
-):
-    await buy(new_cart, api_version)
+@pytest.mark.parametrize("new_cart", [lambda: {"usd": 100}, Cart])
+async def test_a_replay_changes_the_turns_own_objects_again_and_leaves_shared_ones(buy, new_cart, caplog):
+    await buy(new_cart)
     assert ledger == ["coupon", "coupon", 70]
     assert "`ledger` in `configurable` is or holds an object that turns share" in caplog.text
     assert "`cart`" not in caplog.text
@@ -91,13 +89,13 @@ async def test_a_replay_changes_the_turns_own_objects_again_and_leaves_shared_on
 
 @pytest.mark.parametrize("other", [threading.Lock(), "x" * 300_000], ids=["client", "large"])
 async def test_data_beside_a_value_that_cannot_be_recorded_is_restored(buy, other):
-    await buy(lambda: {"inner": [{"usd": 100, "other": other}]}, "aip/v2")
+    await buy(lambda: {"inner": [{"usd": 100, "other": other}]})
     assert ledger == ["coupon", "coupon", 2, 70]
 
 
 async def test_a_replay_stops_after_a_key_beside_a_client_was_removed(buy):
     with pytest.raises(StepsDiverged, match="changed `cart` in `configurable`"):
-        await buy(lambda: {"usd": 100, "voucher": 15, "db": threading.Lock()}, "aip/v2")
+        await buy(lambda: {"usd": 100, "voucher": 15, "db": threading.Lock()})
     assert set(ledger) == {"coupon"}
 
 
@@ -125,5 +123,5 @@ def test_a_value_with_too_many_parts_gets_a_warning_and_its_neighbours_are_resto
 async def test_a_replay_that_builds_another_object_stops(buy):
     prices = itertools.count(100)
     with pytest.raises(StepsDiverged, match="changed `cart` in `configurable`"):
-        await buy(lambda: {"usd": next(prices)}, "aip/v2")
+        await buy(lambda: {"usd": next(prices)})
     assert set(ledger) == {"coupon"}

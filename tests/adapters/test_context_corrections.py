@@ -1,11 +1,9 @@
-"""Under aip/v1 a context never gives a wrong amount in silence, and never carries one person's data to another."""
+"""A context never gives a wrong amount in silence, and never carries one person's data to another."""
 
 from __future__ import annotations
 
 import contextlib
-import copy
 import pickle
-import random
 import sqlite3
 import types
 from dataclasses import dataclass
@@ -19,8 +17,6 @@ from vendor_kit import running, vendors
 import aip
 from aip.adapters.pydantic_ai import agent_of
 from aip.runtime.guard.conversations import conversation_key
-from aip.runtime.inference import context_snapshots
-from aip.runtime.inference.context_changes import ContextChanges
 from aip.runtime.transcripts.transcript import StepsDiverged
 from aip.testing import ScriptedModel, configured, platform, tool_call
 
@@ -115,8 +111,7 @@ class Cart(BaseModel):
     usd: int = 100
 
 
-@pytest.mark.parametrize("version", ["aip/v1", "aip/v2"])
-async def test_the_state_of_state_deps_is_restored(version, tmp_path):
+async def test_the_state_of_state_deps_is_restored(tmp_path):
     async def coupon(ctx: pydantic_ai.RunContext[object]) -> int:
         ctx.deps.state.usd -= 30
         return 30
@@ -127,18 +122,15 @@ async def test_the_state_of_state_deps_is_restored(version, tmp_path):
     async def program(ctx):
         await pydantic_ai.Agent("openai:gpt-4o", tools=[coupon, charge]).run("Go.", deps=StateDeps(Cart()))
 
-    async with across_an_approval(program, tmp_path, "coupon", "charge", api_version=version) as p:
+    async with across_an_approval(program, tmp_path, "coupon", "charge") as p:
         await p.call("app/a", "durable")
     assert store.paid == [70]
 
 
 @pytest.mark.matrix
-@pytest.mark.parametrize("version", ["aip/v1", "aip/v2"])
 @pytest.mark.parametrize("commits", [True, False])
 @pytest.mark.parametrize("begins", ["select 1", "insert into book values ('visit')"])
-async def test_a_replay_stops_after_a_tool_that_has_left_its_transaction_open(
-    version, commits, begins, tmp_path
-):
+async def test_a_replay_stops_after_a_tool_that_has_left_its_transaction_open(commits, begins, tmp_path):
     async def book(ctx: pydantic_ai.RunContext[Deps]) -> None:
         ctx.deps.db.execute("insert into book values ('return')")
 
@@ -157,7 +149,7 @@ async def test_a_replay_stops_after_a_tool_that_has_left_its_transaction_open(
             )
 
     calls = "book", *["commit"] * commits, "charge"
-    async with across_an_approval(program, tmp_path, *calls, api_version=version) as p:
+    async with across_an_approval(program, tmp_path, *calls) as p:
         with (
             contextlib.nullcontext() if commits else pytest.raises(StepsDiverged, match="tool book has left")
         ):
@@ -165,8 +157,7 @@ async def test_a_replay_stops_after_a_tool_that_has_left_its_transaction_open(
     assert store.paid == [1] * commits
 
 
-@pytest.mark.parametrize("version", ["aip/v1", "aip/v2"])
-async def test_a_replay_stops_if_it_adds_the_question_to_its_own_history_again(version, tmp_path):
+async def test_a_replay_stops_if_it_adds_the_question_to_its_own_history_again(tmp_path):
     import agents
 
     history = []
@@ -176,45 +167,7 @@ async def test_a_replay_stops_if_it_adds_the_question_to_its_own_history_again(v
         tool = agents.function_tool(lambda: store.paid.append(1), name_override="charge")
         await agents.Runner.run(agents.Agent(name="shop", model="gpt-4o", tools=[tool]), list(history))
 
-    async with across_an_approval(program, tmp_path, "charge", api_version=version) as p:
+    async with across_an_approval(program, tmp_path, "charge") as p:
         with pytest.raises(StepsDiverged):
             await p.call("app/a", "durable")
     assert store.paid == []
-
-
-def test_a_declared_service_is_left_out_of_context_snapshots():
-    (picture,) = context_snapshots.snapshots([Deps(db=[1, 2, 3])], {})
-    assert list(picture.items) == ["usd", "tickets"]
-
-
-def test_an_unchanged_large_container_is_not_expanded_in_the_snapshot():
-    context = {"catalogue": [{"usd": number} for number in range(5_000)]}
-    changes = ContextChanges()
-    call = changes.begin("price", [context], None)
-    assert changes.end(call) is None
-    assert call.before[0].items["catalogue"].items is None
-
-
-@pytest.mark.parametrize(
-    "seed", [*range(10), *(pytest.param(seed, marks=pytest.mark.nightly) for seed in range(10, 40))]
-)
-def test_a_change_within_a_large_container_is_restored(seed, monkeypatch):
-    monkeypatch.setattr(context_snapshots, "FOLDED_ITEMS_MIN", 100)
-    rng = random.Random(seed)
-    rows = [{"usd": number, "tags": ["a", {"b": {1}}]} for number in range(150)]
-    context = {"catalogue": rows if seed % 2 else dict(enumerate(rows)), "chosen": None}
-    rebuilt, changes = copy.deepcopy(context), ContextChanges()
-    call = changes.begin("tool", [context], None)
-    edits = [
-        lambda row: row.update(usd=-1),
-        lambda row: row["tags"].append("c"),
-        lambda row: row["tags"][1]["b"].add(2),
-        lambda row: row.pop("usd", None),
-        lambda row: context["catalogue"].pop(rng.randrange(100)),
-        lambda row: context["catalogue"].__setitem__(7, {"usd": 0}),
-        lambda row: context.update(chosen=row),
-    ]
-    for edit in rng.sample(edits, rng.randint(1, 3)):
-        edit(rng.choice(rows[100:]))
-    ContextChanges().restore(changes.end(call), [rebuilt], "tool")
-    assert rebuilt == context

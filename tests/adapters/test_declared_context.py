@@ -1,4 +1,4 @@
-"""Rules 3 and 4 of aip/v2 in all three frameworks: recorded fields, services, kept fields, and tools that raise."""
+"""Rules 3 and 4 in all three frameworks: recorded fields, services, kept fields, and tools that raise."""
 
 from __future__ import annotations
 
@@ -108,7 +108,7 @@ def shop(program, tmp_path, *script, **options):
         "rules: [{capability: charge, then: approval}]\nuntrusted: {trusted: [app.*]}"
     )
     model = ScriptedModel("writer", *script, serves=["*"])
-    options = {"api_version": "aip/v2", "policy": tmp_path, "approver": lambda _: True} | options
+    options = {"policy": tmp_path, "approver": lambda _: True} | options
     return platform(running(program), model, **options)
 
 
@@ -262,11 +262,11 @@ async def add(ctx: pydantic_ai.RunContext[Chat]) -> str:
     return "added"
 
 
-async def test_only_kept_fields_persist_and_they_survive_migration_from_v1():
+async def test_only_kept_fields_persist():
     agent = pydantic_ai.Agent(deps_type=Chat, tools=[add])
     address, table = f"shop/{conversation_key('user:test', 'one')}", None
-    for version in ("aip/v1", "aip/v2", "aip/v2"):
-        kind = configured(agent_of(agent, context=lambda ctx: Chat(), api_version=version), "shop")
+    for _ in range(3):
+        kind = configured(agent_of(agent, context=lambda ctx: Chat()), "shop")
         async with platform(kind, ScriptedModel("writer", tool_call("add"), "Done.")) as p:
             p.checkpoints.table = table = table or p.checkpoints.table
             fields = {"idempotency_key": f"turn {len(ledger)}"}

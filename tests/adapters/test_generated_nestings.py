@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import itertools
 import json
 import os
 import random
@@ -27,12 +26,11 @@ from aip.testing import ScriptedModel, platform
 
 FIRST = int(os.environ.get("AIP_FIRST_SEED", "0"))
 SEEDS = range(FIRST, FIRST + int(os.environ.get("AIP_SEEDS", "18")))
-VERSIONS = ("aip/v1", "aip/v2")
 IN_CI_EVERY = 3
 FEE = 1_000
-# The results of tools are trusted as under aip/v1, and the tool that runs other agents may run again after their waits.
-EXPLICIT_PLAN = """
-apiVersion: aip/v2
+# The results of tools are trusted, and the tool that runs other agents may run again after their waits.
+PLAN = """
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: store}
 untrusted: allow
@@ -43,22 +41,21 @@ agents:
 KEY = {"idempotency_key": "work"}
 
 
-def sampled(turn: int, *more: tuple[int, str]) -> Any:
-    """Parametrize a test by seed and version. With 18 seeds, each kind of program runs under both versions.
+def sampled(turn: int, *more: int) -> Any:
+    """Parametrize a test by seed.
 
     CI runs a third of the kinds, which `turn` selects. So three tests in a row cover all kinds.
     """
     cases = [
         pytest.param(
             seed,
-            VERSIONS[(seed + turn) % 2],
             marks=[]
             if seed < FIRST + len(KINDS) and (seed + turn) % IN_CI_EVERY == 0
             else pytest.mark.nightly,
         )
         for seed in SEEDS
     ]
-    return pytest.mark.parametrize(("seed", "version"), [*cases, *more])
+    return pytest.mark.parametrize("seed", [*cases, *more])
 
 
 @pytest.fixture(autouse=True)
@@ -86,11 +83,10 @@ def vendor(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         assert server.requests == []
 
 
-def shop(folder: Path, version: str, rule: str = "", **options: Any) -> Any:
+def shop(folder: Path, rule: str = "", **options: Any) -> Any:
     (folder / "rules.yaml").write_text(f"rules: [{rule}]")
-    if version == "aip/v2":
-        options["plan"] = folder / "plan.yaml"
-        options["plan"].write_text(EXPLICIT_PLAN)
+    options["plan"] = folder / "plan.yaml"
+    options["plan"].write_text(PLAN)
     return platform(
         Shop, ScriptedModel("writer", *[obedient] * 2_000), policy=folder / "rules.yaml", **options
     )
@@ -106,9 +102,9 @@ def check_basket(answer: dict[str, Any], prompt: str) -> None:
 
 
 @sampled(0)
-async def test_a_denied_tool_runs_at_no_depth(seed: int, version: str, tmp_path: Path) -> None:
+async def test_a_denied_tool_runs_at_no_depth(seed: int, tmp_path: Path) -> None:
     kind, prompt = generated(seed)
-    async with shop(tmp_path, version, "{capability: pay, then: deny}") as p:
+    async with shop(tmp_path, "{capability: pay, then: deny}") as p:
         # A node that would carry out the call by itself has no other way to hear of it.
         with contextlib.suppress(*([Denied] if "by-hand" in kind + prompt else [])):
             # The first change of each place in a context searches the application's objects (`lasting_objects.py`). In a
@@ -120,12 +116,12 @@ async def test_a_denied_tool_runs_at_no_depth(seed: int, version: str, tmp_path:
 
 @sampled(1)
 async def test_each_call_counts_once_for_a_sum_at_any_depth(
-    seed: int, version: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sequencer, "PATIENCE_S", 1_000)
     kind, prompt = generated(seed)
     rule = "{capability: [pay, note], total: {by: conversation}, when: total > 1, then: approval}"
-    async with shop(tmp_path, version, rule, approver=lambda _: True) as p:
+    async with shop(tmp_path, rule, approver=lambda _: True) as p:
         await p.call("shop/a", "run", kind=kind, prompt=prompt, timeout_s=3_000)
         assert (Counter(ledger), len(p.approvals)) == (expected(prompt), len(ledger) - 1)
         before = len(ledger)
@@ -134,13 +130,13 @@ async def test_each_call_counts_once_for_a_sum_at_any_depth(
 
 
 @pytest.mark.parametrize(  # `sync-graph` has no `note`.
-    ("kind", "version"), list(zip([one for one in KINDS if one != "sync-graph"], itertools.cycle(VERSIONS)))
+    "kind", [one for one in KINDS if one != "sync-graph"]
 )
 async def test_a_rule_reads_the_result_of_an_earlier_tool_or_says_that_it_cannot(
-    kind: str, version: str, tmp_path: Path
+    kind: str, tmp_path: Path
 ) -> None:
     rule = """{capability: pay, unless: "earlier.note.exists(one, one.result == 'note ' + args.order)", then: deny}"""
-    async with shop(tmp_path, version, rule) as p:
+    async with shop(tmp_path, rule) as p:
         with (
             pytest.raises(Denied, match="has not seen the result")
             if kind == "by-hand"
@@ -154,11 +150,11 @@ async def test_a_rule_reads_the_result_of_an_earlier_tool_or_says_that_it_cannot
 
 @sampled(2)
 async def test_approvals_leave_the_ledger_and_the_context_as_without_them(
-    seed: int, version: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sequencer, "PATIENCE_S", 1_000)  # No wait may need it.
     kind, prompt = generated(seed)
-    async with shop(tmp_path, version, "{capability: pay, then: approval}", approver=lambda _: True) as p:
+    async with shop(tmp_path, "{capability: pay, then: approval}", approver=lambda _: True) as p:
         answer = await p.call("shop/a", "run", kind=kind, prompt=prompt, timeout_s=3_000)
     assert Counter(ledger) == expected(prompt)
     assert sorted(one.arguments["order"] for one in p.approvals) == sorted(
@@ -183,13 +179,13 @@ def charge_for_delegations(monkeypatch: pytest.MonkeyPatch, top: str, when: str)
 
 @pytest.mark.matrix
 @pytest.mark.parametrize("when", ["before", "after"])
-@sampled(3, (41, "aip/v1"), (50, "aip/v1"))  # In these two, a replay overtakes such a tool.
+@sampled(3, 41, 50)  # In these two, a replay overtakes such a tool.
 async def test_a_change_by_a_tool_that_runs_again_counts_once_or_stops_the_work(
-    seed: int, version: str, when: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    seed: int, when: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     kind, prompt = generated(seed)
     charge_for_delegations(monkeypatch, prompt, when)
-    async with shop(tmp_path, version, "{capability: pay, then: approval}", approver=lambda _: True) as p:
+    async with shop(tmp_path, "{capability: pay, then: approval}", approver=lambda _: True) as p:
         try:
             answer = await p.call("shop/a", "run", kind=kind, prompt=prompt, timeout_s=3_000)
         except StepsDiverged as stopped:
@@ -202,15 +198,15 @@ async def test_a_change_by_a_tool_that_runs_again_counts_once_or_stops_the_work(
 @pytest.mark.parametrize("width", [1, 3], ids=["in turn", "together"])
 @sampled(4)
 async def test_a_crash_repeats_only_the_calls_that_it_has_cut_off(
-    seed: int, version: str, width: int, tmp_path: Path
+    seed: int, width: int, tmp_path: Path
 ) -> None:
     kind, prompt = generated(seed, width)
-    async with shop(tmp_path, version) as p:
+    async with shop(tmp_path) as p:
         counted = Crash(p.cells[CELL], 10**6)
         await across(p, counted, lambda: p.call("shop/a", "run", kind=kind, prompt=prompt))
     for writes in random.Random(seed).sample(range(counted.writes), 3):
         ledger.clear()
-        async with shop(tmp_path, version, repeat_framework_tools=["*"]) as p:
+        async with shop(tmp_path, repeat_framework_tools=["*"]) as p:
             try:
                 answer = await across(
                     p,
@@ -228,16 +224,14 @@ async def test_a_crash_repeats_only_the_calls_that_it_has_cut_off(
 
 
 @sampled(5)
-async def test_a_crash_repeats_no_call_that_the_plan_does_not_list(
-    seed: int, version: str, tmp_path: Path
-) -> None:
+async def test_a_crash_repeats_no_call_that_the_plan_does_not_list(seed: int, tmp_path: Path) -> None:
     kind, prompt = generated(seed)
-    async with shop(tmp_path, version) as p:
+    async with shop(tmp_path) as p:
         counted = Crash(p.cells[CELL], 10**6)
         await across(p, counted, lambda: p.call("shop/a", "run", kind=kind, prompt=prompt))
     for writes in random.Random(seed).sample(range(counted.writes), 2):
         ledger.clear()
-        async with shop(tmp_path, version, repeat_framework_tools=["ask"]) as p:
+        async with shop(tmp_path, repeat_framework_tools=["ask"]) as p:
             call = functools.partial(p.call, "shop/a", "run", kind=kind, prompt=prompt, fields=KEY)
             with contextlib.suppress(EffectInDoubt, StepsDiverged):
                 check_basket(await across(p, Crash(p.cells[CELL], writes), call), prompt)

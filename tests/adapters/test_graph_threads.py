@@ -62,7 +62,7 @@ def desk(*nodes, **options):
     graphs[:] = [
         StateGraph(MessagesState).add_sequence(nodes).add_edge("__start__", "echo").compile(InMemorySaver())
     ]
-    return platform(Desk, api_version="aip/v2", **options)
+    return platform(Desk, **options)
 
 
 def approver_that_says(text):

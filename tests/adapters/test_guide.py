@@ -64,7 +64,7 @@ async def test_the_analyst_shares_what_its_command_has_made(shown: Shown) -> Non
     calls = [tool_call("execute", command="echo 9 > total"), tool_call("share", path="total")]
     model = ScriptedModel("writer", calls, "Done.", serves=["gpt-4o"])
     analyst = configured(importlib.import_module("analyst").analyst, "app")
-    async with platform(analyst, model, api_version="aip/v2") as p:
+    async with platform(analyst, model) as p:
         await p.call("app/ada", "ask", prompt="Total it.")
     assert results(model.requests[-1])[-1] == File("total", "9\n").link
 
@@ -108,8 +108,6 @@ async def test_the_guides_rules_need_no_approval_until_a_search(
         configured(agent_of(agent), "desk"),
         ScriptedModel("writer", *map(tool_call, tools), "Done."),
     )
-    async with platform(
-        desk, model, api_version="aip/v2", policy=policy if has_rules else None, approver=lambda _: True
-    ) as p:
+    async with platform(desk, model, policy=policy if has_rules else None, approver=lambda _: True) as p:
         await p.call("desk/ada", "ask", prompt="Do it.")
     assert len(p.approvals) == approved

@@ -33,9 +33,7 @@ async def test_the_readme_rule_applies_to_a_frameworks_agent(monkeypatch: pytest
         "writer", *(tool_call("refund", customer="ada", usd=usd) for usd in (300, 400)), "Done."
     )
     support = aip.testing.configured(agent, "support")
-    async with aip.testing.platform(
-        support, model, api_version="aip/v2", policy=RULES, approver=lambda _: False
-    ) as p:
+    async with aip.testing.platform(support, model, policy=RULES, approver=lambda _: False) as p:
         assert await p.call("support/ada", "ask", prompt="Refund both") == "Done."
     assert paid == [300]
     assert [asked.arguments["usd"] for asked in p.approvals] == [400]

@@ -30,9 +30,7 @@ class Desk(aip.Agent):
 async def test_the_record_of_a_deleted_read_does_not_answer_a_read_behind_a_framework(framework):
     old, new = (configured(Desk, f"desk@00000000000{n}", {"logs": n == 1}) for n in (1, 2))
     fields = {"idempotency_key": "work"}
-    async with platform(
-        old, new, ScriptedModel("writer", "Hi.", serves=["gpt-4o"]), api_version="aip/v2"
-    ) as p:
+    async with platform(old, new, ScriptedModel("writer", "Hi.", serves=["gpt-4o"])) as p:
         with pytest.raises(InputNeeded):
             await p.call(f"{old.name}/a", "work", framework=framework, fields=fields)
         p.answers["go"] = True

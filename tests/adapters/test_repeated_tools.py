@@ -424,7 +424,7 @@ def late_bank(kind: str, late_calls: int = 1, **options: Any) -> Any:
         return (await graph.ainvoke(graph_input("Pay.")))["messages"][-1].text
 
     writer = ScriptedModel("writer", *[tries_again] * 9, serves=["*"])
-    return platform(running(program), writer, approver=lambda _: True, **{"api_version": "aip/v2"} | options)
+    return platform(running(program), writer, approver=lambda _: True, **{} | options)
 
 
 @pytest.fixture
@@ -471,7 +471,7 @@ async def test_work_that_is_not_durable_repeats_no_tool_that_has_timed_out(kind:
 
 
 @pytest.mark.usefixtures("hasty")
-@pytest.mark.parametrize("options", [{"repeat_framework_tools": ["pay"]}, {"api_version": "aip/v1"}])
+@pytest.mark.parametrize("options", [{"repeat_framework_tools": ["pay"]}, {}])
 @pytest.mark.parametrize("kind", TIME_LIMITS[:3])
 async def test_a_repeatable_tool_runs_again_after_its_time_out(kind: str, options: dict[str, Any]) -> None:
     async with late_bank(kind, **options) as p:
@@ -494,7 +494,7 @@ async def test_work_goes_on_whose_tool_the_sdk_has_cut_off_in_an_earlier_release
         return result.final_output
 
     writer = ScriptedModel("writer", tool_call("pay", order="A"), "late", serves=["*"])
-    async with platform(running(program), writer, api_version="aip/v2", approver=lambda _: True) as p:
+    async with platform(running(program), writer, approver=lambda _: True) as p:
         with monkeypatch.context() as earlier:
             earlier.setattr(TurnLimits, "is_effect", lambda *_: False)
             with pytest.raises(InputNeeded):

@@ -213,7 +213,7 @@ async def test_search_tokens_are_charged_and_the_conversation_continues(api: str
 
 def test_the_check_of_a_plan_says_that_searches_have_no_bound() -> None:
     source = b"""
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: shop}
 models: {writer: {model: "openai:gpt-5", web_search: true}}

@@ -1,4 +1,4 @@
-"""No record of a turn has the data of other people that its context had before (semantics W23, W28)."""
+"""No record of a turn has the data of other people that its context had before (semantics W28)."""
 
 from __future__ import annotations
 
@@ -29,16 +29,12 @@ from aip.errors import UsageError
 from aip.orchestration.stored_runs.transcript_view import view
 from aip.runtime import codec
 from aip.runtime.guard.conversations import conversation_key
-from aip.runtime.inference.context_changes import ContextChanges
-from aip.runtime.inference.context_snapshots import paths_in, snapshots
-from aip.runtime.inference.lasting_data import digest_of_value
 from aip.runtime.transcripts.transcript import StepsDiverged
 from aip.testing import ScriptedModel, configured, platform, play, tool_call
 
 BOB, ADA = "Bob's diagnosis", "Ada's lamp"
 CHAT = f"desk/{conversation_key('user:test', 'ada')}"
 app = SimpleNamespace()
-versions = pytest.mark.parametrize("version", ["aip/v1", "aip/v2"])
 
 
 @dataclass
@@ -71,35 +67,25 @@ def append(store):
 
 
 class Attempt:
-    """The rules of one version without a framework. Under aip/v1 all of the context counts as lasting."""
+    """The rules for contexts, without a framework."""
 
-    def __init__(self, version, context):
-        self.context, self.is_explicit = context, version == "aip/v2"
+    def __init__(self, context):
+        self.context = context
         turn = SimpleNamespace(keys=SimpleNamespace(refusal=None), is_durable=True, instance=self.agent)
         self.declared = DeclaredContexts(SimpleNamespace(_turn=turn))
         self.declared.start(context)
-        self.inferred = ContextChanges(lasting=lambda: set(paths_in(snapshots([context], {}))))
 
     agent = aip.Agent()
 
     def record(self, change):
-        if self.is_explicit:
-            (call := self.declared.of_call("tool", "tool", [self.context], None)).begin()
-            change(self.context)
-            record = call.end()
-            call.drop()
-        else:
-            call = self.inferred.begin("tool", [self.context], None)
-            change(self.context)
-            record = self.inferred.end(call)
-            self.inferred.written(call)
+        (call := self.declared.of_call("tool", "tool", [self.context], None)).begin()
+        change(self.context)
+        record = call.end()
+        call.drop()
         return codec.encode(record)
 
     def restore(self, encoded):
-        if self.is_explicit:
-            self.declared.of_call("tool", "tool", [self.context], None).restore(codec.decode(encoded))
-        elif record := codec.decode(encoded):
-            self.inferred.restore(record, [self.context], "tool")
+        self.declared.of_call("tool", "tool", [self.context], None).restore(codec.decode(encoded))
         return self.context
 
 
@@ -127,53 +113,31 @@ FORMS = {
 }
 
 
-@versions
 @pytest.mark.parametrize(("rows", "change"), FORMS.values(), ids=FORMS)
-def test_a_record_has_only_what_its_call_has_added(version, rows, change):
+def test_a_record_has_only_what_its_call_has_added(rows, change):
     first, again = (Store(copy.deepcopy(rows)) for _ in range(2))
-    record = Attempt(version, first).record(change)
+    record = Attempt(first).record(change)
     assert b"diagnosis" not in record
-    assert Attempt(version, again).restore(record) == first
+    assert Attempt(again).restore(record) == first
 
 
-@versions
 @pytest.mark.parametrize("form", ["list", "replaced list", "set", "text", "replaced map"])
-def test_a_replay_adds_nothing_twice_and_does_not_bring_erased_data_back(version, form):
+def test_a_replay_adds_nothing_twice_and_does_not_bring_erased_data_back(form):
     rows, change = FORMS[form]
-    record = Attempt(version, first := Store(copy.deepcopy(rows))).record(change)
-    assert Attempt(version, copy.deepcopy(first)).restore(record) == first
+    record = Attempt(first := Store(copy.deepcopy(rows))).record(change)
+    assert Attempt(copy.deepcopy(first)).restore(record) == first
     with pytest.raises(StepsDiverged, match=r"rows, .* lacks data that it had then"):
-        Attempt(version, Store(type(rows)())).restore(record)
+        Attempt(Store(type(rows)())).restore(record)
 
 
-@versions
-def test_a_sorted_copy_of_a_map_keeps_its_order(version):
-    record = Attempt(version, Store({BOB: 1, ADA: 2})).record(assign(lambda rows: dict(sorted(rows.items()))))
-    assert list(Attempt(version, Store({BOB: 1, ADA: 2})).restore(record).rows) == [ADA, BOB]
-
-
-def test_a_replay_keeps_what_other_work_added_to_shared_data():
-    record = Attempt("aip/v1", Store([BOB])).record(append)
-    assert Attempt("aip/v1", Store([BOB, ADA, "Cy's"])).restore(record).rows == [BOB, ADA, "Cy's"]
-    with pytest.raises(StepsDiverged, match="other work has added to that"):
-        Attempt("aip/v1", Store([BOB, "Cy's"])).restore(record)
-
-
-def test_a_long_lived_list_with_only_the_turns_own_items_is_restored_whole():
-    store = Store([])
-    records = [Attempt("aip/v1", store).record(append) for _ in range(2)]
-    assert Attempt("aip/v1", Store([])).restore(records[1]).rows == [ADA, ADA]
+def test_a_sorted_copy_of_a_map_keeps_its_order():
+    record = Attempt(Store({BOB: 1, ADA: 2})).record(assign(lambda rows: dict(sorted(rows.items()))))
+    assert list(Attempt(Store({BOB: 1, ADA: 2})).restore(record).rows) == [ADA, BOB]
 
 
 def test_older_records_are_restored():
-    whole = {"object": "gone", "shown": "rows", "path": [0, "rows"], "value": [[BOB, ADA]]}
-    by_places = whole | {"value": [[ADA]], "given": [1, digest_of_value([BOB])], "places": [0, None]}
     field = {"key": ["rows"], "is_new": False, "value": [[BOB, ADA]], "in_place": [[]]}
-    for version, record in [
-        *(("aip/v1", {"number": 1, "beside": {}, "changes": [change]}) for change in (whole, by_places)),
-        ("aip/v2", {"fields": [{"rows": field}]}),
-    ]:
-        assert Attempt(version, Store([BOB])).restore(codec.encode(record)).rows == [BOB, ADA]
+    assert Attempt(Store([BOB])).restore(codec.encode({"fields": [{"rows": field}]})).rows == [BOB, ADA]
 
 
 def generated(rng, word, depth=3):
@@ -223,12 +187,11 @@ def changed(rng, value):
     return value
 
 
-@versions
-def test_generated_changes_are_restored_exactly_from_records_without_the_given_data(version, thorough):
+def test_generated_changes_are_restored_exactly_from_records_without_the_given_data(thorough):
     for seed in range(1_000 if thorough else 100):
         rng = random.Random(seed)
-        first = Attempt(version, Store(generated(rng, "secret")))
-        again = Attempt(version, copy.deepcopy(first.context))
+        first = Attempt(Store(generated(rng, "secret")))
+        again = Attempt(copy.deepcopy(first.context))
         for _ in range(4):
             record = first.record(assign(lambda rows, rng=rng: changed(rng, rows)))
             assert b"secret" not in record, seed
@@ -291,13 +254,11 @@ def desk(tmp_path):
         app.store = Store([BOB])
         return True
 
-    def start(kind, version, *script):
+    def start(kind, *script):
         model = ScriptedModel(
             "writer", *script or (tool_call("add"), tool_call("close"), "Done."), serves=["*"]
         )
-        return platform(
-            configured(kind, "desk"), model, policy=tmp_path, approver=restart, api_version=version
-        )
+        return platform(configured(kind, "desk"), model, policy=tmp_path, approver=restart)
 
     return start
 
@@ -320,7 +281,6 @@ CONTEXTS = {
 }
 
 
-@versions
 @pytest.mark.parametrize(
     "make",
     [
@@ -330,10 +290,10 @@ CONTEXTS = {
 )
 @pytest.mark.parametrize(("context", "change", "is_shared"), CONTEXTS.values(), ids=CONTEXTS)
 async def test_the_first_change_of_shared_data_stores_nothing_of_another_person(
-    version, make, context, change, is_shared, desk
+    make, context, change, is_shared, desk
 ):
-    async with desk(make(change, context=context), version) as p:
-        if is_shared and version == "aip/v2":
+    async with desk(make(change, context=context)) as p:
+        if is_shared:
             with pytest.raises(StepsDiverged, match=r"Store\.rows is shared with other turns"):
                 await say(p, make)
         else:
@@ -344,31 +304,24 @@ async def test_the_first_change_of_shared_data_stores_nothing_of_another_person(
 
 async def test_a_store_in_the_closure_of_a_tool_is_left_out_too(desk):
     store = Store({BOB})
-    async with desk(of_pydantic(lambda _: store.rows.add(ADA)), "aip/v1", tool_call("add"), "Done.") as p:
+    async with desk(of_pydantic(lambda _: store.rows.add(ADA)), tool_call("add"), "Done.") as p:
         await say(p)
         assert (b"lamp" in stored(p), b"diagnosis" in stored(p)) == (True, False)
 
 
-@pytest.mark.parametrize("make", [of_pydantic, of_openai, of_langchain, by_hand])
-async def test_under_v1_a_turn_may_build_its_own_data_differently_in_each_attempt(make, desk):
-    async with desk(make(append, context=lambda ctx: Store([uuid.uuid4().hex])), "aip/v1") as p:
-        await say(p, make)
-        assert app.seen[0][0].encode() in stored(p)
-
-
 @pytest.mark.parametrize("make", [of_pydantic, by_hand])
-async def test_under_v2_data_that_varies_is_loaded_in_a_step(make, desk):
+async def test_data_that_varies_is_loaded_in_a_step(make, desk):
     async def context(ctx):
         return Store(await ctx.step("load", lambda: [uuid.uuid4().hex]))
 
-    async with desk(make(append, context=context), "aip/v2") as p:
+    async with desk(make(append, context=context)) as p:
         await say(p, make)
     assert app.seen[0][1:] == [ADA]
 
 
 async def test_a_saved_transcript_is_played_with_the_data_of_the_application(desk):
     kind = by_hand(append, lambda ctx: Store([BOB]))
-    async with desk(kind, "aip/v2", tool_call("add"), "Done.") as p:
+    async with desk(kind, tool_call("add"), "Done.") as p:
         await say(p, by_hand)
         (log,) = p.steps.table.logs.values()
     assert await play(configured(kind, "desk"), view(log, whole=True)) == 2
@@ -379,29 +332,9 @@ async def test_application_changes_between_calls_are_not_recorded(desk):
         app.store.rows.append(f"diagnosis {len(app.store.rows)}")
         return tool_call("add")
 
-    async with desk(of_pydantic(append, context=lambda ctx: app.store), "aip/v1", model, model, "Done.") as p:
+    async with desk(of_pydantic(append, context=lambda ctx: app.store), model, model, "Done.") as p:
         await say(p)
         assert b"diagnosis" not in stored(p)
-
-
-@pytest.mark.parametrize("is_lasting", [True, False])
-async def test_under_v1_recorded_data_that_other_code_can_reach_is_warned_of(
-    desk, caplog, monkeypatch, is_lasting
-):
-    monkeypatch.setattr("aip.runtime.inference.context_changes._CHECKED", set())
-    kind = of_pydantic(append, context=lambda ctx: app.store if is_lasting else Store([]))
-    async with desk(kind, "aip/v1", tool_call("add"), tool_call("add"), "Done.") as p:
-        await say(p)
-    assert caplog.text.count("rows outlasts its turn") == is_lasting
-
-
-async def test_a_chat_keeps_its_own_addition_to_lasting_data_across_a_restart(desk):
-    script = tool_call("add"), "Done.", tool_call("close"), "Done."
-    async with desk(of_pydantic(prepend, context=lambda ctx: app.store), "aip/v1", *script) as p:
-        await say(p)
-        app.store = Store([BOB])
-        await say(p)
-    assert app.seen == [[ADA, BOB]]
 
 
 @dataclass
@@ -410,7 +343,7 @@ class Notes:
 
 
 async def test_a_kept_field_with_shared_data_is_refused_before_the_model_is_asked(desk):
-    async with desk(of_pydantic(append, context=lambda ctx: Notes(app.store.rows)), "aip/v2") as p:
+    async with desk(of_pydantic(append, context=lambda ctx: Notes(app.store.rows))) as p:
         with pytest.raises(UsageError, match=r"Notes\.rows is shared with other turns"):
             await say(p)
         assert b"diagnosis" not in stored(p)
@@ -419,7 +352,7 @@ async def test_a_kept_field_with_shared_data_is_refused_before_the_model_is_aske
 async def test_a_kept_list_is_saved_again_after_each_change(desk):
     kind, table = of_pydantic(append, context=lambda ctx: Notes([])), None
     for calls in (["add", "add"], ["close"]):
-        async with desk(kind, "aip/v2", *map(tool_call, calls), "Done.") as p:
+        async with desk(kind, *map(tool_call, calls), "Done.") as p:
             p.checkpoints.table = table = table or p.checkpoints.table
             await p.call(CHAT, "ask_stream", prompt="Go.", history=[], fields={"idempotency_key": calls[0]})
     assert app.seen == [[ADA, ADA]]
@@ -432,7 +365,7 @@ async def test_a_kept_field_has_the_changes_of_a_stopped_turn_and_of_its_repetit
         return "Too late."
 
     script = tool_call("add"), stop, tool_call("add"), tool_call("close"), "Done."
-    async with desk(make(append, context=lambda ctx: Notes([])), "aip/v2", *script) as p:
+    async with desk(make(append, context=lambda ctx: Notes([])), *script) as p:
         first = asyncio.ensure_future(say(p))
         with contextlib.suppress(asyncio.CancelledError):
             await first

@@ -39,9 +39,7 @@ def obedient(request: dict[str, Any]) -> Any:
 def shop(kind: str, rounds: list[list[str]], tool: str = "pay", **options: Any) -> Any:
     app = running(lambda _: KINDS[kind](json.dumps(rounds), Basket()))
     app.config = {TOOLS_ONCE_PER: {tool: ["order"]}}
-    return platform(
-        app, ScriptedModel("writer", *[obedient] * 50, serves=["*"]), api_version="aip/v2", **options
-    )
+    return platform(app, ScriptedModel("writer", *[obedient] * 50, serves=["*"]), **options)
 
 
 @pytest.mark.parametrize("kind", FRAMEWORKS)
@@ -114,7 +112,7 @@ class Support(aip.LLMAgent):
 async def test_agents_with_one_function_as_their_tool_share_its_key() -> None:
     model, prompt = ScriptedModel("writer", *[obedient] * 10), json.dumps([["late", "late"], ["late"]])
     agents = (configured(kind, kind.__name__.lower(), model="writer") for kind in (Sales, Support))
-    async with platform(*agents, model, api_version="aip/v2") as running:
+    async with platform(*agents, model) as running:
         for agent in ("sales/any", "support/any"):
             assert json.loads(await running.call(agent, "ask", prompt=prompt)) == ["pay A"] * 3
     assert ledger == [("pay", "A")]
@@ -123,6 +121,6 @@ async def test_agents_with_one_function_as_their_tool_share_its_key() -> None:
 async def test_a_plan_may_not_name_a_capability() -> None:
     agent = configured(Sales, "sales", model="writer")
     agent.config = {**agent.config, TOOLS_ONCE_PER: {"pay": ["order"]}}
-    async with platform(agent, ScriptedModel("writer"), api_version="aip/v2") as running:
+    async with platform(agent, ScriptedModel("writer")) as running:
         with pytest.raises(UserError, match="pay is a capability of Sales"):
             await running.call("sales/any", "ask", prompt="[]")

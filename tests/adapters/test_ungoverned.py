@@ -150,7 +150,7 @@ async def test_the_reports_of_a_turn_are_bounded() -> None:
 
 
 def test_ungoverned_requests_are_allowed_unless_the_plan_refuses_them() -> None:
-    plan = "apiVersion: aip/v1\nkind: Plan\nmetadata: {name: a}\nagents: {a: {use: 'a:A'}}\n"
+    plan = "apiVersion: aip/v3\nkind: Plan\nmetadata: {name: a}\nagents: {a: {use: 'a:A'}}\n"
     lines = "", "ungoverned: allow", "ungoverned: refuse"
     assert [parse((plan + line).encode(), "p.yaml").refuses_ungoverned for line in lines] == [
         False,

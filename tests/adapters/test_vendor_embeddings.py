@@ -111,10 +111,9 @@ async def test_a_chat_model_gets_no_embeddings(name: str, pattern: str) -> None:
     assert not model.requests
 
 
-@pytest.mark.parametrize("version", ["aip/v1", "aip/v2"])
 @pytest.mark.parametrize("is_upgraded", [False, True])
 async def test_work_that_waits_embeds_once_and_outlasts_the_upgrade(
-    version: str, is_upgraded: bool, monkeypatch: pytest.MonkeyPatch
+    is_upgraded: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def program(ctx: Any) -> Any:
         with monkeypatch.context() as older:
@@ -128,9 +127,7 @@ async def test_work_that_waits_embeds_once_and_outlasts_the_upgrade(
         await ctx.sleep(600)
 
     found, model, writer = [], search(), ScriptedModel("writer", "Hello", serves=["gpt-*"])
-    async with platform(
-        running(program), model, writer, ungoverned="allow", api_version=version, skip_time=True
-    ) as p:
+    async with platform(running(program), model, writer, ungoverned="allow", skip_time=True) as p:
         await p.call("app/a", "durable")
     assert (len(found), found[-1], len(model.requests)) == (2, [[4, 0.5]], 1)
 

@@ -4,13 +4,10 @@ import asyncio
 import functools
 from dataclasses import dataclass
 
-import msgspec
 import pytest
 
 import aip
-from aip.errors import ApprovalDenied, Denied, Sleeping, UsageError
-from aip.runtime.durable import recorder
-from aip.runtime.inference.fingerprints import fingerprint
+from aip.errors import ApprovalDenied, Denied, UsageError
 from aip.testing import ScriptedModel, configured, platform, tool_call
 
 LARGE = aip.Approval("role:operator", when="usd > 50")
@@ -241,39 +238,6 @@ async def test_a_retry_of_work_without_records_gives_no_call_the_result_of_anoth
             await p.call("batch/a", "settle", fields={"idempotency_key": "day-1"})
         await p.call("batch/a", "settle", fields={"idempotency_key": "day-1"})
     assert paid == [5, 5]
-
-
-def test_the_wrapper_leaves_the_fingerprint_of_a_recorded_function_as_it_was():
-    shop = Shop()
-    unwrapped = Shop.refund.__wrapped__.__get__(shop)
-    assert fingerprint(shop.refund) == fingerprint(unwrapped)
-
-
-async def test_work_that_an_earlier_release_has_begun_goes_on_with_the_steps_of_its_method(monkeypatch):
-    class Desk(aip.Agent):
-        @aip.capability(durable=True, approval=LARGE)
-        async def refund(self, usd: int, ctx: aip.Context) -> None:
-            await ctx.effect("pay", paid.append, usd)
-            await ctx.sleep("1d")
-
-        @aip.capability(durable=True)
-        async def cancel_order(self, ctx: aip.Context) -> None:
-            await self.refund(900, ctx)
-
-    attempt, fields = recorder.Attempt, {"idempotency_key": "order"}
-    async with platform(Desk) as p:
-        with monkeypatch.context() as older, pytest.raises(Sleeping):
-            older.setattr(
-                recorder,
-                "Attempt",
-                lambda *given: msgspec.structs.replace(
-                    attempt(*given), recording=recorder.Recording.FRAMEWORKS
-                ),
-            )
-            await p.call("desk/a", "cancel_order", fields=fields)
-        p.skip_time = True
-        await p.call("desk/a", "cancel_order", fields=fields)
-    assert paid == [900]
 
 
 def careful_shop(is_reentrant: bool, *others: str):

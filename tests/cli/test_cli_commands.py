@@ -891,7 +891,7 @@ def test_submit_updates_a_service_and_refuses_that_for_a_plan_with_tasks(
 ) -> None:
     refused = typed("submit", str(hello), "--update")
     assert (refused.exit_code, "only a service can be updated" in refused.stderr) == (2, True)
-    hello.write_text("apiVersion: aip/v1\nkind: Plan\nmetadata: {name: desk}\nagents: {a: {use: 'agents:A'}}")
+    hello.write_text("apiVersion: aip/v3\nkind: Plan\nmetadata: {name: desk}\nagents: {a: {use: 'agents:A'}}")
     platform.next_views = [run_view("r-old", "serving", serves=["desk.a"])]
     result = typed("submit", str(hello), "--update")
     assert (result.exit_code, "serving: desk.a/KEY" in result.stderr) == (0, True)

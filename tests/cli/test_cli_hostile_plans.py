@@ -13,7 +13,7 @@ from aip.storage.settings import DEFAULT_LIMITS
 
 Type = Callable[..., Result]
 
-HEAD = "apiVersion: aip/v1\nkind: Plan\nmetadata: {name: bad}\n"
+HEAD = "apiVersion: aip/v3\nkind: Plan\nmetadata: {name: bad}\n"
 DEEP = 5_000  # Past the limit on depth, and past what a recursive reader survives.
 HUGE = b"# " + b"x" * DEFAULT_LIMITS.plan_bytes_max
 

@@ -15,7 +15,7 @@ from aip.cli.framework.arguments import collect_inputs
 from aip.errors import AIPError, NotFound, UsageError
 
 PLAN = """\
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: p}
 inputs: {topic: {type: string, default: bees}, sites: {type: array, default: []}, deep: {type: boolean, default: false}}

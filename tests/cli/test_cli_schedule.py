@@ -23,7 +23,7 @@ from aip.storage.settings import Home
 Json = dict[str, Any]
 Type = Callable[..., Result]
 PLAN = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: report}
 agents: {counter: {use: "agents:Counter"}}

@@ -26,7 +26,7 @@ def test_a_folder_means_its_plan_yaml_or_its_only_plan(tmp_path: Path) -> None:
         plan_file(tmp_path)
     (tmp_path / "desk.yml").write_text("kind: Plan\nagents: [broken")
     assert plan_file(tmp_path) == tmp_path / "desk.yml"
-    (tmp_path / "shop.yaml").write_text('apiVersion: aip/v1\nkind: "Plan"\n')
+    (tmp_path / "shop.yaml").write_text('apiVersion: aip/v3\nkind: "Plan"\n')
     with pytest.raises(UsageError, match=r"several plans: desk\.yml, shop\.yaml"):
         plan_file(tmp_path)
     assert plan_file(tmp_path / "shop.yaml") == tmp_path / "shop.yaml"

@@ -33,7 +33,7 @@ raise SystemExit("planning does not run this in its own process")
 '''
 TEXT = {"type": "string"}
 PLAN = """\
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: p}
 agents: {g: {use: "agents:Greeter", replicas: 2}}
@@ -102,13 +102,13 @@ def test_make_without_a_plan_exits_with_3(typed: Type, folder: Path) -> None:
 
 def test_make_reads_the_methods_beside_the_agents(typed: Type, folder: Path) -> None:
     (folder / "methods.yaml").write_text(
-        "apiVersion: aip/v1\nkind: Methods\nmethods:\n"
+        "apiVersion: aip/v3\nkind: Methods\nmethods:\n"
         '  hail: {goal: "hail {who}", steps: {say: {capability: greet, with: {name: "{who}"}}}}\n'
     )
     result = typed("plan", "make", "hail Ada", "--agents", "agents:Greeter", "--agents", "agents.py")
     assert result.exit_code == 0, result.output
     assert "methods.yaml:4" in result.stdout
-    (folder / "methods.yaml").write_text("apiVersion: aip/v1\nkind: Methods\nmethods: {hail: {gaol: x}}\n")
+    (folder / "methods.yaml").write_text("apiVersion: aip/v3\nkind: Methods\nmethods: {hail: {gaol: x}}\n")
     broken = typed("plan", "make", "hail Ada")
     assert broken.exit_code == 3
     assert "did you mean `goal`?" in broken.stderr

@@ -15,7 +15,7 @@ from aip.storage.settings import Home
 Type = Callable[..., Result]
 
 PLAN = """\
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: p}
 models:

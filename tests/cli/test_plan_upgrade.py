@@ -1,4 +1,4 @@
-"""`aip plan upgrade`, and the defaults in which the two versions of a plan differ."""
+"""`aip plan upgrade`, and the former defaults that it spells out."""
 
 from __future__ import annotations
 
@@ -10,9 +10,10 @@ import pytest
 import yaml
 from platform_double import one_json
 
-from aip.errors import UsageError
+from aip.errors import PlanInvalid, UsageError
+from aip.migrations.plan_rewriter import upgraded
+from aip.migrations.plans import stored_plan
 from aip.orchestration.parse import parse
-from aip.orchestration.parse.plan_upgrade import upgraded
 
 PLAN = """\
 # The shop.
@@ -27,49 +28,15 @@ triggers:
   hourly: {agent: till, cron: "0 * * * *"}
   weekly: {agent: till, cron: "0 3 * * 1", role: viewer}
 """
-AGENTS = """\
-import aip
-
-class Till(aip.Agent):
-    async def on_start(self, ctx):
-        self.total = 0
-
-    @aip.capability(effect=True)
-    async def mail(self) -> None:
-        pass
-
-    @aip.capability(durable=True)
-    async def pay(self, usd: int, ctx: aip.Context) -> None:
-        for _ in range(2):
-            await ctx.effect("charge", abs, usd)
-        await ctx.step("print", lambda: usd)
-        self.total += usd
-        await self.mail()
-"""
-TEST = """\
-import asyncio, aip.testing
-from tills import Till
-
-def test_pay():
-    async def pay():
-        async with aip.testing.platform(Till) as p:
-            await p.call("till/a", "pay", usd=5)
-    asyncio.run(pay())
-"""
 
 
 def settings(text):
-    plan = parse(text, "plan.yaml")
+    plan = stored_plan(text, "plan.yaml")
     roles = [trigger.role for trigger in plan.typed_triggers]
-    return (
-        plan.refuses_ungoverned,
-        dict(plan.labels),
-        plan.repeated_tools or ("*",) * (not plan.behaviours.framework_tools_are_effects),
-        roles,
-    )
+    return plan.refuses_ungoverned, dict(plan.labels), plan.repeated_tools, roles
 
 
-def test_the_defaults_of_v2_are_the_safe_ones():
+def test_a_stored_plan_keeps_the_defaults_of_its_version():
     assert settings(PLAN.encode()) == (False, {}, ("*",), ["operator", "operator", "viewer"])
     assert settings(PLAN.replace("aip/v1", "aip/v2").encode()) == (
         True,
@@ -77,6 +44,13 @@ def test_the_defaults_of_v2_are_the_safe_ones():
         (),
         ["user", "user", "viewer"],
     )
+
+
+@pytest.mark.parametrize("version", ["aip/v1", "aip/v2"])
+def test_a_file_of_a_former_version_is_refused_with_its_cure(version):
+    with pytest.raises(PlanInvalid) as refusal:
+        parse(PLAN.replace("aip/v1", version).encode(), "plan.yaml")
+    assert "aip plan upgrade" in refusal.value.details["problems"][0]["suggestion"]
 
 
 def test_the_upgrade_keeps_comments_and_spells_out_the_former_defaults():
@@ -113,7 +87,7 @@ def test_a_plan_in_any_layout_keeps_its_meaning(seed):
     text = rng.choice([text, text.rstrip("\n")]).replace("\n", rng.choice(["\n", "\r\n"]))
     data = rng.choice([text.encode(), codecs.BOM_UTF8 + text.encode(), text.encode("utf-16")])
     after = upgraded(data, "plan.yaml").text
-    assert parse(after, "plan.yaml").behaviours.version == "aip/v3"
+    assert parse(after, "plan.yaml").name == "shop"
     assert settings(after) == settings(data)
 
 
@@ -122,7 +96,7 @@ def test_a_task_that_runs_a_plan_is_retried_under_v2_only_if_it_says_so():
     text = f"apiVersion: aip/v1\nkind: Plan\nmetadata: {{name: outer}}\n{tasks}".encode()
     versions = text, text.replace(b"v1", b"v2"), upgraded(text, "plan.yaml").text
     attempts = [
-        [task.retry.attempts for task in parse(data, "plan.yaml").tasks.values()] for data in versions
+        [task.retry.attempts for task in stored_plan(data, "plan.yaml").tasks.values()] for data in versions
     ]
     assert attempts == [[3, 2], [1, 2], [3, 2]]
 
@@ -136,30 +110,12 @@ def test_a_layout_that_cannot_be_edited_is_refused():
 @pytest.fixture
 def project(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    for name, text in {"plan.yaml": PLAN, "tills.py": AGENTS, "test_tills.py": TEST}.items():
-        (tmp_path / name).write_text(text)
+    (tmp_path / "plan.yaml").write_text(PLAN)
     return tmp_path
 
 
-def test_upgrade_lists_each_line_where_tests_relied_on_v1_inference(typed, project):
-    result = typed("plan upgrade -o json")
-    report = one_json(result.stdout)
-    assert (result.exit_code, report["written"], report["tests"]) == (1, True, "passed")
-    assert [guess["place"] for guess in report["guesses"]] == [
-        f"tills.py:{line}" for line in (14, 15, 16, 17)
-    ]
-    assert "apiVersion: aip/v3" in (project / "plan.yaml").read_text()
-
-
-def test_a_failed_test_is_shown_and_is_no_success(typed, project):
-    (project / "test_tills.py").write_text("def test_pay(): assert 1 == 2")
-    result = typed("plan upgrade --dry-run")
-    assert result.exit_code == 1
-    assert "FAILED test_tills.py::test_pay" in result.stderr
-
-
 def test_a_dry_run_changes_nothing(typed, project):
-    result = typed("plan upgrade --dry-run --no-tests")
+    result = typed("plan upgrade --dry-run")
     assert (result.exit_code, (project / "plan.yaml").read_text()) == (0, PLAN)
     assert "+ triggers.nightly.role: operator" in result.stdout
 
@@ -185,15 +141,17 @@ def test_a_plan_of_v2_changes_only_its_version_and_each_line_to_decide_on_is_nam
     (project / "batch.yaml").write_text(
         f"{SERVICE.partition('limits')[0]}tasks: {{ask: {{gate: {{question: Go}}}}}}"
     )
-    result = typed("plan upgrade --no-tests -o json")
+    result = typed("plan upgrade -o json")
     report = one_json(result.stdout)
     assert (project / "plan.yaml").read_text() == SERVICE.replace("aip/v2", "aip/v3")
     assert (result.exit_code, report["version"], report["inner_plans"]) == (1, "aip/v3", ["batch.yaml"])
-    lines = {kind: [line["place"] for line in report[kind]] for kind in ("guesses", "decisions")}
-    assert lines == {"guesses": ["plan.yaml:1", "plan.yaml:10"], "decisions": ["plan.yaml:6", "plan.yaml:8"]}
-    assert "plan.yaml has aip/v3 already" in typed("plan upgrade --no-tests").stdout
+    lines = {kind: [line["line"] for line in report[kind]] for kind in ("refused", "decisions")}
+    assert lines == {"refused": [10], "decisions": [6, 8]}
+    assert "plan.yaml has aip/v3 already" in typed("plan upgrade").stdout
 
 
-def test_a_plan_can_move_one_version_at_a_time(typed, project):
-    assert "plan.yaml now has aip/v2" in typed("plan upgrade --no-tests --to aip/v2").stdout
-    assert "apiVersion: aip/v2" in (project / "plan.yaml").read_text()
+def test_an_upgrade_names_an_outside_agent(typed, project):
+    (project / "plan.yaml").write_text(
+        f"{SERVICE.partition('limits')[0]}agents: {{historian: {{use: 'a2a://127.0.0.1:9'}}}}"
+    )
+    assert "each call of historian is now an effect" in typed("plan upgrade").stdout

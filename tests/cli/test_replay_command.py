@@ -33,7 +33,7 @@ from aip.storage.settings import DEFAULT_LIMITS, Home
 RUN = "r-01m827981bz8swk3eh"
 WORKER, HELPER, MODEL = "worker@0123456789ab", "helper@0123456789ab", "model-agent@fedcba987654"
 SOURCE = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: halves}
 inputs:

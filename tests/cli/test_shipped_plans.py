@@ -5,12 +5,11 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-
 from aip.client.deployment.version_decisions import refusals
+
 from aip.orchestration.parse import parse
 from aip.orchestration.parse.agents import models_of
 from aip.orchestration.parse.triggers import trigger_warnings
-from aip.orchestration.parse.vocabulary import API_VERSION
 from aip.runtime.guard.sessions import PLAN_SETTING
 
 ROOT = Path(__file__).parents[2]
@@ -18,7 +17,7 @@ FILES = sorted([*ROOT.glob("examples/**/*.yaml"), *ROOT.glob("aip/cli/templates/
 PLANS = [path for path in FILES if "kind: Plan" in path.read_text()]
 MODEL = "{base_url: 'http://127.0.0.1:8080/v1', model: small, prices: {input: 1, output: 1}}"
 HOOKED = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: desk}
 agents: {support: {use: "agents:Support"}}
@@ -31,7 +30,6 @@ triggers:
 @pytest.mark.parametrize("path", PLANS, ids=lambda path: str(path.relative_to(ROOT)))
 def test_a_shipped_plan_limits_what_strangers_can_cause(path: Path) -> None:
     plan = parse(path.read_text().replace("%NAME%", "desk").replace("%MODEL%", MODEL).encode(), path.name)
-    assert plan.behaviours.version == API_VERSION
     assert not [*trigger_warnings(plan, policy_tracks=False), *refusals(plan, path)]
     has_model = bool([*models_of(plan.agents.values())])
     if has_model and (plan.triggers or any(name.startswith("tools.") for name in plan.agents)):

@@ -27,7 +27,7 @@ from aip.storage.settings import Home
 from aip.testing import ScriptedModel, configured, platform
 
 PLAN = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: halves}
 inputs: {count: {type: integer}}

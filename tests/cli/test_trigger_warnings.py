@@ -4,9 +4,9 @@ import json
 
 import pytest
 
-TASKS = "{apiVersion: aip/v2, kind: Plan, metadata: {name: job}, tasks: {t: {gate: {question: Go?}}}}"
+TASKS = "{apiVersion: aip/v3, kind: Plan, metadata: {name: job}, tasks: {t: {gate: {question: Go?}}}}"
 SERVICE = {
-    "apiVersion": "aip/v2",
+    "apiVersion": "aip/v3",
     "kind": "Plan",
     "metadata": {"name": "desk"},
     "agents": {"a": {"use": "m:A"}},

@@ -56,7 +56,7 @@ class Shop:
 
     def plan(self, tasks: dict[str, Any] | None = None, *, name: str = "", **more: Any) -> Path:
         name = name or f"plan-{next(_numbers)}"
-        plan = {"apiVersion": "aip/v2", "kind": "Plan", "metadata": {"name": name}, "agents": CLERK}
+        plan = {"apiVersion": "aip/v3", "kind": "Plan", "metadata": {"name": name}, "agents": CLERK}
         if tasks:
             plan |= {"inputs": {"order": {"type": "string"}}, "tasks": tasks}
         (path := self.folder / f"{name}.yaml").write_text(json.dumps(plan | more, indent=1))

@@ -9,7 +9,7 @@ import pytest
 from warm_python import WARM_PYTHON
 
 PLAN = """
-apiVersion: aip/v2
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: help}
 agents:

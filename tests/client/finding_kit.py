@@ -66,7 +66,7 @@ class Customer(aip.Agent):
         return (await ctx.state()).count
 """
 PLAN = """
-apiVersion: aip/v2
+apiVersion: aip/v3
 kind: Plan
 metadata: {{name: {name}}}
 agents:

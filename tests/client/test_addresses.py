@@ -185,7 +185,7 @@ def test_a_second_subscription_of_one_agent_gets_a_warning(bank, caplog):
 
 def test_an_update_that_removes_an_agent_with_a_timer_gets_a_warning(bank, plan, caplog):
     agents = {name: {"use": "one_address:Account"} for name in ("teller", "saver", "idler")}
-    club = {"apiVersion": "aip/v2", "kind": "Plan", "metadata": {"name": "club"}, "agents": agents}
+    club = {"apiVersion": "aip/v3", "kind": "Plan", "metadata": {"name": "club"}, "agents": agents}
     (file := plan.with_name("club.yaml")).write_text(json.dumps(club))
     bank.submit(file, {})
     bank.call("club.saver/ada", "remind", {"key": "monthly"})

@@ -29,7 +29,7 @@ class Employee(aip.Agent):
 @pytest.mark.parametrize("names", [["employee", "employee/bob"], ["employee/bob", "employee"]])
 def test_an_agent_without_a_key_and_one_with_a_key_need_an_approval_each(tmp_path, names, request):
     agents = {name: {"use": "bonus_firm:Employee"} for name in ("boss", "employee")}
-    plan = {"apiVersion": "aip/v2", "kind": "Plan", "metadata": {"name": "firm"}, "agents": agents}
+    plan = {"apiVersion": "aip/v3", "kind": "Plan", "metadata": {"name": "firm"}, "agents": agents}
     (folder := tmp_path / "app").mkdir()
     (folder / "bonus_firm.py").write_text(FIRM)
     (folder / "plan.yaml").write_text(json.dumps(plan))

@@ -19,7 +19,7 @@ sys.path.append(str(Path(__file__).parent / "embedded_app"))
 import porter
 
 PLAN = {
-    "apiVersion": "aip/v2",
+    "apiVersion": "aip/v3",
     "metadata": {"name": "lodge"},
     "agents": {"porter": porter.Porter, "clock": porter.Clock},
 }

@@ -33,7 +33,7 @@ class Clerk(aip.Agent):
 
 def plan(**agent):
     return {
-        "apiVersion": "aip/v2",
+        "apiVersion": "aip/v3",
         "metadata": {"name": "shop"},
         "agents": {"clerk": {"use": Clerk, **agent}},
     }

@@ -77,7 +77,7 @@ class Account(Bank):
         await take(ctx, month, steps)
 
 
-PLAN = {"apiVersion": "aip/v2", "metadata": {"name": "pm"}, "agents": {"account": Account, "bank": Bank}}
+PLAN = {"apiVersion": "aip/v3", "metadata": {"name": "pm"}, "agents": {"account": Account, "bank": Bank}}
 
 
 @pytest.fixture
@@ -173,7 +173,7 @@ class Account(aip.Agent):
 
 def test_replicas_are_warned_of_each_other(tmp_path, caplog):
     (tmp_path / "replicated_account.py").write_text(REPLICATED)
-    plan = {"apiVersion": "aip/v2", "kind": "Plan", "metadata": {"name": "pm"}}
+    plan = {"apiVersion": "aip/v3", "kind": "Plan", "metadata": {"name": "pm"}}
     plan["agents"] = {"account": {"use": "replicated_account:Account", "replicas": 3}}
     (tmp_path / "service.yaml").write_text(json.dumps(plan))
     task = {

@@ -486,7 +486,7 @@ def test_work_that_a_crash_has_cut_off_is_held_if_once_per_is_then_removed(tmp_p
 
 
 WIRES = """
-apiVersion: aip/v2
+apiVersion: aip/v3
 kind: Plan
 metadata: {{name: wires}}
 untrusted: allow

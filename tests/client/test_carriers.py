@@ -81,7 +81,7 @@ class Case:
         self.work = {"agent": "worker", "capability": "work", "with": {"case": self.name}}
 
     def write_plan(self, name, labels=None, **keys):
-        plan = {"apiVersion": "aip/v2", "kind": "Plan", "metadata": {"name": name}, "agents": AGENTS}
+        plan = {"apiVersion": "aip/v3", "kind": "Plan", "metadata": {"name": name}, "agents": AGENTS}
         plan["metadata"] |= {"labels": labels} if labels else {}
         if "runtime_tools" in keys:
             rules = {key: keys.pop(key) for key in ("runtime_tools", "rules")}

@@ -32,20 +32,18 @@ def failed(shop, plan, order):
     return run
 
 
-@pytest.mark.parametrize("version", ["aip/v2", "aip/v1"])
-def test_a_retry_resumes_a_child_that_has_made_effects(shop, fulfil, version):
+def test_a_retry_resumes_a_child_that_has_made_effects(shop, fulfil):
     order = shop.order(fails=2)
-    run = shop.submit(shop.plan({"sub": runs(fulfil, retry=THRICE)}, apiVersion=version), order)
+    run = shop.submit(shop.plan({"sub": runs(fulfil, retry=THRICE)}), order)
     assert shop.ended(run)["state"] == "succeeded"
     assert (shop.ledger(order), len(shop.children(run))) == (["charge", "post"], 1)
 
 
-@pytest.mark.parametrize(("version", "looks"), [("aip/v2", 1), ("aip/v1", 2)])
-def test_only_v1_starts_a_child_without_effects_anew(shop, version, looks):
+def test_a_retry_resumes_a_child_without_effects(shop):
     child, order = shop.plan({"look": call("look"), "label": call("label", "look")}), shop.order(fails=1)
-    run = shop.submit(shop.plan({"sub": runs(child, retry=THRICE)}, apiVersion=version), order)
+    run = shop.submit(shop.plan({"sub": runs(child, retry=THRICE)}), order)
     assert shop.ended(run)["state"] == "succeeded"
-    assert (shop.ledger(order), len(shop.children(run))) == (["look"] * looks, looks)
+    assert (shop.ledger(order), len(shop.children(run))) == (["look"], 1)
 
 
 def test_a_retry_resumes_all_failed_tasks_and_items_of_a_grandchild(shop):
@@ -311,20 +309,6 @@ def test_the_attempts_of_a_child_share_the_budget_and_each_cost_counts_once(shop
         shop.platform.retry(run, "sub")
         view = shop.ended(run)
         assert (view["state"], view["spend"]["spent"]["tokens"]) == ("succeeded", 30)
-
-
-@pytest.mark.parametrize(("tokens", "state", "spent"), [(100, "succeeded", 20), (15, "failed", 10)])
-def test_a_child_that_is_replaced_after_a_time_out_has_spent_from_the_budget(
-    shop, expire, tokens, state, spent
-):
-    child, order = shop.plan({"a": call("think"), "label": call("label", "a")}), shop.order(hangs=1)
-    task = runs(child, retry=THRICE, timeout="1h", budget={"tokens": tokens})
-    run = shop.submit(shop.plan({"sub": task}, apiVersion="aip/v1"), order)
-    until(lambda: shop.ledger(order) == ["hang"])
-    expire(run)
-    view = shop.ended(run)
-    of_children = sum(shop.ended(child)["spend"]["spent"].get("tokens", 0) for child in shop.children(run))
-    assert (view["state"], view["spend"]["spent"].get("tokens"), of_children) == (state, spent, spent)
 
 
 @pytest.fixture

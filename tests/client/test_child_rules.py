@@ -47,7 +47,7 @@ def checked(shop, plan):
 
 @pytest.mark.parametrize(("usd", "denied"), [(5000, True), (5, False)])
 def test_a_denial_binds_a_grandchild_across_a_plan_that_declines_rules(shop, usd, denied):
-    middle = shop.plan({"sub": runs(shop.plan({"charge": charge(usd)}))}, rules=[], apiVersion="aip/v1")
+    middle = shop.plan({"sub": runs(shop.plan({"charge": charge(usd)}))}, rules=[], apiVersion="aip/v3")
     assert is_denied(shop, shop.plan({"sub": runs(middle)}, rules=[LARGE])) == denied
 
 
@@ -164,7 +164,7 @@ def test_a_rule_may_name_a_capability_that_only_a_child_has(shop):
 
 
 def test_the_rules_of_a_v1_plan_bind_no_child_and_the_check_says_so(shop):
-    plan = shop.plan({"sub": runs(shop.plan({"charge": charge(5000)}))}, rules=[LARGE], apiVersion="aip/v1")
+    plan = shop.plan({"sub": runs(shop.plan({"charge": charge(5000)}))}, rules=[LARGE], apiVersion="aip/v3")
     assert not is_denied(shop, plan)
     assert "do not bind" in checked(shop, plan).output
 

@@ -304,7 +304,7 @@ def test_an_approval_mentions_a_doubt_under_the_same_key():
 def test_the_approvers_of_a_rule_resolve_its_effect(rule, mentioned, tmp_path):
     rules = {"rules": [{"name": "asks", "then": "approval", "approvers": ["role:approver"], **rule}]}
     (tmp_path / "rules.yaml").write_text(json.dumps(rules))
-    typed_plan = {**PLAN, "apiVersion": "aip/v2"}
+    typed_plan = {**PLAN, "apiVersion": "aip/v3"}
     with application(plan=typed_plan, policy=tmp_path / "rules.yaml") as app:
         staff = staff_of(app.platform)
         typed(app.platform, "project", "grant", "default", "user:mara", "approver")

@@ -25,7 +25,7 @@ class Buyer(aip.Agent):
     async def buy(self, usd: int, seats: int, to: str, ctx: aip.Context) -> None:
         await ctx.effect("pay", pay, usd * seats, to=to)
 """
-PLAN = "apiVersion: aip/v2\nkind: Plan\nmetadata: {name: %s}\nagents: {buyer: {use: 'seat_buyers:Buyer'}}\n"
+PLAN = "apiVersion: aip/v3\nkind: Plan\nmetadata: {name: %s}\nagents: {buyer: {use: 'seat_buyers:Buyer'}}\n"
 RULES = "rules: {runtime_tools: [pay], rules: [{name: limit, capability: %s}]}\n"
 SUM = "pay, total: {of: effect.args.usd, by: effect.args.to}, when: total > 1000, then: %s"
 

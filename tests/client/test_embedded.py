@@ -255,7 +255,7 @@ def test_embed_needs_its_own_data_directory_and_warns_of_a_renamed_service(tmp_p
 def test_the_work_of_another_program_is_neither_run_nor_failed(tmp_path):
     (folder := tmp_path / "other").mkdir()
     plan = {
-        "apiVersion": "aip/v2",
+        "apiVersion": "aip/v3",
         "kind": "Plan",
         "metadata": {"name": "other"},
         "agents": {"clerk": {"use": "kiosk:Clerk"}},
@@ -270,7 +270,7 @@ def test_the_work_of_another_program_is_neither_run_nor_failed(tmp_path):
 
 
 def test_a_schedule_runs_after_releases_in_other_folders(tmp_path):
-    head = {"apiVersion": "aip/v2", "kind": "Plan", "agents": {"clerk": {"use": "kiosk:Clerk"}}}
+    head = {"apiVersion": "aip/v3", "kind": "Plan", "agents": {"clerk": {"use": "kiosk:Clerk"}}}
     tasks = {"note": {"agent": "clerk", "capability": "note", "with": {"text": "report"}}}
     for release in range(3):
         (folder := tmp_path / f"release-{release}").mkdir()

@@ -23,7 +23,7 @@ from aip.gateway.app import application
 from aip.governance.audit.segments import entries
 
 PLAN = """
-apiVersion: aip/v2
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: shop}
 untrusted: allow

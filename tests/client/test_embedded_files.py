@@ -18,7 +18,7 @@ from aip.storage.settings import Home
 # ruff: noqa: F811 - the tests' parameter `start` is the imported fixture
 
 JOB = """
-apiVersion: aip/v2
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: job}
 rules: job-rules.yaml
@@ -175,7 +175,7 @@ rules: policy/rules.yaml
 
 
 OUTER = """
-apiVersion: aip/v2
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: outer}
 """
@@ -198,7 +198,7 @@ SERVICE = OUTER + 'agents: {till: {use: "capped_till:Till"}}\n'
 )
 def test_a_start_warns_of_a_waiting_run_that_keeps_older_rules(tmp_path, caplog, outer, embedded, submitted):
     plan = """
-apiVersion: aip/v2
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: job}
 rules: {rules: [{name: cap, capability: pay, when: args.usd > LIMIT, then: deny}]}

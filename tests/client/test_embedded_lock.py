@@ -121,7 +121,7 @@ def until_reopened(home, earlier):
 @needs_namespaces
 def test_each_command_in_another_container_works_or_names_the_cause(site):
     (site.app / "plan.yaml").write_text(
-        "apiVersion: aip/v2\nkind: Plan\nmetadata: {name: help}\nagents: {desk: {use: 'desk:Desk'}}"
+        "apiVersion: aip/v3\nkind: Plan\nmetadata: {name: help}\nagents: {desk: {use: 'desk:Desk'}}"
     )
     holder = site.worker("first")
     assert ask(holder) == "first"

@@ -65,7 +65,7 @@ class Desk(aip.LLMAgent):
 
 
 PLAN = {
-    "apiVersion": "aip/v2",
+    "apiVersion": "aip/v3",
     "metadata": {"name": "help"},
     "untrusted": "allow",
     "models": {"writer": {"base_url": "http://127.0.0.1:9/v1", "model": "never-called"}},
@@ -106,7 +106,7 @@ def folder(tmp_path_factory):
     """The code of a service and of a batch, which both have a till."""
     folder = tmp_path_factory.mktemp("tills")
     (folder / "equal_till.py").write_text(TILL)
-    plan = {"apiVersion": "aip/v2", "kind": "Plan", "agents": {"till": {"use": "equal_till:Till"}}}
+    plan = {"apiVersion": "aip/v3", "kind": "Plan", "agents": {"till": {"use": "equal_till:Till"}}}
     tasks = {"pay": {"agent": "till", "capability": "refund", "with": {"invoice": 1}}}
     (folder / "help.yaml").write_text(json.dumps(plan | {"metadata": {"name": "help"}}))
     (folder / "batch.yaml").write_text(json.dumps(plan | {"metadata": {"name": "batch"}, "tasks": tasks}))

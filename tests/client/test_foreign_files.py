@@ -42,7 +42,7 @@ class Clerk(aip.Agent):
     def read(self, file: aip.File) -> str:
         return file.name
 """
-SERVICE = "apiVersion: aip/v2\nkind: Plan\nmetadata: {name: shop}\nagents: {clerk: {use: 'littered:Clerk'}}\n"
+SERVICE = "apiVersion: aip/v3\nkind: Plan\nmetadata: {name: shop}\nagents: {clerk: {use: 'littered:Clerk'}}\n"
 BATCH = (
     SERVICE.replace("shop", "batch")
     + "tasks: {note: {agent: clerk, capability: note, with: {text: Fine.}}}\n"

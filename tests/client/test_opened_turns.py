@@ -66,10 +66,10 @@ class Spent(AIPError):
 
 
 @contextmanager
-def helping(*script: Any, version: str = "aip/v2") -> Iterator[tuple[Any, Any, ScriptedModel]]:
+def helping(*script: Any) -> Iterator[tuple[Any, Any, ScriptedModel]]:
     model = ScriptedModel("writer", *script)
     plan = {
-        "apiVersion": version,
+        "apiVersion": "aip/v3",
         "metadata": {"name": "home"},
         "models": {"writer": {"base_url": "http://127.0.0.1:1/v1", "model": "none"}},
         "limits": {"budget": {"per_person": {"per_day": {"tokens": 10}}}},
@@ -201,10 +201,3 @@ def test_an_ask_of_the_agents_own_is_called_and_only_ask_stream_opens_a_turn() -
         _, turn, _ = say(chat, "Announce it", conversation=conversation)
         app.skip("1h")
         assert following(chat, conversation, turn)["answer"] == "Here it is."
-
-
-def test_under_v1_a_message_to_ask_stays_outside_the_conversation() -> None:
-    with helping(*reminder(), "Unseen.", version="aip/v1") as (app, chat, _):
-        conversation, _, timer = say(chat, "Remind me")
-        app.skip("1h")
-        assert (app.wait_for(timer)["answer"], len(texts(chat, conversation))) == ("Unseen.", 2)

@@ -27,7 +27,7 @@ class Support(aip.Agent):
         return os.environ[name]
 """
 HEAD = (
-    "apiVersion: aip/v1\nkind: Plan\nmetadata: {name: shop}\nagents: {support: {use: 'env_shop:Support'}}\n"
+    "apiVersion: aip/v3\nkind: Plan\nmetadata: {name: shop}\nagents: {support: {use: 'env_shop:Support'}}\n"
 )
 
 

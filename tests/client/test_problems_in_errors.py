@@ -30,7 +30,7 @@ class Teller(aip.Agent):
     @aip.capability(effect=True)
     async def refund(self, usd: int) -> None: ...
 """
-PLAN = """apiVersion: aip/v2
+PLAN = """apiVersion: aip/v3
 kind: Plan
 metadata: {name: branch}
 agents: {teller: {use: 'teller_of_problems:Teller'}}

@@ -33,7 +33,7 @@ def release(tmp_path, monkeypatch):
         source = edit(SOURCE.read_text()).replace("Clerk", clerk).replace("Bank", bank)
         (app / "renamed_shop.py").write_text(source)
         agents = f"{{clerk: {{use: 'renamed_shop:{clerk}'}}, bank: {{use: 'renamed_shop:{bank}'}}}}"
-        head = "apiVersion: aip/v2\nkind: Plan\nmetadata: {name: shop}\n"
+        head = "apiVersion: aip/v3\nkind: Plan\nmetadata: {name: shop}\n"
         (app / "plan.yaml").write_text(f"{head}agents: {agents}\n")
         try:
             with aip.embed(app / "plan.yaml", home=tmp_path / "home") as platform:

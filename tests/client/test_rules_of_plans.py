@@ -52,7 +52,7 @@ class Teller(aip.Agent):
     async def elsewhere(self, usd: int, customer: str, ctx: aip.Context) -> int:
         return await ctx.call(f"{SOUTH[0]}/any", "refund", {"usd": usd, "customer": customer})
 """
-PLAN = "apiVersion: aip/v2\nkind: Plan\nmetadata: {name: %s}\nagents: {teller: {use: 'branches:Teller'}}\n"
+PLAN = "apiVersion: aip/v3\nkind: Plan\nmetadata: {name: %s}\nagents: {teller: {use: 'branches:Teller'}}\n"
 SUM = "capability: refund, total: {of: args.usd, by: args.customer}"
 NORTH = f"""rules:
 - {{name: daily, {SUM}, when: total > 500, then: approval}}

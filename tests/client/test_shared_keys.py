@@ -87,7 +87,7 @@ def test_a_message_of_work_under_a_key_across_runs_pays_once(platform, charged):
 def test_a_replay_leaves_a_reservation_at_the_real_ledger(tmp_path, charged):
     agents = {"till": {"use": "keyed_till:Till"}}
     plan = {
-        "apiVersion": "aip/v2",
+        "apiVersion": "aip/v3",
         "metadata": {"name": "shop"},
         "limits": {"budget": {"fees": 99}},
         "agents": agents,
@@ -218,7 +218,7 @@ def test_a_key_across_runs_belongs_to_its_project_plan_and_agent_and_outlasts_it
 def test_edited_code_of_a_standing_agent_gets_one_warning(tmp_path, charged):
     (app := tmp_path / "app").mkdir()
     (app / "plan.yaml").write_text(
-        "apiVersion: aip/v2\nkind: Plan\nmetadata: {name: daily}\nagents: {till: {use: 'keyed_till:Till', key: main}}\n"
+        "apiVersion: aip/v3\nkind: Plan\nmetadata: {name: daily}\nagents: {till: {use: 'keyed_till:Till', key: main}}\n"
         "tasks: {pay: {agent: till, capability: settle, with: {order: A, how: ''}}}\n"
     )
     program = (

@@ -58,7 +58,7 @@ class Shop(logging.Handler):
         self.warnings.append(record.getMessage())
 
     def plan(self, name, **keys):
-        plan = {"apiVersion": "aip/v2", "kind": "Plan", "metadata": {"name": name}, "agents": AGENTS}
+        plan = {"apiVersion": "aip/v3", "kind": "Plan", "metadata": {"name": name}, "agents": AGENTS}
         (path := self.folder / f"{name}.yaml").write_text(json.dumps(plan | keys))
         return path
 

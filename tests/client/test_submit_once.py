@@ -18,7 +18,7 @@ from aip.errors import PlanInvalid
 from aip.storage.settings import Home
 
 PLAN = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: once}
 agents: {worker: {use: "agents:Worker"}}

@@ -1,4 +1,4 @@
-"""A scheduled plan that is submitted by hand is not under its service's rules, and each way to submit says so (G9)."""
+"""A scheduled plan that is submitted by hand would escape its service's rules, so each way to submit refuses it (G9)."""
 
 import json
 
@@ -44,25 +44,11 @@ def scheduled(shop, **keys):
     return run, name, batch, order
 
 
-def test_the_scheduled_batch_is_denied_and_the_one_by_hand_is_warned_of(shop, caplog):
-    _, schedule, batch, order = scheduled(shop, rules=[DAILY])
-    denied = shop.platform.run_schedule(schedule)
-    assert "plan.rules.daily" in shop.ended(denied)["error"]["message"]
-    assert (shop.ledger(order), WARNING in caplog.text) == ([], False)
-    assert not any(WARNING in line["text"] for line in shop.platform.logs(denied))
-
-    shop.ended(shop.submit(batch, order))
-    [record] = (record for record in caplog.records if WARNING in record.getMessage())
-    assert (record.name, record.levelname) == ("aip.submit", "WARNING")
-    assert f"`aip schedule run {schedule}`" in record.getMessage()
-    assert shop.ledger(order) == ["charge"]
-
-
 @pytest.mark.parametrize(
     "agents", [CLERK, {"records": {"use": "aip.records:Records"}}], ids=["own", "built-in"]
 )
-def test_a_service_of_v3_runs_the_batch_under_its_rules_and_refuses_it_by_hand(shop, agents):
-    _, schedule, batch, order = scheduled(shop, rules=[DAILY], apiVersion="aip/v3", agents=agents)
+def test_a_service_runs_the_batch_under_its_rules_and_refuses_it_by_hand(shop, agents):
+    _, schedule, batch, order = scheduled(shop, rules=[DAILY], agents=agents)
     assert "plan.rules.daily" in shop.ended(shop.platform.run_schedule(schedule))["error"]["message"]
     with pytest.raises(UsageError, match=WARNING) as refused:
         shop.submit(batch, order)
@@ -72,34 +58,32 @@ def test_a_service_of_v3_runs_the_batch_under_its_rules_and_refuses_it_by_hand(s
     assert WARNING in CliRunner().invoke(command_line, words, obj=Session(home=shop.platform.home)).stderr
 
 
-def test_the_command_prints_the_warning(shop):
+def test_the_command_prints_the_refusal(shop):
     _, schedule, batch, order = scheduled(shop, rules=[DAILY])
-    said = typed(shop, "submit", batch, "-i", f"order={order}", "--detach").stderr
+    words = ["submit", str(batch), "-i", f"order={order}", "--detach"]
+    said = CliRunner().invoke(command_line, words, obj=Session(home=shop.platform.home)).stderr
     assert said.count(f"`aip schedule run {schedule}`") == 1
 
 
-def test_the_gateway_answers_with_the_warning(shop):
+def test_the_gateway_answers_with_the_refusal(shop):
     _, schedule, batch, _ = scheduled(shop, rules=[DAILY])
     # An embedded platform takes no uploaded code, so this version of the plan has no agents.
-    plan = {"apiVersion": "aip/v2", "kind": "Plan", "metadata": {"name": batch.stem}}
+    plan = {"apiVersion": "aip/v3", "kind": "Plan", "metadata": {"name": batch.stem}}
     plan["tasks"] = {"ask": {"gate": {"question": "Pay?"}}}
     key = json.loads(typed(shop, "project", "key", "default", "-o", "json").stdout)["key"]
     with TestClient(OnDemand(shop.platform.home), headers={"Authorization": f"Bearer {key}"}) as gateway:
         answer = gateway.post("/v1/runs", json={"plan": json.dumps(plan), "file": batch.name, "inputs": {}})
-    assert answer.status_code == 201, answer.text
-    assert [f"`aip schedule run {schedule}`" in text for text in answer.json()["warnings"]] == [True]
+    assert answer.status_code == 400, answer.text
+    assert f"`aip schedule run {schedule}`" in answer.text
 
 
-@pytest.mark.parametrize("case", ["no rules", "aip/v1", "ended", "another plan"])
-def test_there_is_no_warning_where_no_rules_are_escaped(shop, caplog, case):
+@pytest.mark.parametrize("case", ["no rules", "ended", "another plan"])
+def test_there_is_no_refusal_where_no_rules_are_escaped(shop, case):
     keys = {} if case == "no rules" else {"rules": [DAILY]}
-    service, schedule, batch, order = scheduled(
-        shop, **keys, apiVersion="aip/v1" if case == "aip/v1" else "aip/v2"
-    )
+    service, schedule, batch, order = scheduled(shop, **keys)
     if case == "ended":
         shop.platform.cancel(service)
         until(lambda: schedule not in {row["name"] for row in shop.platform.schedules()})
     if case == "another plan":
         batch = shop.plan({"look": call("look")})
     assert shop.ended(shop.submit(batch, order))["state"] == "succeeded"
-    assert WARNING not in caplog.text

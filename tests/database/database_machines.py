@@ -10,7 +10,7 @@ import psycopg
 from warm_python import WARM_PYTHON
 
 PLAN = """
-apiVersion: aip/v2
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: shop}
 agents:

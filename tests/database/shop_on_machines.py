@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 PLAN = """
-apiVersion: aip/v2
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: shop}
 untrusted: {approvers: [role:approver]}
@@ -38,7 +38,7 @@ class Support(aip.LLMAgent):
         return await ctx.effect("pay", pay, invoice, key=f"order-{invoice}")
 '''
 TASKS = """
-apiVersion: aip/v2
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: books}
 agents:

@@ -25,7 +25,6 @@ from soak.machines.postgres import (
 from aip.consensus.postgres.deployment import NOWHERE, Site
 
 PRODUCTION = {"AIP_ENVIRONMENT": "production"}
-V3 = PLAN.replace("aip/v2", "aip/v3")
 TRIGGERS = """
 triggers:
   rent: {cron: "* * * * *", agent: till, key: a, capability: add}
@@ -92,10 +91,10 @@ def kinds(worker):
 @pytest.mark.parametrize(
     ("how", "plan", "variables"),
     [
-        ("dump", V3, {}),
+        ("dump", PLAN, {}),
         pytest.param("template", PLAN, PRODUCTION, marks=pytest.mark.nightly),
     ],
-    ids=["dump, v3", "template, named"],
+    ids=["dump", "template, named"],
 )
 def test_a_copy_starts_held_and_paused_until_it_is_declared_a_move(
     machines, own_database, how, plan, variables
@@ -124,7 +123,7 @@ def test_a_copy_starts_held_and_paused_until_it_is_declared_a_move(
 
 @pytest.mark.nightly
 def test_a_copy_fires_no_schedule_and_a_move_loses_none(machines, own_database):
-    machines.code(plan=V3 + TRIGGERS.replace("capability: add", "capability: pay, with: {invoice: 7}"))
+    machines.code(plan=PLAN + TRIGGERS.replace("capability: add", "capability: pay, with: {invoice: 7}"))
     original = machines.database = own_database()
     time.sleep(
         60 - time.time() % 60 if time.time() % 60 > 40 else 0

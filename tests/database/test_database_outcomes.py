@@ -101,7 +101,7 @@ def test_every_road_keeps_the_outcome_of_an_act_that_ends_in_an_outage(
 ):
     for name in "url", "key", "schema":
         monkeypatch.setenv(f"AIP_DATABASE_{name.upper()}", getattr(database, name))
-    with opened(tmp_path, {name: road for name, (road, _) in CELLS.items()}, dict(RULES), "aip/v2") as office:
+    with opened(tmp_path, {name: road for name, (road, _) in CELLS.items()}, dict(RULES)) as office:
         cells = {name: Driver(office, road, name) for name, (road, _) in CELLS.items()}
         holds = [office.outside.hold(name, point) for name, (_, point) in CELLS.items()]
         works = {name: start(cell) for name, cell in cells.items()}

@@ -119,7 +119,7 @@ def using(*kinds):
     return pytest.mark.parametrize("books", kinds, indirect=True)
 
 
-def clerk(function, api_version="aip/v2", *, is_durable=True, **options):
+def clerk(function, *, is_durable=True, **options):
     """Return a platform whose agent performs `function` as an effect."""
 
     class Clerk(aip.Agent):
@@ -127,7 +127,7 @@ def clerk(function, api_version="aip/v2", *, is_durable=True, **options):
         async def enter(self, ctx: aip.Context, usd: int = 5) -> str:
             return repr(await ctx.effect("book", function, usd, **options))
 
-    return platform(Clerk, api_version=api_version)
+    return platform(Clerk)
 
 
 async def enter(function, **options):
@@ -148,12 +148,11 @@ async def test_a_receipt_answers_when_the_ledger_has_lost_the_effect_and_refuses
         assert books.rows == (2, 2)
 
 
-@pytest.mark.parametrize("api_version", ["aip/v1", "aip/v2", "aip/v3"])
 @pytest.mark.parametrize("is_durable", [True, False])
-async def test_each_platform_of_a_test_has_receipts_of_its_own(books, api_version, is_durable):
-    results = [await enter(books.writing(), api_version=api_version, is_durable=is_durable) for _ in range(2)]
+async def test_each_platform_of_a_test_has_receipts_of_its_own(books, is_durable):
+    results = [await enter(books.writing(), is_durable=is_durable) for _ in range(2)]
     assert books.rows == (2, 2)
-    plain = await enter(lambda usd: Booking(Decimal(usd)), api_version=api_version, is_durable=is_durable)
+    plain = await enter(lambda usd: Booking(Decimal(usd)), is_durable=is_durable)
     assert results == [plain, plain]
 
 
@@ -251,7 +250,7 @@ async def test_the_code_sees_the_cause_of_a_failure_also_in_a_replay(books):
                 await ctx.sleep(60)
                 return repr(failed.__cause__)
 
-    async with platform(Clerk, api_version="aip/v2", skip_time=True) as p:
+    async with platform(Clerk, skip_time=True) as p:
         assert await p.call("clerk/a", "enter") == "OutOfStock('lamp')"
         assert books.rows == (1, 1)
         assert await p.check_replay("clerk/b", "enter") == "OutOfStock('lamp')"
@@ -351,9 +350,7 @@ async def test_a_method_is_a_transaction_and_an_approver_sees_its_own_arguments(
             await ctx.effect("book", self.book, "A17", 60)
 
     asked = []
-    async with platform(
-        Clerk, api_version="aip/v2", policy=rules, approver=lambda wait: not asked.append(wait)
-    ) as p:
+    async with platform(Clerk, policy=rules, approver=lambda wait: not asked.append(wait)) as p:
         await p.call("clerk/a", "enter")
     assert [wait.arguments for wait in asked] == [{"order": "A17", "usd": 60}]
     assert books.rows == (1, 1)
@@ -425,7 +422,7 @@ class Clerk(aip.Agent):
             return failed.message if "aip_receipts" in failed.message else type(failed.__cause__).__name__
 
 async def enter(*endings):
-    async with aip.testing.platform(Clerk, api_version="aip/v2") as p:
+    async with aip.testing.platform(Clerk) as p:
         for then in endings:
             print(await p.call("clerk/a", "enter", then=then))
 
@@ -472,7 +469,7 @@ async def test_a_transaction_under_a_business_key_writes_once_for_each_release(b
         async def enter(self, ctx: aip.Context) -> None:
             await ctx.effect("book", book, key=ctx.once("A17"))
 
-    async with platform(Clerk, api_version="aip/v2") as p:
+    async with platform(Clerk) as p:
         keys = p.checkpoints.table.business
         for writes in (1, 2):
             for _ in range(2):
@@ -494,7 +491,7 @@ async def test_a_try_from_before_the_function_was_a_transaction_stays_in_doubt(b
         async def enter(self, ctx: aip.Context) -> None:
             await ctx.effect("book", functions.pop(0), 5, key="A17")
 
-    async with platform(Clerk, api_version="aip/v2") as p:
+    async with platform(Clerk) as p:
         while functions:
             with pytest.raises(aip.EffectInDoubt):
                 await p.call("clerk/any", "enter")

@@ -24,7 +24,7 @@ from aip.governance.audit.segments import log_path
 from aip.storage.settings import Home
 
 PLAN = """
-apiVersion: aip/v2
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: shop}
 agents:

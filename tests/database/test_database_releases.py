@@ -7,7 +7,6 @@ import pytest
 from database_machines import EMBED, PLAN, TILL, until
 from warm_python import WARM_PYTHON
 
-V3 = PLAN.replace("aip/v2", "aip/v3")
 # Each release pays its own advance, so the work of one does not fit another whose advance differs.
 JOBS = (
     TILL
@@ -67,7 +66,7 @@ def changes(machines, **variables):
 
 
 def test_a_release_that_would_stop_waiting_work_fails_its_check_and_waits_for_that_work(machines):
-    write(machines, V3, one=50, two=75)
+    write(machines, PLAN, one=50, two=75)
     before = check(machines, "one")
     assert (before.returncode, "replayed 0 pieces" in before.stderr) == (0, True), before.stderr
     old = machines.start("a")
@@ -88,7 +87,7 @@ def test_a_release_that_would_stop_waiting_work_fails_its_check_and_waits_for_th
 
 @pytest.mark.nightly
 def test_a_release_that_fits_takes_over_and_an_unfit_one_starts_when_no_other_is_left(machines):
-    write(machines, V3, one=50, two=50, three=75)
+    write(machines, PLAN, one=50, two=50, three=75)
     first = machines.start("a")
     begin_job(first, "roof")
     assert json.loads(check(machines, "two", "-o", "json").stdout)["replayed"] == 1
@@ -138,7 +137,7 @@ def test_a_rollback_to_code_without_a_business_key_runs_only_if_it_is_pinned(mac
         TILL + "\n    @aip.capability(effect=True, KEY)\n    async def repay(self, order: int) -> None: ...\n"
     )
     for edition, key in ("one", ""), ("two", "once_per='order'"):
-        machines.code(edition, plan=V3, till=till.replace("KEY", key))
+        machines.code(edition, plan=PLAN, till=till.replace("KEY", key))
     old, new = machines.start("a", program=HASTY), machines.start("b", "two")
     assert new.ask("call('edition')") == "two"
     assert "under till.repay by order" in check(machines, "one").stderr
@@ -151,8 +150,8 @@ def test_a_rollback_to_code_without_a_business_key_runs_only_if_it_is_pinned(mac
 
 
 def test_a_release_whose_plan_has_another_name_fails_its_check(machines):
-    machines.code("one", plan=V3)
-    machines.code("two", plan=V3.replace("name: shop", "name: store"))
+    machines.code("one", plan=PLAN)
+    machines.code("two", plan=PLAN.replace("name: shop", "name: store"))
     machines.start("a")
     refused = check(machines, "two")
     assert (refused.returncode != 0, "keep shop as the name of its plan" in refused.stderr) == (True, True), (

@@ -61,7 +61,7 @@ PAID = {"judge", "writer"}
 def plan() -> str:
     agents = {what.partition(".")[0] for what, _, _ in TASKS.values()}
     lines = [
-        "apiVersion: aip/v1",
+        "apiVersion: aip/v3",
         "kind: Plan",
         "metadata: {name: release-gate}",
         "limits: {budget: {usd: 2}}",

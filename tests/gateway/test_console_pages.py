@@ -86,7 +86,7 @@ def test_the_day_filter_covers_the_local_day_across_a_clock_change(
 
 
 def large_plan(shards: int) -> str:
-    lines = ["apiVersion: aip/v1", "kind: Plan", "metadata: {name: sweep}", "limits: {concurrency: 1000}"]
+    lines = ["apiVersion: aip/v3", "kind: Plan", "metadata: {name: sweep}", "limits: {concurrency: 1000}"]
     lines += ["agents:", '  crawler: {use: "agents:Crawler", replicas: {max: 100}}', "tasks:"]
     lines.append("  list: {agent: crawler, capability: list}")
     for n in range(shards):

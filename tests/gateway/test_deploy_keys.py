@@ -143,7 +143,7 @@ def test_dependencies_that_pip_would_get_wrong_are_refused(tmp_path, text):
     ],
 )
 def test_a_bad_schedule_is_a_problem_of_the_plan(change):
-    head = "apiVersion: aip/v1\nkind: Plan\nmetadata: {name: a}\nagents: {a: {use: 'a:A'}}\nschedules:\n  a: "
+    head = "apiVersion: aip/v3\nkind: Plan\nmetadata: {name: a}\nagents: {a: {use: 'a:A'}}\nschedules:\n  a: "
     good = {"plan": "a.yaml", "cron": "0 9 29 2 *"}
     assert parse((head + json.dumps(good)).encode(), "plan.yaml").schedules
     with pytest.raises(PlanInvalid):

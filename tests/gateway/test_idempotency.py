@@ -18,7 +18,7 @@ from aip.gateway.transport.problem import status_of
 from aip.storage.settings import Home
 
 PLAN = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: greeting}
 inputs: {name: {type: string}, times: {type: integer, default: 1}}

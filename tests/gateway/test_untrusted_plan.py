@@ -21,7 +21,7 @@ from aip.orchestration.plan import Plan
 from aip.storage.settings import DEFAULT_LIMITS, Home
 
 HEAD = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: guest}
 tasks: {do: {agent: one, capability: work}}

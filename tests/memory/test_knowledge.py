@@ -227,7 +227,7 @@ def test_a_plan_from_a_gateway_names_only_its_own_folders(
     bundle = write(tmp_path, {"bundle/docs/a.txt": "a", "other/b.txt": "b"}) / "bundle"
     clerk = {"use": "aip.models:LLMAgent", "config": {"knowledge": folder.format(root=tmp_path)}}
     source = {
-        "apiVersion": "aip/v1",
+        "apiVersion": "aip/v3",
         "kind": "Plan",
         "metadata": {"name": "desk"},
         "agents": {"clerk": clerk},
@@ -238,7 +238,7 @@ def test_a_plan_from_a_gateway_names_only_its_own_folders(
 
 
 def test_sandboxed_code_cannot_name_a_folder_of_the_machine(handbook: Path) -> None:
-    source = b"{apiVersion: aip/v1, kind: Plan, metadata: {name: a}, agents: {b: {use: 'c:D', isolation: container}}}"
+    source = b"{apiVersion: aip/v3, kind: Plan, metadata: {name: a}, agents: {b: {use: 'c:D', isolation: container}}}"
     known, bundle = {"b": {"folders": {"knowledge": str(handbook)}}}, handbook / "rules"
     plan, _ = with_folder_agents(parse(source, "plan.yaml"), known, bundle, Path(), bundle)
     assert list(plan.agents) == ["b"]

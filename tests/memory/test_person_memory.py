@@ -50,7 +50,7 @@ def note(request):
 def plan_with(memory, use="aip.models:LLMAgent"):
     model = {"base_url": "http://127.0.0.1:9/v1", "model": "m", "prices": {"input": 3, "output": 15}}
     return {
-        "apiVersion": "aip/v2",
+        "apiVersion": "aip/v3",
         "metadata": {"name": "shop"},
         "models": {"writer": model, "noter": model},
         "agents": {"support": {"use": use, "config": {"model": "writer", "memory": memory}}},

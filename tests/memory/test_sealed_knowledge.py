@@ -48,7 +48,7 @@ def plan(use: str = "aip.models:LLMAgent", **more: object) -> str:
     agents = {"clerk": {"use": use, "config": config}}
     return json.dumps(
         {
-            "apiVersion": "aip/v1",
+            "apiVersion": "aip/v3",
             "kind": "Plan",
             "metadata": {"name": "desk"},
             "models": models,

@@ -156,7 +156,7 @@ async def test_a_plan_declares_its_servers_word_for_done_as_the_error_says(strea
 )
 def test_a_plan_cannot_declare_a_known_failure_as_done(word, problems):
     settings = {"base_url": "http://127.0.0.1:1/v1", "model": "m", "done_reasons": [word]}
-    written = {"apiVersion": "aip/v2", "kind": "Plan", "metadata": {"name": "p"}, "models": {"m": settings}}
+    written = {"apiVersion": "aip/v3", "kind": "Plan", "metadata": {"name": "p"}, "models": {"m": settings}}
     plan = parse(json.dumps(written | {"agents": {"a": {"use": "a:A"}}}).encode(), "plan.yaml")
     assert len(with_prices(plan, 0.0, {})[1]) == problems
 

@@ -255,7 +255,7 @@ def test_the_check_of_a_plan_refuses_unknown_models_and_circles(
         for name in "abc"
     )
     agents = "agents: {x: {use: 'aip.models:LLMAgent', config: {model: a}}}\n"
-    source = f"apiVersion: aip/v1\nkind: Plan\nmetadata: {{name: p}}\n{agents}models:\n{models}"
+    source = f"apiVersion: aip/v3\nkind: Plan\nmetadata: {{name: p}}\n{agents}models:\n{models}"
     problems = check(parse(source.encode(), "plan.yaml"), {})
     assert len(problems) == len(said)
     assert all(words in problem.message for words, problem in zip(said, problems, strict=True))

@@ -201,6 +201,6 @@ async def test_a_test_has_a_data_folder_that_ends_with_it():
     ],
 )
 def test_a_data_folder_is_refused_where_it_cannot_work(keys, cause):
-    text = f"apiVersion: aip/v1\nkind: Plan\nmetadata: {{name: p}}\nagents:\n  a: {{{keys}}}\n"
+    text = f"apiVersion: aip/v3\nkind: Plan\nmetadata: {{name: p}}\nagents:\n  a: {{{keys}}}\n"
     with pytest.raises(PlanInvalid, match=cause):
         parse(text.encode(), "plan.yaml", DEFAULT_LIMITS)

@@ -59,7 +59,7 @@ def running(tokens):
 )
 def test_a_model_at_a_cloud_gets_its_room_its_time_and_its_window(name):
     settings = {"base_url": "https://llm.example.com/v1", "model": name, "prices": {"input": 1, "output": 1}}
-    written = {"apiVersion": "aip/v2", "kind": "Plan", "metadata": {"name": "p"}, "models": {"m": settings}}
+    written = {"apiVersion": "aip/v3", "kind": "Plan", "metadata": {"name": "p"}, "models": {"m": settings}}
     plan = parse(json.dumps(written | {"agents": {"a": {"use": "a:A"}}}).encode(), "plan.yaml")
     config = ModelConfig(**with_prices(plan, time.time(), {})[0].agents["models.m"].config)
     assert (config.max_output_tokens, config.timeout_s, config.idle_timeout_s) == (16_384, 600, 300)

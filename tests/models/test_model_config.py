@@ -42,7 +42,7 @@ def test_trailing_slash_of_base_url_is_removed() -> None:
 
 
 PLAN = """\
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: p}
 agents: {a: {use: "agents:A"}}

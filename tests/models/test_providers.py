@@ -25,7 +25,7 @@ from aip.orchestration.plan import Plan
 from aip.testing import configured, platform
 
 NOW_S = 1_798_000_000.0  # In December 2026.
-HEAD = "apiVersion: aip/v1\nkind: Plan\nmetadata: {name: p}\nlimits: {budget: {usd: 1}}\n"
+HEAD = "apiVersion: aip/v3\nkind: Plan\nmetadata: {name: p}\nlimits: {budget: {usd: 1}}\n"
 TASK = "tasks: {t: {agent: models.w, capability: chat}}\n"
 SCHEMA = jsonschema.Draft202012Validator(plan_schema())
 FREE = "prices: {input: 0, output: 0}"

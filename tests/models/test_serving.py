@@ -91,7 +91,7 @@ def test_patterns_clash_unless_one_is_a_case_of_the_other(one: str, other: str, 
 
 def plan(first: str, second: str) -> bytes:
     return f"""
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {{name: shop}}
 models:

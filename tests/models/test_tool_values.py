@@ -112,13 +112,12 @@ async def test_a_field_without_a_default_is_required_as_in_fastapi():
     assert await read(grant, tool_call("grant")) == ["error: grant takes: percent: Field required"]
 
 
-@pytest.mark.parametrize(("version", "second"), [("aip/v1", "[1,1]"), ("aip/v2", "[1]")])
-async def test_calls_share_a_mutable_default_only_under_v1(version, second):
+async def test_calls_share_no_mutable_default():
     def add(cart: list[int] = []) -> list[int]:  # noqa: B006
         cart.append(1)
         return cart
 
-    assert await read(add, tool_call("add"), tool_call("add"), api_version=version) == ["[1]", second]
+    assert await read(add, tool_call("add"), tool_call("add")) == ["[1]", "[1]"]
 
 
 async def test_a_long_error_keeps_its_end_and_a_long_description_has_a_mark():

@@ -171,7 +171,7 @@ async def under_aip(calls, got):
     model = ScriptedModel(
         "writer", [tool_call(tool.__name__, **sent) for tool, sent in calls.items()], "done"
     )
-    async with platform(Clerk, model, api_version="aip/v2") as p:
+    async with platform(Clerk, model) as p:
         await p.call("clerk/1", "ask", prompt="go")
     functions = [tool["function"] for tool in model.requests[0]["tools"]]
     read = zip(calls, model.requests[1]["messages"][-TOOLS:], strict=True)

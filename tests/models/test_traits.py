@@ -195,7 +195,7 @@ async def test_a_stated_cost_is_charged_in_each_api_also_without_prices(api):
 )
 def test_a_plan_is_told_what_its_model_cannot_do(name, reasoning, said):
     settings = {"model": name, "reasoning": reasoning, "prices": {"input": 1, "output": 1}}
-    written = {"apiVersion": "aip/v1", "kind": "Plan", "metadata": {"name": "p"}, "models": {"m": settings}}
+    written = {"apiVersion": "aip/v3", "kind": "Plan", "metadata": {"name": "p"}, "models": {"m": settings}}
     plan = parse(json.dumps(written | {"agents": {"a": {"use": "a:A"}}}).encode(), "plan.yaml")
     problems = [*with_prices(plan, 0, {})[1], *unbounded_models(plan)]
     assert [said in one.message for one in problems] == [True] * bool(said)

@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import Literal
 
 import pytest
+from aip.runtime.durable.older_marks import GAP, GONE_PICTURE
 from model_kit import model
 from pydantic import BaseModel, field_validator
 from scripted_server import Reply, Say, Status, scripted
@@ -17,7 +18,6 @@ from aip.models import llm_agent, team
 from aip.models.attachments import HANDED_BY_LINK
 from aip.models.summary import FAILURES_MAX, LACKING
 from aip.runtime import codec
-from aip.runtime.durable.older_marks import GAP, GONE_PICTURE
 from aip.runtime.durable.step_request import StepRequest, identity_of
 from aip.runtime.durable.turn_keys import Scope
 from aip.runtime.turns import turn

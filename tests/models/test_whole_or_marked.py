@@ -1,6 +1,7 @@
 """Answers, histories and summaries are whole, or say what they lack. A stopped stream costs what it can have used."""
 
 import pytest
+from aip.runtime.durable.older_marks import GAP, unmarked
 from model_kit import PRICES, model
 from scripted_server import Reply, Say, scripted
 
@@ -13,7 +14,6 @@ from aip.models.meter import Bound, StreamMeter
 from aip.models.prices import Prices
 from aip.models.summary import INCOMPLETE
 from aip.runtime import codec
-from aip.runtime.durable.older_marks import GAP, unmarked
 from aip.testing import configured, platform
 
 HI = [{"role": "user", "content": "Hi"}]

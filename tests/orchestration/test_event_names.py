@@ -17,7 +17,7 @@ EVENT = {
     "data": {"order": "A17", "line": 2, "usd": 1.5, "ok": True, "tags": ["x"]},
 }
 PLAN = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: shop}
 agents: {shop: {use: "orders:Shop"}}

@@ -17,7 +17,7 @@ DIAMOND = {"a": [], "b": ["a"], "c": ["a"], "d": ["b", "c"], "e": ["a", "d"]}
 
 def plan_of(needs: Mapping[str, list[str]]) -> Plan:
     rows = [f"  {name}: {{capability: c, needs: [{', '.join(wanted)}]}}" for name, wanted in needs.items()]
-    text = "apiVersion: aip/v1\nkind: Plan\nmetadata: {name: demo}\ntasks:\n" + "\n".join(rows)
+    text = "apiVersion: aip/v3\nkind: Plan\nmetadata: {name: demo}\ntasks:\n" + "\n".join(rows)
     return parse(text.encode(), "plan.yaml")
 
 

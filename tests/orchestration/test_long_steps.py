@@ -31,7 +31,7 @@ def test_heavy_expressions_are_spread_over_steps(
     kind: str, count: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     plan = {
-        "apiVersion": "aip/v1",
+        "apiVersion": "aip/v3",
         "kind": "Plan",
         "metadata": {"name": "heavy"},
         "tasks": TASKS[kind](count),

@@ -13,10 +13,10 @@ from aip.orchestration.parse import Problem, check, parse, render, resolve_input
 from aip.orchestration.plan import Isolation, OnExceeded, Plan, Priority, Role, Tolerance, When
 from aip.storage.settings import DEFAULT_LIMITS
 
-HEAD = "apiVersion: aip/v1\nkind: Plan\nmetadata: {name: demo}\n"
+HEAD = "apiVersion: aip/v3\nkind: Plan\nmetadata: {name: demo}\n"
 AGENTS = "agents:\n  a: {use: 'm:A', replicas: 5}\n  b: {use: 'm:B'}\n"
 WHOLE = """\
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: market-report, labels: {team: research, on: yes}}
 inputs:

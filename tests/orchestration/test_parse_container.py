@@ -11,7 +11,7 @@ from aip.orchestration.parse.plan_schema import plan_schema
 from aip.orchestration.parse.vocabulary import SANDBOX_MEMORY_BYTES_MIN
 from aip.orchestration.plan import Isolation
 
-HEAD = "apiVersion: aip/v1\nkind: Plan\nmetadata: {name: p}\ntasks: {t: {agent: a, capability: c}}\nagents:\n"
+HEAD = "apiVersion: aip/v3\nkind: Plan\nmetadata: {name: p}\ntasks: {t: {agent: a, capability: c}}\nagents:\n"
 DIGEST = "sha256:" + "5f" * 32
 
 

@@ -13,7 +13,7 @@ from aip.orchestration.parse.check import unknown_connectors
 from aip.orchestration.parse.plan_schema import plan_schema
 from aip.orchestration.parse.vocabulary import CONNECTORS_MAX
 
-PLAN = """apiVersion: aip/v1
+PLAN = """apiVersion: aip/v3
 kind: Plan
 metadata: {{name: p}}
 agents:
@@ -50,7 +50,7 @@ def test_invalid_effects_list_is_refused_by_parser_and_schema(effects: object, c
         granted(effects)
     assert {problem["code"] for problem in caught.value.details["problems"]} == {code}
     plan = {
-        "apiVersion": "aip/v1",
+        "apiVersion": "aip/v3",
         "kind": "Plan",
         "metadata": {"name": "p"},
         "agents": {"clerk": {"use": "m:A", "effects": effects}},

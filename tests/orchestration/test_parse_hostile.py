@@ -15,7 +15,7 @@ from aip.errors import PlanInvalid
 from aip.orchestration.parse import parse, render
 from aip.storage.settings import DEFAULT_LIMITS
 
-HEAD = b"apiVersion: aip/v1\nkind: Plan\nmetadata: {name: demo}\n"
+HEAD = b"apiVersion: aip/v3\nkind: Plan\nmetadata: {name: demo}\n"
 
 
 def refused(text: bytes) -> dict[str, Any]:
@@ -102,7 +102,7 @@ def test_20_000_tasks_are_not_too_many() -> None:
 
 @pytest.mark.parametrize("name", ["Ünïcode", "日本語", "مرحبا", "😀", "e\u0301", "\u200bzero"])
 def test_unicode_is_allowed_in_values_but_not_in_names(name: str) -> None:
-    head = f"apiVersion: aip/v1\nkind: Plan\nmetadata: {{name: demo, labels: {{x: '{name}'}}}}\n"
+    head = f"apiVersion: aip/v3\nkind: Plan\nmetadata: {{name: demo, labels: {{x: '{name}'}}}}\n"
     labels = head + "tasks: {t: {capability: c}}\n"
     assert parse(labels.encode(), "plan.yaml").labels["x"] == name
     assert refused(HEAD + f"tasks: {{'{name}': {{capability: c}}}}".encode())["code"] == "plan.name"
@@ -120,7 +120,7 @@ def test_random_bytes_raise_only_plan_invalid(text: bytes) -> None:
 _SCRAPS = st.sampled_from(
     [
         *(
-            "apiVersion: aip/v1\n",
+            "apiVersion: aip/v3\n",
             "kind: Plan\n",
             "metadata: {name: x}\n",
             "tasks:\n",
@@ -199,7 +199,7 @@ def plans(draw: st.DrawFn) -> tuple[str, dict[str, set[str]]]:
             "timeout": f"{draw(st.integers(1, 99))}s",
         }
         needs[name] = {*written, *implied}
-    whole = {"apiVersion": "aip/v1", "kind": "Plan", "metadata": {"name": "x"}, "tasks": tasks}
+    whole = {"apiVersion": "aip/v3", "kind": "Plan", "metadata": {"name": "x"}, "tasks": tasks}
     return json.dumps(whole, ensure_ascii=False), needs
 
 

@@ -9,7 +9,7 @@ from aip.errors import PlanInvalid, UsageError
 from aip.orchestration.parse import parse
 from aip.orchestration.plan import Plan
 
-HEAD = """apiVersion: aip/v1
+HEAD = """apiVersion: aip/v3
 kind: Plan
 metadata: {name: p}
 inputs: {user: {type: string}}

@@ -16,7 +16,7 @@ MANIFEST = {"capabilities": {"mail": {"input": {"type": "object", "properties": 
 
 
 def plan(limits, agent="", rest=""):
-    text = f"""apiVersion: aip/v2
+    text = f"""apiVersion: aip/v3
 kind: Plan
 metadata: {{name: shop}}
 agents:

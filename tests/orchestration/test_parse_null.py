@@ -11,7 +11,7 @@ from aip.orchestration.parse.check import cautions
 from aip.orchestration.parse.problem import PROBLEMS_MAX
 
 ROOT = Path(__file__).parents[2]
-HEAD = "apiVersion: aip/v1\nkind: Plan\nmetadata: {name: p}\nagents: {a: {use: 'm:A'}}\ntasks:\n"
+HEAD = "apiVersion: aip/v3\nkind: Plan\nmetadata: {name: p}\nagents: {a: {use: 'm:A'}}\ntasks:\n"
 FIRST_LINE = HEAD.count("\n") + 1
 
 

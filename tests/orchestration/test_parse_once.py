@@ -13,7 +13,7 @@ from aip.orchestration.parse import document, parse, plan_file, resolve_inputs
 from aip.storage.settings import DEFAULT_LIMITS
 
 PLAN = b"""
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: once}
 inputs: {tags: {type: array, default: [a]}}

@@ -204,7 +204,7 @@ def test_schema_accepts_models_tools_and_usd_budgets() -> None:
 
 def test_an_amount_that_python_writes_with_an_exponent_is_read() -> None:
     plan = parse(
-        b"apiVersion: aip/v1\nkind: Plan\nmetadata: {name: p}\nlimits: {budget: {usd: 0.00001}}\nagents: {a: {use: 'm:A'}}",
+        b"apiVersion: aip/v3\nkind: Plan\nmetadata: {name: p}\nlimits: {budget: {usd: 0.00001}}\nagents: {a: {use: 'm:A'}}",
         "plan.yaml",
     )
     assert plan.limits.budget == {"usd_micro": 10}

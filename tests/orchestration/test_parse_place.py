@@ -8,7 +8,7 @@ from aip.errors import PlanInvalid
 from aip.orchestration.parse import parse
 from aip.orchestration.plan import Plan
 
-HEAD = "apiVersion: aip/v1\nkind: Plan\nmetadata: {name: p}\ntasks: {t: {agent: a, capability: c}}\n"
+HEAD = "apiVersion: aip/v3\nkind: Plan\nmetadata: {name: p}\ntasks: {t: {agent: a, capability: c}}\n"
 
 
 def plan(text: str) -> Plan:

@@ -12,7 +12,7 @@ from aip.errors import PlanInvalid
 from aip.orchestration.parse import parse, render
 
 PLAN = """\
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: tour}
 agents:

@@ -12,7 +12,7 @@ from aip.orchestration.parse.check import unused_keys
 from aip.orchestration.plan import Plan
 from aip.storage.settings import Home, file as settings
 
-HEAD = "apiVersion: aip/v1\nkind: Plan\nmetadata: {name: p}\n"
+HEAD = "apiVersion: aip/v3\nkind: Plan\nmetadata: {name: p}\n"
 TASKS = "tasks: {t: {capability: c}}\n"
 UNQUOTE = "remove the quotes around it"
 

@@ -22,7 +22,7 @@ from aip.protocols.a2a.remote_agent import RemoteConfig
 from aip.protocols.mcp.config import ServerConfig
 from aip.runtime.transcripts.lifetime import KEEP_S
 
-HEAD = {"apiVersion": "aip/v2", "kind": "Plan", "metadata": {"name": "desk"}}
+HEAD = {"apiVersion": "aip/v3", "kind": "Plan", "metadata": {"name": "desk"}}
 TASKS = {"tasks": {"work": {"capability": "work"}}}
 # For each table, the class that applies its defaults and a function that makes a plan with further keys of that table.
 CONFIGURED: list[tuple[Any, Any, Any]] = [
@@ -43,7 +43,7 @@ def test_every_key_is_described_in_sentences() -> None:
 
 def test_a_description_ends_with_the_defaults_of_both_versions() -> None:
     assert description_of(TRIGGER.keys["role"]).endswith(
-        "The default is `user`, and in `aip/v1` it is `operator`."
+        "The default is `user`, and in `aip/v3` it is `operator`."
     )
 
 

@@ -14,7 +14,7 @@ from aip.orchestration.parse.vocabulary import NOT_YET
 PAGE = (Path(__file__).parents[2] / "docs" / "reference" / "plans.md").read_text()
 EXAMPLES = re.findall(r"```yaml\n(.*?)```", PAGE, re.DOTALL)
 REST = {  # What an example leaves out, since it is about something else.
-    "apiVersion": "apiVersion: aip/v1\nkind: Plan\nmetadata: {name: example}\n",
+    "apiVersion": "apiVersion: aip/v3\nkind: Plan\nmetadata: {name: example}\n",
     "agents": "agents:\n  worker: {use: 'my_agents:Worker'}\n",
     "tasks": "tasks:\n  work: {agent: worker, capability: work}\n",
 }

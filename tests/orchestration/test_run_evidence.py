@@ -115,7 +115,7 @@ def test_answer_without_a_valid_grade_leaves_quality_unrated(answer: Any) -> Non
 @pytest.mark.parametrize("other", ["gate: {question: Good?}", "plan: ./other.yaml"])
 def test_only_the_work_of_agents_can_be_rated(other: str) -> None:
     text = f"""
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {{name: p}}
 tasks:
@@ -127,7 +127,7 @@ tasks:
 
 
 def test_rating_task_depends_on_the_rated_task() -> None:
-    text = "{apiVersion: aip/v1, kind: Plan, metadata: {name: p}, tasks: {x: {capability: a}, y: {capability: b, rates: x}}}"
+    text = "{apiVersion: aip/v3, kind: Plan, metadata: {name: p}, tasks: {x: {capability: a}, y: {capability: b, rates: x}}}"
     assert parse(text.encode(), "plan.yaml").tasks["y"].needs == ("x",)
 
 

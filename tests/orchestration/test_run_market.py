@@ -253,7 +253,7 @@ def test_a_vote_that_closes_without_its_quorum_fails() -> None:
 
 
 FILE = """\
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: demo}
 agents: {a: {use: 'm:A'}, b: {use: 'm:B'}}

@@ -12,7 +12,7 @@ from aip.orchestration.plan import Plan
 from aip.orchestration.views.run_view import view
 from aip.runtime import codec
 
-HEAD = "apiVersion: aip/v1\nkind: Plan\nmetadata: {name: desk}\n"
+HEAD = "apiVersion: aip/v3\nkind: Plan\nmetadata: {name: desk}\n"
 HELPER = 'agents: {helper: {use: "agents:Helper"}}\n'
 
 

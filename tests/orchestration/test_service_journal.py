@@ -25,7 +25,7 @@ from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.log import journal_files, open_copy
 
 SOURCE = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: desk}
 limits: {budget: {tokens: 1000000000}}

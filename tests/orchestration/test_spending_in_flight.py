@@ -9,7 +9,7 @@ from aip.orchestration.machine import run_messages as msg
 from aip.orchestration.parse import parse
 
 PLAN = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: spending}
 limits: {budget: {tokens: 100}}

@@ -7,12 +7,12 @@ import sys
 from contextlib import asynccontextmanager
 
 import pytest
+from aip.orchestration.parse.plan_upgrade import upgraded
 from hypothesis import given, strategies as st
 
 from aip.client.deployment.plan_rules import checked_rules, rules_to_name, unused_rules
 from aip.errors import ApprovalDenied, Denied, PlanInvalid
 from aip.orchestration.parse import parse
-from aip.orchestration.parse.plan_upgrade import upgraded
 from aip.testing import platform
 
 CODE = """
@@ -31,7 +31,7 @@ class Teller(aip.Agent):
     async def notify(self, usd: int, ctx: aip.Context) -> None:
         await ctx.effect("wire", print, usd)
 """
-HEAD = "apiVersion: aip/v2\nkind: Plan\nmetadata: {name: branch}\nagents: {teller: {use: 'tellers:Teller'}}\n"
+HEAD = "apiVersion: aip/v3\nkind: Plan\nmetadata: {name: branch}\nagents: {teller: {use: 'tellers:Teller'}}\n"
 LARGE = "{name: large, capability: refund, when: args.usd > 100, then: deny}"
 DAILY = "{name: daily, capability: refund, total: {of: args.usd, by: args.customer}, when: total > %d, then: deny}"
 SOURCE = "untrusted: {sources: [inbox]%s}\n"

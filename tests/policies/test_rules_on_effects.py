@@ -114,9 +114,9 @@ def shop(tmp_path):
     OUTCOMES.clear()
     effect_review._warn_once.cache_clear()
 
-    def start(*rules, api_version="aip/v2", **options):
+    def start(*rules, **options):
         (tmp_path / "rules.yaml").write_text(f"rules: [{', '.join(rules)}]")
-        return platform(Buyer, Teller, Till, policy=tmp_path, api_version=api_version, **options)
+        return platform(Buyer, Teller, Till, policy=tmp_path, **options)
 
     return start
 
@@ -129,9 +129,10 @@ async def is_paid(p, usd, capability="buy", agent="buyer/a", **more):
     return True
 
 
-@pytest.mark.parametrize("version", ["aip/v1", "aip/v2"])
-async def test_a_condition_reads_the_effects_argument_however_it_is_passed(shop, version):
-    async with shop(LARGE, api_version=version) as p:
+async def test_a_condition_reads_the_effects_argument_however_it_is_passed(
+    shop,
+):
+    async with shop(LARGE) as p:
         for form, capability in itertools.product(FORMS, ("buy", "plainly")):
             with pytest.raises(Denied, match="denied when effect"):
                 await p.call("buyer/a", capability, usd=600, seats=9, form=form)
@@ -202,7 +203,7 @@ async def test_only_an_effect_that_has_certainly_failed_gives_its_amount_back(sh
 
 async def test_a_further_try_after_an_exception_counts_again(shop):
     OUTCOMES.append(ValueError("lost"))
-    async with shop(SUM % ("project", "deny"), api_version="aip/v1") as p:
+    async with shop(SUM % ("project", "deny")) as p:
         assert not await is_paid(p, 600, "persist")
     assert PAID == [600]
 

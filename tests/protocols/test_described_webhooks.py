@@ -31,7 +31,7 @@ seeded = settings(derandomize=True, max_examples=200)
 
 def plan_of(webhook, **more):
     return {
-        "apiVersion": "aip/v2",
+        "apiVersion": "aip/v3",
         "kind": "Plan",
         "metadata": {"name": "desk"},
         "agents": {"clerk": {"use": "agents:Clerk"}},

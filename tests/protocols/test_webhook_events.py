@@ -8,9 +8,8 @@ import pytest
 from hypothesis import given, settings, strategies as st
 
 from aip.errors import PlanInvalid
+from aip.migrations.plan_rewriter import upgraded
 from aip.orchestration.parse import check, parse
-from aip.orchestration.parse.plan_upgrade import upgraded
-from aip.orchestration.parse.triggers import trigger_warnings
 from aip.orchestration.triggers import WebhookTrigger
 from aip.orchestration.webhook_senders import SENDERS
 from aip.protocols.signed_webhooks import verified_event
@@ -19,7 +18,7 @@ NOW, TS = 1_800_000_000, "1799999000.000100"
 POST = {"type": "message", "user": "UADA", "text": "pleas refund A17", "ts": TS}
 
 
-def plan_text(sender, written, version="v2"):
+def plan_text(sender, written, version="v3"):
     return f"""
 apiVersion: aip/{version}
 kind: Plan
@@ -114,7 +113,7 @@ RELEASE_STORY = [
 PUSH, PING = github("push", ref="refs/heads/main"), github("ping", zen="Made up.", hook_id=1)
 PAID, TESTED = stripe(1), stripe(2, livemode=False)
 
-# The sender, the trigger's settings, the requests, and the indexes of those that start work under aip/v2 and aip/v1.
+# The sender, the trigger's settings, the requests, and the indexes of those that start work: by default, and upgraded.
 STORIES = [
     ("slack", "events: [message]", [ASKED, EDIT, DELETION, TOMBSTONE], [0], [0]),
     ("slack", "", [ASKED, ASKED, MENTION, EDIT, EDITED_MENTION, DELETION], [0], [0]),
@@ -171,16 +170,14 @@ def refusals(text):
     return [problem for problem in check(parse(text, "plan.yaml"), {}) if problem.code == "check.trigger"]
 
 
-@pytest.mark.parametrize(("sender", "written", "requests", "in_v2", "in_v1"), STORIES)
-def test_each_kind_of_event_gives_the_stated_work(sender, written, requests, in_v2, in_v1):
+@pytest.mark.parametrize(("sender", "written", "requests", "by_default", "after_upgrade"), STORIES)
+def test_each_kind_of_event_gives_the_stated_work(sender, written, requests, by_default, after_upgrade):
     text, former = plan_text(sender, written), plan_text(sender, written, "v1")
     assert not refusals(text)
-    assert started(trigger_of(text), requests) == in_v2
-    assert started(trigger_of(former), requests) == in_v1
-    assert started(trigger_of(upgraded(former, "plan.yaml").text), requests) == in_v1
+    assert started(trigger_of(text), requests) == by_default
+    assert started(trigger_of(upgraded(former, "plan.yaml").text), requests) == after_upgrade
 
 
-@pytest.mark.parametrize("version", ["v1", "v2"])
 @pytest.mark.parametrize(
     ("sender", "name", "hint"),
     [
@@ -198,30 +195,16 @@ def test_each_kind_of_event_gives_the_stated_work(sender, written, requests, in_
         ("stripe", "invoice_paid", "`invoice.paid`"),
     ],
 )
-def test_a_filter_that_can_never_match_is_refused(sender, name, hint, version):
-    (problem,) = refusals(plan_text(sender, f"events: [{name}]", version))
+def test_a_filter_that_can_never_match_is_refused(sender, name, hint):
+    (problem,) = refusals(plan_text(sender, f"events: [{name}]"))
     assert (problem.line, name in problem.message, hint in problem.suggestion) == (8, True, True)
 
 
-def test_a_name_that_may_be_new_is_refused_only_in_v2_and_without_its_mark():
+def test_a_name_that_may_be_new_is_refused_only_by_default_and_without_its_mark():
     written = "mode: live, events: [capital.financing_offer.created]"
     assert refusals(plan_text("stripe", written))
     assert not refusals(plan_text("stripe", written.replace("[", "[+")))
-    assert not refusals(plan_text("stripe", written, "v1"))
     assert not refusals(plan_text("standard", "events: [anything]"))
-
-
-@pytest.mark.parametrize(
-    ("sender", "written", "said"),
-    [
-        ("stripe", "mode: live, events: [capital.financing_offer.created]", "matches no event"),
-        ("stripe", "", "test mode"),
-        ("github", "events: [issues]", "several times"),
-    ],
-)
-def test_v1_warns_of_deprecated_trigger_settings(sender, written, said):
-    (warning,) = trigger_warnings(parse(plan_text(sender, written, "v1"), "plan.yaml"), policy_tracks=False)
-    assert said in warning.message
 
 
 @pytest.mark.parametrize(

@@ -49,7 +49,7 @@ class Counter(aip.Agent):
                 pathlib.Path(gate + ".left").touch()
         return str(self.count).ljust(5_000 if save else 4_000)  # An artifact, or a record of the journal.
 """
-HEAD = "apiVersion: aip/v1\nkind: Plan\nmetadata: {name: %s}\nagents: {counter: {use: 'agents:Counter'}}\n"
+HEAD = "apiVersion: aip/v3\nkind: Plan\nmetadata: {name: %s}\nagents: {counter: {use: 'agents:Counter'}}\n"
 TASKS = """
 inputs: {gate: {type: string, default: ""}, save: {type: boolean, default: true}}
 tasks:

@@ -34,7 +34,7 @@ issuers:
     console: {client_id: console, client_secret: "secret:CLIENT", groups: {finance: operator, staff: user}}
 """
 SERVICE = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: desk}
 models:

@@ -81,7 +81,7 @@ def test_ray_accepts_the_configuration(tmp_path: Path) -> None:
 
 
 MANY = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: many}
 agents: {worker: {use: "workers:Worker", replicas: 700}}

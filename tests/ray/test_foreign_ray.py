@@ -29,7 +29,7 @@ pytestmark = [pytest.mark.ray, pytest.mark.apart, pytest.mark.slow]
 
 TOKEN = "a-token-of-the-administrator-0123456789"
 ASKS_FOR_ITSELF = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: asks}
 agents: {records: {use: "aip.records:Records"}}

@@ -42,7 +42,7 @@ class Account(aip.Agent):
         return [left, await ctx.call_own("refund", {"usd": usd})]
 """
 PLAN = """
-apiVersion: aip/v2
+apiVersion: aip/v3
 kind: Plan
 metadata: {{name: acts-{isolation}}}
 agents:

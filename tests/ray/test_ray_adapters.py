@@ -84,7 +84,7 @@ async def plain(prompt: str, ctx: aip.Context) -> str:
     return answer["text"]
 '''
 PLAN = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {{name: readers}}
 limits: {{budget: {{usd: 1.00, tool_calls: 100}}}}

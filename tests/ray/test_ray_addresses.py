@@ -13,7 +13,7 @@ from aip.client import Platform
 pytestmark = pytest.mark.ray
 
 OUTER = """
-apiVersion: aip/v2
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: outer}
 tasks:

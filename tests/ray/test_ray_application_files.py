@@ -29,7 +29,7 @@ class Support(aip.Agent):
             database.execute("insert into refunds values (80)")
         return len(KEY)
 """
-PLAN = """apiVersion: aip/v2
+PLAN = """apiVersion: aip/v3
 kind: Plan
 metadata: {name: own-files}
 env_file: .env

@@ -63,7 +63,7 @@ class Cashbox(aip.Agent):
         return f"closed {day}"
 """
 PLAN = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: closing}
 agents: {cashbox: {use: "tills:Cashbox"}}
@@ -179,7 +179,7 @@ def test_approver_role_decides_only_requests_that_name_it(
         "operators": {"approvers": ["role:operator"]},
     }
     tasks = {name: {"gate": {"question": name, **whom}} for name, whom in gates.items()}
-    plan = {"apiVersion": "aip/v1", "kind": "Plan", "metadata": {"name": "gates"}, "tasks": tasks}
+    plan = {"apiVersion": "aip/v3", "kind": "Plan", "metadata": {"name": "gates"}, "tasks": tasks}
     (folder / "gates.yaml").write_text(json.dumps(plan))
     run, ada, bob = running.submit(folder / "gates.yaml", {}), people("ada"), people("bob", Role.APPROVER)
     message = ada.sdk.send("till/managers", "pay M1")

@@ -26,7 +26,7 @@ class Scribe(aip.Agent):
     async def copy(self, text: str) -> str:
         return text
 """
-PLAN = """apiVersion: aip/v1
+PLAN = """apiVersion: aip/v3
 kind: Plan
 metadata: {name: letters}
 agents:

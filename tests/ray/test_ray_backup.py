@@ -48,7 +48,7 @@ class Ledger(aip.Agent):
         return sorted(self.numbers)
 """
 PLAN = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: booking}
 agents: {books: {use: "agents:Ledger"}}

@@ -32,7 +32,7 @@ class Desk(aip.Agent):
         await part.call("models.writer", "chat", {"messages": [{"role": "user", "content": "Hi"}]})
 """
 PLAN = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: thrift}
 limits: {budget: {per_month: {usd: 3}, per_person: {per_month: {usd: 1}}}}
@@ -99,7 +99,7 @@ class Desk(aip.Agent):
         yield ctx.principal.id
 """
 SHOP_PLAN = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: kiosk}
 limits: {budget: {per_month: {usd: 2}, per_person: {per_month: {usd: 1}}}}

@@ -53,7 +53,7 @@ class Teller(aip.Agent):
             yield f"{number} "
 """
 PLAN = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: NAME}
 models:

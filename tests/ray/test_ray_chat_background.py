@@ -61,7 +61,7 @@ Sdk = openai_agents.agent_of(agents.Agent(name="sdk"), **shared)
 Keeping = openai_agents.agent_of(agents.Agent(name="keeping"), context=lambda ctx: Visit(), **shared)
 Typed = pydantic.agent_of(pydantic_ai.Agent(name="typed"), **shared)
 """
-V2 = "apiVersion: aip/v2"
+V2 = "apiVersion: aip/v3"
 Serve = Callable[..., None]
 
 
@@ -126,14 +126,14 @@ def test_overtaken_turns_pay_once_after_summaries_new_code_and_a_killed_broker(
 
 @pytest.mark.nightly
 def test_v1_chat_explains_a_blocked_turn_and_the_terminal_continues(platform: Platform, serve: Serve) -> None:
-    serve("orderly", "apiVersion: aip/v1")
+    serve("orderly", "apiVersion: aip/v3")
     first = say(platform, "refund A1", agent="orderly.support")
     assert say(platform, "Hello?", first)["state"] == "accepted"
     *_, unanswered = platform.chat.conversation(first["conversation"])["messages"]
     assert (
         unanswered["notice"] == "This message is answered after an earlier one, which waits for an approval."
     )
-    serve("orderly", "apiVersion: aip/v1\nchat_approvals: background")
+    serve("orderly", "apiVersion: aip/v3\nchat_approvals: background")
     assert approve(platform, first) == "Well: paid A1"
     # The broker reads the types of agents again within a second.
     until(lambda: say(platform, "refund B2", agent="orderly.support").get("in_background"))

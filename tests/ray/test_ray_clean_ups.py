@@ -71,7 +71,7 @@ class Shop:
 
     def submit(self, isolation: str = "cell", **more: Any) -> None:
         agents = {"saga": {"use": "sagas:Saga", "isolation": isolation}, "books": {"use": "sagas:Books"}}
-        plan = {"apiVersion": "aip/v1", "kind": "Plan", "metadata": {"name": self.name}, "agents": agents}
+        plan = {"apiVersion": "aip/v3", "kind": "Plan", "metadata": {"name": self.name}, "agents": agents}
         (path := self.folder / "plan" / "plan.yaml").write_text(json.dumps(plan | more))
         self.run = self.platform.submit(path, {})
 

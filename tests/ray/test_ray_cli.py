@@ -19,7 +19,7 @@ pytestmark = pytest.mark.ray
 ROOT = Path(__file__).parents[2]
 POOL = Path(__file__).parent / "agents_pool"
 OUT_OF_BUDGET = 6
-TALK = """apiVersion: aip/v1
+TALK = """apiVersion: aip/v3
 kind: Plan
 metadata: {name: talk}
 agents:

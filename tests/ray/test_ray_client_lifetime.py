@@ -40,7 +40,7 @@ class Desk(aip.Agent):
     async def ask_stream(self, prompt: str, ctx: aip.Context):
         yield await ctx.question("Which?") if prompt == "ask" else prompt
 """
-PLAN = "apiVersion: aip/v2\nkind: Plan\nmetadata: {name: shop}\nagents: {desk: {use: 'desk:Desk'}}\n"
+PLAN = "apiVersion: aip/v3\nkind: Plan\nmetadata: {name: shop}\nagents: {desk: {use: 'desk:Desk'}}\n"
 HOURS = "shop.desk/a", "hours"
 
 

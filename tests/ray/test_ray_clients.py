@@ -77,7 +77,7 @@ class Mirror(aip.Agent):
         for letter in prompt:
             yield letter
 """
-HEAD = "apiVersion: aip/v1\nkind: Plan\n"
+HEAD = "apiVersion: aip/v3\nkind: Plan\n"
 SERVICE = HEAD + "metadata: {name: clients}\nagents: {mirror: {use: 'mirrors:Mirror'}}\n"
 GATED = f"""{HEAD}
 metadata: {{name: gated}}

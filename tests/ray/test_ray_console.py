@@ -47,7 +47,7 @@ class Clerk(aip.Agent):
         await asyncio.sleep(600)
 """
 PLAN = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: letters}
 inputs: {flag: {type: string}}

@@ -65,7 +65,7 @@ class Clerk(aip.LLMAgent):
         return aip.File(flag, Path(flag).read_bytes())
 '''
 PLAN = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: lamps}
 models:
@@ -417,7 +417,7 @@ def test_a_person_talks_on_while_requests_wait(page: Any, running: Platform, tmp
     with scripted(obeying) as server:
         plan = (
             PLAN.replace("URL", server.url)
-            .replace("aip/v1", "aip/v2")
+            .replace("aip/v3", "aip/v3")
             .replace("{name: lamps}", "{name: bulbs}")
         )
         (tmp_path / "lamps.py").write_text(AGENTS)

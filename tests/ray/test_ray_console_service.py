@@ -48,7 +48,7 @@ class Picker(aip.LLMAgent):
         return await ctx.call("shelf", "count", {"prompt": prompt})
 '''
 PLAN = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: shop}
 limits: {budget: {per_day: {usd: 120}}}

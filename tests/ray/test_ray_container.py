@@ -29,7 +29,7 @@ pytestmark = [
 
 FOLDER = Path(__file__).parent / "agents_container"
 TOLD = Path("/tmp/aip-test-container-was-imported")
-HEAD = "apiVersion: aip/v1\nkind: Plan\nmetadata: {name: strangers}\nlimits: {deadline: 1m}\n"
+HEAD = "apiVersion: aip/v3\nkind: Plan\nmetadata: {name: strangers}\nlimits: {deadline: 1m}\n"
 STRANGER = {"use": "agents:Stranger", "isolation": "container"}
 
 

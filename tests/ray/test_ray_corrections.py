@@ -72,7 +72,7 @@ def folder(running, tmp_path_factory):
 
 def submit(platform, folder, name, agent=None, **more):
     agents = {"treasurer": {"use": "treasurers:Treasurer", **(agent or {})}}
-    plan = {"apiVersion": "aip/v1", "kind": "Plan", "metadata": {"name": name}, "agents": agents, **more}
+    plan = {"apiVersion": "aip/v3", "kind": "Plan", "metadata": {"name": name}, "agents": agents, **more}
     (folder / "plan.yaml").write_text(json.dumps(plan))
     run = platform.submit(folder / "plan.yaml", {})
     list(platform.watch(run))

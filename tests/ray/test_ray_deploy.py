@@ -41,7 +41,7 @@ class Clerk(aip.Agent):
     async def ask(self, prompt: str, ctx: aip.Context) -> str:
         return await ctx.step("echo", str, prompt) + await self.version()
 """
-HEAD = "apiVersion: aip/v1\nkind: Plan\nagents: {clerk: {use: 'books.agent:Clerk', data: books}}\n"
+HEAD = "apiVersion: aip/v3\nkind: Plan\nagents: {clerk: {use: 'books.agent:Clerk', data: books}}\n"
 JOB = "metadata: {name: job}\ntasks: {v: {agent: clerk, capability: version}}\noutputs: {v: '${{ tasks.v.output }}'}"
 YEARLY = "schedules: {yearly: {plan: job.yaml, cron: '0 0 1 1 *'}}"
 

@@ -30,7 +30,7 @@ from aip.storage.settings import Home
 pytestmark = pytest.mark.ray
 
 WAIT_S = 180.0
-HEAD = "apiVersion: aip/v1\nkind: Plan\nmetadata: {name: tally}\n"
+HEAD = "apiVersion: aip/v3\nkind: Plan\nmetadata: {name: tally}\n"
 SERVICE = HEAD + 'agents: {clerk: {use: "agents:Tally"}}\n'
 TASKS = (
     SERVICE + 'tasks: {one: {agent: clerk, capability: count}}\noutputs: {said: "${{ tasks.one.output }}"}\n'

@@ -71,7 +71,7 @@ class Payer(aip.Agent):
         die()
 """
 PLAN = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: paying}
 agents: {payer: {use: "payers:Payer"}}

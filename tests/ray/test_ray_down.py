@@ -52,14 +52,14 @@ class Tally(aip.Agent):
         return name
 """
 SERVICE = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: desk}
 agents:
   tally: {use: "agents:Tally"}
 """
 PLAN = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: drained}
 agents:

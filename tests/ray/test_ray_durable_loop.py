@@ -46,7 +46,7 @@ AGENTS = {
 }
 OUTPUT_TOKENS = 50
 PLAN = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {{name: loop}}
 limits: {{budget: {{tokens: 10000000}}}}

@@ -50,7 +50,7 @@ class Till(aip.Agent):
         raise TimeoutError(text[:100])
 """
 SERVICE = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: NAME}
 limits: {budget: {per_person: {per_day: {usd: 5}}}}

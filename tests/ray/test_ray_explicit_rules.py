@@ -1,4 +1,4 @@
-"""A service under aip/v2 on the real platform: its state across kill -9, its updates, its retries, and the move from aip/v1."""
+"""A service under aip/v3 on the real platform: its state across kill -9, its updates, its retries, and the move from aip/v3."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ def service(platform, tmp_path):
     """Submits the accounts, and returns the id of a `close` that waits for its approval."""
     runs = []
 
-    def submit(name, code=AGENTS, version="aip/v2", isolation="cell"):
+    def submit(name, code=AGENTS, version="aip/v3", isolation="cell"):
         (tmp_path / "accounts.py").write_text(code)
         (tmp_path / "plan.yaml").write_text(PLAN.format(name=name, version=version, isolation=isolation))
         runs.append(platform.submit(tmp_path / "plan.yaml", {}))
@@ -155,7 +155,7 @@ def test_work_that_began_under_v1_finishes_after_the_move_to_v2(platform, servic
     twice = (
         '        for _ in "ab":\n            await ctx.effect("fee", lambda: charge(usd))\n        charged ='
     )
-    message = service("accounts-moved", AGENTS.replace("        charged =", twice), "aip/v1")
+    message = service("accounts-moved", AGENTS.replace("        charged =", twice), "aip/v3")
     arguments = ["plan", "upgrade", str(tmp_path / "plan.yaml"), "-o", "json"]
     report = json.loads(CliRunner().invoke(aip, arguments, obj=Session(home=home)).stdout)
     assert (report["written"], report["tests"], report["transcripts"]) == (True, "none found", 1)
@@ -170,7 +170,7 @@ def test_work_that_began_under_v1_finishes_after_the_move_to_v2(platform, servic
 def test_a_retry_repeats_an_effect_only_if_it_is_fresh(platform, tmp_path):
     (plans := tmp_path / "plans").mkdir()
     (plans / "tills.py").write_text(TILLS)
-    head = HEAD.replace("aip/v1", "aip/v2")
+    head = HEAD.replace("aip/v3", "aip/v3")
     (plans / "plan.yaml").write_text(f"{head}metadata: {{name: till-v2}}\ntasks:\n  {TASKS['pay']}\n")
     run = platform.submit(plans / "plan.yaml", {"folder": str(tmp_path)})
 

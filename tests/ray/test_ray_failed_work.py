@@ -49,7 +49,7 @@ class Clerk(aip.Agent):
         await ctx.effect("rest", lambda: note(f"rest-{id}"))
 """
 PLAN = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: NAME}
 limits: {budget: {per_day: {usd: 10}}}

@@ -60,7 +60,7 @@ class Clerk(aip.LLMAgent):
     tools = [shout, archive, later]
 """
 PLAN = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: office}
 untrusted: approval

@@ -17,7 +17,7 @@ from aip.errors import PlanInvalid
 pytestmark = [pytest.mark.ray, pytest.mark.skipif(not is_linux(), reason="only Linux has a fork server")]
 
 PLAN = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: forked}
 agents: {worker: {use: "agents:Forked"}}

@@ -62,7 +62,7 @@ class Keeper(aip.Agent):
         return await ctx.call(target, "keep", {"word": "stolen"})
 """
 PLAN = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: kept}
 inputs: {word: {type: string}}
@@ -133,7 +133,7 @@ def test_deployed_agent_is_callable_over_http(
 
 
 COUNCIL_PLAN = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: purchase}
 limits: {deadline: 10m}
@@ -334,7 +334,7 @@ class Book(aip.Agent):
         return self.lines
 """
 SIGNED = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: signed}
 agents: {book: {use: "books:Book", isolation: container, key: lobby}}

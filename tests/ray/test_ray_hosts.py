@@ -79,7 +79,7 @@ class Clerk(aip.Agent):
         time.sleep(3_600)
 """
 PLAN = """
-apiVersion: aip/v2
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: shop}
 untrusted: allow

@@ -33,7 +33,7 @@ INVOICE = aip.File.from_path(EXAMPLE / "invoice.pdf")
 ASKED = "Please enter this invoice, and pay it."
 BOOKED = {"number": "A17", "vendor": "Lamps Ltd", "usd": "800", "issued": "2026-01-15"}
 RUN = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: batch}
 approvers_see: steps

@@ -220,7 +220,7 @@ def office(payables: Payables, people: Any, tmp_path_factory: pytest.TempPathFac
         platform, place = payables.platform, tmp_path_factory.mktemp("office")
         (place / "offices.py").write_text(OFFICE)
         platform.deploy(place, "offices:Office")
-        plan = {"apiVersion": "aip/v1", "kind": "Plan", "metadata": {"name": "thrift"}}
+        plan = {"apiVersion": "aip/v3", "kind": "Plan", "metadata": {"name": "thrift"}}
         plan |= {"agents": {"office": {"use": "offices:Office"}}, "limits": {"budget": {"tokens": 5}}}
         plan |= {"tasks": {"buy": {"agent": "office", "capability": "spend"}}}
         (place / "plan.yaml").write_text(json.dumps(plan))

@@ -28,7 +28,7 @@ pytestmark = [pytest.mark.ray, pytest.mark.apart, pytest.mark.slow]
 
 ROOT = Path(__file__).parents[2]
 HELLO = ROOT / "examples" / "hello" / "plan.yaml"
-FAILING = """apiVersion: aip/v1
+FAILING = """apiVersion: aip/v3
 kind: Plan
 metadata: {name: failing}
 agents:

@@ -84,7 +84,7 @@ class Clerk(aip.Agent):
     async def notes(self, ctx: aip.Context) -> str:
         return await ctx.call("tools.notes", "read")
 """
-HEAD = "apiVersion: aip/v1\nkind: Plan\n"
+HEAD = "apiVersion: aip/v3\nkind: Plan\n"
 SERVICE = """
 metadata: {name: office}
 limits: {budget: {per_person: {per_day: {usd: 5}}}}

@@ -67,7 +67,7 @@ class CashDesk(aip.Agent):
         await asyncio.sleep(seconds)
 """
 PLAN = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: drill}
 transcripts: "off"

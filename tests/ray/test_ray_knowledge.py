@@ -26,7 +26,7 @@ from tests.document_files import pdf
 pytestmark = pytest.mark.ray
 
 PLAN = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: library}
 models:

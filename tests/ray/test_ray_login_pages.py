@@ -37,14 +37,14 @@ pytestmark = [
 
 WAIT_MS = 90_000
 GATE = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: letters}
 tasks:
   sure: {gate: {question: "Send the letters?"}}
 """
 RUN = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: report}
 tools:

@@ -30,7 +30,7 @@ ROOT = Path(__file__).resolve().parents[2]
 # A Mac's shell starts with this limit of open files.
 AIP = ["/bin/sh", "-c", 'ulimit -S -n 256; exec "$0" -P -m aip.cli "$@"', sys.executable]
 WAIT_S = 300
-HEAD = "apiVersion: aip/v1\nkind: Plan\nmetadata: {name: desk}\n"
+HEAD = "apiVersion: aip/v3\nkind: Plan\nmetadata: {name: desk}\n"
 SERVICE = HEAD + 'agents: {clerk: {use: "agents:Clerk"}}\n'
 TASKS = 'tasks: {one: {agent: clerk, capability: limit}}\noutputs: {files: "${{ tasks.one.output }}"}\n'
 AGENTS = """

@@ -96,14 +96,14 @@ class Depot(aip.Agent):
         return await ctx.call(to, how)
 '''
 SERVICE = """
-apiVersion: aip/v2
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: haulage}
 agents:
   truck: {use: "hauliers:Truck"}
 """
 WORKFLOW = """
-apiVersion: aip/v2
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: tours}
 inputs:

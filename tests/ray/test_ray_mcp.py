@@ -104,7 +104,7 @@ async def test_without_a_platform_the_list_is_there_and_the_first_call_waits(
 
 
 PLAN = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: mcp-greeting, description: Greet somebody twice.}
 inputs: {name: {type: string}, ask: {type: boolean, default: false}}

@@ -31,7 +31,7 @@ class Counter(aip.Agent):
         return self.count
 """
 PLAN = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: friends}
 inputs: {user: {type: string}}

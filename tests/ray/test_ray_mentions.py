@@ -43,7 +43,7 @@ class Book(aip.Agent):
         ctx.log.info("%s", event)
 """
 PLAN = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: mentioned}
 models:

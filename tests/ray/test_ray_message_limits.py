@@ -31,7 +31,7 @@ class Mailer(aip.Agent):
         note("ends", customer, number)
 """
 PLAN = """
-apiVersion: aip/v2
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: shop}
 env: {LEDGER: "PATH"}

@@ -17,7 +17,7 @@ pytestmark = pytest.mark.ray
 
 KEY = "sk-never-to-be-seen-4711"
 PLAN = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {{name: thinkers}}
 limits: {{budget: {{usd: 1.00}}, on_exceeded: pause}}

@@ -132,7 +132,7 @@ def submit(
     cluster: Platform, folder: Path, vendor: Vendor, capability: str, path: str = "", **model: Any
 ) -> str:
     plan = {
-        "apiVersion": "aip/v1",
+        "apiVersion": "aip/v3",
         "kind": "Plan",
         "metadata": {"name": "clerks"},
         "inputs": {"items": {"type": "array"}},

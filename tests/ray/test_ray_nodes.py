@@ -168,7 +168,7 @@ def test_output_of_agents_on_other_nodes_is_in_the_run_log(cluster: Platform, tm
         "    @aip.capability\n    async def say(self, text: str) -> str:\n        print(text)\n        return text\n"
     )
     (tmp_path / "plan.yaml").write_text(
-        "apiVersion: aip/v1\nkind: Plan\nmetadata: {name: talk}\nagents: {talker: {use: agents:Talker}}\n"
+        "apiVersion: aip/v3\nkind: Plan\nmetadata: {name: talk}\nagents: {talker: {use: agents:Talker}}\n"
         "tasks: {say: {agent: talker, capability: say, with: {text: from afar}}}\n"
     )
     # A cell of this code wants 500 of the 100 slots that are left on each node: room is made as people make it.
@@ -189,7 +189,7 @@ def test_agent_on_another_node_has_the_platforms_secrets(cluster: Platform, tmp_
         "        return aip.secret.resolve('secret:DOOR') == 'sesame'\n"
     )
     (tmp_path / "plan.yaml").write_text(
-        "apiVersion: aip/v1\nkind: Plan\nmetadata: {name: porter}\n"
+        "apiVersion: aip/v3\nkind: Plan\nmetadata: {name: porter}\n"
         "agents: {porter: {use: agents:Porter, density: 40}}\n"
         "tasks:\n  knock: {agent: porter, capability: knock}\n  ring: {agent: porter, capability: ring}\n"
         "outputs: {both: '${{ tasks.knock.output && tasks.ring.output }}'}\n"
@@ -208,7 +208,7 @@ def test_a_node_that_cannot_prove_its_image_gets_no_key(cluster: Platform, tmp_p
         "    @aip.capability\n    async def say(self) -> str:\n        return 'here'\n"
     )
     (tmp_path / "plan.yaml").write_text(
-        "apiVersion: aip/v1\nkind: Plan\nmetadata: {name: vault}\n"
+        "apiVersion: aip/v3\nkind: Plan\nmetadata: {name: vault}\n"
         "agents: {a: {use: agents:Here, node: vault, density: 5}}\ntasks: {a: {agent: a, capability: say}}\n"
     )
     (vault,) = local_nodes.start(cluster.record, OPTIONS, resources={"agent_slots": 0, "vault_slots": 5})
@@ -232,7 +232,7 @@ def test_agent_on_another_node_reads_its_run_from_the_control_node(cluster: Plat
         "        return {'run': told['view']['run'], 'tasks': sorted(told['view']['tasks'])}\n"
     )
     (tmp_path / "plan.yaml").write_text(
-        "apiVersion: aip/v1\nkind: Plan\nmetadata: {name: ask}\n"
+        "apiVersion: aip/v3\nkind: Plan\nmetadata: {name: ask}\n"
         "agents: {asker: {use: agents:Asker, density: 20}, records: {use: 'aip.records:Records'}}\n"
         "tasks: {ask: {agent: asker, capability: ask}}\noutputs: {told: '${{ tasks.ask.output }}'}\n"
     )
@@ -249,7 +249,7 @@ def test_agents_live_on_the_kind_of_node_they_name_and_together(cluster: Platfor
         "    @aip.capability\n    async def node(self) -> str:\n        return os.environ['AIP_NODE_NUMBER']\n"
     )
     (tmp_path / "plan.yaml").write_text(
-        "apiVersion: aip/v1\nkind: Plan\nmetadata: {name: place}\ntogether: true\nagents:\n"
+        "apiVersion: aip/v3\nkind: Plan\nmetadata: {name: place}\ntogether: true\nagents:\n"
         "  a: {use: agents:Here, node: edge, density: 400}\n"
         "  b: {use: agents:Here, node: edge, density: 350}\n"
         "tasks:\n  a: {agent: a, capability: node}\n  b: {agent: b, capability: node}\n"
@@ -315,7 +315,7 @@ def test_a_run_that_needs_a_larger_node_says_so_and_waits_for_one_alone(cluster,
         "    @aip.capability\n    async def work(self) -> str:\n        return 'done'\n"
     )
     (tmp_path / "plan.yaml").write_text(
-        "apiVersion: aip/v1\nkind: Plan\nmetadata: {name: large}\n"
+        "apiVersion: aip/v3\nkind: Plan\nmetadata: {name: large}\n"
         "agents:\n  large: {use: agents:Large, density: 7000}\n"
         "tasks:\n  work: {agent: large, capability: work}\n"
     )
@@ -328,7 +328,7 @@ def test_a_run_that_needs_a_larger_node_says_so_and_waits_for_one_alone(cluster,
     (tmp_path / "later.yaml").write_text(plan.replace("7000", "10").replace("name: large", "name: later"))
     assert cluster.result(cluster.submit(tmp_path / "later.yaml", {})) is not None
     (tmp_path / "durable.yaml").write_text(
-        plan.replace("aip/v1", "aip/v2").replace("name: large", "name: other")
+        plan.replace("aip/v3", "aip/v3").replace("name: large", "name: other")
     )
     cancelled = cluster.submit(tmp_path / "durable.yaml", {})
     until(lambda: cluster.run(cancelled)["tasks"].get("work", {}).get("state") == "running")

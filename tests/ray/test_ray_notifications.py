@@ -83,7 +83,7 @@ def receiver(home):
 
 def test_approvals_doubts_and_budgets_are_notified_once(running, folder, receiver, people):
     def submit(name, **more):
-        plan = {"apiVersion": "aip/v1", "kind": "Plan", "metadata": {"name": name}, **more}
+        plan = {"apiVersion": "aip/v3", "kind": "Plan", "metadata": {"name": name}, **more}
         (folder / "plan.yaml").write_text(
             json.dumps({**plan, "agents": {"bursar": {"use": "bursars:Bursar"}}})
         )

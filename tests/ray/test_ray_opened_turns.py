@@ -46,7 +46,7 @@ class Waker(aip.Agent):
             await asyncio.sleep(0.05)
         yield "Get up!"
 """
-PLAN = "apiVersion: aip/v2\nkind: Plan\nmetadata: {name: inn}\nagents: {waker: {use: 'wakers:Waker'}}\n"
+PLAN = "apiVersion: aip/v3\nkind: Plan\nmetadata: {name: inn}\nagents: {waker: {use: 'wakers:Waker'}}\n"
 # One person of each of two partitions.
 PEOPLE = list({partition_of(sender_of(f"user:app/inn/{n}"), 2): str(n) for n in range(10)}.values())
 

@@ -71,7 +71,7 @@ class Shop(aip.Agent):
         return items
 """
 SERVICE = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: orders}
 untrusted: approval
@@ -85,7 +85,7 @@ triggers:
 if host_features().missing(Demand()):
     SERVICE = SERVICE.replace(", isolation: container", "")
 BATCH = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: order-batch}
 agents:

@@ -42,7 +42,7 @@ def pay(prompt):
         ledger.write(prompt + "\\n")
 """
 PLAN = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: office}
 agents:

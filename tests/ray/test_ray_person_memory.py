@@ -22,7 +22,7 @@ pytestmark = [pytest.mark.ray, pytest.mark.apart, pytest.mark.slow, pytest.mark.
 
 AGENT = "shop.support"
 PLAN = """
-apiVersion: aip/v2
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: shop}
 limits: {budget: {per_person: {per_day: {model_calls: 6}}}}

@@ -18,7 +18,7 @@ from aip.orchestration.stored_runs import stored_events
 pytestmark = pytest.mark.ray
 
 POOL = Path(__file__).parent / "agents_pool"
-HEAD = "apiVersion: aip/v1\nkind: Plan\nmetadata: {name: pools}\n"
+HEAD = "apiVersion: aip/v3\nkind: Plan\nmetadata: {name: pools}\n"
 WAITS = 'wait: {gate: {question: "go on?"}}'
 MEMORY_BYTES = 64 * 2**20
 

@@ -64,7 +64,7 @@ class Clerk(aip.LLMAgent):
         return pay_back(usd)
 """
 PLAN = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: NAME}
 models:

@@ -37,7 +37,7 @@ at_rest: {key: secret:REPLICAS_KEY}
 limits: {frozen_s: 3600}  # A test stops members to keep the majority away.
 """
 PLAN = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: held}
 agents: {counter: {use: "agents:Counter"}}

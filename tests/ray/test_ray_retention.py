@@ -22,7 +22,7 @@ class Diary(aip.Agent):
         await ctx.checkpoint({"text": text})
         return text * 2_000
 """
-HEAD = "apiVersion: aip/v1\nkind: Plan\nmetadata: {name: %s}\nagents: {diary: {use: 'agents:Diary'}}\n"
+HEAD = "apiVersion: aip/v3\nkind: Plan\nmetadata: {name: %s}\nagents: {diary: {use: 'agents:Diary'}}\n"
 
 
 def test_a_run_is_removed_on_request_and_its_key_is_free_only_then(

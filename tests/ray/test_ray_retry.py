@@ -65,7 +65,7 @@ class Till(aip.Agent):
         check(folder, order)
 """
 HEAD = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 inputs: {folder: {type: string}}
 agents: {till: {use: "tills:Till"}, post: {use: "tills:Till"}}

@@ -27,10 +27,9 @@ def follow(page: str, reader: Reader) -> None:
             (reader.folder / name).write_text(text, encoding="utf-8")
 
 
-@pytest.mark.parametrize("page", ["reference/runtime.md", "reference/aip-v1.md"])
-def test_an_example_prints_what_its_page_shows(page: str, tmp_path: Path) -> None:
+def test_an_example_prints_what_its_page_shows(tmp_path: Path) -> None:
     (folder := tmp_path / "project").mkdir()
-    follow(page, Reader(folder, Home(tmp_path / "home")))
+    follow("reference/runtime.md", Reader(folder, Home(tmp_path / "home")))
 
 
 @pytest.mark.timeout(600)

@@ -18,7 +18,7 @@ pytestmark = pytest.mark.ray
 
 FOLDER = Path(__file__).parent / "agents_rules"
 PLAN = {
-    "apiVersion": "aip/v1",
+    "apiVersion": "aip/v3",
     "kind": "Plan",
     "agents": {"counter": {"use": "agents:Counter"}, "teller": {"use": "agents:Teller"}},
     "tools": {"time": {"command": ["python", "-m", "mcp_server_time"], "allow": ["*"]}},

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.ray
 
 RULES = "rules: [{name: daily, capability: pay_back, total: {of: args.usd, by: project}, when: total > %d, then: %s}]"
 GATED = """
-apiVersion: aip/v2
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: %s}
 models: {writer: {base_url: "%s", model: small}}

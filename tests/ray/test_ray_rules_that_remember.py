@@ -87,7 +87,7 @@ def bank(platform, tmp_path):
 
     def serve(name, **more):
         (tmp_path / "banks.py").write_text(BANK)
-        plan = {"apiVersion": "aip/v1", "kind": "Plan", "metadata": {"name": name}}
+        plan = {"apiVersion": "aip/v3", "kind": "Plan", "metadata": {"name": name}}
         (tmp_path / "plan.yaml").write_text(
             json.dumps(plan | {"agents": {"bank": {"use": "banks:Bank", **more}}})
         )

@@ -76,7 +76,7 @@ def test_a_kill_order_ends_one_run_of_a_host(platform):
 
 def test_a_large_run_has_a_process_of_its_own(platform, tmp_path):
     plan = tmp_path / "plan.yaml"
-    head = "apiVersion: aip/v1\nkind: Plan\nmetadata: {name: large}\ntasks: {approve: {gate: {question: 'go on?'}}}\n"
+    head = "apiVersion: aip/v3\nkind: Plan\nmetadata: {name: large}\ntasks: {approve: {gate: {question: 'go on?'}}}\n"
     plan.write_text(head + "# padding\n" * (SHARED_SPEC_BYTES_MAX // 10))
     runs = held(platform, 1) + held(platform, 1, plan)
     until(lambda: len(processes_of(platform, runs) - {None}) == 2)

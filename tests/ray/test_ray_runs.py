@@ -137,7 +137,7 @@ def test_a_denied_gate_fails_the_run_and_a_retry_may_go_on_from_it(platform):
 
 
 LETTERS = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: letters}
 agents: {clerk: {use: "office:Clerk"}}
@@ -247,7 +247,7 @@ def test_a_budget_that_many_agents_share_is_never_overspent(platform):
 def test_an_edited_agent_is_another_agent(platform, tmp_path):
     """A6."""
     (tmp_path / "plan.yaml").write_text(
-        "apiVersion: aip/v1\nkind: Plan\nmetadata: {name: edited}\nagents: {edited: {use: 'agents:Edited'}}\n"
+        "apiVersion: aip/v3\nkind: Plan\nmetadata: {name: edited}\nagents: {edited: {use: 'agents:Edited'}}\n"
         "tasks: {say: {agent: edited, capability: say}}\noutputs: {said: '${{ tasks.say.output }}'}\n"
     )
     for text in ("one", "two"):

@@ -28,7 +28,7 @@ from aip.storage.settings import Home
 pytestmark = pytest.mark.ray
 
 PLAN = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: stamped}
 inputs:

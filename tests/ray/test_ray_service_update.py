@@ -55,7 +55,7 @@ class Book(Teller):
     pass
 """
 PLAN = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: counter}
 limits: {budget: {tokens: %d}}

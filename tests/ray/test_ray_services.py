@@ -73,7 +73,7 @@ def test_a_service_starts_anew_as_soon_as_it_shows_as_cancelled(platform: Platfo
     (tmp_path / "again.py").write_text(AGAIN)
     plan = tmp_path / "plan.yaml"
     plan.write_text(
-        "{apiVersion: aip/v1, kind: Plan, metadata: {name: again}, agents: {echo: {use: 'again:Echo'}}}"
+        "{apiVersion: aip/v3, kind: Plan, metadata: {name: again}, agents: {echo: {use: 'again:Echo'}}}"
     )
     runs = []
     for update in (False, False, True):
@@ -95,7 +95,7 @@ class Echo(aip.Agent):
 """
 
 CLOSED = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: closed}
 agents: {colleague: {use: "agents:Colleague", isolation: container}}

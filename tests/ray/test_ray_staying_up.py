@@ -15,7 +15,7 @@ from aip.client.deployment import build
 pytestmark = pytest.mark.ray
 
 STANDS_IN = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {{name: stands-in}}
 limits: {{budget: {{tokens: 100000}}}}
@@ -32,7 +32,7 @@ tasks:
 outputs: {{answer: "${{{{ tasks.ask.output }}}}", model: "${{{{ tasks.chat.output.model }}}}"}}
 """
 KEYED = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {{name: keyed-thinker}}
 inputs: {{prompt: {{type: string}}}}

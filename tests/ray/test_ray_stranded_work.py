@@ -13,7 +13,7 @@ from aip.errors import AIPError
 pytestmark = [pytest.mark.ray, pytest.mark.apart, pytest.mark.slow, pytest.mark.timeout(600)]
 
 PLAN = """
-apiVersion: aip/v2
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: pm}
 agents:
@@ -22,7 +22,7 @@ schedules:
   nightly: {plan: nightly.yaml, cron: "0 2 29 2 *"}
 """
 NIGHTLY = """
-apiVersion: aip/v2
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: nightly}
 agents:
@@ -112,7 +112,7 @@ def test_work_that_a_crash_or_a_failure_has_stranded_is_continued_once(tmp_path,
 def test_under_v3_a_called_durable_capability_goes_on_by_itself_after_a_kill(tmp_path, form):
     with ExitStack() as stack:
         files = {
-            "plan.yaml": PLAN.replace("aip/v2", "aip/v3"),
+            "plan.yaml": PLAN.replace("aip/v3", "aip/v3"),
             "nightly.yaml": NIGHTLY,
             "stranded_jobs.py": AGENTS,
         }

@@ -27,7 +27,7 @@ class Payer(aip.LLMAgent):
         return "paid"
 """
 PLAN = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: crew}
 models:

@@ -20,7 +20,7 @@ from aip.protocols.mcp.config import ServerConfig
 pytestmark = pytest.mark.ray
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "tools"
-HEAD = "apiVersion: aip/v1\nkind: Plan\nmetadata: {name: tools-on-ray}\ndefaults: {retry: {backoff: {initial: 100ms}}}\n"
+HEAD = "apiVersion: aip/v3\nkind: Plan\nmetadata: {name: tools-on-ray}\ndefaults: {retry: {backoff: {initial: 100ms}}}\n"
 SERVER = '''
 """Tools that leave a line in a file wherever they are called."""
 

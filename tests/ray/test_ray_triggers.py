@@ -55,7 +55,7 @@ class Desk(aip.Agent):
         return await ctx.send(ctx.agent, "Hi", cron="0 9 * * *", timezone="Asia/Tokyo")
 """
 PLAN = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: hooked}
 untrusted: {approvers: [role:approver]}
@@ -72,7 +72,7 @@ triggers:
   morning: {cron: "0 9 29 2 *", timezone: Asia/Tokyo, agent: desk, prompt: Good morning.}
 """
 NOTED = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: noted}
 tools:

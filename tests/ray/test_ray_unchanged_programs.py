@@ -20,7 +20,7 @@ from aip.compute.sandbox import Demand
 pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(600)]
 
 PLAN = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {{name: unchanged}}
 limits: {{budget: {{tokens: 10000000}}}}

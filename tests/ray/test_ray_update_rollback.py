@@ -75,7 +75,7 @@ class Till(aip.Agent):
         return %s
 """
 PLAN = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: %s}
 limits: {budget: {tokens: 1000000}}

@@ -52,7 +52,7 @@ CASHIER = """
 import aip
 
 
-class Cashier(aip.Agent, api_version="aip/v3"):
+class Cashier(aip.Agent):
     @aip.capability(effect=True%s)
     async def refund(self, order: str) -> int:
         return %d

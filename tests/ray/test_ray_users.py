@@ -47,7 +47,7 @@ class Support(aip.LLMAgent):
         return "banned"
 """
 PLAN = """
-apiVersion: aip/v2
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: tills}
 untrusted: allow

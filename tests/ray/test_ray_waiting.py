@@ -38,7 +38,7 @@ class Till(aip.Agent):
         return paid
 """
 PLAN = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: refunds}
 agents:

@@ -47,7 +47,7 @@ class Analyst(aip.LLMAgent):
         return await ctx.question("Go on?")
 """
 PLAN = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: lab}
 untrusted: approval
@@ -238,7 +238,7 @@ def test_sandboxed_agent_has_a_workspace_only_if_the_plan_grants_it(lab, tmp_pat
 @pytest.mark.nightly
 def test_each_item_of_a_task_has_its_own_files(lab, tmp_path):
     (tmp_path / "plan.yaml").write_text(f"""
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {{name: batch}}
 models:

@@ -86,9 +86,7 @@ class NowDurable(Account):
 
 def accounts(*kinds, **options):
     book.clear()
-    return platform(
-        *(kinds or [Account]), **{"api_version": "aip/v2", "approver": lambda asked: True} | options
-    )
+    return platform(*(kinds or [Account]), **{"approver": lambda asked: True} | options)
 
 
 def attempt(p, program, capability="plain", key="work", agent="account/ada"):
@@ -165,7 +163,7 @@ async def test_another_message_updates_again_and_the_rules_of_v1_stay():
 
     async with accounts() as p:
         assert [await attempt(p, program, key=key) for key in ("a", "a", "b", "", "")] == [90, 90, 80, 70, 60]
-    async with accounts(api_version="aip/v1") as p:
+    async with accounts() as p:
         assert [await attempt(p, program) for _ in range(2)] == [90, 80]
 
 
@@ -743,7 +741,7 @@ async def test_a_cost_that_is_no_whole_number_is_refused_by_name():
         @aip.capability(effect=True, cost={"usd": 0.05})
         async def run(self) -> None: ...
 
-    async with platform(Payroll, budget={"usd_micro": 10**6}, api_version="aip/v2") as p:
+    async with platform(Payroll, budget={"usd_micro": 10**6}) as p:
         with pytest.raises(aip.errors.UsageError, match=r"cost\(usd=0.05\): the amount must be an integer"):
             await p.call("payroll/a", "run")
 
@@ -755,7 +753,7 @@ async def test_a_durable_capability_costs_once():
             await ctx.sleep("1d")
             await ctx.sleep("1d")
 
-    async with platform(Payroll, budget={"runs": 2}, skip_time=True, api_version="aip/v2") as p:
+    async with platform(Payroll, budget={"runs": 2}, skip_time=True) as p:
         for count in (1, 2):
             await p.call("payroll/a", "run")
             assert p.spent["runs"] == count
@@ -769,7 +767,7 @@ async def test_a_durable_capability_costs_once_although_its_cost_has_changed():
             object.__setattr__(spec, "cost", {"credits": 12})
             await ctx.sleep("1d")
 
-    async with platform(Payroll, budget={"credits": 100}, skip_time=True, api_version="aip/v2") as p:
+    async with platform(Payroll, budget={"credits": 100}, skip_time=True) as p:
         for credits in (10, 22):
             await p.call("payroll/a", "run")
             assert p.spent["credits"] == credits

@@ -164,7 +164,7 @@ class Employee(aip.Agent):
 
 async def test_an_approval_covers_no_agent_with_another_key(tmp_path) -> None:
     agents = {name: {"use": f"{__name__}:Employee"} for name in ("boss", "employee")}
-    plan = {"apiVersion": "aip/v2", "kind": "Plan", "metadata": {"name": "firm"}, "agents": agents}
+    plan = {"apiVersion": "aip/v3", "kind": "Plan", "metadata": {"name": "firm"}, "agents": agents}
     (tmp_path / "plan.yaml").write_text(json.dumps(plan))
     async with platform(plan=tmp_path / "plan.yaml", approver=lambda _: True) as p:
         await p.call("firm.boss/a", "pay_all")

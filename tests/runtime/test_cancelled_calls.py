@@ -72,7 +72,7 @@ async def _until_cancelled():
 
 def airlines(**options):
     begun[:] = [asyncio.Event()]
-    return desks(Airline, api_version="aip/v2", approver=lambda asked: True, **options)
+    return desks(Airline, approver=lambda asked: True, **options)
 
 
 async def race(ctx, capability="book", how="waits", awaits=True):

@@ -8,15 +8,13 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
-from replay_kit import NEW, OLD, attempt, book, desks, note, programs, wait
+from replay_kit import NEW, attempt, book, desks, note, programs, wait
 
 import aip
 from aip.errors import InputNeeded
 from aip.runtime import codec
 from aip.runtime.durable.recorder import Recorder, StepsDiverged
-from aip.runtime.inference.context_changes import ContextChanges
 from aip.runtime.transcripts.typed_values import TYPED, pack, unpack
-from aip.testing import configured, platform
 
 IMPORTS = """\
 from dataclasses import dataclass, field
@@ -232,65 +230,3 @@ class Shop(aip.Agent):
 
 PLAIN = "class Quote:\n    def __init__(self, order, {0}=0):\n        self.order, self.{0} = order, {0}"
 FIRST = "\ndef first(): return Quote('A17', 40)"
-
-
-@pytest.mark.parametrize(
-    ("before", "after", "stops"),
-    [
-        (quote("dataclass", BEFORE), quote("dataclass", BREAKING["renamed"][0]), True),
-        (PLAIN.format("amount"), PLAIN.format("cents"), True),
-        (quote("dataclass", BEFORE), quote("dataclass", BEFORE + "; fee: int = 3"), False),
-        (PLAIN.format("amount"), PLAIN.format("amount"), False),
-    ],
-)
-async def test_recorded_state_that_does_not_fit_stops_the_work(
-    deploy: Deploy, before: str, after: str, stops: bool
-) -> None:
-    async def program(self, ctx):
-        amount = getattr(self.quote, "amount", 0)
-        await wait(ctx)
-        return amount
-
-    async with platform(configured(Shop, OLD), configured(Shop, NEW)) as p:
-        deploy(before + FIRST)
-        with pytest.raises(InputNeeded):
-            await attempt(p, program)
-        p.answers["go"] = True
-        deploy(after + FIRST)
-        if stops:
-            with pytest.raises(StepsDiverged, match=r"self\.quote: .* class Quote: .*`amount`"):
-                await attempt(p, program, NEW)
-        else:
-            assert await attempt(p, program, NEW) == 40
-
-
-WALLET = "class Quote:\n    def __init__(self, order):\n        self.{0} = 0"
-
-
-@pytest.mark.parametrize(
-    ("before", "after", "stops"),
-    [
-        (quote("dataclass", BEFORE), quote("dataclass", BREAKING["renamed"][0]), True),
-        (quote("dataclass", BEFORE), quote("dataclass", BREAKING["retyped"][0]), True),
-        (quote("pydantic", BEFORE), quote("pydantic with extras", BREAKING["renamed"][0]), True),
-        (WALLET.format("amount"), WALLET.format("cents"), True),
-        (WALLET.format("other"), WALLET.format("cents"), False),
-        (quote("dataclass", BEFORE), quote("dataclass", HARMLESS["added"]), False),
-    ],
-)
-def test_a_change_of_a_frameworks_context_is_not_made_to_a_field_that_is_gone(
-    deploy: Deploy, before: str, after: str, stops: bool
-) -> None:
-    context, changes, records = deploy(before).Quote(order="A17"), ContextChanges(), []
-    for amount in (30, 40):
-        call = changes.begin(f"spend {amount}", [context], None)
-        context.amount = amount
-        records.append(changes.end(call))
-    context, changes = deploy(after).Quote(order="A17"), ContextChanges()
-    if stops:
-        with pytest.raises(StepsDiverged, match=r"class Quote: .*`amount`"):
-            changes.restore(records[0], [context], "the tool spend")
-    else:
-        for record in reversed(records):
-            changes.restore(record, [context], "the tool spend")
-        assert context.amount == 40

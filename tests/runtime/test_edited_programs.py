@@ -59,7 +59,7 @@ async def act(id):
     world.acts.append(id)
 
 
-class Bank(aip.Agent, api_version="aip/v2"):
+class Bank(aip.Agent):
     @aip.capability
     async def balance(self) -> str:
         return await load()
@@ -94,7 +94,7 @@ async def run(ctx, block):
                 await ctx.question("Go?", bool, name="go")
 
 
-class Desk(aip.Agent, api_version="aip/v2"):
+class Desk(aip.Agent):
     State = Books
 
     @aip.capability(durable=True)

@@ -643,7 +643,7 @@ async def test_a_second_person_or_offer_does_not_get_the_result_of_other_argumen
             paid.append(order)
             return order
 
-    async with aip.testing.platform(Till, api_version="aip/v2") as p:
+    async with aip.testing.platform(Till) as p:
 
         def refund(person, order, offer="default/slow"):
             fields = {"idempotency_key": "1", "labels": (("offer", offer),)}

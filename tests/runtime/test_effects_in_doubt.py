@@ -156,7 +156,7 @@ async def test_an_effect_that_is_cancelled_while_it_waits_for_a_thread_is_not_in
             is_free.wait()
 
     outcomes[:], key = ["paid"], {"idempotency_key": "k"}
-    async with platform(Busy, limits=replace(DEFAULT_LIMITS, threads_max=1), api_version="aip/v2") as p:
+    async with platform(Busy, limits=replace(DEFAULT_LIMITS, threads_max=1)) as p:
         blocking = asyncio.ensure_future(p.call("busy/b", "block"))
         await asyncio.to_thread(has_begun.wait)
         first = asyncio.ensure_future(p.call("busy/a", capability, fields=key))
@@ -180,7 +180,7 @@ async def test_a_persons_result_gets_the_type_that_the_function_declares() -> No
         async def double(self, ctx: aip.Context) -> str:
             return str(await ctx.effect("price", price, "A") * 2)
 
-    async with platform(Shop, api_version="aip/v2") as p:
+    async with platform(Shop) as p:
         with pytest.raises(EffectInDoubt) as held:
             await p.call("shop/a", "double", fields={"idempotency_key": "k"})
         p.resolve_effect(held.value.details["doubt"], True, "5")

@@ -1,24 +1,19 @@
-"""The rules of aip/v2 for effects, state, method calls and events, as an author meets them."""
+"""The rules for effects, state, method calls and events, as an author meets them."""
 
 from __future__ import annotations
 
 import asyncio
 import functools
-import subprocess
-import textwrap
 from contextlib import nullcontext
 from dataclasses import dataclass, field
 
 import pytest
-from replay_kit import NEW, OLD, Desk, across_a_wait, attempt, book, desks as desks_of_any_version, note, wait
-from warm_python import WARM_PYTHON
+from replay_kit import NEW, OLD, Desk, across_a_wait, attempt, book, desks, note, wait
 
 import aip
 from aip.errors import AgentFailed, EffectInDoubt, InputNeeded, Sleeping, UsageError
 from aip.runtime.transcripts.transcript import StepsDiverged
 from aip.testing import ScriptedModel, configured, platform, tool_call
-
-desks = functools.partial(desks_of_any_version, api_version="aip/v2")
 
 
 def pay_and_raise(text):
@@ -295,7 +290,7 @@ async def test_a_model_that_repeats_a_raised_effect_reads_its_error():
     book.clear()
     calls = [tool_call("refund", order=order) for order in "AAB"]
     model = ScriptedModel("writer", *calls, "Sorry.")
-    async with platform(Support, model, api_version="aip/v2") as p:
+    async with platform(Support, model) as p:
         assert await p.call("support/a", "ask", prompt="Refund.") == "Sorry."
     read = model.requests[2]["messages"][-1]["content"]
     assert book == ["A", "B"]
@@ -319,7 +314,7 @@ class Books:
         return self.balance
 
 
-class Account(aip.Agent, api_version="aip/v2"):
+class Account(aip.Agent):
     State = Books
     bank: aip.Service[list]
     fee = 1
@@ -370,7 +365,7 @@ class Account(aip.Agent, api_version="aip/v2"):
 
 async def test_an_update_takes_effect_once_and_keeps_the_changes_of_other_messages():
     fields = {"idempotency_key": "close"}
-    async with desks_of_any_version(Account) as p:
+    async with desks(Account) as p:
         with pytest.raises(InputNeeded):
             await p.call("account/a", "close", usd=29, fields=fields)
         assert await p.call("account/a", "take", usd=5) == 65
@@ -381,7 +376,7 @@ async def test_an_update_takes_effect_once_and_keeps_the_changes_of_other_messag
 
 
 async def test_an_update_survives_an_interruption_at_every_step():
-    async with desks_of_any_version(Account, answers={"go": True}) as p:
+    async with desks(Account, answers={"go": True}) as p:
         assert await p.check_replay("account/a", "close", usd=29, world=book) == [70, 70]
 
 
@@ -402,7 +397,7 @@ async def test_an_update_that_raises_changes_nothing():
     ],
 )
 async def test_undeclared_state_access_in_durable_code_is_refused(how, said):
-    async with desks_of_any_version(Account) as p:
+    async with desks(Account) as p:
         with pytest.raises(UsageError, match=said):
             await p.call("account/a", "misuse", how=how)
         with pytest.raises(StepsDiverged, match=rf"test_five_rules.py:\d+: .*{said}"):
@@ -449,46 +444,3 @@ async def test_waiting_work_keeps_the_rules_under_which_it_began():
         assert book == ["10 USD"] * 2
         with pytest.raises(StepsDiverged):
             await attempt(p, program, NEW, key="new work")
-
-
-def test_a_class_cannot_mix_versions():
-    with pytest.raises(UsageError, match="different versions"):
-        type("Mixed", (Account,), {}, api_version="aip/v1")
-    with pytest.raises(UsageError, match="unknown"):
-        type("Later", (aip.Agent,), {}, api_version="v2")
-
-
-def test_the_new_rules_never_import_the_inference():
-    program = """
-        import asyncio, dataclasses, sys, aip, pydantic_ai
-        from aip.testing import ScriptedModel, platform, tool_call
-
-        @dataclasses.dataclass
-        class Cart:
-            usd: int = 100
-
-        async def coupon(ctx: pydantic_ai.RunContext[Cart]) -> str:
-            ctx.deps.usd -= 30
-            return "applied"
-
-        class Shop(aip.Agent):
-            State = Cart
-
-            @aip.capability(durable=True)
-            async def buy(self, ctx: aip.Context) -> int:
-                cart = await ctx.state()
-                await pydantic_ai.Agent("openai:gpt-4o", deps_type=Cart, tools=[coupon]).run("Go.", deps=cart)
-                await ctx.sleep("1d")
-                return await ctx.effect("charge", abs, cart.usd)
-
-        async def main():
-            model = ScriptedModel("writer", tool_call("coupon"), "Done.", serves=["*"])
-            async with platform(Shop, model, api_version="aip/v2", skip_time=True, approver=bool) as p:
-                print(await p.call("shop/a", "buy"), [name for name in sys.modules if ".inference" in name])
-
-        asyncio.run(main())
-    """
-    ended = subprocess.run(
-        [WARM_PYTHON, "-c", textwrap.dedent(program)], capture_output=True, text=True, check=False
-    )
-    assert ended.stdout == "70 []\n", ended.stderr

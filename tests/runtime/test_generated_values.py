@@ -108,7 +108,7 @@ def test_a_step_and_an_effect_get_and_give_the_value_also_in_a_replay(sample):
         await ctx.question("Go on?", bool, name="go")
 
     async def way():
-        async with platform(agent_with(body, bool), api_version="aip/v2") as p:
+        async with platform(agent_with(body, bool)) as p:
             fields = {"idempotency_key": "work"}
             with suppress(InputNeeded):
                 await p.call("desk/a", "run", fields=fields)
@@ -129,7 +129,7 @@ def test_an_argument_arrives(sample):
         seen.append(value)
 
     async def way():
-        async with platform(agent_with(body, sample.annotation), api_version="aip/v2") as p:
+        async with platform(agent_with(body, sample.annotation)) as p:
             await p.call("desk/a", "run", value=sample.value)
         return seen
 
@@ -143,7 +143,7 @@ def test_a_result_arrives_as_its_result_type(sample):
         return sample.value
 
     async def way():
-        async with platform(agent_with(body, bool), api_version="aip/v2") as p:
+        async with platform(agent_with(body, bool)) as p:
             return [converter(sample.annotation, "desk")(await p.call("desk/a", "run"))]
 
     check(sample, way, is_sent=True)
@@ -158,7 +158,7 @@ def test_an_event_arrives_as_its_schema(sample):
         seen.append(await ctx.wait_for_event("paid", sample.annotation))
 
     async def way():
-        async with platform(agent_with(body, bool), api_version="aip/v2") as p:
+        async with platform(agent_with(body, bool)) as p:
             p.send_event("paid", sample.value)
             await p.call("desk/a", "run")
         return seen

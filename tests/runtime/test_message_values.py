@@ -82,14 +82,14 @@ class Till(aip.Agent):
 
 async def test_a_value_that_arrives_equal_gets_no_warning(caplog):
     at = datetime(2027, 10, 31, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Zurich"))
-    async with platform(Till, api_version="aip/v2") as p:
+    async with platform(Till) as p:
         sale = Sale(by=Cheque(), usd="0.10", at=at, email="Ada@example.org", password="x")
         assert Sale(**await p.call("till/a", "sell", sale=sale)).by == Cheque()
     assert not caplog.records
 
 
 async def test_the_receiver_warns_of_a_union_and_the_sender_of_a_validator(caplog):
-    async with platform(Till, api_version="aip/v2") as p:
+    async with platform(Till) as p:
         await p.call("till/a", "pay", to=Account(number="1"))
         await p.call("till/a", "forward")
     assert "read as Card, but may have been sent as Account" in caplog.text
@@ -116,7 +116,7 @@ def test_a_client_warns_of_messages_inputs_and_answers(send, caplog):
 
 async def test_a_field_with_an_alias_never_falls_back_to_its_default():
     invoice = Invoice(discountUsd=30)
-    async with platform(Till, api_version="aip/v2", answers={"discount": invoice}) as p:
+    async with platform(Till, answers={"discount": invoice}) as p:
         with pytest.raises(InvalidPayload, match="`discount_usd` of Invoice is read only under its alias"):
             await p.call("till/a", "bill", invoice=invoice)
         assert await p.call("till/a", "bill", invoice=invoice.model_dump(by_alias=True)) == 30
@@ -129,7 +129,7 @@ async def test_a_field_with_an_alias_never_falls_back_to_its_default():
 
 async def test_a_value_that_contains_itself_is_still_refused():
     (loop := []).extend([loop, loop])
-    async with platform(Till, api_version="aip/v2") as p:
+    async with platform(Till) as p:
         with pytest.raises(InvalidPayload, match="contains itself"):
             await p.call("till/a", "pay", to=loop)
 
@@ -184,7 +184,6 @@ class Checkout(aip.Agent):
         return "taken"
 
 
-@pytest.mark.parametrize("version", ["aip/v2", "aip/v3"])
 @pytest.mark.parametrize(
     ("arguments", "fault"),
     [
@@ -199,10 +198,10 @@ class Checkout(aip.Agent):
         ({"at": "2027-01-03", "usd": 19.99}, ""),
     ],
 )
-async def test_v3_refuses_an_argument_that_would_lose_a_field_or_its_class(version, arguments, fault):
+async def test_an_argument_that_would_lose_a_field_or_its_class_is_refused(arguments, fault):
     capability = "plan" if arguments.keys() & {"at", "usd", "price"} else "take"
-    async with platform(Checkout, api_version=version) as p:
-        if fault and version == "aip/v3":
+    async with platform(Checkout) as p:
+        if fault:
             with pytest.raises(InvalidPayload, match=fault):
                 await p.call("checkout/a", capability, **arguments)
         else:

@@ -4,16 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import functools
 import itertools
 
 import pytest
-from replay_kit import NEW, attempt, book, desks as desks_of_any_version, note, wait
+from replay_kit import NEW, attempt, book, desks, note, wait
 
 from aip.errors import AgentFailed, InputNeeded, Sleeping, UsageError
 from aip.runtime.transcripts.transcript import StepsDiverged
 
-desks = functools.partial(desks_of_any_version, api_version="aip/v2")
 DAY_S = 86_400
 
 
@@ -67,15 +65,14 @@ async def test_what_has_happened_first_wins_after_a_pause_and_in_each_replay(rac
     assert book == [order[0]]
 
 
-@pytest.mark.parametrize("version", ["aip/v1", "aip/v2"])
-async def test_two_events_in_a_row_beat_a_deadline_that_has_passed_since(version):
+async def test_two_events_in_a_row_beat_a_deadline_that_has_passed_since():
     async def both(ctx):
         return [await ctx.wait_for_event(name) for name in ("paid", "packed")]
 
     async def program(ctx):
         return await ctx.first(late=ctx.sleep("2d"), ready=both(ctx))
 
-    async with desks_of_any_version(api_version=version) as p:
+    async with desks() as p:
         with pytest.raises(Sleeping):
             await attempt(p, program)
         p.send_event("paid", 1), p.send_event("packed", 2)
@@ -172,13 +169,12 @@ async def test_a_time_out_wakes_the_work_and_keeps_its_deadline_across_suspensio
     assert "starts anew" not in caplog.text
 
 
-@pytest.mark.parametrize(("version", "waited"), [("aip/v2", "question"), ("aip/v1", "event")])
-async def test_a_time_out_that_starts_anew_is_reported(version, waited, caplog):
+async def test_a_time_out_that_starts_anew_is_reported(caplog):
     async def program(ctx):
         async with asyncio.timeout(3_600):
-            return await (wait(ctx) if waited == "question" else ctx.wait_for_event("go"))
+            return await wait(ctx)
 
-    async with desks_of_any_version(api_version=version) as p:
+    async with desks() as p:
         with pytest.raises((InputNeeded, Sleeping)):
             await attempt(p, program)
         assert "its asyncio time-out in program() starts anew" in caplog.text

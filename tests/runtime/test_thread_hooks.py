@@ -96,7 +96,7 @@ async def in_a_thread(way: str) -> str:
 
 
 def till(*script):
-    return platform(Till, ScriptedModel("writer", *script), api_version="aip/v2")
+    return platform(Till, ScriptedModel("writer", *script))
 
 
 @pytest.mark.parametrize(
@@ -180,7 +180,7 @@ async def test_a_scoped_session_gives_its_connection_back_after_each_tool(tmp_pa
         finally:
             session.remove()
 
-    async with platform(count, api_version="aip/v2") as p:
+    async with platform(count) as p:
         assert await asyncio.gather(*(p.call(f"count/{n}", "count") for n in range(8))) == [7] * 8
         assert engine.pool.checkedout() == 0
     engine.dispose()

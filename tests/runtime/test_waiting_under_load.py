@@ -36,7 +36,7 @@ class Trips(BaseModel):
         return self.count
 
 
-class Truck(aip.Agent, api_version="aip/v2"):
+class Truck(aip.Agent):
     State = Trips
 
     @aip.capability
@@ -63,7 +63,7 @@ class Truck(aip.Agent, api_version="aip/v2"):
         return 1
 
 
-class Depot(aip.Agent, api_version="aip/v2"):
+class Depot(aip.Agent):
     @aip.capability
     async def dispatch(
         self,

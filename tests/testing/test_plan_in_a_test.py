@@ -52,7 +52,7 @@ agents:
 
 @pytest.fixture
 def plan(tmp_path):
-    def written(version="aip/v2"):
+    def written(version="aip/v3"):
         (tmp_path / "planned_tills.py").write_text(AGENTS)
         (tmp_path / "plan.yaml").write_text(PLAN.format(version=version))
         return tmp_path / "plan.yaml"
@@ -62,10 +62,7 @@ def plan(tmp_path):
     assert str(tmp_path) not in sys.path
 
 
-async def test_the_version_of_the_plan_decides(plan):
-    async with platform(plan=plan("aip/v1")) as p:
-        assert await p.call("cashier/a", "twice") == [7, 7]
-        assert await p.call("cashier/a", "obey") == 1
+async def test_the_settings_of_the_plan_hold(plan):
     async with platform(plan=plan()) as p:
         with pytest.raises(StepsDiverged):
             await p.call("cashier/a", "twice")
@@ -103,11 +100,10 @@ async def test_a_given_agent_stands_in_for_that_of_its_name(plan):
         assert await p.call("cashier/a", "twice") == "double"
 
 
-async def test_a_bad_plan_or_a_second_version_is_refused(plan):
+async def test_a_bad_plan_or_a_bad_version_is_refused(plan):
     for options, error in [
         ({"plan": plan("aip/v0")}, PlanInvalid),
         ({"plan": "no-such-plan.yaml"}, UsageError),
-        ({"plan": "plan.yaml", "api_version": "aip/v2"}, UsageError),
         ({"api_version": "v2"}, UsageError),
     ]:
         with pytest.raises(error):

@@ -1,4 +1,4 @@
-"""Counts how often an effect has raised an exception, so that the guard checks each retry as a new call (semantics E10).
+"""Counts how often an effect has raised an exception, so that the guard checks each retry as a new call (semantics E12).
 
 An exception does not prove that nothing happened. So a failed try uses up its approvals. It also still counts towards any
 running total that a rule limits, such as refunds per day. The next try needs a new approval and a new reservation in that

@@ -3,7 +3,7 @@ import aip
 PRICES = {"lamp": 80, "mug": 12}
 
 
-class Clerk(aip.Agent, api_version="aip/v3"):
+class Clerk(aip.Agent):
     @aip.capability
     async def quote(self, item: str, count: int = 1) -> int:
         """The price in USD."""

@@ -11,7 +11,7 @@ class Items(BaseModel):
         return ", ".join(self.names)
 
 
-class Cart(aip.Agent, api_version="aip/v3"):
+class Cart(aip.Agent):
     State = Items
 
     @aip.capability

@@ -117,11 +117,7 @@ class Relay(aip.Agent):
 
     @aip.capability
     async def plain(self, target: str, kind: str, order: str, usd: int, ctx: aip.Context) -> str:
-        # Under aip/v1, a call without a key would be new work in each attempt, which needs an approval of its own.
-        key = ctx.key(order) if os.environ["ORDERS_VERSION"] == "aip/v1" else ""
-        return await ctx.call(
-            target, kind, {"order": order, "usd": usd}, idempotency_key=key, timeout_s=CALL_S
-        )
+        return await ctx.call(target, kind, {"order": order, "usd": usd}, timeout_s=CALL_S)
 
     @aip.capability(durable=True)
     async def durable(self, target: str, kind: str, order: str, usd: int, ctx: aip.Context) -> str:

@@ -1,4 +1,4 @@
-apiVersion: aip/v2
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: shop}
 agents:

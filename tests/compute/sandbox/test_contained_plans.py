@@ -39,7 +39,7 @@ class Worker(aip.Agent):
 class Busy(Worker):
     reentrant = True
 '''
-HEAD = "apiVersion: aip/v1\nkind: Plan\nmetadata: {name: p}\ntasks: {t: {agent: a, capability: work}}\n"
+HEAD = "apiVersion: aip/v3\nkind: Plan\nmetadata: {name: p}\ntasks: {t: {agent: a, capability: work}}\n"
 
 
 class Deployer:

@@ -112,7 +112,7 @@ def test_no_council_is_made_without_its_audit_entry(home: Home) -> None:
     "approvers", ['"council:trade", "user:ada"', '"council:a", "council:b"', '"council:../a"']
 )
 def test_a_council_must_be_a_gates_only_approver(approvers: str) -> None:
-    head = "apiVersion: aip/v1\nkind: Plan\nmetadata: {name: p}\n"
+    head = "apiVersion: aip/v3\nkind: Plan\nmetadata: {name: p}\n"
     with pytest.raises(PlanInvalid, match="approvers"):
         parse(
             f"{head}tasks: {{a: {{gate: {{question: Q, approvers: [{approvers}]}}}}}}".encode(), "plan.yaml"

@@ -76,7 +76,7 @@ def test_an_agent_cancels_its_held_timer_by_its_key():
 
 
 PLAN = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: payment}
 limits: {deadline: 100s}

@@ -89,7 +89,7 @@ def random_plan(family: str, seed: int) -> tuple[Plan, Measured, int]:
     rng = random.Random(seed)
     size, slots = rng.choice([20, 50, 100]), rng.choice([2, 4, 8])
     lines = [
-        "apiVersion: aip/v1",
+        "apiVersion: aip/v3",
         "kind: Plan",
         "metadata: {name: random}",
         f"limits: {{concurrency: {slots}}}",

@@ -122,7 +122,7 @@ def _listed(needs: Needs, took_s: Sequence[float], slots: int) -> float:
     for number, wanted in enumerate(needs):
         names = ", ".join(f"t{need}" for need in wanted)
         lines.append(f"  t{number}: {{agent: a, capability: w{number}, needs: [{names}]}}")
-    plan = plan_of("apiVersion: aip/v1\nkind: Plan\nmetadata: {name: p}\n" + "\n".join(lines))
+    plan = plan_of("apiVersion: aip/v3\nkind: Plan\nmetadata: {name: p}\n" + "\n".join(lines))
     model = Model(plan, taking(**{f"w{number}": one for number, one in enumerate(took_s)}), {})
     return simulate(model, 1, model.weights()).makespan_s
 

@@ -8,7 +8,7 @@ from planner_kit import plan_of
 from aip.orchestration.planner import difference, runs_again
 
 BASE = """\
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: p}
 agents: {x: {use: "m:X"}, y: {use: "m:Y"}}

@@ -20,7 +20,7 @@ from aip.orchestration.planner.make import manifests_of
 from aip.orchestration.planner.methods import read
 from aip.runtime import codec
 
-HEAD = "apiVersion: aip/v1\nkind: Methods\nmethods:\n"
+HEAD = "apiVersion: aip/v3\nkind: Methods\nmethods:\n"
 
 
 def methods(text: str) -> list[Method]:

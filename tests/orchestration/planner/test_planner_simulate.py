@@ -15,7 +15,7 @@ from aip.orchestration.planner.history import Estimate
 from aip.orchestration.planner.simulate import Model, drawn, forecast, simulate
 
 FAMILIES = ("random", "layered", "tree", "chains", "independent", "fork_join")
-HEAD = "apiVersion: aip/v1\nkind: Plan\nmetadata: {name: p}\n"
+HEAD = "apiVersion: aip/v3\nkind: Plan\nmetadata: {name: p}\n"
 
 
 def one(text: str, measured: Measured | None = None, inputs: dict[str, Any] | None = None) -> Any:

@@ -11,9 +11,7 @@ from starlette.responses import Response
 from warm_python import WARM_PYTHON
 
 import aip
-from aip.client.deployment.version_decisions import decisions
 from aip.errors import AIPError, EffectInDoubt
-from aip.orchestration.parse import parse
 from aip.testing import application
 
 HOST = """
@@ -30,9 +28,9 @@ def fresh_application(monkeypatch):
     monkeypatch.setattr("aip.client.embedded.application.EARLIER_TOOLS", [])
 
 
-def plan_of(url, version="aip/v3", rules=(), **config):
+def plan_of(url, rules=(), **config):
     return {
-        "apiVersion": version,
+        "apiVersion": "aip/v3",
         "metadata": {"name": "help"},
         "agents": {"historian": {"use": url.replace("http", "a2a"), "config": config}},
         "untrusted": "allow",
@@ -73,10 +71,8 @@ async def test_a_call_follows_its_task_after_a_kill_and_counts_once(tmp_path):
     assert outside.heard == [("hold", [])]
 
 
-@pytest.mark.parametrize(
-    ("settings", "sent"), [({}, 1), ({"safe": ["find_book"]}, 2), ({"version": "aip/v2"}, 2)], ids=str
-)
-async def test_a_repeated_call_is_sent_again_only_if_it_is_safe_or_the_plan_is_older(settings, sent):
+@pytest.mark.parametrize(("settings", "sent"), [({}, 1), ({"safe": ["find_book"]}, 2)], ids=str)
+async def test_a_repeated_call_is_sent_again_only_if_it_is_safe(settings, sent):
     def use():
         with application(plan=plan_of(outside.url, **settings)) as app:
             assert [ask(app.platform, "Emma") for _ in range(2)] == ["heard Emma"] * 2
@@ -107,10 +103,3 @@ async def test_a_retry_is_in_doubt_unless_the_error_proves_that_nothing_has_begu
     async with serving() as outside:
         await asyncio.to_thread(use)
     assert [text for text, _ in outside.heard] == ["fail", "Emma"]
-
-
-def test_an_upgrade_names_the_outside_agent():
-    plan = parse(json.dumps(plan_of("http://127.0.0.1:9", "aip/v2") | {"kind": "Plan"}).encode(), "plan.yaml")
-    assert ["each call of historian is now an effect" in problem.message for problem in decisions(plan)] == [
-        True
-    ]

@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-from contextlib import nullcontext
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -24,7 +23,7 @@ def plan_of(outside, **more):
         road: {"use": "aip.models:LLMAgent", "config": {"model": road, road: ["historian"]}} for road in ROADS
     }
     return {
-        "apiVersion": "aip/v2",
+        "apiVersion": "aip/v3",
         "metadata": {"name": "help"},
         "models": {road: {"base_url": "http://127.0.0.1:9/v1", "model": "never-called"} for road in ROADS},
         "agents": {**desks, "historian": {"use": outside.url.replace("http", "a2a")}},
@@ -44,13 +43,10 @@ def waits_of(chat, turn):
     return next((event["interrupts"] for event in reversed(events) if event["type"] == "interrupt"), [])
 
 
-@pytest.mark.parametrize("version", ["aip/v2", "aip/v3"])
-async def test_the_partner_gets_the_request_as_text_on_every_road(version):
+async def test_the_partner_gets_the_request_as_text_on_every_road():
     def use(outside):
         models = {road: scripted(road, "Emma") for road in ROADS}
-        with application(
-            *models.values(), plan=plan_of(outside, untrusted="allow", apiVersion=version)
-        ) as app:
+        with application(*models.values(), plan=plan_of(outside, untrusted="allow")) as app:
             for road, (name, parameter) in ROADS.items():
                 app.wait_for(app.platform.chat.send("Please", agent=f"help.{road}")["turn"])
                 offered = models[road].requests[0]["tools"][0]["function"]
@@ -62,20 +58,20 @@ async def test_the_partner_gets_the_request_as_text_on_every_road(version):
             refusal = pytest.raises(
                 InvalidPayload, match="empty message: write the request as the argument `text`"
             )
-            with refusal if version == "aip/v3" else nullcontext():
+            with refusal:
                 app.platform.call("help.historian/any", "find_book")
 
     async with serving() as outside:
         await asyncio.to_thread(use, outside)
-    assert outside.heard == [("Emma", [])] * 4 + [("", [{}])] * (version == "aip/v2")
+    assert outside.heard == [("Emma", [])] * 4
 
 
-@pytest.mark.parametrize(("road", "version"), [("tools", "aip/v2"), ("tools", "aip/v3"), ("team", "aip/v3")])
-async def test_a_reply_belongs_to_the_call_that_was_allowed_and_a_new_call_does_not(road, version):
+@pytest.mark.parametrize("road", ["tools", "team"])
+async def test_a_reply_belongs_to_the_call_that_was_allowed_and_a_new_call_does_not(road):
     def use(outside):
         model = scripted(road, "ask", "Persuasion")
         twice = {"capability": "historian.*", "total": {"by": "project"}, "when": "total > 2", "then": "deny"}
-        with application(model, plan=plan_of(outside, rules=[twice], apiVersion=version)) as app:
+        with application(model, plan=plan_of(outside, rules=[twice])) as app:
             chat = app.platform.chat
             turn = chat.send("Please", agent=f"help.{road}")
             for reply in ("ask", "1815"):
@@ -91,8 +87,7 @@ async def test_a_reply_belongs_to_the_call_that_was_allowed_and_a_new_call_does_
     assert [text for text, _ in outside.heard] == ["ask", "ask", "1815"]
 
 
-@pytest.mark.parametrize("version", ["aip/v2", "aip/v3"])
-async def test_an_approver_who_is_asked_about_a_resumed_call_sees_the_reply(version):
+async def test_an_approver_who_is_asked_about_a_resumed_call_sees_the_reply():
     def use(outside):
         tomorrow = (datetime.now(UTC) + timedelta(days=1)).isoformat()
         late = {
@@ -100,9 +95,7 @@ async def test_an_approver_who_is_asked_about_a_resumed_call_sees_the_reply(vers
             "when": f"timestamp(now) > timestamp('{tomorrow}')",
             "then": "approval",
         }
-        with application(
-            scripted("tools", "ask"), plan=plan_of(outside, rules=[late], apiVersion=version)
-        ) as app:
+        with application(scripted("tools", "ask"), plan=plan_of(outside, rules=[late])) as app:
             chat = app.platform.chat
             turn = chat.send("Please", agent="help.tools")
             (question,) = waits_of(chat, turn)

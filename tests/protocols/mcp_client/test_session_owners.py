@@ -3,6 +3,7 @@
 import asyncio
 
 import pytest
+from aip.orchestration.parse.plan_upgrade import upgraded
 from served import served
 from test_tool_server_web import listening
 from test_tool_sessions import Restarted
@@ -10,7 +11,6 @@ from test_tool_sessions import Restarted
 from aip.errors import BulkheadFull, PlanInvalid
 from aip.orchestration.parse import parse
 from aip.orchestration.parse.check import unused_keys
-from aip.orchestration.parse.plan_upgrade import upgraded
 from aip.protocols.mcp.config import ServerConfig
 from aip.protocols.mcp.sessions import Sessions
 from aip.runtime.guard.credential import Claims

@@ -25,7 +25,7 @@ from aip.protocols.mcp.untrusted import ToolFailed
 from aip.secret import keep_in_file
 from aip.storage.settings import Home
 
-HEAD = "apiVersion: aip/v1\nkind: Plan\nmetadata: {name: keys}\n"
+HEAD = "apiVersion: aip/v3\nkind: Plan\nmetadata: {name: keys}\n"
 TASK = "tasks:\n  t: {agent: tools.x, capability: c}\n"
 
 

@@ -1,4 +1,4 @@
-"""Under aip/v3, MCP tools are effects, and a rule or a key that would miss an effect is refused."""
+"""MCP tools are effects, and a rule or a key that would miss an effect is refused."""
 
 import json
 import sys
@@ -54,13 +54,6 @@ class Jobs(aip.Agent):
         return (await ctx.call("tools.portal", tool, arguments, idempotency_key=key))["result"]
 
     @aip.capability(durable=True)
-    async def poll(self, ctx: aip.Context, ledger: str) -> None:
-        await ctx.tool("portal").pay(ledger=ledger, invoice="polled")
-        await ctx.step("note", note, ledger, "waits")
-        await ctx.wait_for_event("go")
-        await ctx.tool("portal").pay(ledger=ledger, invoice="polled")
-
-    @aip.capability(durable=True)
     async def book(self, ctx: aip.Context, ledger: str, form: str) -> None:
         key = {"own": "A17", "derived": ctx.key("A17"), "none": None}[form]
         await ctx.effect("book", note, ledger, form, key=key)
@@ -72,10 +65,10 @@ class Jobs(aip.Agent):
 SERVER = {"command": ["python", "portal.py"], "allow": ["*"], "effects": ["listed"], "start_timeout": "55s"}
 
 
-def plan_of(version: str, name: str = "pm", server: dict | None = None, **keys: object) -> str:
+def plan_of(name: str = "pm", server: dict | None = None, **keys: object) -> str:
     tools = {"tools": {"portal": SERVER | {"session": "shared"} | server}} if server is not None else {}
-    head = {"apiVersion": version, "kind": "Plan", "metadata": {"name": name}, "untrusted": "allow"}
-    return json.dumps(head | {"agents": {"jobs": {"use": "v3_jobs:Jobs"}}} | tools | keys)
+    head = {"apiVersion": "aip/v3", "kind": "Plan", "metadata": {"name": name}, "untrusted": "allow"}
+    return json.dumps(head | {"agents": {"jobs": {"use": "portal_jobs:Jobs"}}} | tools | keys)
 
 
 def until(condition):
@@ -87,13 +80,13 @@ def until(condition):
 
 
 class Office:
-    """An application that has begun under aip/v2, and was then moved to aip/v3."""
+    """An application that was started again with more agents, and other lists of tools."""
 
     def __init__(self, root: Path) -> None:
         self.root, self.ledger = root, str(root / "ledger")
         (folder := root / "app").mkdir()
         (folder / "portal.py").write_text(PORTAL)
-        (folder / "v3_jobs.py").write_text(JOBS)
+        (folder / "portal_jobs.py").write_text(JOBS)
         self.plan = folder / "plan.yaml"
 
     @contextmanager
@@ -115,33 +108,23 @@ class Office:
 
 @pytest.fixture(scope="module")
 def office(tmp_path_factory):
-    office = Office(tmp_path_factory.mktemp("v3"))
-    with office.embed(plan_of("aip/v2", server={})) as platform:
+    office = Office(tmp_path_factory.mktemp("portal"))
+    with office.embed(plan_of(server={})):
         office.use("listed", "early", "K0")
-        office.waiting = platform.send("pm.jobs/b", {"ledger": office.ledger}, "poll")
-        until(lambda: office.count("waits"))
-    agents = {"jobs": {"use": "v3_jobs:Jobs"}} | {
+    agents = {"jobs": {"use": "portal_jobs:Jobs"}} | {
         tool: {"use": "aip:LLMAgent", "config": {"model": "writer", "tools": [f"tools.portal.{tool}"]}}
         for tool in ("pay", "tip", "look")
     }
     with outside_world(office.root / "unused") as outside:
         models = {"writer": {"base_url": f"{outside.url}/v1", "model": "gpt-4o"}}
         server = {"safe": ["look"], "may_repeat": ["tip"]}
-        with office.embed(plan_of("aip/v3", server=server, agents=agents, models=models)):
+        with office.embed(plan_of(server=server, agents=agents, models=models)):
             yield office
-    sys.modules.pop("v3_jobs", None)
+    sys.modules.pop("portal_jobs", None)
 
 
-def test_a_tool_server_keeps_its_records_when_its_plan_moves_to_v3(office):
+def test_a_tool_server_keeps_its_records_when_its_plan_changes(office):
     assert (office.use("listed", "early", "K0"), office.count("early")) == ("receipt 1", 1)
-
-
-def test_work_from_before_the_move_calls_an_unlisted_tool_as_before(office):
-    office.platform.send_event("go")
-    until(lambda: office.platform.message(office.waiting)["state"] in ("done", "failed"))
-    assert (office.platform.message(office.waiting)["state"], office.count("polled")) == ("done", 2), (
-        office.platform.message(office.waiting)
-    )
 
 
 @pytest.mark.parametrize(("tool", "acts"), [("pay", 1), ("tip", 1), ("look", 2)])
@@ -167,18 +150,17 @@ def test_the_error_of_a_tool_is_final(office, tool):
 
 
 @pytest.mark.parametrize(
-    ("version", "form", "state"),
+    ("form", "state"),
     [
-        ("aip/v3", "own", "failed"),
-        ("aip/v3", "derived", "succeeded"),
-        ("aip/v3", "none", "succeeded"),
-        ("aip/v2", "own", "succeeded"),
+        ("own", "failed"),
+        ("derived", "succeeded"),
+        ("none", "succeeded"),
     ],
 )
-def test_a_key_that_would_outlast_its_compensation_is_refused(office, version, form, state):
+def test_a_key_that_would_outlast_its_compensation_is_refused(office, form, state):
     task = {"agent": "jobs", "capability": "book", "with": {"ledger": office.ledger, "form": form}}
     task |= {"compensate": {"capability": "undo"}, "retry": {"attempts": 1}}
-    (path := office.plan.with_name("saga.yaml")).write_text(plan_of(version, "saga", tasks={"book": task}))
+    (path := office.plan.with_name("saga.yaml")).write_text(plan_of("saga", tasks={"book": task}))
     run = office.platform.submit(path, {})
     view = until(lambda: (view := office.platform.run(run))["finished_at_s"] and view)
     assert view["state"] == state
@@ -186,7 +168,7 @@ def test_a_key_that_would_outlast_its_compensation_is_refused(office, version, f
 
 
 def test_the_lists_of_tools_are_no_part_of_a_servers_address():
-    plans = plan_of("aip/v2", server={}), plan_of("aip/v3", server={"safe": ["a"], "may_repeat": ["b"]})
+    plans = plan_of(server={}), plan_of(server={"safe": ["a"], "may_repeat": ["b"]})
     older, newer = (parse(plan.encode(), "plan.yaml").agents["tools.portal"] for plan in plans)
     assert build._kind(older, "server", "pool", build.own_code()) == build._kind(
         newer, "server", "pool", build.own_code()
@@ -194,18 +176,16 @@ def test_the_lists_of_tools_are_no_part_of_a_servers_address():
 
 
 @pytest.mark.parametrize(
-    ("version", "server", "problem"),
+    ("server", "problem"),
     [
-        ("aip/v2", {"safe": ["look"]}, "needs aip/v3"),
-        ("aip/v2", {"may_repeat": ["listed"]}, "needs aip/v3"),
-        ("aip/v3", {"safe": ["listed"]}, "has too"),
-        ("aip/v3", {"may_repeat": ["pay"], "once_per": {"pay": "invoice"}}, "has too"),
-        ("aip/v3", {"allow": ["listed"], "safe": ["lok"]}, "allow does not"),
+        ({"safe": ["listed"]}, "has too"),
+        ({"may_repeat": ["pay"], "once_per": {"pay": "invoice"}}, "has too"),
+        ({"allow": ["listed"], "safe": ["lok"]}, "allow does not"),
     ],
 )
-def test_a_list_of_tools_that_cannot_be_obeyed_is_refused(version, server, problem):
+def test_a_list_of_tools_that_cannot_be_obeyed_is_refused(server, problem):
     with pytest.raises(PlanInvalid, match=problem):
-        parse(plan_of(version, server=server).encode(), "plan.yaml")
+        parse(plan_of(server=server).encode(), "plan.yaml")
 
 
 # Rules
@@ -228,26 +208,23 @@ class Buyer(aip.Agent):
 
 
 @pytest.mark.parametrize(
-    ("version", "reads", "seats", "is_renamed", "outcome"),
+    ("reads", "seats", "is_renamed", "outcome"),
     [
-        ("aip/v3", "args.usd", 9, False, "effect.args.usd"),
-        ("aip/v3", "args.usd", 9, True, "effect.args.usd"),
-        ("aip/v3", "args.usd", 1, False, "paid"),
-        ("aip/v3", "effect.args.usd", 9, False, "refused.policy"),
-        ("aip/v3", "call.args.usd", 9, False, "paid"),
-        ("aip/v2", "args.usd", 9, False, "paid"),
+        ("args.usd", 9, False, "effect.args.usd"),
+        ("args.usd", 9, True, "effect.args.usd"),
+        ("args.usd", 1, False, "paid"),
+        ("effect.args.usd", 9, False, "refused.policy"),
+        ("call.args.usd", 9, False, "paid"),
     ],
 )
-async def test_a_rule_does_not_miss_the_arguments_of_an_effect(
-    tmp_path, version, reads, seats, is_renamed, outcome
-):
+async def test_a_rule_does_not_miss_the_arguments_of_an_effect(tmp_path, reads, seats, is_renamed, outcome):
     rules = {
         "runtime_tools": ["pay"],
         "rules": [{"capability": "pay", "when": f"{reads} > 1000", "then": "deny"}],
     }
     (policy := tmp_path / "rules.yaml").write_text(json.dumps(rules))
     paid.clear()
-    async with aip.testing.platform(Buyer, policy=policy, api_version=version) as p:
+    async with aip.testing.platform(Buyer, policy=policy) as p:
         try:
             await p.call("buyer/a", "buy", usd=600, seats=seats, is_renamed=is_renamed)
             ended = "paid"
@@ -303,7 +280,7 @@ class Tenant(aip.Agent):
 @pytest.mark.parametrize("capability", ["durably", "plainly"])
 async def test_an_effect_that_has_happened_once_is_not_booked_twice(capability):
     paid.clear()
-    async with aip.testing.platform(Tenant, api_version="aip/v3") as p:
+    async with aip.testing.platform(Tenant) as p:
         await p.call("tenant/ada", capability)
         with pytest.raises(AIPError, match="counted twice") as refusal:
             await p.call("tenant/ada", capability)
@@ -313,7 +290,7 @@ async def test_an_effect_that_has_happened_once_is_not_booked_twice(capability):
 
 
 async def test_two_agents_under_one_key_do_not_share_an_effect_in_silence():
-    async with aip.testing.platform(Tenant, api_version="aip/v3") as p:
+    async with aip.testing.platform(Tenant) as p:
         await p.call_with("tenant/ada", "relay", {}, fields={"idempotency_key": "K"})
         with pytest.raises(AIPError, match="under one idempotency key"):
             await p.call_with("tenant/bob", "relay", {}, fields={"idempotency_key": "K"})

@@ -1,0 +1,99 @@
+"""Work that waited under a former `apiVersion` finishes or is listed as held, and the ledger has each payment once (J4)."""
+
+from collections import Counter
+
+import pytest
+from frozen import ENDED, FIXTURES, STATES, thawed, until
+
+from aip.migrations.waiting_work import preview
+from aip.storage.settings import Home
+
+# The kinds whose shape is unsafe, with a part of the reason and of the acts that the list shows.
+UNSAFE = {
+    "closure": ("has a closure", "effect deposit"),
+    "attribute": ("self.balance", "effect deposit"),
+    "cashier": ("has changed usd", "cashier.pay"),
+    "plain": ("is not durable", "effect deposit of orders"),
+    "plaincall": ("is not durable", "effect pay of bank"),
+    "plainown": ("is not durable", "effect charge of orders"),
+}
+STOPPED = "monthly"  # Its records look safe, and today's rules stop its second equal effect.
+
+
+def held(platform):
+    return {row["id"]: row for row in platform.approvals(all=True, kinds=["restored"])}
+
+
+def finish_all_but(shop, platform, held_kinds):
+    """End the waits, until the messages of `held_kinds` are on the list of held work and all others have ended."""
+
+    def is_settled():
+        shop.approve(platform)
+        listed = {row["message"] for row in held(platform).values()}
+        return all(
+            id in listed if kind in held_kinds else platform.message(id)["state"] in ENDED
+            for kind, id in shop.messages.items()
+        )
+
+    shop.send_events(platform)
+    until(is_settled, 60)
+
+
+def paid_twice(shop):
+    return Counter(shop.lines()) - Counter(line for lines in shop.payments.values() for line in lines)
+
+
+@pytest.mark.parametrize("name", FIXTURES)
+def test_waiting_work_finishes_or_is_held_and_pays_once(name, tmp_path):
+    with thawed(name, tmp_path) as shop, shop.embed() as platform:
+        is_v1 = shop.record["version"] == "aip/v1"
+        held_kinds = {*UNSAFE, STOPPED} if is_v1 else set()
+        before = {kind: shop.paid(kind) for kind in shop.payments}
+        finish_all_but(shop, platform, held_kinds)
+        for kind in shop.messages:
+            is_stopped = kind in held_kinds or kind == "dead"
+            assert shop.paid(kind) == (before if is_stopped else shop.payments)[kind], kind
+        assert {agent: platform.call(agent, "read") for agent in STATES} == STATES
+
+        run = shop.record["runs"]["run"]
+        if is_v1:
+            assert (platform.run(run)["state"], shop.paid("run")) == ("held", before["run"])
+            platform.decide_restored("release", [run])
+        until(lambda: shop.approve(platform) or platform.run(run)["finished_at_s"], 60)
+        assert (platform.run(run)["state"], shop.paid("run")) == ("succeeded", shop.payments["run"])
+        assert not paid_twice(shop)
+
+
+def test_the_preview_names_what_is_held_with_its_acts_and_changes_nothing(tmp_path):
+    def files():
+        return {path: path.read_bytes() for path in shop.home.rglob("*") if path.is_file()}
+
+    with thawed("home-v1", tmp_path) as shop:
+        before, rows = files(), {row["id"]: row["why"] for row in preview(Home(shop.home))}
+        assert files() == before
+    assert {kind for kind, id in shop.messages.items() if id in rows} == UNSAFE.keys()
+    for kind, (reason, act) in UNSAFE.items():
+        why, _, acts = rows.pop(shop.messages[kind]).partition("Its acts so far")
+        assert (reason in why, act in acts) == (True, True), kind
+    assert "`aip upgrade`" in rows.pop(shop.record["runs"]["run"])
+    plans = sorted(why.rpartition("It is a ")[2] for why in rows.values() if "aip plan upgrade" in why)
+    assert plans == ["published plan of offer.", "schedule of nightly.", "service of shop."]
+
+
+def test_the_preview_of_work_under_v2_is_empty(tmp_path):
+    with thawed("home-v2", tmp_path) as shop:
+        assert preview(Home(shop.home)) == []
+
+
+def test_holds_outlast_a_restart_and_the_retry_of_an_unsafe_dead_letter_is_held(tmp_path):
+    with thawed("home-v1", tmp_path) as shop:
+        with shop.embed() as platform:
+            finish_all_but(shop, platform, {*UNSAFE, STOPPED})
+            platform.decide_restored("cancel", [shop.messages["plain"]])
+            first = held(platform).keys()
+        with shop.embed() as platform:
+            assert held(platform).keys() == first
+            platform.retry_message(shop.messages["dead"])
+            until(lambda: held(platform).keys() - first, 60)
+        assert (shop.paid("dead"), shop.paid("plain")) == (["dead 1"], ["plain 1"])
+        assert not paid_twice(shop)
