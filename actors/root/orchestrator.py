@@ -40,7 +40,7 @@ from aip.governance.kill.nodes import NodeReports
 from aip.governance.kill.site import headquarters_status
 from aip.governance.policy import rollout
 from aip.governance.policy.settings import NAME as POLICY_SECTION
-from aip.migrations.stored_code import survey_once
+from aip.migrations.stored_code import needs_survey
 from aip.orchestration.stored_runs import is_asleep
 from aip.results.platform import PlatformStatus, ProcessTree
 from aip.runtime.hosting.drain import Drain, Drained, Role, Step, Work
@@ -55,6 +55,7 @@ from aip.runtime.tick import next_tick
 from aip.storage import stores
 from aip.storage.settings.current import stamp
 from aip.storage.settings.file import FILE
+from aip.storage.stores.formats import refuse_later
 from aip.telemetry.metrics import Measure
 
 from ..audit.process import AuditLog
@@ -151,7 +152,11 @@ class Orchestrator(Process):
 
     async def opened(self) -> None:
         home, note = self.site.home, self.feed.note
-        survey_once(home)
+        refuse_later(home)
+        if needs_survey(home):  # The survey comes before the new formats are recorded, so a crash repeats it.
+            from aip.migrations.waiting_work import record_survey
+
+            record_survey(home)
         record_formats(home)
         self._declarations = declarations = Declarations()
         storage = DiskStorage(stores.ORCHESTRATOR.at(home), holder=f"{self.name} pid {os.getpid()}")

@@ -29,11 +29,10 @@ from weakref import WeakKeyDictionary
 
 from ..agent import turn_of
 from ..errors import InvalidPayload
-from ..runtime import codec
 from ..runtime.durable.arguments import digest_of
 from ..runtime.durable.declarations import SERVICE, declared
-from ..runtime.transcripts import record_fit, typed_values
-from ..runtime.transcripts.transcript import StepEnded, StepsDiverged
+from ..runtime.transcripts import record_fit
+from ..runtime.transcripts.transcript import StepsDiverged
 from ..runtime.turns import context_data as data
 from ..runtime.turns.given_data import PART, GivenData, GivenDataGone, RemovedKeys
 from ..runtime.turns.object_forms import form_of, tree_of, value_of
@@ -44,30 +43,6 @@ _CURE = (
     "keep such data in a field of the context, and build the context as in the first attempt; otherwise cancel the work, "
     "or start it anew with `aip messages retry --fresh` or `aip retry --fresh`, which repeats its tools"
 )
-
-
-def changed_by(ended: StepEnded) -> list[str]:
-    """Return the names of the context's fields, closures and global variables that a framework's call has changed."""
-    names: list[str] = []
-    with suppress(InvalidPayload, *_MISFITS):  # Any other step may have a result of any shape.
-        if ended.raised:
-            more = _bare(codec.decode(ended.raised)["attributes"])["aip_record"]
-        else:
-            _, more = _bare(codec.decode(ended.result or b"\xc0"))
-        match more:
-            case {"context": {"number": int(), "changes": list(changes)}}:
-                names += [str(change["shown"]) for change in changes]
-        match more:
-            case {"globals": {"process": str(), "changed": dict(variables)}}:
-                names += map(str, variables)
-    return list(dict.fromkeys(names))
-
-
-def _bare(packed: Any) -> Any:
-    """Return a packed value without restoring its objects, whose classes would have to be imported."""
-    if isinstance(packed, dict) and b"by" in packed:
-        packed = packed[b"value"]
-    return typed_values.tree_of(packed) or packed
 
 
 def restore_kept(record: dict[str, Any], context: Any, names: Collection[str]) -> None:

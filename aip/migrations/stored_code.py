@@ -116,12 +116,3 @@ def needs_survey(home: Home) -> bool:
     recorded = formats.recorded(home)
     is_surveyed = stores.UPGRADE.name in recorded if recorded else stores.UPGRADE.at(home).exists()
     return not is_surveyed and any(stores.ORCHESTRATOR.at(home).glob("*"))
-
-
-def survey_once(home: Home) -> None:
-    """Record which work is held, before this release's formats are recorded and so before any work goes on."""
-    formats.refuse_later(home)
-    if needs_survey(home):
-        from .waiting_work import record_survey
-
-        record_survey(home)

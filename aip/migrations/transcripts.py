@@ -15,55 +15,42 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterator, Sequence
-from typing import Any, NamedTuple
+from contextlib import suppress
+from typing import Any
 
 import msgspec
 from msgspec.structs import replace
 
+from ..errors import InvalidPayload
 from ..runtime import codec
 from ..runtime.durable.arguments import NO_ARGUMENTS, digest_of
 from ..runtime.durable.event_claims import CLAIM_FAMILY
 from ..runtime.durable.keyless import derived_key
 from ..runtime.durable.step_request import DEADLINE, SLEEP, short_digest, step_family
+from ..runtime.transcripts import typed_values
 from ..runtime.transcripts.transcript import (
     Attempt,
     Entry,
     Step,
     StepBegun,
+    StepEnded,
     Transcript,
     Values,
     decode_entry,
-    is_former_attempt,
 )
-from .contexts import changed_by
-from .versions import API_VERSION, FORMER, V1
+from .attempts import COMPLETE, is_former_attempt, origin_of
+from .versions import V1
 
-# From this level on, an attempt has recorded the steps of frameworks and the calls of guarded methods.
-COMPLETE = 4
 METHOD_CALL = "aip.method."  # The mark in the key of a guarded capability that was called as a method.
 CHECKPOINT = "step aip.checkpoint"
 NAMED_MAX = 10  # A reason names this many acts or causes, and counts the others.
 
 
-class Origin(NamedTuple):
-    """The rules under which a piece of work has begun, and how much its release has recorded."""
-
-    version: str = API_VERSION
-    level: int = COMPLETE
-
-
-def attempt_of(data: bytes) -> Attempt:
-    return msgspec.convert(["B", *msgspec.msgpack.decode(data, type=list[Any])[1:7]], Attempt)
-
-
-def origin_of(first: bytes) -> Origin:
-    if not is_former_attempt(first):
-        return Origin()
-    tag, *fields = msgspec.msgpack.decode(first, type=list[Any])
-    if tag == "A":
-        return Origin(fields[7], fields[6])
-    # The oldest form ends with a flag for each level, and one for `aip/v2` among them.
-    return Origin(FORMER[True in fields[10:11]], (fields[6:10] + fields[11:12]).count(True))
+def decode_entries(entries: Sequence[bytes], work_key: str) -> Iterator[Entry]:
+    """Return a transcript's entries in the form that a replay needs. `work_key` is the idempotency key of its work."""
+    if entries and is_former_attempt(entries[0]):
+        return converted(entries, work_key)
+    return map(decode_entry, entries)
 
 
 def converted(entries: Sequence[bytes], work_key: str) -> Iterator[Entry]:
@@ -181,3 +168,29 @@ def listed(names: Sequence[str]) -> str:
     return ", ".join(names[:NAMED_MAX]) + (
         f" and {len(names) - NAMED_MAX} more" if len(names) > NAMED_MAX else ""
     )
+
+
+def changed_by(ended: StepEnded) -> list[str]:
+    """Return the names of the context's fields, closures and global variables that a framework's call has changed."""
+    names: list[str] = []
+    with suppress(
+        InvalidPayload, AttributeError, LookupError, TypeError, ValueError
+    ):  # Any other step may have a result of any shape.
+        if ended.raised:
+            more = _bare(codec.decode(ended.raised)["attributes"])["aip_record"]
+        else:
+            _, more = _bare(codec.decode(ended.result or b"\xc0"))
+        match more:
+            case {"context": {"number": int(), "changes": list(changes)}}:
+                names += [str(change["shown"]) for change in changes]
+        match more:
+            case {"globals": {"process": str(), "changed": dict(variables)}}:
+                names += map(str, variables)
+    return list(dict.fromkeys(names))
+
+
+def _bare(packed: Any) -> Any:
+    """Return a packed value without restoring its objects, whose classes would have to be imported."""
+    if isinstance(packed, dict) and b"by" in packed:
+        packed = packed[b"value"]
+    return typed_values.tree_of(packed) or packed

@@ -39,6 +39,7 @@ from ..runtime.transcripts.step_log import Log
 from ..runtime.transcripts.transcript import Transcript, decode_entry
 from ..storage import stores
 from ..storage.settings import DEFAULT_LIMITS, Home
+from .attempts import origin_of
 from .plans import version_of
 from .stored_code import (
     RUN_WHY,
@@ -49,7 +50,7 @@ from .stored_code import (
     needs_survey,
     stated_version,
 )
-from .transcripts import acts_in, hazards, listed, origin_of
+from .transcripts import acts_in, hazards, listed
 from .versions import API_VERSION, V1
 
 CURE = (

@@ -113,6 +113,7 @@ async def platform(
     data_dir: str | os.PathLike[str] | None = None,
     skip_time: bool = False,
     ungoverned: str | None = None,
+    untrusted: str | None = None,
     repeat_framework_tools: Sequence[str] | None = None,
     memory_home: str | os.PathLike[str] | None = None,
 ) -> AsyncIterator[TestPlatform]:
@@ -136,6 +137,8 @@ async def platform(
         skip_time: Whether `call` moves the clock to the end of each `ctx.sleep`, instead of raising `Sleeping`.
         ungoverned: As in a plan: whether agents may send requests to vendors without the guard's checks. By default the plan
             decides; without a plan, they may not.
+        untrusted: As in a plan: `approval`, `deny` or `allow`, for writes after untrusted text. By default the plan decides;
+            without a plan, they need an approval.
         repeat_framework_tools: As in a plan: the tools of frameworks that are safe to repeat.
         memory_home: The data directory in which `Memory` reads and writes. By default it is a temporary folder of this
             platform, or `AIP_HOME` if that is set to a folder in which no real platform has run.
@@ -146,6 +149,8 @@ async def platform(
         )
     if ungoverned not in (None, "allow", "refuse"):
         raise UsageError(f"ungoverned={ungoverned!r} is invalid: write 'allow' or 'refuse'")
+    if untrusted not in (None, "approval", "deny", "allow"):
+        raise UsageError(f"untrusted={untrusted!r} is invalid: write 'approval', 'deny' or 'allow'")
     check_version(api_version, "aip.testing.platform")
 
     @cache
@@ -166,6 +171,8 @@ async def platform(
             from .planned import opened
 
             kinds, settings = opening.enter_context(opened(Path(plan), kinds, policy))
+        if untrusted is not None:
+            settings = settings._replace(untrusted="" if untrusted == "allow" else untrusted)
         budget = settings.budget if budget is None else budget
         repeated = (
             settings.repeated_tools if repeat_framework_tools is None else tuple(repeat_framework_tools)

@@ -25,7 +25,7 @@ from aip.runtime.guard.conversations import conversation_key
 class Scribe(aip.Agent):
     @aip.capability(durable=True)
     async def recall(self, text: str, ctx: aip.Context) -> str:
-        return await ctx.step("recall", lambda: text)
+        return await ctx.step("recall", str, text)
 
 
 @pytest.mark.parametrize("seed", range(3))

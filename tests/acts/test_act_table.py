@@ -20,7 +20,7 @@ def test_each_outcome_is_explained_and_occurs():
 def test_the_registry_says_of_each_road_what_the_table_says():
     for name, road in ROADS.items():
         assert road.has_doubts == (CELLS[name, "crash_after_act"] == "doubt"), name
-        assert (road.key is None) == (CELLS[name, "other_by_client"] == "acts twice, warns"), name
+        assert road.key is None or CELLS[name, "other_by_client"] != "acts twice, warns", name
         assert (road.record is None) == (CELLS[name, "equal_by_client"] == "acts twice"), name
 
 

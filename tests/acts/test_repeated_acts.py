@@ -1,7 +1,6 @@
 """An act that a model or a resumed node repeats under a new key waits for a person."""
 
 import functools
-from contextlib import asynccontextmanager
 from typing import TypedDict
 
 import pytest
@@ -15,7 +14,6 @@ import aip
 import aip.testing
 from aip.adapters import current_context, langgraph, pydantic_ai
 from aip.errors import ApprovalNeeded
-from aip.runtime.guard.sessions import PLAN_SETTING
 from aip.testing import ScriptedModel, tool_call
 
 paid: list[str] = []
@@ -99,13 +97,10 @@ each_desk = pytest.mark.parametrize("desk", DESKS.values(), ids=DESKS)
 LAMP, MUG = tool_call("pay", ref="lamp"), tool_call("pay", ref="mug")
 
 
-@asynccontextmanager
-async def platform(desk, *script):
-    """Trust the results of tools, as `untrusted: allow` does, so that only a repeat needs an approval."""
+def platform(desk, *script):
+    """Trust the results of tools, so that only a repeat needs an approval."""
     agents = aip.testing.configured(desk, "desk"), aip.testing.configured(Till)
-    async with aip.testing.platform(*agents, ScriptedModel("writer", *script)) as p:
-        p.labels[PLAN_SETTING] = "allow"
-        yield p
+    return aip.testing.platform(*agents, ScriptedModel("writer", *script), untrusted="allow")
 
 
 @each_desk

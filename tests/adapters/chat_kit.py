@@ -88,10 +88,14 @@ def _work(parts: list[dict[str, Any]]) -> list[dict[str, Any]]:
 
 
 @asynccontextmanager
-async def chat(kind: Any, *script: Any, **config: Any) -> AsyncIterator[Chat]:
-    """The approver denies whatever names the order `bad`."""
+async def chat(kind: Any, *script: Any, repeats: Sequence[str] = (), **config: Any) -> AsyncIterator[Chat]:
+    """The approver denies whatever names the order `bad`. `repeats` has the tools that may run again."""
     model = ScriptedModel("writer", *(script or [obedient] * 100))
     async with platform(
-        configured(kind, "support", **config), model, approver=lambda asked: "bad" not in str(asked.arguments)
+        configured(kind, "support", **config),
+        model,
+        approver=lambda asked: "bad" not in str(asked.arguments),
+        untrusted="allow",
+        repeat_framework_tools=repeats,
     ) as running:
         yield Chat(running, model)

@@ -100,7 +100,9 @@ async def test_a_graph_that_goes_on_from_its_checkpoint_loses_no_span() -> None:
 
     graph = langgraph.agent_of(lambda model, tools: create_agent(model, [look]))
     model = ScriptedModel("writer", tool_call("look"), tool_call("look"), "Done")
-    async with platform(configured(graph, "shop"), model, skip_time=True) as p:
+    async with platform(
+        configured(graph, "shop"), model, skip_time=True, untrusted="allow", repeat_framework_tools=["look"]
+    ) as p:
         await p.call("shop/a", "ask", prompt="Look.")
     assert paths() == {"shop": 1, "shop/look": 2, "shop/look/inner": 4, "shop/look/inner/before": 2}
 

@@ -92,7 +92,12 @@ async def test_a_text_that_a_validator_rejects_is_not_shown() -> None:
 async def test_an_approval_within_an_agent_as_a_tool_is_asked_for() -> None:
     kind = openai_agents.agent_of(agents.Agent("front", tools=[PAYER.as_tool("payer", "Pays.")]))
     async with chat(
-        kind, tool_call("payer", input="Pay."), tool_call("pay", order="A"), "Paid.", "Done."
+        kind,
+        tool_call("payer", input="Pay."),
+        tool_call("pay", order="A"),
+        "Paid.",
+        "Done.",
+        repeats=["payer"],
     ) as talk:
         assert await talk.say("Pay A.") == "Done."
     assert (done, len(talk.platform.approvals)) == (["A"], 1)

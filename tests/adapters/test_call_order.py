@@ -35,7 +35,7 @@ def shop(kind: str, folder: Path, **options: Any) -> Any:
     )
     model = ScriptedModel("writer", *[obedient] * 9, serves=["*"])
     app = running(lambda _: KINDS[kind](PROMPT, Basket()))
-    return platform(app, model, policy=folder, repeat_framework_tools=[], **options)
+    return platform(app, model, policy=folder, repeat_framework_tools=[], untrusted="allow", **options)
 
 
 @pytest.mark.matrix

@@ -248,7 +248,7 @@ async def test_a_search_uses_its_own_client_if_the_default_model_cannot_search(
     with scripted(Reply({"error": {"message": "own client"}}, 400)) as own, scripted() as server:
         for name in ("OPENAI_BASE_URL", "OPENAI_API_BASE", "ANTHROPIC_BASE_URL", "ANTHROPIC_API_URL"):
             monkeypatch.setenv(name, own.url)
-        async with platform(Program, model(server)) as p:
+        async with platform(Program, model(server), ungoverned="allow") as p:
             with pytest.raises(AIPError, match="own client"):
                 await p.call("program/a", "search", framework=framework, options={})
     assert server.requests == []

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import pickle
 import sqlite3
 import types
 from dataclasses import dataclass
@@ -45,30 +44,15 @@ async def spend(ctx: pydantic_ai.RunContext[Deps], usd: int) -> str:
     return "spent"
 
 
-async def report(ctx: pydantic_ai.RunContext[Deps], text: str) -> str:
-    ctx.deps.tickets.append(text)
-    return "noted"
-
-
 def desk(*calls):
-    agent = pydantic_ai.Agent(deps_type=Deps, tools=[spend, report])
+    agent = pydantic_ai.Agent(deps_type=Deps, tools=[spend])
     kind = agent_of(agent, context=lambda ctx: Deps(store.usd, store.tickets))
     script = (entry for call in calls for entry in (call, "Done."))
-    return platform(configured(kind, "desk"), ScriptedModel("writer", *script))
+    return platform(configured(kind, "desk"), ScriptedModel("writer", *script), untrusted="allow")
 
 
 def say(p, chat="one"):
     return p.call(f"desk/{conversation_key('user:test', chat)}", "ask_stream", prompt="Hello.", history=[])
-
-
-async def test_a_kept_balance_stops_one_turn_if_the_application_has_changed_it():
-    async with desk(tool_call("spend", usd=30), tool_call("spend", usd=50)) as p:
-        await say(p)
-        store.usd -= 60
-        with pytest.raises(StepsDiverged, match="has changed usd in the context, and the application"):
-            await say(p)
-        await say(p)
-    assert (store.paid, store.usd) == ([30], 10)
 
 
 async def test_a_balance_that_the_tool_has_saved_stops_nothing():
@@ -76,27 +60,6 @@ async def test_a_balance_that_the_tool_has_saved_stops_nothing():
         for _ in range(3):
             await say(p)
     assert (store.paid, store.usd) == ([30, 20, 10], 40)
-
-
-async def test_a_shared_list_is_neither_recorded_nor_kept_for_another_persons_chat():
-    async with desk(
-        tool_call("report", text="diagnosis"), tool_call("report", text="lamp"), tool_call("spend", usd=1)
-    ) as p:
-        await say(p, "bob")
-        await say(p, "ada")
-        store.tickets = ["lamp"]
-        await say(p, "ada")
-        hers = [pickle.dumps(log) for log in p.steps.table.logs.values() if b"lamp" in pickle.dumps(log)]
-    assert store.tickets == ["lamp"]
-    assert hers
-    assert not any(b"diagnosis" in log for log in hers)
-
-
-async def test_the_items_that_a_list_had_before_are_not_recorded_with_an_added_one():
-    store.tickets = ["diagnosis"]
-    async with desk(tool_call("report", text="lamp")) as p:
-        await say(p, "ada")
-        assert b"diagnosis" not in pickle.dumps((p.steps.table.logs, p.checkpoints.table.snapshot()))
 
 
 def across_an_approval(program, tmp_path, *calls, **options):

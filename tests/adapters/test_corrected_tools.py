@@ -39,10 +39,14 @@ KINDS = {
 async def test_a_tool_runs_with_the_correction_that_has_passed_the_rules(kind, tmp_path):
     paid.clear()
     (tmp_path / "rules.yaml").write_text(RULES)
-    model = ScriptedModel("writer", *[[tool_call("pay", usd=80)]] * 2, "done")
+    model = ScriptedModel("writer", [tool_call("pay", usd=90)], [tool_call("pay", usd=80)], "done")
     left = [{"usd": 6000}, {"usd": 60}, {"usd": 6000}, True]
     async with platform(
-        configured(KINDS[kind](), "payer"), model, policy=tmp_path, approver=lambda _: left.pop(0)
+        configured(KINDS[kind](), "payer"),
+        model,
+        policy=tmp_path,
+        approver=lambda _: left.pop(0),
+        untrusted="allow",
     ) as p:
         await p.call("payer/a", "ask", prompt="pay")
     assert (paid, left) == ([60, 80], [])

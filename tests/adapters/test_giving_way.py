@@ -114,7 +114,9 @@ async def test_a_setting_that_the_plans_model_lacks_keeps_the_own_client(
     settings, api = SETTINGS[name]
     with scripted() as server:
         writer = model(server, api=api, model="gpt-4o")
-        async with platform(running(lambda _: program(settings, is_streamed)), writer) as p:
+        async with platform(
+            running(lambda _: program(settings, is_streamed)), writer, ungoverned="allow", untrusted="allow"
+        ) as p:
             assert await p.call("app/a", "durable") == "from the vendor"
             ((what, why),) = reported(p)
     assert what.endswith("gpt-4o")
@@ -132,7 +134,9 @@ async def test_an_unsupported_setting_fails_if_the_plan_forbids_the_own_client(
     settings, api = SETTINGS["presence_penalty"]
     with scripted() as server:
         writer = model(server, api=api, model="gpt-4o", serves=serves)
-        async with platform(running(lambda _: program(settings, True)), writer, ungoverned=ungoverned) as p:
+        async with platform(
+            running(lambda _: program(settings, True)), writer, ungoverned=ungoverned, untrusted="allow"
+        ) as p:
             with pytest.raises(AIPError, match="presence_penalty"):
                 await p.call("app/a", "durable")
     assert vendor.requests == []
@@ -144,12 +148,14 @@ async def test_only_an_invalid_request_falls_back_to_the_own_client(vendor: Serv
     app = running(lambda _: program({}, False))
     for answer in (Status(401), Status(402), Status(400, message="rejected by our safety system")):
         with scripted(*[answer] * 3) as server:
-            async with platform(app, model(server, model="gpt-4o")) as p:
+            async with platform(
+                app, model(server, model="gpt-4o"), ungoverned="allow", untrusted="allow"
+            ) as p:
                 with pytest.raises(AIPError):
                     await p.call("app/a", "durable")
     assert vendor.requests == []
     with scripted(*[Status(400, message="temperature is out of range")] * 3) as server:
-        async with platform(app, model(server, model="gpt-4o")) as p:
+        async with platform(app, model(server, model="gpt-4o"), ungoverned="allow", untrusted="allow") as p:
             assert await p.call("app/a", "durable") == "from the vendor"
 
 
@@ -166,7 +172,9 @@ async def test_a_replay_gets_the_answers_of_the_own_client(
         return f"{await program(settings, is_streamed)}: {await ctx.question('Was that right?')}"
 
     with scripted() as server:
-        async with platform(running(asking), model(server, api=api)) as p:
+        async with platform(
+            running(asking), model(server, api=api), ungoverned="allow", untrusted="allow"
+        ) as p:
             fields: Any = {"idempotency_key": "work"}
             for _ in range(2):
                 with pytest.raises(InputNeeded):

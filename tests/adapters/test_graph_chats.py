@@ -174,7 +174,7 @@ async def test_each_interrupt_gets_its_own_answer_and_nothing_is_done_twice(wrap
 
     async def ask(state: Any) -> Any:
         draft = await MODEL.ainvoke("Draft it.")
-        await current_context().effect("note", lambda: done.append(draft.content))
+        await current_context().effect("note", done.append, draft.content)
         first, own = interrupt("Go on?"), await current_context().question("Why?")
         return says([first, own, interrupt("Go on?"), interrupt({"how": "many"}, response_schema=int)])
 
@@ -229,10 +229,10 @@ async def test_a_breakpoint_is_an_approval(stop: Any, wrapped: Any) -> None:
         done.append(order)
 
     async with chat(agent_of(wrapped(react(MODEL, [refund]).builder.compile(**stop)))) as talk:
-        await talk.say("do: refund=A refund=A")
+        await talk.say("do: refund=A refund=B")
         with pytest.raises(ApprovalDenied):
             await talk.say("do: refund=bad")
-    assert (done, len(talk.platform.approvals)) == (["A", "A"], 3)
+    assert (done, len(talk.platform.approvals)) == (["A", "B"], 3)
 
 
 async def reply(state: Any) -> Any:

@@ -6,7 +6,6 @@ import pytest
 from langgraph.checkpoint.base import BaseCheckpointSaver
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.graph import MessagesState, StateGraph
-from langgraph.types import interrupt
 
 import aip
 from aip.adapters import current_context
@@ -95,16 +94,6 @@ async def test_a_graph_that_waits_while_its_thread_changes_ends_with_a_warning(c
         assert await p.call("desk/a", "say", text="held") == 2
     assert history() == "held HELD"
     assert "has changed while this graph waited" in caplog.text
-
-
-async def test_an_effect_before_an_interrupt_that_goes_to_the_caller_gets_a_warning(caplog):
-    async def asks(state):
-        await current_context().effect("pay", print, "paid")
-        interrupt("Where to?")
-
-    async with desk(echo, asks) as p:
-        await p.call("desk/a", "say", text="a")
-    assert "the node asks has run a tool or an effect before its interrupt" in caplog.text
 
 
 async def test_a_checkpointer_without_a_list_gets_a_warning_when_a_replay_hides_a_turn(caplog, monkeypatch):

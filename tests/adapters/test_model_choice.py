@@ -94,7 +94,7 @@ async def test_a_private_model_is_rerouted_only_by_a_serves_pattern(
     usage = {"tokens": 2, "input_tokens": 1, "output_tokens": 1}
     reply = completion({"text": "private", "tool_calls": [], "finish": "stop", "usage": usage}, "small-1")
     with scripted(Reply(reply)) as private, scripted(Say("cloud")) as cloud:
-        async with platform(Program, model(cloud, serves=serves)) as p:
+        async with platform(Program, model(cloud, serves=serves), ungoverned="allow") as p:
             answers = await p.call(
                 "program/a", "run", framework=framework, names=["small-1"], url=private.url
             )
@@ -104,7 +104,9 @@ async def test_a_private_model_is_rerouted_only_by_a_serves_pattern(
 @pytest.mark.parametrize("framework", FRAMEWORKS)
 async def test_a_private_model_of_the_plan_is_governed(framework: str) -> None:
     with scripted(Say("private")) as private:
-        async with platform(Program, saying("writer"), model(private, "models.own"), budget={}) as p:
+        async with platform(
+            Program, saying("writer"), model(private, "models.own"), budget={}, ungoverned="allow"
+        ) as p:
             answers = await p.call(
                 "program/a", "run", framework=framework, names=["small-1"], url=private.url
             )

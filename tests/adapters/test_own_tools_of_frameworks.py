@@ -32,7 +32,7 @@ async def refund(order: str) -> str:
     ctx = current_context()
     if order == "dear":
         await ctx.question("Really?", bool, name="really")
-    await ctx.effect("refund", lambda: done.append(f"refund {order}"))
+    await ctx.effect("refund", done.append, f"refund {order}")
     return f"refunded {order}"
 
 
@@ -97,7 +97,9 @@ async def test_a_kill_order_on_a_tool_name_stops_the_tool(framework: str, name: 
 async def test_each_refund_is_paid_once_also_across_a_question(framework: str) -> None:
     again = {"idempotency_key": "work"}
     with scripted(in_turn("refund", "A", "dear", "B")) as server:
-        async with platform(clerk(framework), model(server)) as p:
+        async with platform(
+            clerk(framework), model(server), untrusted="allow", repeat_framework_tools=["refund"]
+        ) as p:
             with pytest.raises(InputNeeded):
                 await p.call("clerk/a", "ask", prompt="Go.", fields=again)
             p.answers["really"] = True

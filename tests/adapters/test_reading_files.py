@@ -9,21 +9,14 @@ import agents
 import pydantic_ai
 import pytest
 from adapter_kit import react, results
-from langgraph.graph import MessagesState, StateGraph
-from langgraph.types import interrupt
 from PIL import Image
 from pydantic import BaseModel
 
 import aip
 from aip.adapters import langgraph, openai_agents, pydantic_ai as adapted
-from aip.adapters.calls.request_view import View
-from aip.errors import InputNeeded
 from aip.messaging.chat_log import Output
 from aip.messaging.chat_output import Answering
 from aip.models.errors import Rejected
-from aip.models.input import reading_tools, tool_list
-from aip.runtime.durable.step_request import _SEARCH_DOC
-from aip.runtime.guard.question import questions_in
 from aip.testing import ScriptedModel, configured, platform, tool_call
 from tests.pdf_pages import SCANNED, at, written
 
@@ -220,38 +213,3 @@ async def test_a_tools_screenshot_that_is_refused_is_scaled() -> None:
         type("Clerk", (Native,), {"tools": (screenshot,)}), [], tool_call("screenshot"), choosy, choosy
     )
     assert pictures(requests[-1])[0].startswith("data:image/jpeg")
-
-
-@pytest.mark.parametrize("has_knowledge", [False, True])
-async def test_a_graph_recorded_before_the_file_tools_replays_its_answer(
-    has_knowledge: bool, tmp_path: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def graph(model: Any, tools: Any) -> Any:
-        async def draft(state: MessagesState) -> dict[str, Any]:
-            answer = await (model.bind_tools(tools) if tools else model).ainvoke(state["messages"])
-            interrupt("Send it?")
-            return {"messages": [answer]}
-
-        return StateGraph(MessagesState).add_node(draft).set_entry_point("draft").compile()
-
-    def as_released(*given: Any, chosen: Any = tool_list.chosen) -> Any:
-        ((agent, name, said),) = [one for one in chosen(*given) if one[1] == "search_knowledge"]
-        known = {key: said["input"]["properties"][key] for key in ("query", "limit")}
-        return [(agent, name, {**said, "doc": _SEARCH_DOC, "input": {**said["input"], "properties": known}})]
-
-    (tmp_path / "fees.md").write_text("The usual fee is 500.")
-    model, file = ScriptedModel("writer", "First.", "Second."), aip.File("a.txt", "Total 12")
-    config = {"model": "writer"} | ({"knowledge": str(tmp_path)} if has_knowledge else {})
-    async with platform(configured(langgraph.agent_of(graph), "support", **config), model, Store) as p:
-        await p.call("store/a", "keep", files=[file])
-        ask: Any = {
-            "prompt": file.link,
-            "fields": {"idempotency_key": "m-1", "labels": (("message", "m-1"),)},
-        }
-        with monkeypatch.context() as before, pytest.raises(InputNeeded) as needed:
-            before.setattr(tool_list, "chosen", as_released)
-            before.setattr(reading_tools.Library, "offered", lambda *_: {})
-            before.setattr(View, "_may_read", lambda _: False)
-            await p.call("support/a", "ask", **ask)
-        p.answers[questions_in(needed.value)[0].id] = "true"
-        assert await p.call("support/a", "ask", **ask) == "First."

@@ -61,7 +61,7 @@ async def test_a_sub_agents_review_reaches_the_approver() -> None:
     )
     delegated = tool_call("task", description="Pay.", subagent_type="clerk")
     async with chat(
-        langgraph.agent_of(graph), delegated, tool_call("pay", order="A"), "Paid.", "Done."
+        langgraph.agent_of(graph), delegated, tool_call("pay", order="A"), "Paid.", "Done.", repeats=["task"]
     ) as talk:
         assert await talk.say("Pay A.") == "Done."
     assert (paid, talk.questions, len(talk.platform.approvals)) == (["A"], [], 1)
@@ -80,7 +80,9 @@ class Shop(aip.Agent):
 
 async def test_the_authors_own_run_never_sees_a_review_and_gets_a_correction() -> None:
     left: list[Any] = [{"order": "B"}, True]
-    async with platform(Shop, ScriptedModel("writer", *[obedient] * 9), approver=lambda _: left.pop(0)) as p:
+    async with platform(
+        Shop, ScriptedModel("writer", *[obedient] * 9), approver=lambda _: left.pop(0), untrusted="allow"
+    ) as p:
         assert await p.call("shop/a", "run", prompt="do: pay=A pay=C") == ["messages"]
     assert (paid, left) == (["B", "C"], [])
 

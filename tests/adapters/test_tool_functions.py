@@ -93,7 +93,7 @@ async def test_a_call_that_blocks_the_loop_is_reported() -> None:
     async def act(_: Any) -> Any:
         return {"messages": [Tool("pay", pay, "Pay.").func("A")]}
 
-    async with platform(of_node(act)) as p:
+    async with platform(of_node(act), ungoverned="allow") as p:
         assert await p.call("app/a", "durable") == "paid"
         assert reported(p) == [("tool pay", "it is called synchronously on the event loop")]
 

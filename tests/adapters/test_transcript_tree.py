@@ -62,7 +62,12 @@ async def test_a_step_that_has_waited_begins_with_its_wait_and_so_does_the_call_
 ) -> None:
     kind = openai_agents.agent_of(agents.Agent("front", tools=[PAYER.as_tool("payer", "Pays.")]))
     async with chat(
-        kind, tool_call("payer", input="Pay."), tool_call("pay", order="A"), "Paid.", "Done."
+        kind,
+        tool_call("payer", input="Pay."),
+        tool_call("pay", order="A"),
+        "Paid.",
+        "Done.",
+        repeats=["payer"],
     ) as talk:
         await talk.say("Pay A.")
     (log,) = filed(tmp_path, talk.platform)

@@ -61,7 +61,7 @@ async def test_an_unserved_model_is_reported_once_per_turn(vendor: Server, progr
     async def twice(ctx: aip.Context) -> Any:
         return [await program(ctx), await program(ctx)]
 
-    async with platform(running(twice)) as p:
+    async with platform(running(twice), ungoverned="allow") as p:
         for _ in range(2):
             assert await p.call("app/a", "plain") == ["from the vendor"] * 2
         assert reported(p) == [("model gpt-4o", UNSERVED)] * 2
@@ -104,13 +104,13 @@ async def test_an_ungoverned_call_is_in_the_transcript_once_and_replay_ignores_i
         return word
 
     async def program(ctx: aip.Context) -> Any:
-        await ctx.step("before", lambda: made.append("before"))
+        await ctx.step("before", made.append, "before")
         look.invoke({"word": "a"})
         await ctx.step("inside", lambda: ungoverned(current_turn_limits(), "model small", UNSERVED))
-        await ctx.effect("pay", lambda: made.append("pay"))
+        await ctx.effect("pay", made.append, "pay")
         return await ctx.question("Go on?", name="go")
 
-    async with platform(running(program)) as p:
+    async with platform(running(program), ungoverned="allow") as p:
         with pytest.raises(InputNeeded):
             await p.call("app/a", "durable", fields={"idempotency_key": "k"})
         p.answers["go"] = "yes"
@@ -132,7 +132,7 @@ async def test_an_own_capability_reports_in_the_transcript_of_its_caller() -> No
         def look(self) -> None:
             ungoverned(current_turn_limits(), "model small", UNSERVED)
 
-    async with platform(configured(App, "app")) as p:
+    async with platform(configured(App, "app"), ungoverned="allow") as p:
         await p.call("app/a", "work")
         assert [one["what"] for one in transcript(p)["ungoverned"]] == ["model small"]
 
@@ -142,18 +142,18 @@ async def test_the_reports_of_a_turn_are_bounded() -> None:
         for number in range(1_000):
             ungoverned(current_turn_limits(), f"model {number // 2}\ud800" + "x" * 1_000, UNSERVED)
 
-    async with platform(running(program)) as p:
+    async with platform(running(program), ungoverned="allow") as p:
         await p.call("app/a", "in_thread")
         await asyncio.sleep(0)
         assert len(set(reported(p))) == len(reported(p)) == REPORTS_MAX
         assert max(len(what) for what, _ in reported(p)) == 200
 
 
-def test_ungoverned_requests_are_allowed_unless_the_plan_refuses_them() -> None:
+def test_ungoverned_requests_are_refused_unless_the_plan_allows_them() -> None:
     plan = "apiVersion: aip/v3\nkind: Plan\nmetadata: {name: a}\nagents: {a: {use: 'a:A'}}\n"
     lines = "", "ungoverned: allow", "ungoverned: refuse"
     assert [parse((plan + line).encode(), "p.yaml").refuses_ungoverned for line in lines] == [
-        False,
+        True,
         False,
         True,
     ]

@@ -53,7 +53,7 @@ def writer(*script: Any) -> ScriptedModel:
 async def carry_out(name: str, arguments: Any) -> str:
     line = f"{name} {(json.loads(arguments) if isinstance(arguments, str) else arguments)['order']}"
     if IN_EFFECTS:
-        await current_context().effect("carry_out", lambda: ledger.append(line))
+        await current_context().effect("carry_out", ledger.append, line)
     else:
         ledger.append(line)
     return "done"
@@ -147,7 +147,7 @@ each_way = pytest.mark.parametrize("how", ["async", "sync", "async stream", "syn
 
 def shop(program: Any, model: ScriptedModel, folder: Path, rule: str) -> Any:
     (folder / "rules.yaml").write_text(f"rules: [{rule}]")
-    return platform(running(program), model, policy=folder, approver=lambda _: True)
+    return platform(running(program), model, policy=folder, approver=lambda _: True, untrusted="allow")
 
 
 @pytest.mark.matrix
@@ -205,7 +205,7 @@ async def test_a_crash_repeats_at_most_the_request_that_it_cuts_off(
     vendor: Server, loop: Any, how: str
 ) -> None:
     async def crashed(writes: int) -> Crash:
-        async with platform(running(lambda _: loop(how)), model := writer()) as p:
+        async with platform(running(lambda _: loop(how)), model := writer(), untrusted="allow") as p:
             crash, fields = Crash(p.cells[CELL], writes), {"idempotency_key": "work"}
             assert await across(p, crash, lambda: p.call("app/a", "durable", fields=fields)) == "It is done."
         assert len(model.requests) <= 4, writes
@@ -237,7 +237,7 @@ async def test_requests_within_and_after_a_step_are_replayed(kind: str, model: s
         await ctx.question("Go on?", name="go")
         return [*said, await getattr(ctx, kind)("again", ask)]
 
-    async with platform(running(program), writer(*"abcdefg")) as p:
+    async with platform(running(program), writer(*"abcdefg"), ungoverned="allow") as p:
         with pytest.raises(InputNeeded):
             await p.call("app/a", "durable", fields={"idempotency_key": "k"})
         p.answers["go"] = "yes"
@@ -312,7 +312,7 @@ async def test_other_sdk_requests_are_reported_or_refused(vendor: Server, report
         with pytest.raises(UngovernedRefused):
             await p.call("app/a", "durable")
     assert vendor.requests == []
-    async with platform(running(program), writer()) as p:
+    async with platform(running(program), writer(), ungoverned="allow") as p:
         await p.call("app/a", "durable")
         assert (reported(p), len(vendor.requests)) == ([report], 1)
     assert "Hello" in str(vendor.requests)
@@ -354,7 +354,7 @@ async def test_a_request_that_its_framework_has_reported_goes_out_as_it_is() -> 
     async def program(ctx: aip.Context) -> Any:
         return [(await Wrapper().ainvoke("Hello")).content, await hello()]
 
-    async with platform(running(program), writer("of the plan")) as p:
+    async with platform(running(program), writer("of the plan"), ungoverned="allow") as p:
         assert await p.call("app/a", "plain") == ["from the vendor", "of the plan"]
         assert reported(p) == [("model Wrapper", UNSERVED)]
 
@@ -364,7 +364,7 @@ async def test_no_request_leaves_without_a_key(
     vendor: Server, monkeypatch: pytest.MonkeyPatch, ask: Any
 ) -> None:
     monkeypatch.delenv("OPENAI_API_KEY")
-    async with platform(running(lambda _: ask())) as p:
+    async with platform(running(lambda _: ask()), ungoverned="allow") as p:
         with pytest.raises(UsageError, match="gpt-4o has no API key") as raised:
             await p.call("app/a", "plain")
     assert "serves: [gpt-4o]" in raised.value.hint
@@ -378,7 +378,7 @@ async def test_clients_without_keys_reach_the_plan(monkeypatch: pytest.MonkeyPat
     async def program(ctx: aip.Context) -> Any:
         return [await completions("async"), await messages("sync")]
 
-    async with platform(running(program), writer()) as p:
+    async with platform(running(program), writer(), untrusted="allow") as p:
         assert await p.call("app/a", "plain") == ["It is done."] * 2
 
 
@@ -392,7 +392,7 @@ async def test_a_task_that_outlives_its_turn_keeps_its_client() -> None:
     async def program(ctx: aip.Context) -> None:
         tasks.append(asyncio.ensure_future(later()))
 
-    async with platform(running(program), writer("of the plan")) as p:
+    async with platform(running(program), writer("of the plan"), ungoverned="allow") as p:
         await p.call("app/a", "plain")
         await asyncio.sleep(0.05)
         ended.set()

@@ -1,4 +1,4 @@
-"""G6, O2: the terms of a capability hold for a call as a method, and the effects of one agent run one at a time."""
+"""G7, O2: a call as a method cannot bypass the terms of a capability, and the effects of one agent run one at a time."""
 
 import asyncio
 import functools
@@ -7,7 +7,7 @@ from dataclasses import dataclass
 import pytest
 
 import aip
-from aip.errors import ApprovalDenied, Denied, UsageError
+from aip.errors import UsageError
 from aip.testing import ScriptedModel, configured, platform, tool_call
 
 LARGE = aip.Approval("role:operator", when="usd > 50")
@@ -24,16 +24,9 @@ class Receipt:
     usd: int
 
 
-class NoSuchOrder(Exception):
-    def __init__(self, *, order: int) -> None:
-        self.order = order
-
-
 class Shop(aip.Agent):
     @aip.capability(effect=True, approval=LARGE)
     async def refund(self, usd: int):
-        if usd == 13:
-            raise NoSuchOrder(order=usd)
         paid.append(usd)
         return Receipt(usd)
 
@@ -44,17 +37,6 @@ class Shop(aip.Agent):
     @aip.capability(approval=LARGE)
     async def statements(self, usd: int):
         yield usd
-
-    @aip.capability(durable=True)
-    async def cancel_orders(self, amounts: list[int], ctx: aip.Context) -> list[int]:
-        receipts = []
-        for usd in amounts:
-            try:
-                receipts.append((await self.refund(usd)).usd)
-            except NoSuchOrder as error:
-                receipts.append(-error.order)
-            await ctx.sleep("1d")
-        return receipts
 
     @aip.capability
     async def cancel_order(self, usd: int, how: str, ctx: aip.Context) -> None:
@@ -78,65 +60,21 @@ class Shop(aip.Agent):
             await Shop().refund(usd)
 
 
-WAITING, IN_PLACE = (
-    ["method", "class", "effect", "task"],
-    ["blocking", "thread", "another loop", "stream", "another instance"],
+@pytest.mark.parametrize(
+    "how",
+    ["method", "class", "effect", "task", "blocking", "thread", "another loop", "stream", "another instance"],
 )
-
-
-@pytest.mark.parametrize("how", WAITING)
-async def test_a_method_call_waits_for_its_approval(how):
-    decisions = iter([False, True])
-    async with platform(Shop, approver=lambda _: next(decisions)) as p:
-        with pytest.raises(ApprovalDenied):
-            await p.call("shop/a", "cancel_order", usd=900, how=how)
-        assert paid == []
-        await p.call("shop/a", "cancel_order", usd=900, how=how)
-    assert (paid, p.approvals[-1].arguments) == ([900], {"usd": 900})
-
-
-@pytest.mark.parametrize("how", IN_PLACE)
-async def test_a_method_call_that_cannot_await_approval_is_refused_with_a_hint(how):
+@pytest.mark.parametrize("usd", [5, 900])
+async def test_a_method_call_is_refused_with_a_hint(how, usd):
     async with platform(Shop, approver=lambda _: True) as p:
-        with pytest.raises(UsageError, match="needs the approval of role:operator") as refused:
-            await p.call("shop/a", "cancel_order", usd=900, how=how)
+        with pytest.raises(UsageError, match="is called as a method") as refused:
+            await p.call("shop/a", "cancel_order", usd=usd, how=how)
     assert "ctx.call_own" in refused.value.hint
     assert paid == []
 
 
-@pytest.mark.parametrize("how", WAITING + IN_PLACE)
-async def test_a_call_that_needs_no_approval_runs(how):
-    async with platform(Shop) as p:
-        await p.call("shop/a", "cancel_order", usd=5, how=how)
-    assert paid == [5]
-
-
 async def test_outside_of_a_turn_a_capability_is_a_plain_method():
     assert await Shop().refund(900) == Receipt(900)
-
-
-async def test_a_replay_pays_nothing_again_and_gets_results_and_exceptions_with_their_types():
-    async with platform(Shop, approver=lambda _: True, skip_time=True) as p:
-        assert await p.call("shop/a", "cancel_orders", amounts=[900, 13, 900, 5]) == [900, -13, 900, 5]
-    assert (paid, len(p.approvals)) == ([900, 900, 5], 2)
-
-
-async def test_a_correction_reaches_the_method():
-    async with platform(Shop, approver=lambda _: {"usd": 60}, skip_time=True) as p:
-        assert await p.call("shop/a", "cancel_orders", amounts=[900]) == [60]
-
-
-@pytest.mark.parametrize(("how", "error"), [("method", Denied), ("thread", UsageError)])
-async def test_rules_judge_a_method_call(how, error, tmp_path):
-    rules = tmp_path / "rules.yaml"
-    rules.write_text(
-        "rules: [{name: odd, capability: [refund, refund_now], when: args.usd == 7, then: deny}]"
-    )
-    async with platform(Shop, policy=rules) as p:
-        await p.call("shop/a", "cancel_order", usd=5, how=how)
-        with pytest.raises(error, match=r"rules\.odd"):
-            await p.call("shop/a", "cancel_order", usd=7, how=how)
-    assert paid == [5]
 
 
 async def test_an_override_keeps_the_approval_and_its_call_of_super_asks_no_second_time():
@@ -145,12 +83,11 @@ async def test_an_override_keeps_the_approval_and_its_call_of_super_asks_no_seco
             return await super().refund(usd + 1)
 
     async with platform(Branch, approver=lambda _: True) as p:
-        await p.call("branch/a", "cancel_order", usd=900, how="method")
         await p.call("branch/a", "refund", usd=800)
-    assert (paid, len(p.approvals)) == ([901, 801], 2)
+    assert (paid, len(p.approvals)) == ([801], 1)
 
 
-async def test_a_capability_that_calls_itself_asks_again():
+async def test_a_capability_that_calls_itself_is_refused():
     class Splitter(aip.Agent):
         @aip.capability(effect=True, approval=LARGE)
         async def refund(self, usd: int) -> None:
@@ -159,7 +96,7 @@ async def test_a_capability_that_calls_itself_asks_again():
             paid.append(usd)
 
     async with platform(Splitter, approver=lambda _: False) as p:
-        with pytest.raises(ApprovalDenied):
+        with pytest.raises(UsageError, match="is called as a method"):
             await p.call("splitter/a", "refund", usd=9)
     assert paid == []
 
@@ -182,11 +119,11 @@ async def test_a_decorator_above_the_capability_decorator_runs_once():
             paid.append(usd)
 
     async with platform(Logged, approver=lambda _: True) as p:
-        await p.call("logged/a", "cancel_order", usd=900, how="method")
+        await p.call("logged/a", "refund", usd=900)
     assert (paid, entered) == ([900], ["refund"])
 
 
-async def test_a_function_among_the_tools_keeps_its_approval_when_another_tool_calls_it():
+async def test_a_function_among_the_tools_is_refused_when_another_tool_calls_it():
     @aip.capability(effect=True, approval=LARGE)
     async def refund(usd: int) -> None:
         paid.append(usd)
@@ -208,7 +145,7 @@ async def test_a_function_among_the_tools_keeps_its_approval_when_another_tool_c
         approver=lambda asked: asked.arguments["usd"] == 800,
     ) as p:
         await p.call("support/a", "ask", prompt="Cancel.")
-    assert paid == [800, 800]
+    assert paid == [800]
 
 
 async def test_a_function_that_is_an_agent_runs_after_one_approval():
@@ -219,25 +156,6 @@ async def test_a_function_that_is_an_agent_runs_after_one_approval():
     async with platform(refund, approver=lambda _: True) as p:
         await p.call("refund/a", "refund", usd=900)
     assert (paid, len(p.approvals)) == ([900], 1)
-
-
-async def test_a_retry_of_work_without_records_gives_no_call_the_result_of_another():
-    class Batch(Shop):
-        is_first = True
-
-        @aip.capability
-        async def settle(self, ctx: aip.Context) -> None:
-            for key in ("first", "second"):
-                await ctx.effect("settle", self.refund, 5, key=key)
-                if Batch.is_first:
-                    Batch.is_first = False
-                    raise RuntimeError("the attempt fails")
-
-    async with platform(Batch) as p:
-        with pytest.raises(aip.AgentFailed):
-            await p.call("batch/a", "settle", fields={"idempotency_key": "day-1"})
-        await p.call("batch/a", "settle", fields={"idempotency_key": "day-1"})
-    assert paid == [5, 5]
 
 
 def careful_shop(is_reentrant: bool, *others: str):
@@ -258,12 +176,12 @@ def careful_shop(is_reentrant: bool, *others: str):
             return "refunded"
 
         @aip.capability
-        async def cancel_order(self, usd: int) -> str:
-            return await self.refund(usd)
+        async def cancel_order(self, usd: int, ctx: aip.Context) -> str:
+            return await ctx.call_own("refund", {"usd": usd})
 
         @aip.capability(effect=True)
         async def refund_both(self, ctx: aip.Context) -> None:
-            await asyncio.gather(self.refund(1), ctx.call_own("refund", {"usd": 2}))
+            await asyncio.gather(*(ctx.call_own("refund", {"usd": usd}) for usd in (1, 2)))
 
     return configured(Support, "support")
 

@@ -32,9 +32,9 @@ class Shop(aip.Agent):
     @aip.capability(durable=True)
     async def twice(self, ctx: aip.Context) -> list[str]:
         results = []
-        for _ in range(2):
+        for key in "12":
             try:
-                results.append(await ctx.call_own("refund", {"order": "A"}))
+                results.append(await ctx.call_own("refund", {"order": "A"}, idempotency_key=ctx.key(key)))
             except ApprovalDenied as denied:
                 results.append(denied.message)
         return results

@@ -58,7 +58,7 @@ async def in_branches(ctx):
         try:
             await wait(ctx, name)
         except asyncio.CancelledError:
-            await ctx.effect("undo", note, "undo")
+            await ctx.effect("undo", note, "undo", key=ctx.key(name))
             raise
 
     async with asyncio.TaskGroup() as group:

@@ -12,8 +12,7 @@ import pytest
 
 import aip
 from aip.errors import InputNeeded, Sleeping
-from aip.runtime.durable import recorder
-from aip.runtime.transcripts.transcript import Attempt, StepsDiverged
+from aip.runtime.transcripts.transcript import StepsDiverged
 from aip.testing import configured, platform
 
 READS = ("state", "state", "uuid", "load", "load", "balance")
@@ -187,7 +186,7 @@ async def across_the_update(old, new, version=2):
     """Return what the old code has read, and the new code's answer, which is None if the work has stopped."""
     world.acts.clear()
     versions = (configured(Desk, f"desk@00000000000{number}") for number in (1, 2))
-    async with platform(*versions, Bank) as p:
+    async with platform(*versions, Bank, untrusted="allow") as p:
         assert await attempt(p, 1, old) is None
         recorded = dict(world.read)
         table = p.checkpoints.table
@@ -273,23 +272,3 @@ async def test_work_stops_at_a_step_or_an_effect_that_has_become_another(old, ne
     assert answer is None
     # A step is taken for a read, so its renamed form runs before AIP can see that the old one is gone.
     assert world.acts == [1] * (1 + (old.kind == new.kind))
-
-
-async def test_work_finishes_that_an_older_release_has_continued_after_an_edit(monkeypatch):
-    old, new = (
-        (Op(1, "load", name), Op(2, "question"), Op(3, "event"), Op(4, "pay", "ship")) for name in "ab"
-    )
-    world.acts.clear()
-    async with platform(*(configured(Desk, f"desk@00000000000{number}") for number in (1, 2))) as p:
-        with monkeypatch.context() as older:
-            older.setattr(
-                recorder,
-                "Attempt",
-                lambda *fields: Attempt(*fields[:-2], recorder.Recording.METHOD_CALLS, fields[-1]),
-            )
-            await attempt(p, 1, old)
-            p.answers["go"] = True
-            await attempt(p, 2, new)
-        p.send_event("go")
-        assert await attempt(p, 2, new) == []
-    assert world.acts == [4]

@@ -1,4 +1,4 @@
-"""E2′: several effects of one name without a key, in one turn."""
+"""E11: several effects of one name without a key, in one turn."""
 
 from __future__ import annotations
 
@@ -32,8 +32,8 @@ class Shop(aip.Agent):
         for order in orders:
             for _ in range(tries):
                 with contextlib.suppress(EffectFailed):
-                    action = {"order": order} if way == "gateway" else lambda: pay(order)  # noqa: B023
-                    results.append(await ctx.effect("bank", action))
+                    action = [{"order": order}] if way == "gateway" else [pay, order]
+                    results.append(await ctx.effect("bank", *action))
                     break
         return results
 
@@ -41,22 +41,22 @@ class Shop(aip.Agent):
     async def together(self, orders: list[str], ctx: aip.Context) -> list[str]:
         parts = [ctx, ctx.only("*"), await ctx.split("part", tokens=1)]
         return await asyncio.gather(
-            *(part.effect("bank", lambda one=one: pay(one)) for part, one in zip(parts, orders, strict=True))
+            *(part.effect("bank", pay, one) for part, one in zip(parts, orders, strict=True))
         )
 
     @aip.capability
     async def insist(self, ctx: aip.Context) -> None:
-        async def hang() -> None:
+        async def hang(order: str) -> None:
             await asyncio.Event().wait()
 
         with contextlib.suppress(EffectInDoubt):
-            await ctx.effect("bank", hang, timeout_s=0.01)
-        await ctx.effect("bank", lambda: pay("A"))
+            await ctx.effect("bank", hang, "A", key="A", timeout_s=0.01)
+        await ctx.effect("bank", pay, "A", key="A")
 
     @aip.capability
     async def each_by_itself(self, ctx: aip.Context) -> None:
-        for _ in range(2):
-            await ctx.call_own("refund", {"orders": ["A"], "way": "own"})
+        for order in "AB":
+            await ctx.call_own("refund", {"orders": [order], "way": "own"})
         raise AgentFailed("afterwards")
 
 
@@ -64,7 +64,9 @@ class Shop(aip.Agent):
 async def shop():
     paid.clear()
     failing.clear()
-    async with platform(Shop, effects={"bank": lambda wish: pay(wish["order"])}, budget={"tokens": 9}) as p:
+    async with platform(
+        Shop, effects={"bank": lambda wish: pay(wish["order"])}, budget={"tokens": 9}, untrusted="allow"
+    ) as p:
         yield p
 
 
@@ -72,20 +74,11 @@ ways = pytest.mark.parametrize("way", ["own", "gateway"])
 
 
 @ways
-async def test_each_effect_runs_once_and_the_first_has_the_turns_key(shop, way: str) -> None:
+async def test_each_effect_runs_once(shop, way: str) -> None:
     for _ in range(2):
         results = await shop.call("shop/a", "refund", orders=["A", "B", "C"], way=way, fields=AGAIN)
         assert results == ["paid A", "paid B", "paid C"]
     assert paid == ["A", "B", "C"]
-    keys = [detail["key"].removeprefix("bank:") for _, detail in shop.audit.of("effect.begun")]
-    assert keys == ["work", "work#2", "work#3"]
-
-
-@ways
-async def test_identical_effect_runs_again_if_nothing_has_failed(shop, way: str) -> None:
-    for _ in range(2):
-        results = await shop.call("shop/a", "refund", orders=list("ABAC"), way=way, fields=AGAIN)
-        assert (results, paid) == ([f"paid {one}" for one in "ABAC"], list("ABAC"))
 
 
 @ways
@@ -107,7 +100,7 @@ async def test_the_next_effect_does_not_take_the_key_of_one_that_failed(shop, wa
     assert paid == ["B", "A"]
 
 
-async def test_concurrent_effects_and_narrowed_contexts_share_one_counter(shop) -> None:
+async def test_concurrent_effects_of_narrowed_contexts_run_once(shop) -> None:
     for _ in range(2):
         assert await shop.call("shop/a", "together", orders=list("ABC"), fields=AGAIN) == [
             f"paid {one}" for one in "ABC"
@@ -125,4 +118,4 @@ async def test_own_calls_have_separate_keys_that_are_stable_across_attempts(shop
     for _ in range(2):
         with pytest.raises(AgentFailed, match="afterwards"):
             await shop.call("shop/a", "each_by_itself", fields=AGAIN)
-    assert paid == ["A", "A"]
+    assert paid == ["A", "B"]

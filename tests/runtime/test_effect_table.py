@@ -25,24 +25,14 @@ def done(stored, is_of_connector=False):
     return read(EffectGrant("done", stored), is_of_connector=is_of_connector)
 
 
-@pytest.mark.parametrize(
-    ("first", "again", "step"),
-    [
-        ({}, {}, Step.REPLAY),
-        ({}, {"person": "bob"}, Step.REFUSE),
-        ({"agent": "clerk"}, {"agent": "boss"}, Step.REFUSE),
-        ({}, {"agent": "clerk"}, Step.REFUSE),
-        ({"run": "r-1", "task": "pay/0"}, {"run": "r-1", "task": "pay/0"}, Step.REPLAY),
-        ({"run": "r-1", "task": "pay/0"}, {"run": "r-1", "task": "pay/1"}, Step.REFUSE),
-        ({"run": "r-1", "task": "pay/0"}, {"run": "r-2", "task": "pay/1", "person": "bob"}, Step.REPLAY),
-        ({"run": "r-1", "task": "pay/0"}, {}, Step.REFUSE),
-        ({"is_exact": True}, {}, Step.REFUSE),
-        ({}, {"is_exact": True}, Step.REFUSE),
-    ],
-)
-def test_only_the_same_requester_or_a_later_run_may_repeat_a_call_with_other_arguments(first, again, step):
+TASK = {"run": "r-1", "task": "pay/0"}
+
+
+@pytest.mark.parametrize("first", [{}, {"agent": "clerk"}, TASK])
+@pytest.mark.parametrize("again", [{}, {"person": "bob"}, {"agent": "clerk"}, TASK, TASK | {"run": "r-2"}])
+def test_a_key_answers_only_the_arguments_of_its_call(first, again):
     record = done(effect_table.ended(call(**first), Outcome.RETURNED))
-    assert decide(record, call(NINETY, **again)).step is step
+    assert decide(record, call(NINETY, **again)).step is Step.REFUSE
     assert decide(record, call(TEN, **again)).step is Step.REPLAY
 
 
@@ -52,17 +42,17 @@ def test_only_the_same_requester_or_a_later_run_may_repeat_a_call_with_other_arg
         ("receipt", EffectRequest(NINETY), Step.REPLAY),
         ({b"given": TEN, b"result": "receipt"}, EffectRequest(TEN), Step.REPLAY),
         ({b"given": TEN, b"result": "receipt"}, EffectRequest(NINETY), Step.REFUSE),
-        ({b"given": TEN + b"c", b"result": "receipt"}, call(NINETY, person="bob"), Step.REPLAY),
+        ({b"given": TEN + b"c", b"result": "receipt"}, call(TEN, person="bob"), Step.REPLAY),
         ({b"given": TEN + b"s", b"result": "receipt"}, call(NINETY), Step.REFUSE),
         (
             {b"given": TEN + b"c", b"result": "receipt", b"task": "/ada"},
-            call(NINETY, agent="any"),
+            call(TEN, agent="any"),
             Step.REPLAY,
         ),
         ({b"given": TEN + b"c", b"result": "receipt", b"task": "/bob"}, call(NINETY), Step.REFUSE),
         (
             {b"given": TEN + b"c", b"result": "receipt", b"task": "r-1/pay/0"},
-            call(NINETY, run="r-1", task="pay/0"),
+            call(TEN, run="r-1", task="pay/0"),
             Step.REPLAY,
         ),
         (
@@ -72,7 +62,7 @@ def test_only_the_same_requester_or_a_later_run_may_repeat_a_call_with_other_arg
         ),
     ],
 )
-def test_a_result_of_an_earlier_release_answers_as_it_did(stored, asked, step):
+def test_a_result_of_an_earlier_release_answers_its_own_arguments(stored, asked, step):
     record = done(encode(stored))
     assert (decide(record, asked).step, codec.decode(record.result)) == (step, "receipt")
 

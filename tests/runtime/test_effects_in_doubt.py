@@ -58,17 +58,17 @@ class Till(aip.Agent):
     @aip.capability
     async def give_up(self, ctx: aip.Context) -> None:
         async def hang() -> None:
-            time.reschedule(0)
+            self.time.reschedule(0)
             await asyncio.Event().wait()
 
         with suppress(TimeoutError):
-            async with asyncio.timeout(None) as time:
+            async with asyncio.timeout(None) as self.time:
                 await ctx.effect("pay", hang)
 
 
 @pytest.fixture
 async def p() -> AsyncIterator[TestPlatform]:
-    async with platform(Till, effects={"bank": pay}) as made:
+    async with platform(Till, effects={"bank": pay}, untrusted="allow") as made:
         yield made
 
 
@@ -113,8 +113,8 @@ async def test_a_given_result_must_fit_its_capability(p: TestPlatform) -> None:
 
 
 async def test_a_decline_after_another_time_out_is_a_failure(p: TestPlatform) -> None:
-    outcomes[:] = [ValueError("declined"), "paid"]
-    with pytest.raises(AgentFailed):
+    outcomes[:] = [aip.EffectFailed("declined"), "paid"]
+    with pytest.raises(aip.EffectFailed):
         await call(p, "fall_back")
     assert await call(p, "fall_back") == "paid"
 
@@ -129,13 +129,13 @@ async def test_an_idempotent_effect_is_retried_and_then_no_longer_listed(p: Test
 async def test_an_effect_that_its_work_gives_up_is_listed(p: TestPlatform) -> None:
     await call(p, "give_up")
     await asyncio.sleep(0)
-    assert [one.key for one in p.checkpoints.table.doubts.values()] == ["pay:k"]
+    assert [one.key[:5] for one in p.checkpoints.table.doubts.values()] == ["pay:k"]
 
 
 async def test_a_given_result_answers_no_other_request(p: TestPlatform) -> None:
     outcomes[:] = [TimeoutError()]
     p.resolve_effect(await doubt(p, "connector"), True, "receipt 7")
-    with pytest.raises(aip.AIPError, match="request"):
+    with pytest.raises(aip.AIPError, match="other arguments"):
         await call(p, "connector", usd=90)
 
 

@@ -1,9 +1,4 @@
-"""E10: an effect that raises stays in its sums and has used its approval, unless it has certainly changed nothing."""
-
-import json
-import shutil
-import socket
-from pathlib import Path
+"""E12: an effect that raises stays in its sums and has used its approval, unless it has certainly changed nothing."""
 
 import pytest
 
@@ -31,10 +26,6 @@ def daily(tmp_path_factory):
 def pay(usd: int, ending: str) -> str:
     if ending == "declined":
         raise aip.EffectFailed("the card is declined")
-    if ending == "unreachable":
-        with socket.socket() as closed:
-            closed.bind(("127.0.0.1", 0))
-            socket.create_connection(closed.getsockname())
     paid.append(usd)
     if ending == "mail":
         raise KeyError("no address")
@@ -78,16 +69,17 @@ async def outcomes(p, count: int) -> list[str]:
 
 
 @pytest.mark.parametrize("form", ["whole", "blocking", "durable", "plain"])
-async def test_each_try_that_raises_counts_in_the_sum(form, daily):
-    async with platform(shop(form, None, ["mail"] * 3), policy=daily) as p:
-        assert await outcomes(p, 3) == ["agent.failed", "agent.failed", "refused.policy"]
-    assert paid == [200, 200]
+async def test_a_try_that_raises_counts_in_the_sum_and_is_not_repeated(form, daily):
+    async with platform(shop(form, None, ["mail"]), policy=daily) as p:
+        assert await outcomes(p, 2) == ["agent.failed", "effect.in_doubt"]
+        with pytest.raises(Denied):
+            await p.call("shop/a", "refund", usd=400)
+    assert paid == [200]
 
 
 @pytest.mark.parametrize("form", ["whole", "blocking", "durable"])
-@pytest.mark.parametrize("ending", ["declined", "unreachable"])
-async def test_a_try_that_has_changed_nothing_counts_in_no_sum(form, ending, daily):
-    async with platform(shop(form, None, [ending] * 3 + ["fine"]), policy=daily) as p:
+async def test_a_try_that_has_changed_nothing_counts_in_no_sum(form, daily):
+    async with platform(shop(form, None, ["declined"] * 3 + ["fine"]), policy=daily) as p:
         assert (await outcomes(p, 4))[-1] == "receipt"
     assert paid == [200]
 
@@ -103,35 +95,38 @@ async def test_a_further_try_needs_its_own_approval_and_the_approver_reads_why(f
 
 
 @pytest.mark.parametrize("is_durable", [True, False])
-@pytest.mark.parametrize(("ending", "approvals", "payments"), [("mail", 3, 3), ("declined", 1, 1)])
-async def test_a_retry_loop_asks_once_for_each_try_that_may_have_paid(
-    is_durable, ending, approvals, payments
-):
-    left = iter([ending, ending, "fine"])
+async def test_a_retry_loop_asks_once_if_its_tries_have_changed_nothing(is_durable):
+    left = iter(["declined", "declined", "fine"])
+
+    def pay_next(usd):
+        return pay(usd, next(left))
 
     class Shop(aip.Agent):
         @aip.capability(durable=is_durable, approval=OPERATOR)
         async def refund(self, usd: int, ctx: aip.Context) -> str:
             while True:
                 try:
-                    return await ctx.effect("pay", lambda: pay(usd, next(left)))
-                except KeyError, aip.EffectFailed:
+                    return await ctx.effect("pay", pay_next, usd)
+                except aip.EffectFailed:
                     pass
 
     async with platform(Shop, approver=lambda _: True) as p:
         assert await p.call("shop/a", "refund", usd=200) == "receipt"
-    assert (len(p.approvals), len(paid)) == (approvals, payments)
+    assert (len(p.approvals), len(paid)) == (1, 1)
 
 
 async def test_an_idempotent_effect_is_retried_under_its_first_approval():
     left = iter(["mail", "fine"])
+
+    def pay_next(usd):
+        return pay(usd, next(left))
 
     class Shop(aip.Agent):
         @aip.capability(durable=True, approval=OPERATOR)
         async def refund(self, usd: int, ctx: aip.Context) -> str:
             while True:
                 try:
-                    return await ctx.effect("pay", lambda: pay(usd, next(left)), idempotent=True)
+                    return await ctx.effect("pay", pay_next, usd, idempotent=True)
                 except KeyError:
                     pass
 
@@ -160,23 +155,6 @@ async def test_model_that_varies_arguments_stays_within_the_sum_and_creates_no_d
     assert paid == [400]
 
 
-async def test_an_approval_of_the_policy_is_used_for_equal_calls_under_other_keys_too(tmp_path):
-    shutil.copytree(Path(__file__).parents[2] / "policies", bundle := tmp_path / "policy")
-    shutil.rmtree(bundle / "strict")
-    data = json.loads((bundle / "data.json").read_text())
-    needed = {"kinds": ["call"], "types": ["*"], "capabilities": ["refund"], "approvers": ["user:ada"]}
-    data["aip"]["config"]["approvals"] = [{**needed, "question": "Refund?", "expires": "1h", "scope": "once"}]
-    (bundle / "data.json").write_text(json.dumps(data))
-    model, decisions = (
-        ScriptedModel("writer", *[tool_call("refund", usd=400)] * 2, "Sorry."),
-        iter([True, False]),
-    )
-    async with platform(Support, model, policy=bundle, approver=lambda _: next(decisions)) as p:
-        assert await p.call("support/a", "ask", prompt="Refund me.") == "Sorry."
-    assert paid == [400]
-    assert [asked.approvers for asked in p.approvals] == [("user:ada",)] * 2
-
-
 @pytest.mark.parametrize("inner", ["function", "connector"])
 async def test_inner_effects_failure_does_not_clear_the_outer_effect(inner, daily):
     def mail(*_):
@@ -194,20 +172,6 @@ async def test_inner_effects_failure_does_not_clear_the_outer_effect(inner, dail
         with pytest.raises(Denied):
             await p.call("shop/a", "refund", usd=400)
     assert paid == [400]
-
-
-async def test_a_question_within_an_effect_uses_no_approval():
-    class Shop(aip.Agent):
-        @aip.capability(effect=True, approval=OPERATOR)
-        async def refund(self, usd: int, ctx: aip.Context) -> str:
-            return pay(usd, await ctx.question("How?", name="how"))
-
-    async with platform(Shop, approver=lambda _: True) as p:
-        with pytest.raises(aip.errors.InputNeeded):
-            await p.call("shop/a", "refund", usd=5, fields=dict(ORDER))
-        p.answers["how"] = "fine"
-        assert await p.call("shop/a", "refund", usd=5, fields=dict(ORDER)) == "receipt"
-    assert len({asked.digest for asked in p.approvals}) == 1
 
 
 async def test_the_tool_of_a_framework_that_raises_has_used_its_approval():

@@ -46,7 +46,7 @@ async def test_call_inherits_fields_from_the_causing_message() -> None:
         "answers": encode_answers({"name": "Ada"}),
         "credential": CREDENTIALS.issue(Claims("user:ada", project="acme", expires_at=2e10)),
     }
-    async with aip.testing.platform(Relay, checks=[recorder]) as p:
+    async with aip.testing.platform(Relay, checks=[recorder], untrusted="allow") as p:
         assert await p.call("relay/a", "relay", fields=inherited) == "end of 7"
     cause, call = recorder.seen
     told = msgspec.structs.asdict(call)

@@ -8,12 +8,12 @@ from contextlib import nullcontext
 from dataclasses import dataclass, field
 
 import pytest
-from replay_kit import NEW, OLD, Desk, across_a_wait, attempt, book, desks, note, wait
+from replay_kit import across_a_wait, attempt, book, desks, note, wait
 
 import aip
 from aip.errors import AgentFailed, EffectInDoubt, InputNeeded, Sleeping, UsageError
 from aip.runtime.transcripts.transcript import StepsDiverged
-from aip.testing import ScriptedModel, configured, platform, tool_call
+from aip.testing import ScriptedModel, platform, tool_call
 
 
 def pay_and_raise(text):
@@ -428,19 +428,3 @@ async def test_an_event_that_loses_a_race_is_there_for_the_next_wait():
 
 
 # Versions
-
-
-async def test_waiting_work_keeps_the_rules_under_which_it_began():
-    async def program(ctx):
-        await wait(ctx)
-        for _ in range(2):
-            await ctx.effect("charge", note, "10 USD")
-
-    book.clear()
-    newer = configured(Desk, NEW)
-    newer.is_explicit = True
-    async with platform(configured(Desk, OLD), newer) as p:
-        await across_a_wait(p, program, program)
-        assert book == ["10 USD"] * 2
-        with pytest.raises(StepsDiverged):
-            await attempt(p, program, NEW, key="new work")

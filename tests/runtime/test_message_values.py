@@ -88,12 +88,12 @@ async def test_a_value_that_arrives_equal_gets_no_warning(caplog):
     assert not caplog.records
 
 
-async def test_the_receiver_warns_of_a_union_and_the_sender_of_a_validator(caplog):
+async def test_the_receiver_refuses_a_union_and_the_sender_a_validator():
     async with platform(Till) as p:
-        await p.call("till/a", "pay", to=Account(number="1"))
-        await p.call("till/a", "forward")
-    assert "read as Card, but may have been sent as Account" in caplog.text
-    assert "Price.cents is sent as plain data, which its class reads back as another value" in caplog.text
+        with pytest.raises(InvalidPayload, match="read as Card, but may have been sent as Account"):
+            await p.call("till/a", "pay", to=Account(number="1"))
+        with pytest.raises(InvalidPayload, match=r"Price\.cents is sent as plain data"):
+            await p.call("till/a", "forward")
 
 
 @pytest.mark.parametrize(

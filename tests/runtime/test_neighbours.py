@@ -87,7 +87,7 @@ class Rude(aip.Agent):
 
     @aip.capability
     async def in_effect(self, how: str, ctx: aip.Context) -> None:
-        await ctx.effect("outside", lambda: end(how))
+        await ctx.effect("outside", end, how)
 
     @aip.capability
     async def work(self) -> str:

@@ -110,8 +110,11 @@ class Clerk(aip.Agent):
         await ctx.effect("pay", lambda: made.append("pay"), key=f"payment {next(chance)}")
 
     async def _effects_in_steps(self, ctx: aip.Context) -> None:
+        async def pay(name: str) -> None:
+            await ctx.effect("pay", made.append, name)
+
         for name in ("A", "B") if seen else ("A",):
-            await ctx.step("pay", lambda name=name: ctx.effect("pay", lambda: made.append(name)))
+            await ctx.step("pay", pay, name)
 
     async def _secret(self, ctx: aip.Context) -> object:
         await order(ctx, "secret")
@@ -272,8 +275,8 @@ async def test_a_capability_that_is_not_durable_records_nothing_and_has_no_steps
 
 
 async def test_a_capability_that_is_an_effect_runs_once_for_a_key(p) -> None:
-    troubles["A"] = ValueError("the bank is closed")
-    with pytest.raises(AgentFailed):
+    troubles["A"] = aip.EffectFailed("the bank is closed")
+    with pytest.raises(aip.EffectFailed):
         await p.call("shop/a", "refund", name="A", fields=KEY)
     assert len({await p.call("shop/a", "refund", name="A", fields=KEY) for _ in range(2)}) == 1
     assert made == ["refund A"] * 2

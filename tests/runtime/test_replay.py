@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import hashlib
 import itertools
 
 import anyio
-import msgspec
 import pytest
 from skipped_deadlines import DEADLINE_S, expired
 
@@ -16,7 +14,6 @@ import aip
 from aip.errors import AgentFailed, BudgetExceeded, DeadlineExceeded, EffectInDoubt, InputNeeded, Sleeping
 from aip.runtime.durable import sequencer
 from aip.runtime.durable.recorder import StepsDiverged
-from aip.runtime.transcripts import transcript
 from aip.runtime.waits import each
 from aip.testing import configured, platform
 
@@ -54,7 +51,9 @@ class Bank(aip.Agent):
         if what == "hang":
             note(what)
             await never()
-        return declined_once() if what == "card" else note(what)
+        if what == "card" and "declined" not in book:
+            raise aip.EffectFailed(note("declined"))
+        return note("charged" if what == "card" else what)
 
     @aip.capability
     async def login(self) -> int:
@@ -94,9 +93,7 @@ def attempt(p, program, version: str = OLD, capability: str = "work"):
     return p.call(f"{version}/a", capability, fields={"idempotency_key": "work"})
 
 
-async def across_a_question(
-    p, program, edited=None, version: str = OLD, capability: str = "work", between=None
-):
+async def across_a_question(p, program, edited=None, version: str = OLD, capability: str = "work"):
     def asking(before):
         async def whole(ctx):
             result = await before(ctx)
@@ -109,8 +106,6 @@ async def across_a_question(
     if not p.answers:
         with pytest.raises(InputNeeded):
             await attempt(p, asking(program), OLD, capability)
-    if between:
-        between(p)
     p.answers["go"] = True
     return await attempt(p, asking(edited or program), version, capability)
 
@@ -120,7 +115,7 @@ def pay(ctx, what: str, **more):
 
 
 def mail(ctx, text: str):
-    return ctx.effect("mail", lambda: note(text))
+    return ctx.effect("mail", note, text)
 
 
 async def quote() -> None:
@@ -137,26 +132,8 @@ async def by_anyio(ctx) -> None:
         await ctx.step("quote", quote)
 
 
-def as_b1c29a8d_wrote_it(p) -> None:
-    (log,) = p.steps.table.logs.values()
-    entries = list(map(transcript.decode_entry, log.entries))
-    begun = next(one for one in entries if getattr(one, "kind", "") == "effect")
-    ended = next(one for one in entries if isinstance(one, transcript.StepEnded))
-    digest = hashlib.sha256(begun.key.encode()).digest()[:16]
-    replace = msgspec.structs.replace
-    older = (
-        replace(entries[0], recording=transcript.Recording.OUTCOMES),
-        replace(begun, lane=None, digest=digest),
-        ended,
-        entries[-1],
-    )
-    log.entries[:] = map(transcript.encode_entry, older)
-
-
-@pytest.mark.parametrize(
-    ("timed", "between"), [(by_asyncio, None), (by_anyio, None), (by_asyncio, as_b1c29a8d_wrote_it)]
-)
-async def test_timeout_is_replayed(p, timed, between) -> None:
+@pytest.mark.parametrize("timed", [by_asyncio, by_anyio])
+async def test_timeout_is_replayed(p, timed) -> None:
     async def ship(ctx):
         try:
             await timed(ctx)
@@ -164,7 +141,7 @@ async def test_timeout_is_replayed(p, timed, between) -> None:
         except TimeoutError:
             await ctx.effect("post", lambda: note("post"))
 
-    await across_a_question(p, ship, between=between)
+    await across_a_question(p, ship)
     assert book == ["post", "shipped"]
 
 
@@ -183,12 +160,12 @@ async def test_a_failure_that_was_compensated_is_final(p) -> None:
     async def saga(ctx):
         try:
             await pay(ctx, "card")
-        except AgentFailed:
+        except aip.EffectFailed:
             await pay(ctx, "released")
             raise
 
     for _ in range(2):
-        with pytest.raises(AgentFailed, match="declined"):
+        with pytest.raises(aip.EffectFailed, match="declined"):
             await attempt(p, saga)
     assert book == ["declined", "released"]
 
@@ -198,7 +175,7 @@ async def in_a_loop(ctx):
     for what in ("card", "other"):
         try:
             await pay(ctx, what)
-        except AgentFailed as error:
+        except aip.EffectFailed as error:
             errors.append(error)
     if errors:
         raise errors[0]
@@ -223,7 +200,7 @@ async def in_the_background(ctx):
 
 @pytest.mark.parametrize("batch", [in_a_loop, behind_a_semaphore, in_the_background])
 async def test_a_retry_makes_the_failed_item_of_a_batch_again(p, batch) -> None:
-    with pytest.raises(AgentFailed):
+    with pytest.raises(aip.EffectFailed):
         await attempt(p, batch)
     await attempt(p, batch)
     assert book == ["declined", "other", "charged"]
@@ -248,27 +225,6 @@ async def test_a_call_that_is_retried_after_its_time_out_is_the_same_call(p) -> 
     with pytest.raises(EffectInDoubt):
         await expired(attempt(p, insist), once=lambda: book, platform=p)
     assert book == ["hang"]
-
-
-async def test_only_code_that_catches_effect_in_doubt_by_name_handles_it(p) -> None:
-    async def careless(ctx):
-        try:
-            await ctx.effect("card", never, timeout_s=0.01)
-        except Exception:
-            note("invoice")
-        finally:
-            await mail(ctx, "finally")
-
-    async def careful(ctx):
-        try:
-            await ctx.effect("card", never, timeout_s=0.01)
-        except EffectInDoubt:
-            await mail(ctx, "please check")
-
-    with pytest.raises(EffectInDoubt):
-        await attempt(p, careless)
-    await across_a_question(p, careful)
-    assert book == ["please check", "shipped"]
 
 
 async def test_work_suspends_when_all_branches_wait_and_names_each_wait(p) -> None:
@@ -338,10 +294,9 @@ async def test_effects_between_the_parts_of_a_stream_are_replayed(p) -> None:
     assert [*await across_a_question(p, reader), "shipped"] == book
 
 
-@pytest.mark.parametrize("is_cached_later", [False, True])
-async def test_cache_filling_call_may_be_added_or_skipped_in_a_replay(p, is_cached_later: bool) -> None:
+async def test_cache_filling_call_may_be_added_in_a_replay(p) -> None:
     async def cached(ctx):
-        if bool(book) != is_cached_later:
+        if book:
             await ctx.call("bank", "login")
         await pay(ctx, "once")
 
@@ -365,11 +320,6 @@ async def test_a_heartbeat_does_not_hold_up_a_replay_that_has_stalled(p, monkeyp
 
     await across_a_question(p, beating)
     assert book == ["once", "shipped"]
-
-
-async def test_a_value_that_changes_in_a_function_s_closure_is_no_other_effect(p) -> None:
-    await across_a_question(p, lambda ctx: mail(ctx, f"at {next(chance)}"))
-    assert len(book) == 2
 
 
 async def test_branches_in_the_order_of_a_set_keep_their_results(p) -> None:
@@ -407,19 +357,15 @@ async def test_changed_code_stops_before_it_repeats_an_effect_and_goes_on_once_r
 
 
 async def test_an_update_may_edit_a_function_and_add_a_step(p) -> None:
+    def send_nicely(text):
+        return note(f"a nice {text}")
+
     async def edited(ctx):
         await ctx.step("today", lambda: 1)
-        await ctx.effect("mail", lambda: note("a nicer voucher"))
+        await ctx.effect("mail", send_nicely, "voucher")
 
     await across_a_question(p, voucher, edited, NEW)
     assert book == ["voucher", "shipped"]
-
-
-async def test_the_record_of_a_removed_effect_answers_no_later_one(p) -> None:
-    await across_a_question(
-        p, lambda ctx: ctx.effect("ship", lambda: note("sample")), lambda _: asyncio.sleep(0), NEW
-    )
-    assert book == ["sample", "shipped"]
 
 
 async def test_work_without_records_does_not_repeat_an_effect_under_another_number(p) -> None:

@@ -15,7 +15,7 @@ import aip
 from aip.agent.stored_state import Draft, carried_over, loaded
 from aip.errors import InvalidPayload, UsageError
 from aip.runtime import codec
-from aip.runtime.durable.state_marks import Stored, declare, memory_of, restored, split
+from aip.runtime.durable.state_marks import Stored, declare, memory_of, restored, state_in
 from aip.testing import configured, platform
 
 WAKE_AT = datetime(2027, 3, 1, 9, tzinfo=ZoneInfo("Europe/Zurich"))
@@ -198,7 +198,7 @@ async def test_on_upgrade_gets_plain_data_and_loses_only_what_it_changes(caplog)
         "Keeper", (), {"State": create_model("Newer", __base__=Profile, method=(Card | Account | None, None))}
     )()
     plain = restored(keeper, customer.saved)
-    assert plain == split(customer.saved)[0]
+    assert plain == state_in(customer.saved)
     assert plain["payout"] == {"number": "1"}
     plain["method"], plain["price"]["cents"] = plain.pop("payout"), 100
     declare(keeper, plain)

@@ -1,4 +1,4 @@
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata:
   name: review                       # lower case letters, digits, - _ .

@@ -85,7 +85,7 @@ def test_a_program_runs_in_a_folder_of_its_own(tmp_path: Path) -> None:
 
 
 PLAN = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: letters}
 inputs: {names: {type: array, items: {type: string}, default: [Ada]}}

@@ -25,7 +25,7 @@ class Desk(aip.Agent):
 async def test_a_cancel_runs_the_finally_of_the_call_that_waits(asks: bool) -> None:
     done: list[str] = []
     bank = {"bank": lambda request: done.append(request["do"])}
-    async with platform(Desk, effects=bank, approver=lambda _: True, skip_time=asks) as p:
+    async with platform(Desk, effects=bank, approver=lambda _: True, skip_time=asks, untrusted="allow") as p:
         with pytest.raises(InputNeeded if asks else Sleeping):
             await p.call("desk/a", "book", asks=asks)
         assert done == ["hold"]

@@ -14,6 +14,7 @@ from aip.testing.local_platform import CREDENTIALS
 
 DAY_S = 86_400
 attempts: list[str] = []
+woken: list[str] = []
 
 
 class Desk(aip.Agent):
@@ -21,15 +22,15 @@ class Desk(aip.Agent):
 
     def __init__(self) -> None:
         attempts.clear()
-        self.woken: list[str] = []
+        woken.clear()
         self.go_on = asyncio.Event()
 
     @aip.capability(durable=True)
     async def nap(self, duration: str, ctx: aip.Context) -> list[str]:
         attempts.append(duration)
         await ctx.sleep(duration)
-        await ctx.effect("wake", lambda: self.woken.append(duration))
-        return self.woken
+        await ctx.effect("wake", woken.append, duration)
+        return woken
 
     @aip.capability
     async def count(self) -> int:
@@ -39,7 +40,7 @@ class Desk(aip.Agent):
     async def slow(self) -> list[str]:
         for _ in range(20):
             await asyncio.sleep(0.001)
-        return self.woken
+        return woken
 
     @aip.capability(durable=True)
     async def bill(self, ctx: aip.Context) -> str:
@@ -102,7 +103,9 @@ async def test_time_is_not_skipped_while_another_call_works() -> None:
 async def test_credentials_connectors_and_approvals_outlast_the_skipped_time(cells: int) -> None:
     charged: list[object] = []
     bank = {"bank": charged.append}
-    async with platform(Desk, cells=cells, effects=bank, approver=lambda _: True, skip_time=True) as p:
+    async with platform(
+        Desk, cells=cells, effects=bank, approver=lambda _: True, skip_time=True, untrusted="allow"
+    ) as p:
         credential = CREDENTIALS.issue(Claims("user:ada", expires_at=p.clock() + 600))
         assert await p.call("desk/a", "bill", fields={"credential": credential}) == "user:ada"
     assert charged == [{"month": month} for month in range(3)]

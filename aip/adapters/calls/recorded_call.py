@@ -113,7 +113,9 @@ class RecordedCall:
     ) -> None:
         self._configurable = configurable
         self.contexts, self.parent = contexts, running_call(contexts)
-        self.changes: FieldChanges = contexts.of_call(name, what, roots, self.parent.changes if self.parent else None)
+        self.changes: FieldChanges = contexts.of_call(
+            name, what, roots, self.parent.changes if self.parent else None
+        )
         self.used: Counter[str] = Counter()
         self.usage: Any = self.parent.usage if usage is None and self.parent else usage
         self.counted: dict[str, Any] = {}

@@ -442,9 +442,7 @@ class Guest:
 
         def frame() -> Awaitable[wire.Answer]:
             return (
-                code.ask(origin, lambda *_: self._frame(number))
-                if code and origin
-                else self._frame(number)
+                code.ask(origin, lambda *_: self._frame(number)) if code and origin else self._frame(number)
             )
 
         async with self._asking:

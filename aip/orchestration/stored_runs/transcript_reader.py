@@ -22,6 +22,7 @@ import msgspec
 from ...base.ids import person_name
 from ...base.principals import issuer_of
 from ...errors import Corrupt, InvalidPayload, NotFound, UsageError
+from ...migrations.transcripts import decode_entries
 from ...models.input import history_refs
 from ...models.input.chat_history import History
 from ...runtime import codec
@@ -36,7 +37,6 @@ from ...runtime.transcripts.transcript import (
     State,
     Transcript,
     Work,
-    decode_entries,
     decode_entry,
     encode_entry,
 )

@@ -42,6 +42,7 @@ from ...errors import (
     from_record,
     to_record,
 )
+from ...migrations.transcripts import decode_entries
 from .. import codec
 from ..envelope import Envelope
 from ..guard.credential import Claims
@@ -71,7 +72,6 @@ from ..transcripts.transcript import (
     Transcript,
     Ungoverned,
     Work,
-    decode_entries,
     encode_entry,
     id_of_work,
 )

@@ -50,6 +50,7 @@ from ...errors import (
     Undelivered,
     from_record,
 )
+from ...migrations.attempts import is_former_attempt, upgraded_attempt
 from .. import codec
 from ..envelope import Envelope
 from ..waits import WAITS
@@ -339,29 +340,11 @@ def encode_entry(entry: Entry) -> bytes:
     return _encode(entry)
 
 
-def is_former_attempt(data: bytes) -> bool:
-    # The first byte has the length of the array, and the next two its tag.
-    return data[1:3] in (b"\xa1a", b"\xa1A")
-
-
 def decode_entry(data: bytes) -> Entry:
     try:
-        if is_former_attempt(data):
-            from ...migrations.transcripts import attempt_of
-
-            return attempt_of(data)
-        return _entry.decode(data)
+        return _entry.decode(upgraded_attempt(data) if is_former_attempt(data) else data)
     except msgspec.DecodeError as error:
         raise Corrupt(f"an entry of a transcript cannot be read: {error}") from None
-
-
-def decode_entries(entries: Sequence[bytes], work_key: str) -> Iterable[Entry]:
-    """Return a transcript's entries in the form that a replay needs. `work_key` is the idempotency key of its work."""
-    if entries and is_former_attempt(entries[0]):
-        from ...migrations.transcripts import converted
-
-        return converted(entries, work_key)
-    return map(decode_entry, entries)
 
 
 def party(address: str) -> str:

@@ -36,10 +36,11 @@ from aip.identity.reputation import Factor
 from aip.memory import contents
 from aip.memory.contents import Contents
 from aip.messaging import Messages, messages
+from aip.migrations.plans import stored_plan
+from aip.migrations.stored_code import stated_version
 from aip.orchestration import platform_ledger
 from aip.orchestration.machine import run_events as ev
 from aip.orchestration.machine.run import RunMachine
-from aip.orchestration.parse import parse
 from aip.orchestration.stored_runs import ShortView
 from aip.orchestration.views.run_view import short_view, view
 from aip.runtime.journal.disk import DiskStorage
@@ -110,7 +111,7 @@ def test_stored_run_journal_is_read(folder: Path) -> None:
         assert kinds == set(get_args(ev.AnyEvent)), "each kind of event is in it"
     accepted = events[0]
     assert isinstance(accepted, ev.RunAccepted)
-    plan = parse(accepted.plan_source.encode(), "plan.yaml")
+    plan = stored_plan(accepted.plan_source.encode(), "plan.yaml")
     machine, step = RunMachine.recover(plan, events, 10_000.0, load=lambda _: None, rng=random.Random(0))
     assert step.events == [], "what has ended begins nothing"
     shown = view(machine)
@@ -165,7 +166,7 @@ def test_stored_compacted_service_journal_is_read(folder: Path) -> None:
     found = [event for _, event in events]
     last = ev.last_plan(found)
     assert last is not None
-    plan = parse(last.plan_source.encode(), "plan.yaml")
+    plan = stored_plan(last.plan_source.encode(), "plan.yaml")
     machine, _ = RunMachine.recover(plan, found, 10_000.0, load=lambda _: None, rng=random.Random(0))
     shown = view(machine)
     assert (shown["state"], shown["spend"]["spent"]) == ("serving", {"tokens": 65})
@@ -179,7 +180,7 @@ def test_stored_orchestrator_declarations_are_read(folder: Path) -> None:
     replay(journal, told)
     assert told.term == 2
     assert told.pools["3f2a9c01d2e4"].types == {"clerk@3f2a9c01d2e4": "office:Clerk"}
-    versions = [pool.behaviours.version for pool in told.pools.values()]
+    versions = [stated_version(pool, {}) for pool in told.pools.values()]
     assert versions == ["aip/v2" if folder.name >= "root-5" else "aip/v1"] + ["aip/v3"] * (
         folder.name >= "root-7"
     )

@@ -81,7 +81,7 @@ from run_kit import PERMANENT, World  # noqa: E402
 encode = msgspec.msgpack.encode
 
 PLAN = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: letters}
 limits: {budget: {tokens: 100}, dynamic_tasks: 5}
@@ -538,7 +538,7 @@ def council(journal: Journal) -> None:
 def service(journal: Journal) -> None:
     """The run of a service: the sum of what a day's calls spent in place of its records, and one behind it."""
     source = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: desk}
 limits: {budget: {tokens: 100}}
