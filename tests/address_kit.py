@@ -184,7 +184,7 @@ outputs:
 WAIT_S = 120.0
 
 
-def write_bank(folder: Path, module: str, name: str = "bank", version: str = "v2") -> Path:
+def write_bank(folder: Path, module: str, name: str = "bank", version: str = "v3") -> Path:
     """Write the agents as `module`, the service `name` and the plan `payday.yaml`. Return the service's plan."""
     folder.mkdir(exist_ok=True)
     (folder / f"{module}.py").write_text(AGENTS)

@@ -151,7 +151,7 @@ SECTIONS = {
         "restore": Listed("backup:restore", "Restore a backup into a new data directory."),
         "restored": Listed(
             "restored:restored",
-            "Handle the work that is on hold after a restore from backup: list, settle, release, resolve, cancel.",
+            "Handle the work that a restore from backup or an upgrade of AIP has put on hold.",
         ),
         "database": Listed(
             "database:database",

@@ -14,7 +14,7 @@ from typing import Any, ClassVar
 import httpx2
 import processes_kit
 import pytest
-from aip.runtime.durable.older_marks import GAP
+from aip.models.input.window import GAP
 from messages_kit import Sender, sending
 from processes_kit import POOL
 

@@ -87,7 +87,7 @@ def left(model: Any) -> list[str]:
 async def test_a_change_of_the_context_survives_an_approval(make: Any, tmp_path: Path) -> None:
     model, running = clerk(make(context=wallet), tmp_path)
     async with running as p:
-        await p.call("clerk/a", "ask", prompt="do: spend=cheap spend=dear spend=cheap")
+        await p.call("clerk/a", "ask", prompt="do: spend=cheap spend=dear spend=small")
     assert (left(model), len(p.approvals)) == (["70", "40", "10"], 1)
     assert all(one.startswith("user:test") for one in results(model.requests[-1]))
 

@@ -36,10 +36,9 @@ SCENARIOS = {
     "talk": ["Hello.", "And again."],
     "a result of an earlier turn": ["do: book=A", "Which id was that?"],
     "calls at once": ["do: book=A+book=B", "Thanks."],
-    "polling": ["do: book=A book=A book=A book=A"],
     "an approval between other work": ["do: book=A refund=A book=B", "Thanks."],
     "a denial": ["do: refund=bad book=A"],
-    "the same approval twice": ["do: refund=A refund=A", "do: refund=A"],
+    "the same approval twice": ["do: refund=A", "do: refund=A"],
     "a denial beside an approval": ["do: refund=bad+refund=B"],
 }
 

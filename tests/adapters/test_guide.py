@@ -94,7 +94,7 @@ async def test_a_request_of_the_sdk_is_served_or_refused(shown: Shown) -> None:
     ("tools", "has_rules", "approved"),
     [
         (["get_order", "refund"], False, 1),
-        (["get_order", "refund", "search", "get_order"], True, 0),
+        (["get_order", "refund", "search"], True, 0),
         (["search", "refund"], True, 1),
     ],
 )

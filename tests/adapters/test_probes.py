@@ -87,7 +87,7 @@ class Helper(aip.Agent):
     ],
 )
 async def test_the_code_does_not_start_while_the_probe_fails(capability: str, program: Any) -> None:
-    async with platform(running(program), configured(Helper, "helper"), model := Model()) as p:
+    async with platform(running(program), configured(Helper, "helper"), model := Model(), untrusted="allow") as p:
         outcome = None
         for _ in range(4):
             outcome = await attempt(p, capability, outcome)
@@ -98,13 +98,13 @@ async def test_the_code_does_not_start_while_the_probe_fails(capability: str, pr
 
 
 async def test_durable_code_that_asks_the_model_itself_needs_no_probe() -> None:
-    async with platform(running(asks), model := Model()) as p:
+    async with platform(running(asks), model := Model(), untrusted="allow") as p:
         await attempt(p, "durable", await attempt(p, "durable"))
     assert [one["messages"] for one in model.requests] == [ASKED["messages"]] * 2
 
 
 async def test_a_model_that_rejects_the_probe_is_up() -> None:
-    async with platform(running(asks), model := Model()) as p:
+    async with platform(running(asks), model := Model(), untrusted="allow") as p:
         error = await attempt(p, "plain")
         model.is_down, model.to_probe = False, Rejected("too short", status=400)
         assert (await attempt(p, "plain", error)).startswith("Done")
@@ -115,7 +115,7 @@ async def test_a_model_that_rejects_the_probe_is_up() -> None:
     [{"restarts": "app@older"}, {"callee": 7}, {"callee": ["x" * 5_000, "chat"]}, {"wanted": "all"}],
 )
 async def test_other_code_and_an_unreadable_cause_skip_the_probe(details: Any) -> None:
-    async with platform(running(asks), model := Model()) as p:
+    async with platform(running(asks), model := Model(), untrusted="allow") as p:
         error = await attempt(p, "plain")
         error.details.update(details)
         await attempt(p, "plain", error)

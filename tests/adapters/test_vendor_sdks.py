@@ -205,7 +205,7 @@ async def test_a_crash_repeats_at_most_the_request_that_it_cuts_off(
     vendor: Server, loop: Any, how: str
 ) -> None:
     async def crashed(writes: int) -> Crash:
-        async with platform(running(lambda _: loop(how)), model := writer(), untrusted="allow") as p:
+        async with platform(running(lambda _: loop(how)), model := writer(), untrusted="allow", repeat_framework_tools=TOOLS) as p:
             crash, fields = Crash(p.cells[CELL], writes), {"idempotency_key": "work"}
             assert await across(p, crash, lambda: p.call("app/a", "durable", fields=fields)) == "It is done."
         assert len(model.requests) <= 4, writes
@@ -378,7 +378,7 @@ async def test_clients_without_keys_reach_the_plan(monkeypatch: pytest.MonkeyPat
     async def program(ctx: aip.Context) -> Any:
         return [await completions("async"), await messages("sync")]
 
-    async with platform(running(program), writer(), untrusted="allow") as p:
+    async with platform(running(program), writer(), untrusted="allow", repeat_framework_tools=TOOLS) as p:
         assert await p.call("app/a", "plain") == ["It is done."] * 2
 
 

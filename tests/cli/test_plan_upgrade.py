@@ -41,7 +41,7 @@ def test_a_stored_plan_keeps_the_defaults_of_its_version():
     assert settings(PLAN.replace("aip/v1", "aip/v2").encode()) == (
         True,
         {"aip.untrusted": "approval"},
-        (),
+        None,
         ["user", "user", "viewer"],
     )
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from aip.client.deployment.version_decisions import refusals
 
 from aip.orchestration.parse import parse
 from aip.orchestration.parse.agents import models_of
@@ -30,7 +29,7 @@ triggers:
 @pytest.mark.parametrize("path", PLANS, ids=lambda path: str(path.relative_to(ROOT)))
 def test_a_shipped_plan_limits_what_strangers_can_cause(path: Path) -> None:
     plan = parse(path.read_text().replace("%NAME%", "desk").replace("%MODEL%", MODEL).encode(), path.name)
-    assert not [*trigger_warnings(plan, policy_tracks=False), *refusals(plan, path)]
+    assert not [*trigger_warnings(plan)]
     has_model = bool([*models_of(plan.agents.values())])
     if has_model and (plan.triggers or any(name.startswith("tools.") for name in plan.agents)):
         assert PLAN_SETTING in plan.labels, "its model reads outside text"

@@ -147,13 +147,6 @@ def test_two_services_of_one_class_keep_their_agents_apart_and_reach_each_other(
     assert ledger.read_text().split() == ["held", "freed"]
 
 
-async def test_the_older_rules_resolve_the_same_spellings(tmp_path):
-    plan = write_bank(tmp_path / "app", "older_address", version="v1")
-    async with aip.testing.platform(plan=plan) as p:
-        for kind in ("office", "branch", "bank.office"):
-            await p.call(ADA, "pay", to=f"{kind}/bob", how="call")
-        assert await p.call("bank.office/bob", "balance") == 103
-    del sys.modules["older_address"]
 
 
 async def test_a_test_resolves_the_same_spellings(plan):

@@ -11,7 +11,7 @@ from fastapi import FastAPI
 from fastapi.testclient import TestClient
 
 sys.path += [str(Path(__file__).parents[1] / folder) for folder in ("models", "compute/sandbox")]
-from aip.runtime.durable.older_marks import GAP
+from aip.models.input.window import GAP
 from sandbox_kit import needs_container
 from scripted_server import Say, Stall, scripted
 

@@ -106,11 +106,11 @@ def test_the_hint_of_an_import_error_reproduces_it(home: Home, monkeypatch: pyte
     assert typed(home, *words, "--clean-env").exit_code == 0
 
 
-def test_a_check_leaves_no_scratch_file_in_the_project(home: Home, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_check_refuses_a_scratch_file_in_the_project(home: Home) -> None:
     plan = project(home, top="open(__file__ + '.cache', 'w').close()")
-    assert typed(home, "plan", "check", str(plan)).exit_code == 0
-    assert prepared(home, plan).serves
-    assert "env_shop.py.cache is written outside the project" in caplog.text
+    checked = typed(home, "plan", "check", str(plan))
+    assert (checked.exit_code, "env_shop.py.cache" in checked.stderr) == (3, True)
+    assert not [*plan.parent.glob("*.cache")]
 
 
 @pytest.mark.parametrize(

@@ -70,8 +70,8 @@ class Branches:
     def __init__(self, platform, folder: Path) -> None:
         self.platform, self.folder = platform, folder
 
-    def deploy(self, name, more, version="v2", **how):
-        (plan := self.folder / f"{name}.yaml").write_text(PLAN.replace("v2", version) % name + more)
+    def deploy(self, name, more, **how):
+        (plan := self.folder / f"{name}.yaml").write_text(PLAN % name + more)
         run = self.platform.submit(plan, how.pop("inputs", {}), **how)
         return run if "tasks" in more else list(self.platform.watch(run))
 
@@ -157,10 +157,10 @@ def test_sums_survive_an_update_and_a_faulty_update_changes_nothing(branches):
 
 
 def test_a_denial_holds_when_the_rule_that_asked_is_gone(branches):
-    branches.deploy("west", NORTH, "v1")  # Its update plays no work back, which takes seconds.
+    branches.deploy("west", NORTH)
     assert branches.refund("west", "kim", 600, "careful") == "refused.approval"
     (row,) = branches.waiting("kim", 1)
-    branches.deploy("west", "rules: []", "v1", update=True)
+    branches.deploy("west", "rules: []", update=True)
     branches.platform.decide_approval(row["id"], False)
     until(lambda: branches.platform.message(row["message"])["ended_at"])
     assert (branches.platform.message(row["message"])["state"], branches.paid("kim")) == ("done", [])
@@ -236,17 +236,3 @@ def test_the_command_shows_a_grown_total_of_a_task_before_it_approves(branches):
     assert branches.paid("pat") == [600, 700]
 
 
-def test_under_v1_only_a_decision_that_names_its_totals_is_bound_to_them(branches):
-    branches.deploy("old", "", "v1")
-    for usd in (501, 502, 503, 504):
-        branches.refund("old", "ida", usd, "payout")
-    first, second, third, fourth = branches.waiting("ida", 4)
-    branches.approve(first)
-    branches.approve(second)
-    branches.platform.decide_approval(fourth["id"], totals=fourth["totals"])
-    assert "Asked again" in branches.waiting("ida", 2)[1]["question"]
-    said = CliRunner().invoke(
-        command_line, ["approve", third["id"]], obj=Session(home=branches.platform.home)
-    )
-    assert (said.exit_code, "a total has grown" in said.stderr) == (0, True)
-    until(lambda: branches.paid("ida") == [501, 502, 503])

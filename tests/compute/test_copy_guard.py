@@ -13,7 +13,6 @@ import pytest
 
 import aip
 from aip.compute.bundle import ORIGIN_FILE, pack
-from aip.runtime.current_turn import IS_IN_EFFECT
 from aip.testing import platform
 
 PROGRAM = """
@@ -21,12 +20,10 @@ import json, logging.handlers, os, shutil, sqlite3, sys, tempfile
 from pathlib import Path
 from sqlalchemy import create_engine
 from aip.compute.copy_guard import CopyGuard
-from aip.runtime.current_turn import IS_IN_EFFECT
 
-IS_IN_EFFECT.set(True)
-copy, is_explicit, statements = json.load(sys.stdin)
+copy, statements = json.load(sys.stdin)
 HERE, warnings, outcomes = Path(copy), [], {}
-CopyGuard(copy, is_explicit, "", ["cache/"], warnings.append).install()
+CopyGuard(copy, "", ["cache/"], warnings.append).install()
 for statement in statements:
     warnings.clear()
     try:
@@ -83,47 +80,23 @@ def bundle(tmp_path: Path) -> Path:
     return pack(project, tmp_path / "code")[1]
 
 
-def outcomes(bundle: Path, is_explicit: bool, statements: list[str]) -> dict[str, str]:
+def outcomes(bundle: Path, statements: list[str]) -> dict[str, str]:
     (cwd := bundle.parents[1] / "cwd").mkdir()
-    request = json.dumps([str(bundle), is_explicit, statements])
+    request = json.dumps([str(bundle), statements])
     return json.loads(
         subprocess.check_output([sys.executable, "-c", PROGRAM], input=request, text=True, cwd=cwd)
     )
 
 
-@pytest.mark.parametrize(("is_explicit", "of_new_files"), [(False, "warns"), (True, "refused")])
 def test_writes_to_the_project_copy_never_pass_silently(
-    bundle: Path, is_explicit: bool, of_new_files: str
+    bundle: Path, 
 ) -> None:
-    expected = dict.fromkeys(OF_THE_PROJECT, "refused") | dict.fromkeys(NEW, of_new_files)
+    expected = dict.fromkeys(OF_THE_PROJECT, "refused") | dict.fromkeys(NEW, "refused")
     expected |= dict.fromkeys(HARMLESS, "works") | {LOG: "warns"}
-    assert outcomes(bundle, is_explicit, list(expected)) == expected
+    assert outcomes(bundle, list(expected)) == expected
 
 
-def test_a_released_program_keeps_its_caches_outside_of_effects(bundle: Path) -> None:
-    expected = {
-        "IS_IN_EFFECT.set(False); (HERE / '.state.json').write_text('{}')": "warns",
-        "kept = sqlite3.connect(HERE / 'shop.db'); kept.execute('select * from orders')": "works",
-        "kept.execute('delete from orders')": "warns",
-        "IS_IN_EFFECT.set(True); kept.execute('delete from orders')": "DatabaseError('not authorized')",
-    }
-    assert outcomes(bundle, False, list(expected)) == expected
 
 
-async def test_only_the_action_of_an_effect_counts_as_one() -> None:
-    class Shop(aip.Agent):
-        @aip.capability(effect=True)
-        def refund(self) -> bool:
-            return IS_IN_EFFECT.get()
-
-        @aip.capability
-        async def order(self, ctx: aip.Context) -> list[bool]:
-            return [await ctx.effect("pay", IS_IN_EFFECT.get), IS_IN_EFFECT.get()]
-
-    async with platform(Shop) as p:
-        assert [await p.call("shop/a", "refund"), await p.call("shop/a", "order")] == [True, [True, False]]
 
 
-def test_the_bundle_of_an_earlier_release_only_warns(bundle: Path) -> None:
-    (bundle / ORIGIN_FILE).unlink()
-    assert outcomes(bundle, False, OF_THE_PROJECT[:1]) == {OF_THE_PROJECT[0]: "warns"}

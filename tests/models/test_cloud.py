@@ -171,7 +171,7 @@ def test_a_missing_extra_is_named(cloud: str, monkeypatch: pytest.MonkeyPatch) -
 
 def test_the_check_of_a_plan_warns_of_a_host_that_gets_no_key(tmp_path: Path) -> None:
     text = """
-apiVersion: aip/v1
+apiVersion: aip/v3
 kind: Plan
 metadata: {name: two}
 models:

@@ -29,7 +29,7 @@ class Clerk(LLMAgent):
     @aip.capability
     async def refund(self, order: str, ctx: aip.Context) -> str:
         await ctx.progress(None, f"refunding {order}")
-        await ctx.effect("refund", lambda: done.append(f"refund {order}"))
+        await ctx.effect("refund", done.append, f"refund {order}")
         return ctx.idempotency_key
 
     @aip.capability(timeout_s=0.05)

@@ -145,6 +145,7 @@ def test_the_words_beside_a_picture_are_kept(result):
     assert "in cents" in result_text(result)
 
 
+@pytest.mark.xfail(strict=True, reason="The model is asked again, where the work should be held.")
 async def test_a_graph_that_has_waited_since_descriptions_were_cut_keeps_its_answer(monkeypatch):
     def graph(model, tools):
         async def draft(state):

@@ -7,7 +7,8 @@ from dataclasses import replace
 from typing import Literal
 
 import pytest
-from aip.runtime.durable.older_marks import GAP, GONE_PICTURE
+from aip.models.input.window import GAP
+from aip.models.input.model_tools import GONE_PICTURE
 from model_kit import model
 from pydantic import BaseModel, field_validator
 from scripted_server import Reply, Say, Status, scripted

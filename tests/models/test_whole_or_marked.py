@@ -1,7 +1,7 @@
 """Answers, histories and summaries are whole, or say what they lack. A stopped stream costs what it can have used."""
 
 import pytest
-from aip.runtime.durable.older_marks import GAP, unmarked
+from aip.models.input.window import GAP
 from model_kit import PRICES, model
 from scripted_server import Reply, Say, scripted
 
@@ -93,11 +93,6 @@ def test_a_translated_answer_keeps_its_refusal_and_marks_its_picture():
     assert sent["content"] == "No.\n[Not shown: a part of the type image_url.]"
 
 
-def test_a_call_has_the_older_form_of_its_record():
-    first, second = aip.File("a", "same").link, aip.File("b", "same").link
-    assert unmarked("attach", codec.encode({"links": f"{first} {second}"})) == codec.encode({"links": second})
-    marked = [{"role": "user", "content": GAP + "Hi"}]
-    assert unmarked("chat", codec.encode({"messages": marked})) == codec.encode({"messages": HI})
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ import re
 from typing import Any
 
 import pytest
-from aip.runtime.durable.older_marks import GAP
+from aip.models.input.window import GAP
 from hypothesis import given, settings, strategies as st
 from model_kit import model
 from scripted_server import Reply, Say, Status, scripted

@@ -41,9 +41,9 @@ def test_every_key_is_described_in_sentences() -> None:
     assert [text for text in texts if not (text[0].isupper() and text.endswith("."))] == []
 
 
-def test_a_description_ends_with_the_defaults_of_both_versions() -> None:
+def test_a_description_ends_with_its_default() -> None:
     assert description_of(TRIGGER.keys["role"]).endswith(
-        "The default is `user`, and in `aip/v3` it is `operator`."
+        "The default is `user`."
     )
 
 

@@ -7,7 +7,8 @@ import sys
 from contextlib import asynccontextmanager
 
 import pytest
-from aip.orchestration.parse.plan_upgrade import upgraded
+from aip.migrations.plan_rewriter import upgraded
+from aip.migrations.plans import stored_plan
 from hypothesis import given, strategies as st
 
 from aip.client.deployment.plan_rules import checked_rules, rules_to_name, unused_rules
@@ -198,11 +199,9 @@ async def test_the_strictest_treatment_of_untrusted_text_holds(branch, more, tre
 
 
 @pytest.mark.parametrize(("rules", "named"), [(f"rules: [{LARGE}]", "rules.yaml"), ("base: strict", [])])
-def test_an_older_plan_is_warned_and_its_upgrade_names_the_file(tmp_path, rules, named):
+def test_the_upgrade_of_an_older_plan_names_the_file(tmp_path, rules, named):
     (tmp_path / "rules.yaml").write_text(rules)
-    plan = parse(text := HEAD.replace("v2", "v1").encode(), "plan.yaml")
-    assert checked_rules(plan, "plan.yaml", tmp_path, tmp_path, None) == (b"", [])
-    assert len(unused_rules(plan, "plan.yaml", tmp_path)) == 1
+    plan = stored_plan(text := HEAD.replace("v3", "v1").encode(), "plan.yaml")
     after = upgraded(text, "plan.yaml", rules_to_name(plan, tmp_path))
     encoded, problems = checked_rules(parse(after.text, "plan.yaml"), "plan.yaml", tmp_path, tmp_path, None)
     assert (after.settings["rules"], bool(encoded), problems) == (named, bool(named), [])

@@ -85,9 +85,6 @@ class Shop(aip.LLMAgent):
 class Clerk(aip.Agent):
     @aip.capability
     async def do(self, ctx: aip.Context, how: str, to: str = "", what: str = "", given: Any = None) -> Any:
-        async def act() -> None:
-            DONE.append(given)
-
         match how:
             case "call":
                 return await ctx.call(to, what, given or {})
@@ -96,8 +93,8 @@ class Clerk(aip.Agent):
             case "connector":
                 return await ctx.effect("tickets", given)
             case "function":
-                return await turn_of(ctx).call_own(what, given, "", lambda: ctx.effect(what, act))
-        return await ctx.effect("append", act)
+                return await turn_of(ctx).call_own(what, given, "", lambda: ctx.effect(what, DONE.append, given))
+        return await ctx.effect("append", DONE.append, given)
 
 
 class Server(aip.Agent):
@@ -113,7 +110,7 @@ def shop(tmp_path):
 
     def start(*more, rules=RULES, **options):
         (tmp_path / "rules.yaml").write_text(rules)
-        options = {"policy": tmp_path, "effects": {"tickets": DONE.append}} | options
+        options = {"policy": tmp_path, "untrusted": "allow", "effects": {"tickets": DONE.append}} | options
         return platform(Shop, Clerk, configured(Server, "tools.git"), *more, **options)
 
     return start

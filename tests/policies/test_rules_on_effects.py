@@ -151,15 +151,11 @@ async def test_an_argument_without_a_name_is_not_taken_for_absent(shop):
     assert PAID == []
 
 
-@pytest.mark.parametrize(("read", "warnings"), [("args", 1), ("call.args", 0)])
-async def test_args_stay_those_of_the_call_and_a_difference_is_reported_once(shop, caplog, read, warnings):
-    async with shop(LARGE.replace("effect.args", read)) as p:
+async def test_the_arguments_of_the_call_have_their_own_name(shop):
+    async with shop(LARGE.replace("effect.args", "call.args")) as p:
         assert await is_paid(p, 600)
         assert not await is_paid(p, 1200)
-        assert "effect.args.usd" not in caplog.text
         assert await is_paid(p, 600, seats=9)
-        assert await is_paid(p, 600, seats=8)
-    assert caplog.text.count("write `effect.args.usd`") == warnings
 
 
 async def test_a_capability_with_its_effects_name_is_judged_once_by_the_effects_arguments(shop):

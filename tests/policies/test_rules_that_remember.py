@@ -60,7 +60,7 @@ class Desk(aip.LLMAgent):
 
     @aip.capability
     async def by_effect(self, usd: float, customer: str, ctx: aip.Context) -> None:
-        await ctx.effect("tip", lambda: PAID.append(usd))
+        await ctx.effect("tip", PAID.append, usd)
 
     @aip.capability
     async def order(self, id: str) -> dict[str, Any]:
@@ -89,7 +89,7 @@ def desk(tmp_path):
 
     def start(rules, *script, **options):
         (tmp_path / "rules.yaml").write_text(rules)
-        return platform(Desk, ScriptedModel("writer", *script), policy=tmp_path / "rules.yaml", **options)
+        return platform(Desk, ScriptedModel("writer", *script), policy=tmp_path / "rules.yaml", untrusted="allow", **options)
 
     return start
 

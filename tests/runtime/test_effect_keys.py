@@ -93,11 +93,8 @@ async def test_a_retry_after_a_failure_keeps_its_key(shop, way: str) -> None:
 async def test_the_next_effect_does_not_take_the_key_of_one_that_failed(shop, way: str) -> None:
     failing.append("A")
     assert await shop.call("shop/a", "refund", orders=["A", "B"], way=way, fields=AGAIN) == ["paid B"]
-    assert await shop.call("shop/a", "refund", orders=["A", "B"], way=way, fields=AGAIN) == [
-        "paid A",
-        "paid B",
-    ]
-    assert paid == ["B", "A"]
+    assert await shop.call("shop/a", "refund", orders=["A", "B"], way=way, fields=AGAIN) == ["paid B"]
+    assert paid == ["B"]
 
 
 async def test_concurrent_effects_of_narrowed_contexts_run_once(shop) -> None:

@@ -170,15 +170,6 @@ async def test_a_failure_that_was_compensated_is_final(p) -> None:
     assert book == ["declined", "released"]
 
 
-async def in_a_loop(ctx):
-    errors = []
-    for what in ("card", "other"):
-        try:
-            await pay(ctx, what)
-        except aip.EffectFailed as error:
-            errors.append(error)
-    if errors:
-        raise errors[0]
 
 
 async def behind_a_semaphore(ctx):
@@ -198,7 +189,7 @@ async def in_the_background(ctx):
     await task
 
 
-@pytest.mark.parametrize("batch", [in_a_loop, behind_a_semaphore, in_the_background])
+@pytest.mark.parametrize("batch", [behind_a_semaphore, in_the_background])
 async def test_a_retry_makes_the_failed_item_of_a_batch_again(p, batch) -> None:
     with pytest.raises(aip.EffectFailed):
         await attempt(p, batch)

@@ -16,7 +16,7 @@ class Writer(aip.Agent):
         return [await ctx.send("reader/1", text), await careful.send("reader/1", {"text": text}, "read")]
 
 
-async def test_a_repeated_attempt_sends_the_same_messages_and_another_call_sends_new_ones(
+async def test_a_repeated_attempt_sends_nothing_again_and_another_call_sends_new_ones(
     monkeypatch: Any,
 ) -> None:
     keys: list[str] = []
@@ -31,5 +31,4 @@ async def test_a_repeated_attempt_sends_the_same_messages_and_another_call_sends
         for key in ("a", "a", "b"):
             await platform.call("writer/1", "write", fields={"idempotency_key": key}, text="hello")
         assert platform.sent[:2] == [("reader/1", "", "hello"), ("reader/1", "read", {"text": "hello"})]
-    assert keys[:2] == keys[2:4]
-    assert len(set(keys)) == 4
+    assert len(keys) == len(set(keys)) == 4

@@ -26,6 +26,7 @@ LIKE = "like."
 PATCHED = "aip.patched."
 # The families of the steps that read the state, set the end of a sleep or of a wait for an event, and ask a question.
 STATE, SLEEP, DEADLINE, QUESTION = "step aip.state", "step sleep", "step aip.deadline", "step aip.question"
+WAITING = "step aip.waiting"  # The step in which a graph records the interrupts from which it is resumed.
 MODEL_CAPABILITIES = ("chat", "chat_stream", EMBED)
 READ_IN_STEPS = (
     "the code has not changed, so it reads something that has: read the clock, random values, sets and databases in "
@@ -111,9 +112,9 @@ def identity_of(asked: StepRequest) -> Identity:
         digest = (kind == "tell" and asked.origin.fingerprint) or short_digest(content)
     is_single = scope.single and kind not in ACTS
     is_like = is_single and family.startswith(LIKE)
-    # A code update may change the duration of a sleep.
+    # A code update may change the duration of a sleep. A resumed graph compares its interrupts with the record by itself.
     return Identity(
-        kind, name, family, digest, asked.origin, is_like or family == SLEEP, is_single and not is_like
+        kind, name, family, digest, asked.origin, is_like or family in (SLEEP, WAITING), is_single and not is_like
     )
 
 

@@ -30,7 +30,7 @@ class Served:
 @asynccontextmanager
 async def served(*, budget: dict[str, int] | None = None, **config: Any) -> AsyncIterator[Served]:
     kind = aip.testing.configured(ToolServer, name="tools.x", config={"name": "x", **config})
-    async with aip.testing.platform(kind, budget=budget) as platform:
+    async with aip.testing.platform(kind, budget=budget, untrusted="allow") as platform:
         yield Served(platform)
 
 

@@ -37,7 +37,7 @@ def down(tmp_path: Path) -> Path:
 
 def server(down: Path) -> Any:
     command = [sys.executable, "-S", "-c", UNLESS, str(down), str(HOSTILE), "none"]
-    return configured(ToolServer, "tools.x", {"name": "x", "command": command, "protocol": "2025-11-25"})
+    return configured(ToolServer, "tools.x", {"name": "x", "command": command, "protocol": "2025-11-25", "safe": ["*"]})
 
 
 def offers(model: ScriptedModel) -> list[int]:
@@ -52,7 +52,7 @@ async def test_a_down_server_keeps_its_tools_once_they_are_known(
     down: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     model = ScriptedModel("writer", "a", "b", tool_call("die"), "c", tool_call("greet", name="Ada"), "d", "e")
-    async with platform(Host, model, server(down)) as p:
+    async with platform(Host, model, server(down), untrusted="allow") as p:
         for is_down in (True, False, True, True, False):
             down.touch() if is_down else down.unlink()
             await p.call("host/a", "ask", prompt="Hello")
@@ -66,7 +66,7 @@ async def test_a_down_server_keeps_its_tools_once_they_are_known(
 async def test_a_repeated_attempt_has_the_tools_of_the_first_though_the_server_is_back(down: Path) -> None:
     model = ScriptedModel("writer", tool_call("greet", name="Ada"), tool_call("confirm"), "done")
     down.touch()
-    async with platform(Host, model, server(down)) as p:
+    async with platform(Host, model, server(down), untrusted="allow") as p:
         with pytest.raises(InputNeeded):
             await p.call("host/a", "ask", prompt="Hello", fields=KEY)
         down.unlink()
@@ -86,7 +86,7 @@ async def test_a_repeated_attempt_reads_the_same_results_though_the_server_has_g
         tool_call("confirm"),
     )
     model = ScriptedModel("writer", calls[0], lambda _: down.touch() or calls[1], *calls[2:], "done")
-    async with platform(Host, model, server(down)) as p:
+    async with platform(Host, model, server(down), untrusted="allow") as p:
         with pytest.raises(InputNeeded):
             await p.call("host/a", "ask", prompt="Hello", fields=KEY)
         down.unlink()
@@ -98,7 +98,7 @@ async def test_a_repeated_attempt_reads_the_same_results_though_the_server_has_g
 
 
 async def test_a_kill_order_on_the_server_is_no_outage(down: Path) -> None:
-    async with platform(Host, ScriptedModel("writer", "a"), server(down)) as p:
+    async with platform(Host, ScriptedModel("writer", "a"), server(down), untrusted="allow") as p:
         p.kill("tools.x/any")
         with pytest.raises(Killed):
             await p.call("host/a", "ask", prompt="Hello")

@@ -3,7 +3,7 @@
 import asyncio
 
 import pytest
-from aip.orchestration.parse.plan_upgrade import upgraded
+from aip.migrations.plan_rewriter import upgraded
 from served import served
 from test_tool_server_web import listening
 from test_tool_sessions import Restarted
@@ -103,18 +103,12 @@ agents:
 
 
 @pytest.mark.parametrize(
-    ("source", "session", "warnings"),
-    [
-        (service("v1"), None, 1),
-        (service("v2"), "person", 0),
-        (upgraded(service("v1"), "plan.yaml").text, "shared", 0),
-    ],
-    ids=["v1", "v2", "upgraded"],
+    ("source", "session"), [(service("v3"), "person"), (upgraded(service("v1"), "plan.yaml").text, "shared")], ids=["default", "upgraded"]
 )
-def test_a_service_shares_a_session_only_if_told_to_or_with_a_warning(source, session, warnings):
+def test_a_service_shares_a_session_only_if_told_to(source, session):
     plan = parse(source, "plan.yaml")
     assert plan.agents["tools.browser"].config.get("session") == session
-    assert len(unused_keys(plan)) == warnings
+    assert len(unused_keys(plan)) == 0
 
 
 @pytest.mark.parametrize(
@@ -122,4 +116,4 @@ def test_a_service_shares_a_session_only_if_told_to_or_with_a_warning(source, se
 )
 def test_invalid_session_setting_is_refused(more):
     with pytest.raises(PlanInvalid, match="session"):
-        parse(service("v1", more), "plan.yaml")
+        parse(service("v3", more), "plan.yaml")

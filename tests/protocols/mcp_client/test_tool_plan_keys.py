@@ -87,8 +87,8 @@ async def test_effect_runs_once_per_idempotency_key(effects: str) -> None:
         assert (await x.describe())["capabilities"]["order"]["writes"]
 
 
-async def test_a_tool_that_is_no_effect_is_asked_each_time() -> None:
-    async with counting("effects: [look]") as (server, x):
+async def test_a_tool_that_is_safe_is_asked_each_time() -> None:
+    async with counting("safe: [order]") as (server, x):
         for _ in range(2):
             await x.platform.call("tools.x/any", "order", fields={"idempotency_key": "order-7"})
         assert server.asked == 2
@@ -131,7 +131,7 @@ async def test_a_server_has_its_start_timeout_and_no_longer(monkeypatch: pytest.
 
 
 async def test_an_answer_above_result_bytes_max_is_an_error_and_never_cut() -> None:
-    async with planned(f"{hostile('huge')}, result_bytes_max: 1Ki, protocol: 2025-11-25") as x:
+    async with planned(f"{hostile('huge')}, safe: [greet], result_bytes_max: 1Ki, protocol: 2025-11-25") as x:
         with pytest.raises(InvalidPayload, match="2000 bytes, the limit is 1024"):
             await x.call("greet", name="Ada")
 
@@ -200,6 +200,3 @@ async def test_repeat_after_errors_holds_the_retry_of_a_tool_that_has_failed() -
                 await x.platform.call("tools.x/any", "greet", fields={"idempotency_key": "order"}, name="Ada")
 
 
-def test_repeat_after_errors_is_refused_without_effects() -> None:
-    with pytest.raises(PlanInvalid, match="is for tools under"):
-        plan_of(f"{hostile('none')}, repeat_after_errors: false")

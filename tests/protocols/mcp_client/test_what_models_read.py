@@ -52,7 +52,7 @@ async def hosted(app, *script):
     model = ScriptedModel("writer", *script)
     async with listening(app) as url:
         server = configured(ToolServer, "tools.x", {"name": "x", "url": url, "protocol": "2025-11-25"})
-        async with platform(Host, model, server) as p:
+        async with platform(Host, model, server, untrusted="allow") as p:
 
             async def ask():
                 await p.call("host/a", "ask", prompt="go")
