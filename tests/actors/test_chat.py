@@ -14,7 +14,6 @@ from typing import Any, ClassVar
 import httpx2
 import processes_kit
 import pytest
-from aip.models.input.window import GAP
 from messages_kit import Sender, sending
 from processes_kit import POOL
 
@@ -28,6 +27,7 @@ from aip.governance.projects import DEFAULT, Project, ProjectStore, Role
 from aip.governance.projects.project import mint
 from aip.messaging import QueueFull, chats
 from aip.messaging.chat_context import STOPPED, WITHDRAWN
+from aip.models.input.window import GAP
 
 ADA = Caller("user:ada", Project(DEFAULT), Role.OPERATOR)
 USAGE = {"input_tokens": 7, "output_tokens": 3, "tokens": 10, "usd_micro": 5, "requests": 1}

@@ -87,7 +87,9 @@ class Helper(aip.Agent):
     ],
 )
 async def test_the_code_does_not_start_while_the_probe_fails(capability: str, program: Any) -> None:
-    async with platform(running(program), configured(Helper, "helper"), model := Model(), untrusted="allow") as p:
+    async with platform(
+        running(program), configured(Helper, "helper"), model := Model(), untrusted="allow"
+    ) as p:
         outcome = None
         for _ in range(4):
             outcome = await attempt(p, capability, outcome)

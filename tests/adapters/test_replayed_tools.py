@@ -76,7 +76,9 @@ async def test_tools_that_wait_for_each_other_do_not_delay_an_approval(monkeypat
 
     model = ScriptedModel("writer", [tool_call("locked", what=one) for one in "AB"], "Done.")
     desk = configured(agent_of(pydantic_ai.Agent(tools=[locked])), "desk")
-    async with platform(desk, Boss, model, approver=lambda _: True, repeat_framework_tools=["locked"], untrusted="allow") as p:
+    async with platform(
+        desk, Boss, model, approver=lambda _: True, repeat_framework_tools=["locked"], untrusted="allow"
+    ) as p:
         assert await p.call("desk/a", "ask", prompt="Sign.") == "Done."
         assert len(p.approvals) == 2
 

@@ -205,7 +205,9 @@ async def test_a_crash_repeats_at_most_the_request_that_it_cuts_off(
     vendor: Server, loop: Any, how: str
 ) -> None:
     async def crashed(writes: int) -> Crash:
-        async with platform(running(lambda _: loop(how)), model := writer(), untrusted="allow", repeat_framework_tools=TOOLS) as p:
+        async with platform(
+            running(lambda _: loop(how)), model := writer(), untrusted="allow", repeat_framework_tools=TOOLS
+        ) as p:
             crash, fields = Crash(p.cells[CELL], writes), {"idempotency_key": "work"}
             assert await across(p, crash, lambda: p.call("app/a", "durable", fields=fields)) == "It is done."
         assert len(model.requests) <= 4, writes

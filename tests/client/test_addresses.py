@@ -147,8 +147,6 @@ def test_two_services_of_one_class_keep_their_agents_apart_and_reach_each_other(
     assert ledger.read_text().split() == ["held", "freed"]
 
 
-
-
 async def test_a_test_resolves_the_same_spellings(plan):
     async with aip.testing.platform(plan=plan, cells=2) as p:
         for (kind, public), key in itertools.product(SPELLINGS.items(), KEYS):

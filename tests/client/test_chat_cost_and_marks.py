@@ -11,7 +11,6 @@ from fastapi import FastAPI
 from fastapi.testclient import TestClient
 
 sys.path += [str(Path(__file__).parents[1] / folder) for folder in ("models", "compute/sandbox")]
-from aip.models.input.window import GAP
 from sandbox_kit import needs_container
 from scripted_server import Say, Stall, scripted
 
@@ -19,6 +18,7 @@ import aip
 from aip.cli.framework.session import Session
 from aip.cli.main import aip as command_line
 from aip.models.input.chat_history import CUT_MARK
+from aip.models.input.window import GAP
 from aip.storage.settings import Home
 from aip.testing import ScriptedModel, application, tool_call
 

@@ -234,5 +234,3 @@ def test_the_command_shows_a_grown_total_of_a_task_before_it_approves(branches):
     assert json.loads(approve(second["id"], "--total", "1300", "-o", "json").stdout)["id"] == second["id"]
     branches.platform.result(run)
     assert branches.paid("pat") == [600, 700]
-
-

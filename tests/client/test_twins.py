@@ -10,6 +10,8 @@ from address_kit import write_bank
 from simulation.releases import ROOT, has_commit
 from warm_python import WARM_PYTHON
 
+from aip.migrations.plan_rewriter import upgraded
+
 RELEASE = "4a47d73b"
 pytestmark = pytest.mark.skipif(not has_commit(RELEASE), reason="needs git's history")
 
@@ -141,6 +143,10 @@ def run(program: str, app: Path, code: Path) -> None:
     assert ran.returncode == 0, ran.stderr[-4_000:]
 
 
+def upgrade_plan(path):
+    path.write_bytes(upgraded(path.read_bytes(), path.name).text)
+
+
 @pytest.mark.matrix(first=1)
 @pytest.mark.parametrize(("version", "is_edited"), [("v2", False), ("v1", True)])
 def test_states_effects_timers_and_waiting_work_of_twins_go_on(tmp_path, release, version, is_edited):
@@ -148,6 +154,7 @@ def test_states_effects_timers_and_waiting_work_of_twins_go_on(tmp_path, release
     run(BEFORE, app, release)
     if is_edited:  # The first start of the new release then updates the service.
         (app / "notes.py").write_text("VERSION = 2\n")
+    upgrade_plan(app / "bank.yaml")
     run(AFTER, app, ROOT)
 
 
@@ -169,6 +176,7 @@ assert len(Path(LEDGER).read_text().splitlines()) == 1
 
 @pytest.mark.nightly
 def test_a_twins_waiting_work_that_has_recorded_its_own_address_goes_on(tmp_path, release):
-    app = write_bank(tmp_path / "app", "agents").parent
+    app = write_bank(tmp_path / "app", "agents", version="v2").parent
     run(SIGNING, app, release)
+    upgrade_plan(app / "bank.yaml")
     run(SIGNED, app, ROOT)

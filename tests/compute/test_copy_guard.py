@@ -11,9 +11,7 @@ from pathlib import Path
 
 import pytest
 
-import aip
-from aip.compute.bundle import ORIGIN_FILE, pack
-from aip.testing import platform
+from aip.compute.bundle import pack
 
 PROGRAM = """
 import json, logging.handlers, os, shutil, sqlite3, sys, tempfile
@@ -89,14 +87,8 @@ def outcomes(bundle: Path, statements: list[str]) -> dict[str, str]:
 
 
 def test_writes_to_the_project_copy_never_pass_silently(
-    bundle: Path, 
+    bundle: Path,
 ) -> None:
     expected = dict.fromkeys(OF_THE_PROJECT, "refused") | dict.fromkeys(NEW, "refused")
     expected |= dict.fromkeys(HARMLESS, "works") | {LOG: "warns"}
     assert outcomes(bundle, list(expected)) == expected
-
-
-
-
-
-

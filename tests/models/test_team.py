@@ -199,7 +199,15 @@ async def test_the_rights_of_a_member_bind_its_descendants() -> None:
     assert seen == []
 
 
-@pytest.mark.parametrize("losses", [1, pytest.param(LOST_MAX + 1, marks=pytest.mark.xfail(strict=True, reason="The retry stops with StepsDiverged."))])
+@pytest.mark.parametrize(
+    "losses",
+    [
+        1,
+        pytest.param(
+            LOST_MAX + 1, marks=pytest.mark.xfail(strict=True, reason="The retry stops with StepsDiverged.")
+        ),
+    ],
+)
 async def test_a_lost_child_continues_from_its_records(losses: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """W12."""
     monkeypatch.setattr("aip.models.team.LOST_PAUSE_S", 0)

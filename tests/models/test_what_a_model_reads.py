@@ -7,8 +7,6 @@ from dataclasses import replace
 from typing import Literal
 
 import pytest
-from aip.models.input.window import GAP
-from aip.models.input.model_tools import GONE_PICTURE
 from model_kit import model
 from pydantic import BaseModel, field_validator
 from scripted_server import Reply, Say, Status, scripted
@@ -17,6 +15,8 @@ import aip
 from aip.errors import Denied, NotFound, UsageError
 from aip.models import llm_agent, team
 from aip.models.attachments import HANDED_BY_LINK
+from aip.models.input.model_tools import GONE_PICTURE
+from aip.models.input.window import GAP
 from aip.models.summary import FAILURES_MAX, LACKING
 from aip.runtime import codec
 from aip.runtime.durable.step_request import StepRequest, identity_of

@@ -1,7 +1,6 @@
 """Answers, histories and summaries are whole, or say what they lack. A stopped stream costs what it can have used."""
 
 import pytest
-from aip.models.input.window import GAP
 from model_kit import PRICES, model
 from scripted_server import Reply, Say, scripted
 
@@ -10,10 +9,10 @@ from aip.errors import AIPError
 from aip.models.exchange import CONTINUATIONS_MAX
 from aip.models.history import for_endpoint
 from aip.models.input.chat_history import CUT_MARK
+from aip.models.input.window import GAP
 from aip.models.meter import Bound, StreamMeter
 from aip.models.prices import Prices
 from aip.models.summary import INCOMPLETE
-from aip.runtime import codec
 from aip.testing import configured, platform
 
 HI = [{"role": "user", "content": "Hi"}]
@@ -91,8 +90,6 @@ def test_a_translated_answer_keeps_its_refusal_and_marks_its_picture():
     }
     (sent,) = for_endpoint([message], "any", as_written=False)
     assert sent["content"] == "No.\n[Not shown: a part of the type image_url.]"
-
-
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,6 @@ import re
 from typing import Any
 
 import pytest
-from aip.models.input.window import GAP
 from hypothesis import given, settings, strategies as st
 from model_kit import model
 from scripted_server import Reply, Say, Status, scripted
@@ -19,7 +18,7 @@ from aip.models import LLMAgent, PromptTooLong, Unreachable
 from aip.models.conversation import Conversation
 from aip.models.input.chat_history import Exchange
 from aip.models.input.model_tools import Reference, chosen
-from aip.models.input.window import Window
+from aip.models.input.window import GAP, Window
 from aip.testing import configured, platform
 
 TOO_LONG = Reply({"error": {"code": "context_length_exceeded", "message": "too many tokens"}}, 400)

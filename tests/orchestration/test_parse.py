@@ -82,7 +82,10 @@ def plan_of(tasks: str, more: str = "") -> Plan:
 
 def test_plan_using_every_key_is_parsed() -> None:
     plan = parse(WHOLE.encode(), "plan.yaml")
-    assert (plan.name, dict(plan.labels)) == ("market-report", {"team": "research", "on": "yes", "aip.untrusted": "approval"})
+    assert (plan.name, dict(plan.labels)) == (
+        "market-report",
+        {"team": "research", "on": "yes", "aip.untrusted": "approval"},
+    )
     assert plan.inputs["topic"].required
     assert not plan.inputs["sources"].required
     assert plan.inputs["sources"].default == 3

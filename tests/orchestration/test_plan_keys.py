@@ -42,9 +42,7 @@ def test_every_key_is_described_in_sentences() -> None:
 
 
 def test_a_description_ends_with_its_default() -> None:
-    assert description_of(TRIGGER.keys["role"]).endswith(
-        "The default is `user`."
-    )
+    assert description_of(TRIGGER.keys["role"]).endswith("The default is `user`.")
 
 
 @pytest.mark.parametrize(("declared", "config", "plan"), CONFIGURED, ids=["model", "tool", "a2a"])

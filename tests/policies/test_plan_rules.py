@@ -7,12 +7,12 @@ import sys
 from contextlib import asynccontextmanager
 
 import pytest
-from aip.migrations.plan_rewriter import upgraded
-from aip.migrations.plans import stored_plan
 from hypothesis import given, strategies as st
 
-from aip.client.deployment.plan_rules import checked_rules, rules_to_name, unused_rules
+from aip.client.deployment.plan_rules import checked_rules, rules_to_name
 from aip.errors import ApprovalDenied, Denied, PlanInvalid
+from aip.migrations.plan_rewriter import upgraded
+from aip.migrations.plans import stored_plan
 from aip.orchestration.parse import parse
 from aip.testing import platform
 

@@ -93,7 +93,9 @@ class Clerk(aip.Agent):
             case "connector":
                 return await ctx.effect("tickets", given)
             case "function":
-                return await turn_of(ctx).call_own(what, given, "", lambda: ctx.effect(what, DONE.append, given))
+                return await turn_of(ctx).call_own(
+                    what, given, "", lambda: ctx.effect(what, DONE.append, given)
+                )
         return await ctx.effect("append", DONE.append, given)
 
 

@@ -89,7 +89,13 @@ def desk(tmp_path):
 
     def start(rules, *script, **options):
         (tmp_path / "rules.yaml").write_text(rules)
-        return platform(Desk, ScriptedModel("writer", *script), policy=tmp_path / "rules.yaml", untrusted="allow", **options)
+        return platform(
+            Desk,
+            ScriptedModel("writer", *script),
+            policy=tmp_path / "rules.yaml",
+            untrusted="allow",
+            **options,
+        )
 
     return start
 

@@ -1,4 +1,4 @@
-"""W23: two people chat with a framework's agent through the gateway, while its model says 429 and a third one approves."""
+"""W28: two people chat with a framework's agent through the gateway, while its model says 429 and a third one approves."""
 
 # ruff: noqa: F811
 

@@ -139,7 +139,7 @@ def test_a_call_goes_on_as_a_message(running: Platform, book: Path) -> None:
 def test_the_retry_of_an_effect_that_has_raised_waits_for_its_own_approval(
     running: Platform, book: Path, capability: str
 ) -> None:
-    """E10, and G6 for the call as a method."""
+    """E12, and G7 for the call as a method."""
     with pytest.raises(ApprovalNeeded) as waiting:
         running.call("payer/mailing", capability, {"book": str(book)})
     message = waiting.value.details["message_id"]

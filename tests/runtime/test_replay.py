@@ -170,8 +170,6 @@ async def test_a_failure_that_was_compensated_is_final(p) -> None:
     assert book == ["declined", "released"]
 
 
-
-
 async def behind_a_semaphore(ctx):
     room = asyncio.Semaphore()
 

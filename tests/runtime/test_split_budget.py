@@ -90,7 +90,9 @@ async def test_next_attempt_gets_the_remainder_of_the_part():
         ask = {"parts": {"a": [70]}, "limit": 100}
         same = {"idempotency_key": "r-1/plan/0"}
         assert await p.call("planner/a", "share", fields=same, **ask) == {"a": ["done"]}
-        assert await p.call("planner/a", "share", fields=same, parts={"a": [70, 40]}, limit=100) == {"a": ["done", "refused"]}
+        assert await p.call("planner/a", "share", fields=same, parts={"a": [70, 40]}, limit=100) == {
+            "a": ["done", "refused"]
+        }
         other = {"idempotency_key": "r-1/plan/1"}
         assert await p.call("planner/a", "share", fields=other, **ask) == {"a": ["done"]}
 

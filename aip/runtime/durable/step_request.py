@@ -114,7 +114,13 @@ def identity_of(asked: StepRequest) -> Identity:
     is_like = is_single and family.startswith(LIKE)
     # A code update may change the duration of a sleep. A resumed graph compares its interrupts with the record by itself.
     return Identity(
-        kind, name, family, digest, asked.origin, is_like or family in (SLEEP, WAITING), is_single and not is_like
+        kind,
+        name,
+        family,
+        digest,
+        asked.origin,
+        is_like or family in (SLEEP, WAITING),
+        is_single and not is_like,
     )
 
 

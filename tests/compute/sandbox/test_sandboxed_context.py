@@ -1,4 +1,4 @@
-"""W23 in a sandbox, which learns from its cell how far the replay has come."""
+"""W28 in a sandbox, which learns from its cell how far the replay has come."""
 
 from __future__ import annotations
 
@@ -26,7 +26,9 @@ async def test_a_repeated_change_keeps_its_order_or_stops_the_work() -> None:
     needs_container()
     found = await asyncio.to_thread(inspect_sandboxed, FOLDER, [ENTRY], here(), Demand(), random.Random(1))
     till = configured(Sandboxed, "till", entry=ENTRY, code_root=str(FOLDER), manifest=found[ENTRY])
-    async with platform(till, ScriptedModel("writer", *[answer] * 20), skip_time=True) as p:
+    async with platform(
+        till, ScriptedModel("writer", *[answer] * 20), skip_time=True, untrusted="allow"
+    ) as p:
         assert await p.call("till/a", "add", overtakes=False, timeout_s=300) == 111
         with pytest.raises(StepsDiverged, match="may have lost this change"):
             await p.call("till/a", "add", overtakes=True, timeout_s=300)

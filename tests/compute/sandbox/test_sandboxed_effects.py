@@ -1,4 +1,4 @@
-"""E10 and G6 in a sandbox: effects that raise, and capabilities that are called as methods."""
+"""E12 and G7 in a sandbox: effects that raise, and capabilities that are called as methods."""
 
 import asyncio
 import dataclasses
@@ -91,11 +91,8 @@ class Till(aip.Agent):
         return Receipt(usd)
 
     @aip.capability(durable=True)
-    async def cancel_order(self, ctx: aip.Context) -> list[int | str]:
-        try:
-            await self.refund(1, ctx, "mail")
-        except KeyError as error:
-            return [error.args[0], (await self.refund(2, ctx)).usd]
+    async def cancel_order(self, ctx: aip.Context) -> None:
+        await self.refund(1, ctx)
 """
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 paid: list[int] = []
@@ -114,26 +111,27 @@ async def p(tmp_path_factory):
         Sandboxed, "till", entry=ENTRY, code_root=str(folder), manifest=manifests[ENTRY]
     )
     effects = {"bank": lambda request: paid.append(request["usd"])}
-    async with aip.testing.platform(till, effects=effects, approver=lambda _: True) as running:
+    async with aip.testing.platform(
+        till, effects=effects, approver=lambda _: True, untrusted="allow"
+    ) as running:
         yield running
 
 
-async def test_a_method_call_is_approved_and_keeps_its_types(p):
+async def test_a_method_call_is_refused(p):
     paid.clear()
-    p.approvals.clear()
-    assert await p.call("till/a", "cancel_order") == ["no address", 2]
-    assert (paid, [asked.arguments["usd"] for asked in p.approvals]) == ([1, 2], [1, 2])
+    with pytest.raises(aip.errors.UsageError, match="refund is called as a method"):
+        await p.call("till/a", "cancel_order")
+    assert paid == []
 
 
 @pytest.mark.parametrize(
     ("arguments", "code", "approvals"),
     [
-        ({"usd": 5, "ending": "mail"}, "agent.failed", 2),
         ({"usd": 5, "ending": "declined"}, "effect.failed", 1),
         ({"usd": "five"}, "payload.invalid", 1),
     ],
 )
-async def test_only_a_try_that_may_have_acted_uses_its_approval(p, arguments, code, approvals):
+async def test_a_try_that_has_not_acted_keeps_its_approval(p, arguments, code, approvals):
     p.approvals.clear()
     for _ in range(2):
         with pytest.raises(aip.AIPError) as raised:
@@ -143,10 +141,10 @@ async def test_only_a_try_that_may_have_acted_uses_its_approval(p, arguments, co
 
 
 @pytest.mark.parametrize("capability", ["collect", "collect_plainly"])
-async def test_the_second_work_that_books_one_effect_is_warned(p, capability, caplog):
-    for warnings in range(2):
+async def test_the_second_work_that_books_one_effect_is_refused(p, capability):
+    await p.call("till/books", capability, key=capability)
+    with pytest.raises(aip.errors.UsageError, match="may be counted twice"):
         await p.call("till/books", capability, key=capability)
-        assert caplog.text.count("once_per") == warnings
 
 
 async def test_a_transaction_is_refused(p):

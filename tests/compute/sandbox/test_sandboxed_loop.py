@@ -62,7 +62,7 @@ async def p():
     )
     effects = {"bank": lambda wish: paid.append(wish["usd"]) or "paid"}
     models = (aip.testing.configured(Writer, f"models.{name}") for name in ("writer", "second"))
-    async with aip.testing.platform(support, *models, effects=effects) as running:
+    async with aip.testing.platform(support, *models, effects=effects, untrusted="allow") as running:
         yield running
 
 

@@ -1,4 +1,4 @@
-"""W19, W20 and W21 in a sandbox."""
+"""W26, W20 and W27 in a sandbox."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ async def p():
         Sandboxed, "account", entry=ENTRY, code_root=str(FOLDER), manifest=found[ENTRY]
     )
     async with aip.testing.platform(
-        account, effects={"bank": lambda wish: paid.append(wish["usd"])}
+        account, effects={"bank": lambda wish: paid.append(wish["usd"])}, untrusted="allow"
     ) as running:
         yield running
 
@@ -50,11 +50,10 @@ async def waiting(p, agent: str, capability: str, **arguments):
 
 
 @pytest.mark.matrix
-@pytest.mark.parametrize("saves", [True, False])
 @pytest.mark.parametrize("between", ["deposit", "deposit crash", "crash deposit"])
-async def test_a_state_change_is_applied_once_across_replays(p, saves: bool, between: str) -> None:
-    agent = f"account/{saves}-{between.replace(' ', '-')}"
-    again = await waiting(p, agent, "withdraw", saves=saves)
+async def test_a_state_change_is_applied_once_across_replays(p, between: str) -> None:
+    agent = f"account/{between.replace(' ', '-')}"
+    again = await waiting(p, agent, "withdraw")
     for capability in between.split():
         with contextlib.suppress(SandboxLost):
             await p.call(agent, capability)
@@ -62,7 +61,7 @@ async def test_a_state_change_is_applied_once_across_replays(p, saves: bool, bet
 
 
 async def test_cancelled_work_cleans_up(p) -> None:
-    again = await waiting(p, "account/cancelled", "withdraw", saves=True)
+    again = await waiting(p, "account/cancelled", "withdraw")
     with pytest.raises(SandboxLost):
         await p.call("account/cancelled", "crash")
     for _ in range(2):

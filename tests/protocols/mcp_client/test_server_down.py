@@ -37,7 +37,9 @@ def down(tmp_path: Path) -> Path:
 
 def server(down: Path) -> Any:
     command = [sys.executable, "-S", "-c", UNLESS, str(down), str(HOSTILE), "none"]
-    return configured(ToolServer, "tools.x", {"name": "x", "command": command, "protocol": "2025-11-25", "safe": ["*"]})
+    return configured(
+        ToolServer, "tools.x", {"name": "x", "command": command, "protocol": "2025-11-25", "safe": ["*"]}
+    )
 
 
 def offers(model: ScriptedModel) -> list[int]:

@@ -45,7 +45,9 @@ async def asking(budget: int = 1_000, **config: Any) -> AsyncIterator[aip.testin
         ToolServer, name="tools.x", config={"name": "x", "command": COMMAND, **config}
     )
     writer = aip.testing.configured(Writer, name="models.writer")
-    async with aip.testing.platform(server, writer, budget={"tokens": budget, "tool_calls": 100}, untrusted="allow") as platform:
+    async with aip.testing.platform(
+        server, writer, budget={"tokens": budget, "tool_calls": 100}, untrusted="allow"
+    ) as platform:
         yield platform
 
 

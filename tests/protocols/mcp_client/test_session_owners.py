@@ -3,12 +3,12 @@
 import asyncio
 
 import pytest
-from aip.migrations.plan_rewriter import upgraded
 from served import served
 from test_tool_server_web import listening
 from test_tool_sessions import Restarted
 
 from aip.errors import BulkheadFull, PlanInvalid
+from aip.migrations.plan_rewriter import upgraded
 from aip.orchestration.parse import parse
 from aip.orchestration.parse.check import unused_keys
 from aip.protocols.mcp.config import ServerConfig
@@ -103,7 +103,9 @@ agents:
 
 
 @pytest.mark.parametrize(
-    ("source", "session"), [(service("v3"), "person"), (upgraded(service("v1"), "plan.yaml").text, "shared")], ids=["default", "upgraded"]
+    ("source", "session"),
+    [(service("v3"), "person"), (upgraded(service("v1"), "plan.yaml").text, "shared")],
+    ids=["default", "upgraded"],
 )
 def test_a_service_shares_a_session_only_if_told_to(source, session):
     plan = parse(source, "plan.yaml")

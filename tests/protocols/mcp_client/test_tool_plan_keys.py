@@ -14,7 +14,7 @@ from mcp.server import MCPServer
 from served import HOSTILE, Served, served
 from test_tool_server_web import SEEN, heard, listening, server as friendly
 
-from aip.errors import EffectInDoubt, InvalidPayload, NotFound, PlanInvalid
+from aip.errors import EffectInDoubt, InvalidPayload, NotFound
 from aip.orchestration.parse import parse, vocabulary as v
 from aip.orchestration.parse.agents import TOOL
 from aip.orchestration.plan import Plan
@@ -198,5 +198,3 @@ async def test_repeat_after_errors_holds_the_retry_of_a_tool_that_has_failed() -
         for kind in ToolFailed, EffectInDoubt:
             with pytest.raises(kind):
                 await x.platform.call("tools.x/any", "greet", fields={"idempotency_key": "order"}, name="Ada")
-
-

@@ -3,9 +3,18 @@
 import asyncio
 import os
 import random
+from dataclasses import dataclass
 from decimal import Decimal
 
 import aip
+
+
+def charge(how: str) -> str:
+    if how == "late":
+        raise RuntimeError("no payment") from TimeoutError()
+    if how == "unsure":
+        raise aip.errors.EffectInDoubt("the bank is unsure")
+    return object()
 
 
 class Support(aip.LLMAgent):
@@ -19,15 +28,11 @@ class Support(aip.LLMAgent):
 
     @aip.capability(effect=True)
     def charge(self, how: str) -> str:
-        if how == "late":
-            raise RuntimeError("no payment") from TimeoutError()
-        if how == "unsure":
-            raise aip.errors.EffectInDoubt("the bank is unsure")
-        return object()
+        return charge(how)
 
     @aip.capability(durable=True)
     async def bill(self, how: str, ctx: aip.Context) -> str:
-        return await ctx.effect("bill", lambda: self.charge(how))
+        return await ctx.effect("bill", charge, how)
 
     @aip.capability(durable=True)
     async def draw(self, ctx: aip.Context) -> list[float]:
@@ -51,7 +56,7 @@ class Support(aip.LLMAgent):
                 await asyncio.wait_for(ctx.step("load", lambda: asyncio.sleep(random.choice([0, 9]))), 0.2)
             except TimeoutError:
                 usd += 100
-            return await ctx.step("price", lambda: Decimal(usd))
+            return await ctx.step("price", Decimal, usd)
 
         prices = [
             await one for one in asyncio.as_completed([asyncio.create_task(priced(n)) for n in range(8)])
@@ -62,35 +67,37 @@ class Support(aip.LLMAgent):
         return [str(price * 2) for price in prices]
 
 
+@dataclass
+class Books:
+    balance: int = 100
+
+    def add(self, usd: int) -> int:
+        self.balance += usd
+        return self.balance
+
+
 class Account(aip.Agent):
-    async def on_start(self, ctx: aip.Context) -> None:
-        self.balance = 100 if ctx.restored is None else ctx.restored
+    State = Books
 
     @aip.capability
     async def deposit(self, ctx: aip.Context) -> int:
-        self.balance += 5
-        await ctx.checkpoint(self.balance)
-        return self.balance
+        return await ctx.update(Books.add, 5)
 
     @aip.capability
     async def crash(self) -> None:
         os._exit(1)
 
     @aip.capability(durable=True)
-    async def withdraw(self, saves: bool, ctx: aip.Context) -> list:
-        before, began = self.balance, await ctx.now()
-        self.balance -= await ctx.effect("pay", abs, -10)
-        if saves:
-            await ctx.checkpoint(self.balance)
+    async def withdraw(self, ctx: aip.Context) -> list:
+        before, began = (await ctx.state()).balance, await ctx.now()
+        await ctx.update(Books.add, -await ctx.effect("pay", abs, -10))
         try:
             await ctx.question("Go on?", name="go")
         except asyncio.CancelledError:
-            self.balance += 10
+            await ctx.update(Books.add, 10)
             await ctx.effect("bank", {"usd": -10})
             raise
-        finally:
-            await ctx.checkpoint(self.balance)
-        return [before, self.balance, began <= await ctx.now()]
+        return [before, (await ctx.state()).balance, began <= await ctx.now()]
 
     @aip.capability(durable=True)
     async def settle(self, ctx: aip.Context) -> None:
