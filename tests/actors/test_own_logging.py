@@ -52,5 +52,5 @@ def test_both_logs_have_each_line_once(setup: str, tmp_path: Path) -> None:
     subprocess.run([sys.executable, "-c", PROGRAM, setup], cwd=tmp_path, check=True)
     lines = (tmp_path / "runs/r-a/log.jsonl").read_text().splitlines()
     for log in ("\n".join(json.loads(line)["text"] for line in lines), (tmp_path / "shop.log").read_text()):
-        texts = ("from the context", "from the shop", "Traceback", "KeyError: 'A17'")
+        texts = ("from the context", "from the shop", ", in order", "KeyError: 'A17'")
         assert [log.count(text) for text in texts] == [1] * 4, log

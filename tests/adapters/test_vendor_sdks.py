@@ -53,7 +53,7 @@ def writer(*script: Any) -> ScriptedModel:
 async def carry_out(name: str, arguments: Any) -> str:
     line = f"{name} {(json.loads(arguments) if isinstance(arguments, str) else arguments)['order']}"
     if IN_EFFECTS:
-        await current_context().effect("carry_out", ledger.append, line)
+        await current_context().effect(name, ledger.append, line)
     else:
         ledger.append(line)
     return "done"

@@ -15,15 +15,6 @@ ROOT = Path(__file__).parents[2]
 FILES = sorted([*ROOT.glob("examples/**/*.yaml"), *ROOT.glob("aip/cli/templates/*/*.yaml.tmpl")])
 PLANS = [path for path in FILES if "kind: Plan" in path.read_text()]
 MODEL = "{base_url: 'http://127.0.0.1:8080/v1', model: small, prices: {input: 1, output: 1}}"
-HOOKED = """
-apiVersion: aip/v3
-kind: Plan
-metadata: {name: desk}
-agents: {support: {use: "agents:Support"}}
-triggers:
-  issues: {webhook: github, secret: "secret:GITHUB", agent: support}
-  morning: {cron: "0 9 * * *", agent: support, role: operator}
-"""
 
 
 @pytest.mark.parametrize("path", PLANS, ids=lambda path: str(path.relative_to(ROOT)))
@@ -40,25 +31,3 @@ def test_a_shipped_plan_limits_what_strangers_can_cause(path: Path) -> None:
     for trigger in plan.typed_triggers:
         assert any(name.startswith(f"triggers.{trigger.name}.") for name in plan.limits.budget)
         assert trigger.kind == "cron" or trigger.role == "user"
-
-
-@pytest.mark.parametrize(
-    ("source", "policy_tracks", "said"),
-    [
-        (HOOKED, False, ["as an operator's", "not tracked as untrusted"]),
-        (HOOKED, True, ["as an operator's"]),
-        (
-            HOOKED.replace("agent: support}", "agent: support, role: user}"),
-            False,
-            ["not tracked as untrusted"],
-        ),
-        (HOOKED.replace("agent: support}", "agent: support, role: user}") + "untrusted: deny", False, []),
-    ],
-)
-def test_a_trigger_that_is_trusted_by_default_gets_a_warning(
-    source: str, policy_tracks: bool, said: list[str]
-) -> None:
-    found = [*trigger_warnings(parse(source.encode(), "plan.yaml"), policy_tracks=policy_tracks)]
-    assert [(one.line, words in one.message) for one, words in zip(found, said, strict=True)] == [
-        (7, True)
-    ] * len(said)

@@ -52,6 +52,7 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 @asynccontextmanager
 async def platform() -> AsyncIterator[aip.testing.TestPlatform]:
     async with aip.testing.platform(Memory, Friend, Vault) as running:
+        running.is_service = False  # As in a run, all calls share one session.
         yield running
 
 

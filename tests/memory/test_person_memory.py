@@ -1,7 +1,6 @@
 """Each person has a memory across conversations, which a model consolidates into facts."""
 
 import json
-import logging
 import shutil
 import time
 import uuid
@@ -224,10 +223,9 @@ def test_contradictory_settings_are_refused(memory, said):
         check(memory)
 
 
-def test_a_memory_that_all_people_share_gets_a_warning(caplog):
-    with caplog.at_level(logging.WARNING):
+def test_a_memory_that_all_people_share_is_refused():
+    with pytest.raises(UsageError, match="all people who chat with support share the memory 'customers'"):
         check({"recall": 5, "name": "customers"})
-    assert "all people who chat with support share the memory 'customers'" in caplog.text
 
 
 def test_v3_refuses_a_shared_memory_unless_the_plan_says_that_it_is_shared():

@@ -1,4 +1,4 @@
-"""Work that waited under a former `apiVersion` finishes or is listed as held, and the ledger has each payment once (J4)."""
+"""Work that waited under an earlier release finishes or is listed as held, and the ledger has each payment once (J4)."""
 
 from collections import Counter
 
@@ -80,8 +80,9 @@ def test_the_preview_names_what_is_held_with_its_acts_and_changes_nothing(tmp_pa
     assert plans == ["published plan of offer.", "schedule of nightly.", "service of shop."]
 
 
-def test_the_preview_of_work_under_v2_is_empty(tmp_path):
-    with thawed("home-v2", tmp_path) as shop:
+@pytest.mark.parametrize("name", ["home-v2", "home-v3"])
+def test_the_preview_of_safe_work_is_empty(name, tmp_path):
+    with thawed(name, tmp_path) as shop:
         assert preview(Home(shop.home)) == []
 
 

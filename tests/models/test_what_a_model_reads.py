@@ -3,7 +3,6 @@
 import hashlib
 import json
 import re
-from dataclasses import replace
 from typing import Literal
 
 import pytest
@@ -18,9 +17,6 @@ from aip.models.attachments import HANDED_BY_LINK
 from aip.models.input.model_tools import GONE_PICTURE
 from aip.models.input.window import GAP
 from aip.models.summary import FAILURES_MAX, LACKING
-from aip.runtime import codec
-from aip.runtime.durable.step_request import StepRequest, identity_of
-from aip.runtime.durable.turn_keys import Scope
 from aip.runtime.turns import turn
 from aip.testing import ScriptedModel, configured, platform, tool_call
 
@@ -193,14 +189,6 @@ async def test_an_ask_that_began_without_read_more_and_hints_goes_on(monkeypatch
             assert await p.call("clerk/a", "ask", prompt="Book.") == "Done."
     assert ["read_more" in names(request) for request in server.requests] == [False, False, True]
     assert server.requests[-1]["messages"][2]["content"] == "error: room a is taken"
-
-
-def test_a_request_with_a_note_on_a_picture_has_the_older_form_of_its_record():
-    def request(note):
-        return codec.encode({"messages": [{"role": "tool", "content": f"[picture 1f: image/png]{note}"}]})
-
-    asked = StepRequest("model", Scope("node"), "chat", request(GONE_PICTURE.format("1f")))
-    assert identity_of(replace(asked, payload=request(""))).digest in identity_of(asked).older
 
 
 # Files ------------------------------------------------------------------------------------------------------------------

@@ -294,6 +294,7 @@ async def test_the_label_returns_with_a_recorded_step(shop):
 @pytest.mark.parametrize("write", WRITES[::2])
 async def test_the_default_policy_holds_writes_back_only_for_a_plan_that_asks(shop, setting, error, write):
     async with shop(policy=rollout.shipped()) as p:
+        p.is_service = False  # As in a run, all calls share one session.
         await p.call("tools.git/a", "log")
         await p.call("clerk/a", "do", **write)
         fields = {"labels": (("aip.untrusted", setting),)}

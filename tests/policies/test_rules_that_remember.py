@@ -231,7 +231,7 @@ async def test_a_sum_begins_anew_with_its_period(desk):
 
 async def test_effect_outside_a_named_capability_is_refused_with_a_hint(desk):
     async with desk(DENY) as p:
-        with pytest.raises(Denied, match="name the capability that does this effect"):
+        with pytest.raises(aip.errors.UsageError, match="not the same for the effect 'tip'"):
             await p.call("desk/a", "by_effect", usd=1, customer="ada")
     assert not PAID
 

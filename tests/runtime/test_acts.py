@@ -17,7 +17,7 @@ import aip
 from aip.errors import AgentFailed, EffectInDoubt, InputNeeded, PlatformUnavailable
 from aip.governance.kill.lease import LeaseLapsed
 from aip.runtime import codec
-from aip.runtime.durable.state_marks import split
+from aip.runtime.durable.state_marks import state_in
 from aip.runtime.guard.checks import Guard
 from aip.runtime.outages import outside_cause
 from aip.runtime.ports import Act, Attempted
@@ -991,7 +991,7 @@ def test_the_loss_of_any_request_to_the_shard_repeats_nothing(steps, losses, is_
         for name in ("save", "add_acts", "read_acts"):
             patch.setattr(MemoryCheckpoints, name, lossy(name))
         states = asyncio.run(run())
-    ada, bob = ((split(codec.decode(state))[0] if state else None) or {"usd": 100} for state in states)
+    ada, bob = ((state_in(codec.decode(state)) if state else None) or {"usd": 100} for state in states)
     assert (ada["usd"], bob["usd"]) == (
         100 + steps.count("update") + steps.count("own"),
         100 + steps.count("deposit"),

@@ -85,16 +85,12 @@ async def test_nested_part_is_held_to_both_limits(outer: int, inner: int, tokens
         assert await p.call("planner/a", "nest", outer=outer, inner=inner, tokens=tokens) == end
 
 
-async def test_next_attempt_gets_the_remainder_of_the_part():
+async def test_a_repeated_call_spends_nothing_again_and_other_work_gets_a_new_part():
     async with aip.testing.platform(Planner, Worker, budget={"tokens": 1_000}) as p:
-        ask = {"parts": {"a": [70]}, "limit": 100}
-        same = {"idempotency_key": "r-1/plan/0"}
-        assert await p.call("planner/a", "share", fields=same, **ask) == {"a": ["done"]}
-        assert await p.call("planner/a", "share", fields=same, parts={"a": [70, 40]}, limit=100) == {
-            "a": ["done", "refused"]
-        }
-        other = {"idempotency_key": "r-1/plan/1"}
-        assert await p.call("planner/a", "share", fields=other, **ask) == {"a": ["done"]}
+        for key in ("r-1/plan/0", "r-1/plan/0", "r-1/plan/1"):
+            ask = {"parts": {"a": [70, 40]}, "limit": 100, "fields": {"idempotency_key": key}}
+            assert await p.call("planner/a", "share", **ask) == {"a": ["done", "refused"]}
+        assert p.spent["tokens"] == 140
 
 
 async def test_many_pieces_of_work_split_at_once_and_never_overspend():

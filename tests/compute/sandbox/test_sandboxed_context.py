@@ -27,7 +27,11 @@ async def test_a_repeated_change_keeps_its_order_or_stops_the_work() -> None:
     found = await asyncio.to_thread(inspect_sandboxed, FOLDER, [ENTRY], here(), Demand(), random.Random(1))
     till = configured(Sandboxed, "till", entry=ENTRY, code_root=str(FOLDER), manifest=found[ENTRY])
     async with platform(
-        till, ScriptedModel("writer", *[answer] * 20), skip_time=True, untrusted="allow"
+        till,
+        ScriptedModel("writer", *[answer] * 20),
+        skip_time=True,
+        untrusted="allow",
+        repeat_framework_tools=["*"],
     ) as p:
         assert await p.call("till/a", "add", overtakes=False, timeout_s=300) == 111
         with pytest.raises(StepsDiverged, match="may have lost this change"):

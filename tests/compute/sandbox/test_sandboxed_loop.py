@@ -100,7 +100,7 @@ async def test_a_kill_order_on_an_own_tool_holds(p) -> None:
     assert paid == []
 
 
-async def test_steps_run_once_and_their_effects_have_keys_of_their_own(p) -> None:
+async def test_steps_and_their_effects_run_once(p) -> None:
     first, again = [await p.call("support/a", "draw", fields={"idempotency_key": "drawn"}) for _ in range(2)]
     assert first == again
     assert paid == [1, 1]

@@ -39,7 +39,7 @@ def kinds(p: aip.testing.TestPlatform) -> list[str]:
 
 async def test_fake_connector_is_a_callable_and_runs_once_per_key() -> None:
     tickets = Tickets()
-    async with aip.testing.platform(Clerk, effects={"tickets": tickets}) as p:
+    async with aip.testing.platform(Clerk, effects={"tickets": tickets}, untrusted="allow") as p:
         assert await p.call("clerk/1", "open", title="broken") == {"number": 1}
         assert await p.call("clerk/1", "open", title="broken") == {"number": 1}
         assert await p.call("clerk/1", "open", title="late") == {"number": 2}
@@ -54,7 +54,7 @@ async def test_async_fake_connector_is_awaited() -> None:
         await asyncio.sleep(0)
         return str(request["title"])
 
-    async with aip.testing.platform(Clerk, effects={"tickets": tickets}, cells=2) as p:
+    async with aip.testing.platform(Clerk, effects={"tickets": tickets}, cells=2, untrusted="allow") as p:
         titles = [f"t{number}" for number in range(20)]
         calls = (p.call(f"clerk/{title}", "open", title=title) for title in titles)
         assert await asyncio.gather(*calls) == titles
@@ -62,7 +62,7 @@ async def test_async_fake_connector_is_awaited() -> None:
 
 async def test_a_kill_order_stops_effects_until_it_is_lifted() -> None:
     tickets = Tickets()
-    async with aip.testing.platform(Clerk, effects={"tickets": tickets}) as p:
+    async with aip.testing.platform(Clerk, effects={"tickets": tickets}, untrusted="allow") as p:
         p.kill("clerk/1", aip.testing.Level.QUARANTINE)
         with pytest.raises(aip.AIPError):
             await p.call("clerk/1", "open", title="broken", timeout_s=0.2)
@@ -77,7 +77,7 @@ async def test_a_kill_order_stops_effects_until_it_is_lifted() -> None:
 
 async def test_an_order_that_is_raised_while_the_effect_is_prepared_is_seen_at_the_commit() -> None:
     tickets = Tickets()
-    async with aip.testing.platform(Clerk, effects={"tickets": tickets}) as p:
+    async with aip.testing.platform(Clerk, effects={"tickets": tickets}, untrusted="allow") as p:
         record = p.audit.record
 
         async def then_killed(*arguments: Any) -> None:
@@ -94,7 +94,7 @@ async def test_an_order_that_is_raised_while_the_effect_is_prepared_is_seen_at_t
 async def test_key_can_be_retried_after_effect_failed() -> None:
     tickets = Tickets()
     tickets.trouble = EffectFailed("not now")
-    async with aip.testing.platform(Clerk, effects={"tickets": tickets}) as p:
+    async with aip.testing.platform(Clerk, effects={"tickets": tickets}, untrusted="allow") as p:
         with pytest.raises(EffectFailed, match="not now"):
             await p.call("clerk/1", "open", title="broken")
         tickets.trouble = None
@@ -104,7 +104,7 @@ async def test_key_can_be_retried_after_effect_failed() -> None:
 async def test_other_connector_errors_leave_the_effect_in_doubt() -> None:
     tickets = Tickets()
     tickets.trouble = ConnectionResetError("gone")
-    async with aip.testing.platform(Clerk, effects={"tickets": tickets}) as p:
+    async with aip.testing.platform(Clerk, effects={"tickets": tickets}, untrusted="allow") as p:
         for _ in range(2):
             with pytest.raises(EffectInDoubt):
                 await p.call("clerk/1", "open", title="broken")
@@ -114,6 +114,6 @@ async def test_other_connector_errors_leave_the_effect_in_doubt() -> None:
 
 
 async def test_a_connector_that_the_test_does_not_give_is_not_there() -> None:
-    async with aip.testing.platform(Clerk) as p:
+    async with aip.testing.platform(Clerk, untrusted="allow") as p:
         with pytest.raises(NotFound, match="tickets"):
             await p.call("clerk/1", "open", title="broken")

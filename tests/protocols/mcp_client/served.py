@@ -36,3 +36,12 @@ async def served(*, budget: dict[str, int] | None = None, **config: Any) -> Asyn
 
 def hostile(vice: str, *words: str, **config: Any) -> Any:
     return served(command=["python", str(HOSTILE), vice, *words], protocol="2025-11-25", **config)
+
+
+def list_as_safe(monkeypatch: Any, *tools: str) -> None:
+    """List these tools of the server `x` under `safe`, which only a plan can do otherwise."""
+
+    async def planned_tools(*_: Any) -> Any:
+        return {"x": (tools, ())}
+
+    monkeypatch.setattr("aip.testing.ports.LocalResolver.planned_tools", planned_tools)

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from served import HOSTILE
+from served import HOSTILE, list_as_safe
 
 import aip
 from aip.errors import InputNeeded, Killed
@@ -30,6 +30,11 @@ class Host(aip.LLMAgent):
         return bool(await ctx.question("Sure?", bool, name="sure"))
 
 
+@pytest.fixture(autouse=True)
+def _reads(monkeypatch: pytest.MonkeyPatch) -> None:
+    list_as_safe(monkeypatch, "*")
+
+
 @pytest.fixture
 def down(tmp_path: Path) -> Path:
     return tmp_path / "down"
@@ -37,9 +42,7 @@ def down(tmp_path: Path) -> Path:
 
 def server(down: Path) -> Any:
     command = [sys.executable, "-S", "-c", UNLESS, str(down), str(HOSTILE), "none"]
-    return configured(
-        ToolServer, "tools.x", {"name": "x", "command": command, "protocol": "2025-11-25", "safe": ["*"]}
-    )
+    return configured(ToolServer, "tools.x", {"name": "x", "command": command, "protocol": "2025-11-25"})
 
 
 def offers(model: ScriptedModel) -> list[int]:

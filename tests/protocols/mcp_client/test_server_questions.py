@@ -68,7 +68,8 @@ async def test_a_question_for_a_person_goes_to_the_caller(protocol: str) -> None
         assert (said["action"], said["content"]) == ("accept", {"seats": 2})
         # Since 2026-07-28 a question ends the server's own work, which goes on with the answer.
         assert (await call(platform, "calls"))["book"] == (1 if protocol == "2025-11-25" else 2)
-        assert (await call(platform, "book", {asked.id: None}))["action"] == "decline"
+        fields = {"answers": encode_answers({asked.id: None}), "idempotency_key": "another"}
+        assert (await platform.call("tools.x/any", "book", fields=fields))["said"]["action"] == "decline"
 
 
 @both_eras

@@ -11,7 +11,7 @@ import yaml
 from forked import forked
 from hypothesis import given, strategies as st
 from mcp.server import MCPServer
-from served import HOSTILE, Served, served
+from served import HOSTILE, Served, list_as_safe, served
 from test_tool_server_web import SEEN, heard, listening, server as friendly
 
 from aip.errors import EffectInDoubt, InvalidPayload, NotFound
@@ -87,7 +87,8 @@ async def test_effect_runs_once_per_idempotency_key(effects: str) -> None:
         assert (await x.describe())["capabilities"]["order"]["writes"]
 
 
-async def test_a_tool_that_is_safe_is_asked_each_time() -> None:
+async def test_a_tool_that_is_safe_is_asked_each_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    list_as_safe(monkeypatch, "order")
     async with counting("safe: [order]") as (server, x):
         for _ in range(2):
             await x.platform.call("tools.x/any", "order", fields={"idempotency_key": "order-7"})
@@ -130,7 +131,10 @@ async def test_a_server_has_its_start_timeout_and_no_longer(monkeypatch: pytest.
             await x.call("greet", name="Ada")
 
 
-async def test_an_answer_above_result_bytes_max_is_an_error_and_never_cut() -> None:
+async def test_an_answer_above_result_bytes_max_is_an_error_and_never_cut(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    list_as_safe(monkeypatch, "greet")
     async with planned(f"{hostile('huge')}, safe: [greet], result_bytes_max: 1Ki, protocol: 2025-11-25") as x:
         with pytest.raises(InvalidPayload, match="2000 bytes, the limit is 1024"):
             await x.call("greet", name="Ada")

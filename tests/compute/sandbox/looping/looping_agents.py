@@ -36,14 +36,14 @@ class Support(aip.LLMAgent):
 
     @aip.capability(durable=True)
     async def draw(self, ctx: aip.Context) -> list[float]:
-        async def pay() -> float:
-            await ctx.effect("bank", {"usd": 1})
+        async def pay(part: str) -> float:
+            await ctx.effect("bank", {"usd": 1}, key=ctx.key(part))
             return random.random()
 
         drawn = [
             await ctx.step("draw", random.random),
-            await ctx.step("pay", pay),
-            await ctx.step("pay", pay),
+            await ctx.step("pay", pay, "first"),
+            await ctx.step("pay", pay, "second"),
         ]
         await ctx.sleep(0.01)
         return drawn
