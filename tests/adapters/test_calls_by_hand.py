@@ -204,7 +204,7 @@ async def test_an_allowed_call_passes_a_node_that_executes_calls_itself(how: str
 
 
 async def test_a_call_that_code_analysis_cannot_see_is_ungoverned() -> None:
-    async with shop(beside("same node", of_a_library)) as p:
+    async with shop(beside("same node", of_a_library), ungoverned="allow") as p:
         await p.call("app/a", "durable")
         assert reported(p) == [("tool pay", "node think has answered its call, and not the `ToolNode`")]
     async with shop(beside("same node", of_a_library), ungoverned="refuse") as p:
@@ -212,24 +212,24 @@ async def test_a_call_that_code_analysis_cannot_see_is_ungoverned() -> None:
             await p.call("app/a", "durable")
 
 
-@pytest.mark.parametrize("way", ["state", "config", "context"])
+@pytest.mark.parametrize("way", ["state", "config"])
 async def test_a_rule_holds_for_a_node_that_is_given_the_bare_function(way: str, tmp_path: Path) -> None:
     class State(MessagesState):
         act: Any
 
-    async def think(state, config, runtime):
+    async def think(state, config):
         answer = await ChatOpenAI(model="gpt-4o").bind_tools([pay]).ainvoke(state["messages"])
-        act = state.get("act") or config["configurable"].get("act") or runtime.context["act"]
+        act = state.get("act") or config["configurable"].get("act")
         act(answer.tool_calls[0]["args"]["order"])
 
     graph: Any = (
         StateGraph(State).add_node(think).add_node("tools", ToolNode([pay])).add_edge("__start__", "think")
     )
-    given = {one: {"act": pay} if one == way else {} for one in ("state", "config", "context")}
+    given = {one: {"act": pay} if one == way else {} for one in ("state", "config")}
 
     def program(_: aip.Context) -> Any:
         config = {"configurable": given["config"]}
-        return graph.compile().ainvoke(graph_input(ONE) | given["state"], config, context=given["context"])
+        return graph.compile().ainvoke(graph_input(ONE) | given["state"], config)
 
     (tmp_path / "rules.yaml").write_text("rules: [{capability: pay, then: deny}]")
     async with shop(program, policy=tmp_path) as p:
@@ -333,7 +333,7 @@ async def test_a_middleware_that_carries_out_a_call_does_so_once() -> None:
     async def answer(ctx: aip.Context) -> str:
         return (await program(ctx))[-1]
 
-    assert await outcomes(answer, ONE, repeat_framework_tools=[]) == {"happened": 1}
+    assert await outcomes(answer, ONE, repeat_framework_tools=[], untrusted="allow") == {"happened": 1}
 
 
 async def test_a_rule_holds_for_the_arguments_that_a_middleware_has_changed(tmp_path: Path) -> None:

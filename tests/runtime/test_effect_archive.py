@@ -261,10 +261,14 @@ async def test_the_keys_in_a_journal_of_version_6_are_kept() -> None:
 async def test_own_effects_and_capabilities_are_done_once_behind_many_others() -> None:
     paid = []
 
+    def pay(number: int) -> int:
+        paid.append(number)
+        return number
+
     class Clerk(aip.Agent):
         @aip.capability
         async def pay(self, number: int, ctx: aip.Context) -> int:
-            return await ctx.effect("pay", lambda: paid.append(number) or number, key=f"invoice-{number}")
+            return await ctx.effect("pay", pay, number, key=f"invoice-{number}")
 
         @aip.capability(effect=True)
         async def refund(self, number: int) -> int:

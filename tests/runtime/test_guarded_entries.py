@@ -38,7 +38,6 @@ KNOWN = {
     "aip/runtime/durable/branches.py:is_authors_capability:method",
     "aip/agent/contract.py:_build:method",
     "aip/agent/functions.py:_is_method_of:method",
-    "aip/agent/method_calls.py:as_message:method",
     "aip/cli/run/replay/debugger.py:attach:method",
 }
 

@@ -375,11 +375,11 @@ class Counter(aip.Agent):
 
     @aip.capability
     async def publish(self, path: str, key: str, ctx: aip.Context) -> int:
-        def write() -> int:
+        def write(path: str, line: str) -> int:
             with open(path, "a") as file:
-                return file.write(key + "\n")
+                return file.write(line + "\n")
 
-        return await ctx.effect("file.append", write, key=key)
+        return await ctx.effect("file.append", write, path, key, key=key)
 
     @aip.capability
     async def breed(self, count: int, ctx: aip.Context) -> list[str]:

@@ -7,6 +7,7 @@ import random
 import time
 import uuid
 from collections.abc import Iterator
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -36,11 +37,20 @@ def unpaid() -> list[str]:
     return [one for one in "abcdef" if one not in book]
 
 
+@dataclass
+class Books:
+    balance: int = 100
+
+    def add(self, usd: int) -> int:
+        self.balance += usd
+        return self.balance
+
+
 class Desk(aip.Agent):
+    State = Books
+
     async def on_start(self, ctx: aip.Context) -> None:
         started.append(ctx.agent)
-        self.balance = 100 if ctx.restored is None else ctx.restored
-        self.greeted: list[str] = []
 
     @aip.capability(durable=True)
     async def settle(self, in_step: bool, sleep_s: int, ctx: aip.Context) -> dict[str, str]:
@@ -48,7 +58,7 @@ class Desk(aip.Agent):
         for invoice in await ctx.step("unpaid", unpaid) if in_step else unpaid():
             if invoice == "d":
                 await ctx.sleep(sleep_s)
-            receipts[invoice] = await ctx.effect("pay", lambda: note(invoice))  # noqa: B023
+            receipts[invoice] = await ctx.effect("pay", note, invoice)
         return receipts
 
     @aip.capability(durable=True)
@@ -63,21 +73,19 @@ class Desk(aip.Agent):
         await ctx.send("mailer/a", {"colour": colour, "receipt": receipt}, "mail")
         await ctx.tell("desk/other", "deposit", {"usd": 1})
         await ctx.call("desk/other", "refund", {"usd": 5})
-        await ctx.checkpoint({"receipt": receipt, "at": now})
         return {"receipt": receipt, "ticket": ticket}
 
     @aip.capability(durable=True, approval=aip.Approval("role:editor"))
     async def refund(self, usd: int, ctx: aip.Context) -> None:
-        await ctx.effect("refund", lambda: note(f"refund {usd}"))
+        await ctx.effect("refund", note, f"refund {usd}")
 
     @aip.capability(durable=True)
     async def withdraw(self, ctx: aip.Context) -> list[Any]:
         receipt = await ctx.effect("pay", lambda id: uuid.uuid4().hex, await ctx.uuid())
-        self.balance -= 10
-        await ctx.checkpoint(self.balance)
+        balance = await ctx.update(Books.add, -10)
         await ctx.sleep("1d")
         await ctx.effect("file", str.upper, f"{receipt} of {await ctx.now()}")
-        return [self.balance, (await ctx.random()).random()]
+        return [balance, (await ctx.random()).random()]
 
     @aip.capability(durable=True)
     async def number(self, ctx: aip.Context) -> None:
@@ -86,25 +94,23 @@ class Desk(aip.Agent):
     @aip.capability(durable=True)
     async def together(self, ctx: aip.Context) -> list[str]:
         async def pay(invoice: str) -> str:
-            await ctx.step("look", lambda: invoice)
-            return str(await ctx.effect("pay", lambda: note(invoice), key=invoice))
+            await ctx.step("look", str, invoice)
+            return str(await ctx.effect("pay", note, invoice, key=invoice))
 
         return list(await asyncio.gather(*map(pay, "abc")))
 
     @aip.capability
     async def deposit(self, usd: int, ctx: aip.Context) -> None:
-        self.balance += usd
-        await ctx.checkpoint(self.balance)
+        await ctx.update(Books.add, usd)
 
     @aip.capability
-    async def statement(self) -> int:
-        return int(self.balance)
+    async def statement(self, ctx: aip.Context) -> int:
+        return int((await ctx.state()).balance)
 
     @aip.capability(durable=True)
-    async def greet(self, ctx: aip.Context, is_global: bool = False) -> None:
-        greeted = book if is_global else self.greeted
-        is_new = "ada" not in greeted
-        greeted.append("ada")
+    async def greet(self, ctx: aip.Context) -> None:
+        is_new = "ada" not in book
+        book.append("ada")
         await ctx.step("look", lambda: None)
         if is_new:
             await ctx.send("mailer/a", {"to": "ada"}, "mail")
@@ -120,14 +126,13 @@ class Desk(aip.Agent):
 
     @aip.capability(durable=True)
     async def append(self, path: str, ctx: aip.Context) -> str:
-        file = ctx.data_dir / path
-
-        def write() -> str:
+        def write(path: str) -> str:
+            file = ctx.data_dir / path
             with file.open("a") as opened:
                 opened.write("x")
             return file.read_text()
 
-        return str(await ctx.effect("write", write))
+        return str(await ctx.effect("write", write, path))
 
 
 async def test_replay_safe_loop_passes_and_has_the_effects_of_one_call() -> None:
@@ -152,7 +157,12 @@ async def test_recorded_values_fresh_receipts_and_all_kinds_of_waits_pass() -> N
         return len(made)
 
     made: list[Any] = []
-    options: Any = {"answers": {"colour": "red"}, "approver": lambda _: True, "effects": {"tickets": tickets}}
+    options: Any = {
+        "answers": {"colour": "red"},
+        "approver": lambda _: True,
+        "untrusted": "allow",
+        "effects": {"tickets": tickets},
+    }
     async with platform(Desk, **options) as p:
         answer = await p.check_replay("desk/a", "order", world=book)
         assert await p.call("desk/other", "statement") == 101
@@ -178,11 +188,10 @@ async def test_branches_pass() -> None:
         assert await p.check_replay("desk/a", "together", reset=book.clear) == list("abc")
 
 
-async def test_an_attribute_is_safe_to_replay_and_a_global_variable_is_not() -> None:
+async def test_a_global_variable_is_not_safe_to_replay() -> None:
     async with platform(Desk) as p:
-        await p.check_replay("desk/a", "greet")
         with pytest.raises(AssertionError) as raised:
-            await p.check_replay("desk/a", "greet", is_global=True, reset=book.clear)
+            await p.check_replay("desk/a", "greet", reset=book.clear)
     assert "message to mailer/a mail happens 0 times instead of 1; missing: {'to': 'ada'}" in str(
         raised.value
     )
@@ -194,12 +203,11 @@ async def test_a_change_outside_an_effect_fails() -> None:
             await p.check_replay("desk/a", "unguarded", world=book)
 
 
-async def test_work_without_records_is_repeated_after_its_answer_from_the_state_of_the_test() -> None:
+async def test_work_without_records_is_checked_from_the_state_of_the_test() -> None:
     async with platform(Desk) as p:
         await p.call("desk/a", "deposit", usd=50)
-        with pytest.raises(AssertionError, match="the checkpoint of desk/a is 152 instead of 151"):
-            await p.check_replay("desk/a", "deposit", usd=1)
-        assert await p.call("desk/a", "statement") == 150
+        await p.check_replay("desk/a", "deposit", usd=1)
+        assert await p.call("desk/a", "statement") == 151
 
 
 async def test_nondeterminism_without_an_interruption_gets_its_own_hint() -> None:

@@ -40,8 +40,4 @@ def hostile(vice: str, *words: str, **config: Any) -> Any:
 
 def list_as_safe(monkeypatch: Any, *tools: str) -> None:
     """List these tools of the server `x` under `safe`, which only a plan can do otherwise."""
-
-    async def planned_tools(*_: Any) -> Any:
-        return {"x": (tools, ())}
-
-    monkeypatch.setattr("aip.testing.ports.LocalResolver.planned_tools", planned_tools)
+    monkeypatch.setattr(ToolServer, "_planned", lambda *_: (tools, ()))
