@@ -1,4 +1,4 @@
-"""A warning says when two pieces of work follow one effect with an update, on each road on which they can share a key."""
+"""A second piece of work cannot follow one effect with an update, on each road on which they can share a key."""
 
 from collections.abc import Iterator
 from itertools import product
@@ -25,10 +25,6 @@ def office(tmp_path_factory) -> Iterator[Office]:
         yield office
 
 
-def warnings(office: Office, name: str) -> list[str]:
-    return [line for line in office.log().splitlines() if "once_per" in line and f"{name}'" in line]
-
-
 def cells(*cases: str) -> list[str]:
     return [name for name, cell in CELLS.items() if cell[1] in cases]
 
@@ -37,36 +33,36 @@ def send(office: Office, name: str, *steps: dict) -> str:
     return office.platform.send(f"office.clerk/{name}", {"steps": steps}, CELLS[name][2])
 
 
-def finish(office: Office, message: str) -> None:
+def is_refused(office: Office, message: str) -> bool:
     view = until(lambda: (view := office.platform.message(message))["ended_at"] and view)
-    assert view["state"] == "done", view["error"]
+    assert view["state"] == "done" or "may be counted twice" in view["error"]["message"], view["error"]
+    assert "secret" not in str(view["error"])
+    return view["state"] != "done"
 
 
 @pytest.mark.parametrize("name", cells("own_text", "across_runs", "plain_key"))
-def test_the_second_work_that_books_one_effect_is_warned(office: Office, name: str):
+def test_the_second_work_that_books_one_effect_is_refused(office: Office, name: str):
     road, case, work = CELLS[name]
     driver = Driver(office, road, name)
     act = driver.act(key="across-runs:secret" if case == "across_runs" else "secret") | {
         "is_plain": case == "plain_key"
     }
-    is_shared = case != "plain_key" and road != "unlisted_mcp"
+    is_shared = case != "plain_key"
     for number in range(2):
         if case == "across_runs":
-            assert driver.start(act, UPDATE, UPDATE, capability=work).end().state == "done"
+            has_failed = driver.start(act, UPDATE, UPDATE, capability=work).end().state != "done"
         else:
-            finish(office, send(office, name, act, UPDATE, UPDATE))
-        assert len(warnings(office, name)) == number * is_shared
+            has_failed = is_refused(office, send(office, name, act, UPDATE, UPDATE))
+        assert has_failed == bool(number and is_shared)
     assert driver.paid() == (10 if is_shared else 20)
-    for warning in warnings(office, name):
-        assert ("the update 'book'" in warning, "secret" in warning) == (True, False)
 
 
 @pytest.mark.nightly
-def test_work_is_warned_of_other_work_and_not_of_its_own_attempt_before_a_crash(office: Office):
-    names = [name for name in cells("crash") if CELLS[name][0] != "unlisted_mcp"]
+def test_work_is_refused_for_other_work_and_not_for_its_own_attempt_before_a_crash(office: Office):
+    names = cells("crash")
     drivers = {name: Driver(office, CELLS[name][0], name) for name in names}
 
-    def crash_before_last_update(*steps: dict) -> None:
+    def crash_before_last_update(*steps: dict) -> set[bool]:
         holds = [office.outside.hold(name, "booking") for name in names]
         messages = [
             send(office, name, driver.act(key="secret"), *steps, driver.pause("booking"), UPDATE)
@@ -78,13 +74,8 @@ def test_work_is_warned_of_other_work_and_not_of_its_own_attempt_before_a_crash(
         for hold in holds:
             hold.drop()
         office.start()
-        for message in messages:
-            finish(office, message)
+        return {is_refused(office, message) for message in messages}
 
-    crash_before_last_update(UPDATE)
-    assert [len(warnings(office, name)) for name in names] == [0] * len(names)
-    crash_before_last_update()
-    assert [len(warnings(office, name)) for name in names] == [1] * len(names)
-    crash_before_last_update(UPDATE)
-    assert [len(warnings(office, name)) for name in names] == [2] * len(names)
+    assert crash_before_last_update(UPDATE) == {False}
+    assert crash_before_last_update() == {True}
     assert {driver.paid() for driver in drivers.values()} == {10}

@@ -1,4 +1,4 @@
-"""Rent that is charged once and booked twice gets a warning, and right books get none. tests/acts tries each road."""
+"""Rent that is charged once is not booked twice, and right books are not refused. tests/acts tries each road."""
 
 import json
 
@@ -87,37 +87,35 @@ def app():
 
 
 @pytest.fixture(params=["collect", "collect_plainly"])
-def collect(request, app, caplog):
-    """A function that lets new work take steps for this test's month, and returns the number of warnings so far."""
+def collect(request, app):
+    """A function that lets new work take steps for this test's month, and returns the number of refusals so far."""
+
+    refusals = []
 
     def run(*steps: str, account: str = "t1", month: str = request.node.name) -> int:
         message = app.platform.send(f"pm.account/{account}", {"month": month, "steps": steps}, request.param)
-        if "confirm" in steps:
-            app.wait_for(message, "held")
-            app.platform.decide_approval(app.platform.approvals(id=message)[0]["id"])
-        app.wait_for(message)
-        return len(warnings_in(caplog))
+        try:
+            if "confirm" in steps:
+                app.wait_for(message, "held")
+                app.platform.decide_approval(app.platform.approvals(id=message)[0]["id"])
+            app.wait_for(message)
+        except aip.errors.UsageError as error:
+            refusals.append(error.message)
+        assert all(refusal.startswith("the update 'add' follows the effect") for refusal in refusals)
+        return len(refusals)
 
     return run
 
 
-def warnings_in(caplog) -> list[str]:
-    messages = [record.getMessage() for record in caplog.records if record.name == "aip.agent"]
-    return [message for message in messages if "once_per" in message]
-
-
-def test_rent_that_is_charged_once_and_booked_twice_gets_a_warning(collect, caplog, request):
+def test_rent_that_is_charged_once_is_not_booked_twice(collect, request):
     months = [f"{request.node.name}-{number}" for number in (1, 2, 2)]
     assert [collect("charge", "book", month=month) for month in months] == [0, 0, 1]
     assert charged.count(months[1]) == 1
-    (warning,) = warnings_in(caplog)
-    assert warning.startswith("the update 'add' follows the effect 'charge'")
-    assert ("rent" in warning, "t1" in warning) == (False, False)
 
 
 @pytest.mark.parametrize("act", ["charge", "own", "bank/main.debit"])
 @pytest.mark.parametrize("rest", [("confirm", "book"), ("book", "confirm", "book")], ids="-".join)
-def test_an_approval_neither_causes_a_warning_nor_hides_or_repeats_one(collect, act, rest):
+def test_an_approval_neither_causes_a_refusal_nor_hides_one(collect, act, rest):
     assert [collect(act, *rest) for _ in range(2)] == [0, 1]
 
 
@@ -127,11 +125,11 @@ def test_two_agents_share_a_called_effect_but_not_their_own(collect):
     assert collect("bank/a.debit", "book", account="b") == 1
 
 
-def test_a_call_that_only_reads_gets_no_warning(collect):
+def test_a_call_that_only_reads_is_not_refused(collect):
     assert [collect("bank/main.read", "book") for _ in range(2)] == [0, 0]
 
 
-def test_a_retry_gets_no_warning(collect):
+def test_a_retry_is_not_refused(collect):
     failing.add("fail")
     assert (collect("charge", "book", "fail", "book"), failing) == (0, set())
 
@@ -171,7 +169,7 @@ class Account(aip.Agent):
 """
 
 
-def test_replicas_are_warned_of_each_other(tmp_path, caplog):
+def test_replicas_do_not_book_each_others_effect(tmp_path):
     (tmp_path / "replicated_account.py").write_text(REPLICATED)
     plan = {"apiVersion": "aip/v3", "kind": "Plan", "metadata": {"name": "pm"}}
     plan["agents"] = {"account": {"use": "replicated_account:Account", "replicas": 3}}
@@ -191,5 +189,5 @@ def test_replicas_are_warned_of_each_other(tmp_path, caplog):
     with application(plan=tmp_path / "service.yaml") as app:
         run = app.platform.submit(tmp_path / "batch.yaml", {})
         until(lambda: app.platform.run(run)["finished_at_s"])
-        assert len(set(app.platform.result(run)["by"])) > 1
-    assert len(warnings_in(caplog)) == 2
+        with pytest.raises(aip.errors.UsageError, match="may be counted twice"):
+            app.platform.result(run)

@@ -39,28 +39,20 @@ def labelled(name, data):
         (labelled("vault", "secret,pii"), labelled("report", "pii"), {}, ["label `secret` does not"]),
     ],
 )
-def test_a_service_warns_of_each_limit_that_its_scheduled_plan_lacks(
-    shop, caplog, service, scheduled, task, expected
+def test_a_service_is_refused_for_each_limit_that_its_scheduled_plan_lacks(
+    shop, service, scheduled, task, expected
 ):
     report = shop.plan({"look": call("look", **task)}, **scheduled)
     daily = {"plan": report.name, "with": {"order": "A"}, "cron": "0 0 1 1 *"}
     plan = shop.plan(schedules={"daily": daily}, **service)
     session = Session(home=shop.platform.home)
     checked = CliRunner().invoke(command_line, ["plan", "check", str(plan)], obj=session)
-    assert checked.exit_code == 0
-    shop.platform.cancel(shop.platform.submit(plan, {}))
-    for said in checked.output, caplog.text:
-        assert said.count("does not bind the runs of") == len(expected)
-        assert all(words in said for words in expected)
-
-    strict = shop.plan(schedules={"daily": daily}, apiVersion="aip/v3", **service)
-    checked = CliRunner().invoke(command_line, ["plan", "check", str(strict)], obj=session)
     assert (checked.exit_code != 0, checked.output.count("does not bind the runs of")) == (
         bool(expected),
         len(expected),
     )
     with pytest.raises(PlanInvalid, match=expected[0]) if expected else nullcontext():
-        shop.platform.cancel(shop.platform.submit(strict, {}))
+        shop.platform.cancel(shop.platform.submit(plan, {}))
 
 
 def logged(shop, run):

@@ -181,13 +181,12 @@ def test_undone_work_of_a_child_is_done_again(shop):
 REFUND = {"agent": "clerk", "capability": "refund", "with": ORDER}
 
 
-@pytest.mark.parametrize("kind", ["task", "child", "effect"])
+@pytest.mark.parametrize("kind", ["task", "child"])
 def test_undone_work_with_a_key_of_its_own_is_done_again(shop, kind):
     keyed = {"idempotency_key": "${{ inputs.order }}", "compensate": REFUND}
     first, paid = {
         "task": (call("charge", **keyed), "charge"),
         "child": (runs(shop.plan({"charge": call("charge")}), **keyed), "charge"),
-        "effect": (call("book", compensate=REFUND), "book"),
     }[kind]
     child, order = shop.plan({"pay": first, "label": call("label", "pay")}), shop.order(fails=2)
     assert (
@@ -196,19 +195,13 @@ def test_undone_work_with_a_key_of_its_own_is_done_again(shop, kind):
     assert shop.ledger(order) == [paid, "refund", paid, "refund", paid]
 
 
-def test_a_child_is_not_resumed_if_it_would_skip_an_undone_effect(shop):
+def test_a_child_is_refused_a_key_that_outlasts_its_compensation(shop):
     pay = call("book", "reserve", compensate=REFUND)
     child = shop.plan({"reserve": call("reserve"), "pay": pay, "label": call("label", "pay")})
     run = failed(shop, shop.plan({"sub": runs(child, retry=THRICE)}), order := shop.order(fails=1))
-    assert "would skip the undone effect book" in shop.ended(run)["tasks"]["sub"]["error"]["message"]
-    assert shop.ledger(order) == ["reserve", "book", "refund"]
-
-
-def test_a_persons_retry_warns_that_it_skips_an_undone_effect(shop):
-    plan = shop.plan({"pay": call("book", compensate=REFUND), "label": call("label", "pay")})
-    run = failed(shop, plan, shop.order(fails=1))
-    shop.platform.retry(run, "label", fresh=True)
-    until(lambda: "skips the undone effect book" in str(list(shop.platform.logs(run))))
+    assert "a retry would skip undone work" in shop.ended(run)["tasks"]["sub"]["error"]["message"]
+    assert shop.ledger(order)[:1] == ["reserve"]
+    assert "book" not in shop.ledger(order)
 
 
 @pytest.mark.parametrize("other", ["other inputs", "another plan"])

@@ -163,12 +163,6 @@ def test_a_rule_may_name_a_capability_that_only_a_child_has(shop):
         shop.submit(misspelled, "")
 
 
-def test_the_rules_of_a_v1_plan_bind_no_child_and_the_check_says_so(shop):
-    plan = shop.plan({"sub": runs(shop.plan({"charge": charge(5000)}))}, rules=[LARGE], apiVersion="aip/v3")
-    assert not is_denied(shop, plan)
-    assert "do not bind" in checked(shop, plan).output
-
-
 def test_a_kill_order_on_its_project_ends_a_run_as_killed(shop):
     run = shop.submit(
         shop.plan({"ask": {"gate": {"question": "Charge?"}}, "charge": charge(50, "ask")}), shop.order()

@@ -148,17 +148,16 @@ def test_no_twin_starts_beside_a_service_of_v3(bank, plan):
         bank.call("account/third", "deposit", {"usd": 5})
 
 
-def test_a_twin_answers_during_a_pause_only_if_the_services_agent_has_stored_nothing(bank, plan):
+def test_no_twin_answers_during_a_pause(bank, plan):
     run = serve(bank, plan)
     bank.call("bank.account/ada", "deposit", {"usd": 1})
     reaches(bank, "bank.account/eve", 100)
     bank.pause(run)
 
-    with pytest.raises(aip.errors.Unavailable, match="is paused"):
-        bank.call("account/ada", "deposit", {"usd": 1})
-    bank.send("account/ada", {"usd": 1}, "deposit")
-    for key in ("eve", "new"):
-        bank.call(f"account/{key}", "deposit", {"usd": 5})
+    for key, usd in {"ada": 1, "eve": 5, "new": 5}.items():
+        with pytest.raises(aip.errors.Unavailable, match="is paused"):
+            bank.call(f"account/{key}", "deposit", {"usd": usd})
+        bank.send(f"account/{key}", {"usd": usd}, "deposit")
 
     bank.resume(run)
     for key, usd in {"ada": 102, "eve": 105, "new": 105}.items():

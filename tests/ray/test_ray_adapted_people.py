@@ -33,7 +33,7 @@ from aip.adapters.pydantic_ai import agent_of
 @dataclass
 class Wallet:
     owner: str
-    usd: int = 100
+    usd: aip.Kept[int] = 100
 
 agent = Agent("openai:gpt-4o", deps_type=Wallet)
 
@@ -53,7 +53,7 @@ PLAN = """
 apiVersion: aip/v3
 kind: Plan
 metadata: {name: wallets}
-ungoverned: refuse
+untrusted: allow
 repeat_framework_tools: []
 models:
   writer: {base_url: "URL", model: small-1}
@@ -62,12 +62,9 @@ agents:
 """
 
 
-@pytest.fixture(scope="module", params=[pytest.param("aip/v3", marks=pytest.mark.nightly), "aip/v3"])
-def folder(running: Platform, tmp_path_factory: pytest.TempPathFactory, request: Any) -> Iterator[Path]:
+@pytest.fixture(scope="module")
+def folder(running: Platform, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     code, plan = AGENTS, PLAN
-    if request.param == "aip/v3":
-        code = code.replace("usd: int = 100", "usd: aip.Kept[int] = 100")
-        plan = plan.replace("aip/v3", "aip/v3").replace("ungoverned: refuse", "untrusted: allow")
     folder, requests = tmp_path_factory.mktemp("wallets"), itertools.count()
 
     def answer(request: dict[str, Any]) -> Say | Status:
@@ -107,7 +104,7 @@ def test_each_person_keeps_a_wallet_across_approvals_and_turns(
             for person, usd in ((ada, "30"), (eve, "10"))
         }
         # Each update plays both turns back, in processes that import the framework again.
-        if thorough and conversations[ada] and "aip/v3" in (folder / "plan.yaml").read_text():
+        if thorough and conversations[ada]:
             assert all(end(person, turn)["interrupts"] for person, turn in turns.items())
             code = (file := folder / "peoples_wallets.py").read_text()
             file.write_text(code.replace("def fee", "def toll"))

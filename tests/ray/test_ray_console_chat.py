@@ -415,11 +415,7 @@ def test_a_turn_is_rated_and_found_by_its_rating(page: Any, lamps: str, running:
 
 def test_a_person_talks_on_while_requests_wait(page: Any, running: Platform, tmp_path: Path) -> None:
     with scripted(obeying) as server:
-        plan = (
-            PLAN.replace("URL", server.url)
-            .replace("aip/v3", "aip/v3")
-            .replace("{name: lamps}", "{name: bulbs}")
-        )
+        plan = PLAN.replace("URL", server.url).replace("{name: lamps}", "{name: bulbs}")
         (tmp_path / "lamps.py").write_text(AGENTS)
         (tmp_path / "plan.yaml").write_text(plan)
         run = running.submit(tmp_path / "plan.yaml", {})

@@ -1,18 +1,14 @@
-"""A service under aip/v3 on the real platform: its state across kill -9, its updates, its retries, and the move from aip/v3."""
+"""A service on the real platform: its state across kill -9, its updates and its retries."""
 
 from __future__ import annotations
 
-import json
 import logging
 
 import pytest
-from click.testing import CliRunner
 from ray_kit import kill9, pids, until
 from test_ray_retry import AGENTS as TILLS, HEAD, TASKS
 
 from aip.actors.sandboxed import host_features
-from aip.cli.framework.session import Session
-from aip.cli.main import aip
 from aip.compute.sandbox import Demand
 from aip.errors import ApprovalNeeded, UsageError
 from aip.runtime.transcripts.transcript import StepsDiverged
@@ -56,7 +52,7 @@ class Clerk(aip.Agent):
         pass
 """
 PLAN = """
-apiVersion: {version}
+apiVersion: aip/v3
 kind: Plan
 metadata: {{name: {name}}}
 agents:
@@ -75,9 +71,9 @@ def service(platform, tmp_path):
     """Submits the accounts, and returns the id of a `close` that waits for its approval."""
     runs = []
 
-    def submit(name, code=AGENTS, version="aip/v3", isolation="cell"):
+    def submit(name, code=AGENTS, isolation="cell"):
         (tmp_path / "accounts.py").write_text(code)
-        (tmp_path / "plan.yaml").write_text(PLAN.format(name=name, version=version, isolation=isolation))
+        (tmp_path / "plan.yaml").write_text(PLAN.format(name=name, isolation=isolation))
         runs.append(platform.submit(tmp_path / "plan.yaml", {}))
         list(platform.watch(runs[-1]))
         with pytest.raises(ApprovalNeeded) as needed:
@@ -151,26 +147,11 @@ def test_a_playback_goes_past_a_new_step_or_says_that_it_cannot(platform, servic
     assert not (tmp_path / "made").exists()
 
 
-def test_work_that_began_under_v1_finishes_after_the_move_to_v2(platform, service, tmp_path, home):
-    twice = (
-        '        for _ in "ab":\n            await ctx.effect("fee", lambda: charge(usd))\n        charged ='
-    )
-    message = service("accounts-moved", AGENTS.replace("        charged =", twice), "aip/v3")
-    arguments = ["plan", "upgrade", str(tmp_path / "plan.yaml"), "-o", "json"]
-    report = json.loads(CliRunner().invoke(aip, arguments, obj=Session(home=home)).stdout)
-    assert (report["written"], report["tests"], report["transcripts"]) == (True, "none found", 1)
-    assert {guess["place"] for guess in report["guesses"]} == {"accounts.py:28"}
-    platform.submit(tmp_path / "plan.yaml", {}, update=True)
-    assert approved(platform, message) == ["charged 30", "refunded 30", 70]
-    with pytest.raises(UsageError, match=r"accounts\.py:28: effect\('fee'\) gets its values"):
-        platform.call("accounts-moved.account/bob", "close", {"usd": 30})
-
-
 @pytest.mark.nightly
 def test_a_retry_repeats_an_effect_only_if_it_is_fresh(platform, tmp_path):
     (plans := tmp_path / "plans").mkdir()
     (plans / "tills.py").write_text(TILLS)
-    head = HEAD.replace("aip/v3", "aip/v3")
+    head = HEAD
     (plans / "plan.yaml").write_text(f"{head}metadata: {{name: till-v2}}\ntasks:\n  {TASKS['pay']}\n")
     run = platform.submit(plans / "plan.yaml", {"folder": str(tmp_path)})
 

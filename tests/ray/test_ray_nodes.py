@@ -327,9 +327,7 @@ def test_a_run_that_needs_a_larger_node_says_so_and_waits_for_one_alone(cluster,
     plan = (tmp_path / "plan.yaml").read_text()
     (tmp_path / "later.yaml").write_text(plan.replace("7000", "10").replace("name: large", "name: later"))
     assert cluster.result(cluster.submit(tmp_path / "later.yaml", {})) is not None
-    (tmp_path / "durable.yaml").write_text(
-        plan.replace("aip/v3", "aip/v3").replace("name: large", "name: other")
-    )
+    (tmp_path / "durable.yaml").write_text(plan.replace("name: large", "name: other"))
     cancelled = cluster.submit(tmp_path / "durable.yaml", {})
     until(lambda: cluster.run(cancelled)["tasks"].get("work", {}).get("state") == "running")
     cluster.cancel(cancelled)

@@ -109,10 +109,10 @@ def test_work_that_a_crash_or_a_failure_has_stranded_is_continued_once(tmp_path,
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("form", FORMS)
-def test_under_v3_a_called_durable_capability_goes_on_by_itself_after_a_kill(tmp_path, form):
+def test_a_called_durable_capability_goes_on_by_itself_after_a_kill(tmp_path, form):
     with ExitStack() as stack:
         files = {
-            "plan.yaml": PLAN.replace("aip/v3", "aip/v3"),
+            "plan.yaml": PLAN,
             "nightly.yaml": NIGHTLY,
             "stranded_jobs.py": AGENTS,
         }
