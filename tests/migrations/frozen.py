@@ -1,4 +1,4 @@
-"""Work that commit 251e56f4 left waiting under `aip/v1` and `aip/v2`. The keys in these fixtures were made for them alone.
+"""Work that commit 251e56f4 left waiting under each `apiVersion`. The keys in these fixtures were made for them alone.
 
     with thawed("home-v1", tmp_path) as shop, shop.embed() as platform:
         shop.end_waits(platform)
@@ -6,7 +6,7 @@
 
 `write_frozen.py` wrote each fixture with the application in `shop/`, and closed the platform cleanly:
 
-    home-v1, home-v2    the data directory of `aip.embed`, under each version
+    home-v1 to home-v3  the data directory of `aip.embed`, under each version
     database-v1         a dump of the schema `aip` in PostgreSQL, with the work of `home-v1`
 
 `NAME.tar.xz` has the state, and `NAME.json` has the ids, the open approvals and the ledger. Each holds these kinds of work:
@@ -55,7 +55,7 @@ sys.path += [str(HERE.parent), str(HERE.parent / "models")]
 
 from scripted_server import Say, Server, scripted  # noqa: E402
 
-FIXTURES = ("home-v1", "home-v2", "database-v1")
+FIXTURES = ("home-v1", "home-v2", "home-v3", "database-v1")
 CLOCK = HERE.parents[1] / "scripts" / "cluster" / "clock"
 MODEL_PORT = 28_461  # The stored plans name it, and the addresses of agents hash it.
 DATABASE_KEY = "the key of the frozen shop, which guards nothing"

@@ -2,7 +2,7 @@
 
     RELEASE/.venv-dev/bin/python tests/migrations/write_frozen.py home-v1
 
-RELEASE is a checkout of that commit. The other names are `home-v2` and `database-v1`. A committed fixture is never written again.
+RELEASE is a checkout of that commit. The other names are `home-v2`, `home-v3` and `database-v1`. No fixture is written twice.
 """
 
 from __future__ import annotations
