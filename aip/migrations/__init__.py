@@ -1,1 +1,1 @@
-"""Reads what earlier releases have stored."""
+"""Reads what earlier releases have stored. Begin with `class_paths.py`."""

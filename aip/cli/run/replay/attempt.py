@@ -66,6 +66,7 @@ from ....runtime.ports import (
 from ....runtime.state.checkpoint import CheckpointTable
 from ....runtime.turns.agent_type import AgentType
 from ....storage.settings import DEFAULT_LIMITS
+from ....testing.local_platform import CREDENTIALS
 from ....testing.transcripts import other_end
 from .debugger import Debugger
 from .journal import StoredRun, arguments_hash, recorded_effects
@@ -513,7 +514,7 @@ def _credential(saved: Mapping[str, Any]) -> str:
     """Issue a test credential for the transcript's person. It lacks roles and attributes, which are not recorded."""
     until_s = time.time() + DEBUG_TIMEOUT_S
     claims = Claims(saved["person"], project=project_of(saved["address"]), expires_at=until_s)
-    return testing.CREDENTIALS.issue(claims) if claims.person else ""
+    return CREDENTIALS.issue(claims) if claims.person else ""
 
 
 def agent_of_transcript(stored: StoredRun, saved: Mapping[str, Any], hint: str) -> tuple[str, Path]:

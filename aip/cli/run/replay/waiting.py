@@ -47,6 +47,7 @@ from ....runtime.turns.agent_type import AgentType
 from ....runtime.turns.turn import CURRENT
 from ....runtime.waits import CANCEL, WAITS
 from ....storage.settings import Home
+from ....testing.local_platform import CREDENTIALS
 from .attempt import (
     AIP_PREFIX,
     OutsideAgent,
@@ -156,7 +157,7 @@ class _Playback:
             "tenant": work.tenant,
             "idempotency_key": work.idempotency_key,
             "labels": {name: value for name, value in work.labels.items() if name != CANCEL},
-            "credential": testing.CREDENTIALS.issue(claims) if work.person else "",
+            "credential": CREDENTIALS.issue(claims) if work.person else "",
         }
         arguments: Any = msgspec.Raw(first.arguments or b"\x80")
         steps = _StoredSteps(log, self._version.spec.types.get(self._name_of(log), ""))
