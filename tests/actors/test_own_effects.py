@@ -37,11 +37,11 @@ class Diarist(aip.Agent):
     async def write(self, line: str, ctx: aip.Context, key: str | None = None, cost: int = 0) -> int:
         await ctx.spend(usd_micro=cost)
 
-        def append() -> int:
+        def append(line: str) -> int:
             diary.append(line)
             return len(diary)
 
-        count: int = await ctx.effect("diary.append", append, key=key)
+        count: int = await ctx.effect("diary.append", append, line, key=key)
         return count
 
     @aip.capability

@@ -28,12 +28,12 @@ class Till(aip.Agent):
     @aip.capability
     async def pay(self, ledger: str, numbers: list[int], ctx: aip.Context) -> list[str]:
         async def one(number: int) -> str:
-            async def transfer() -> str:
+            async def transfer(ledger: str, number: int) -> str:
                 with open(ledger, "a") as file:
                     print(number, file=file)
                 return f"receipt {{number}}".ljust(60_000 if number < {LARGE} else 0)
 
-            return (await ctx.effect("pay", transfer, key=f"invoice-{{number}}")).strip()
+            return (await ctx.effect("pay", transfer, ledger, number, key=f"invoice-{{number}}")).strip()
 
         return await asyncio.gather(*map(one, numbers))
 """

@@ -41,12 +41,12 @@ class Clerk(aip.Agent):
     @aip.capability(durable=True)
     async def book(self, event: dict, ctx: aip.Context) -> None:
         id = event["id"]
-        await ctx.step("quote", lambda: note(f"quote-{id}"))
-        await ctx.effect("deposit", lambda: note(f"deposit-{id}"))
+        await ctx.step("quote", note, f"quote-{id}")
+        await ctx.effect("deposit", note, f"deposit-{id}")
         await ctx.call("models.writer", "chat", {"messages": [{"role": "user", "content": id}]})
         if not os.path.exists("FOLDER/mended"):
             raise aip.errors.UsageError("not mended")
-        await ctx.effect("rest", lambda: note(f"rest-{id}"))
+        await ctx.effect("rest", note, f"rest-{id}")
 """
 PLAN = """
 apiVersion: aip/v3
@@ -176,8 +176,8 @@ def test_work_that_is_not_durable_does_not_start_again_while_its_cause_lasts(off
 
     office.mend()
     office.edit("clerks.py", "(durable=True)", "")
-    office.edit("clerks.py", 'await ctx.step("quote", lambda: note(f"quote-{id}"))', 'note(f"quote-{id}")')
-    office.edit("clerks.py", 'lambda: note(f"rest-{id}")', 'lambda: note(f"rest-{id}"), key=f"rest-{id}"')
+    office.edit("clerks.py", 'await ctx.step("quote", note, f"quote-{id}")', 'note(f"quote-{id}")')
+    office.edit("clerks.py", 'note, f"rest-{id}"', 'note, f"rest-{id}", key=f"rest-{id}"')
     if cause == "budget":
         office.edit("plan.yaml", "usd: 10", "usd: 0.0001")
     office.status = 503

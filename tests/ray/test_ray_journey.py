@@ -71,10 +71,14 @@ class Books(aip.Agent):
 
 
 class Clerk(aip.Agent):
+    @aip.capability
+    async def keep(self, text: str, ctx: aip.Context) -> None:
+        await ctx.checkpoint(text.replace("input", "state"))
+
     @aip.capability(durable=True)
     async def copy(self, text: str, ctx: aip.Context) -> str:
-        await ctx.checkpoint(text.replace("input", "state"))
-        return await ctx.step("copy", lambda: text.replace("input", "result") * 1_000)
+        await ctx.call_own("keep", {"text": text})
+        return await ctx.step("copy", lambda given: given.replace("input", "result") * 1_000, text)
 
     @aip.capability(durable=True)
     async def take(self, event: dict) -> str:

@@ -32,7 +32,7 @@ class Clerk(aip.Agent):
     @aip.capability(durable=True)
     async def ask_stream(self, prompt: str, ctx: aip.Context):
         yield "Wait. "
-        await ctx.effect("pay", lambda: pay(prompt))
+        await ctx.effect("pay", pay, prompt)
         if prompt.startswith("held"):
             yield await ctx.question("Which colour?")
         yield prompt

@@ -48,7 +48,7 @@ class Till(aip.Agent):
 
     @aip.capability
     async def sell(self, ledger: str, ctx: aip.Context) -> str:
-        await ctx.effect("book", lambda: print(ctx.agent, file=open(ledger, "a"), flush=True))
+        await ctx.effect("book", lambda path: print(ctx.agent, file=open(path, "a"), flush=True), ledger)
         version = NAME.strip()
         self.sold += 1
         await ctx.checkpoint(self.sold)

@@ -193,10 +193,10 @@ class Visitors(aip.Agent):
     async def sign(self, line: str, sent: str, ctx: aip.Context) -> None:
         if line in self.lines:
             return
-        async def send() -> None:
+        async def send(sent: str, line: str) -> None:
             with Path(sent).open("a") as file:
                 file.write(line + chr(10))
-        await ctx.effect("thanks", send, key=line, idempotent=True)
+        await ctx.effect("thanks", send, sent, line, key=line, idempotent=True)
         # HERE
         self.lines.append(line)
         await ctx.checkpoint(self.lines)

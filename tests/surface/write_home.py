@@ -34,9 +34,9 @@ from aip.settings import Home  # noqa: E402
 # These paths end up in the home.
 HOME, NODES, OFFICE = Path("/tmp/aip-home"), Path("/tmp/aip-home.nodes"), Path("/tmp/office")
 MEMBERS = ("acme", "globex", "initech", "umbrella")
-HEAD = "apiVersion: aip/v3\nkind: Plan\n"
+HEAD = "apiVersion: aip/v1\nkind: Plan\n"
 CHAT = """\
-apiVersion: aip/v3
+apiVersion: aip/v1
 kind: Plan
 metadata: {name: chat}
 inputs: {say: {type: string}}

@@ -24,7 +24,7 @@ class Watch(aip.Agent):
 
     @aip.capability
     async def publish(self, text: str, ctx: aip.Context) -> str:
-        async def outside() -> str:
+        async def outside(text: str) -> str:
             return text
 
-        return str(await ctx.effect("say", outside, timeout_s=10.0))
+        return str(await ctx.effect("say", outside, text, timeout_s=10.0))

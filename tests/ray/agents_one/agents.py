@@ -85,13 +85,13 @@ class Counter(aip.Agent):
 
     @aip.capability
     async def publish(self, path: str, seconds: float, ctx: aip.Context) -> str:
-        def append() -> str:
+        def append(path: str, seconds: float) -> str:
             with Path(path).open("a") as file:
                 file.write("published\n")
             time.sleep(seconds)
             return "published"
 
-        return await ctx.effect("file.append", append)
+        return await ctx.effect("file.append", append, path, seconds)
 
     @aip.capability
     async def spend(self, tokens: int, times: int, ctx: aip.Context) -> int:
