@@ -2,7 +2,7 @@
 
     what has such code    what happens                             its cure
     a service             it refuses calls, and its messages wait  an update
-    a run                 it is held                               `aip upgrade`, or a release as it is
+    a run                 it is held                               a release, and a retry with current code
     a schedule            each run that it starts is held          adding it again
     a published plan      the same                                 publishing it again
 
@@ -33,7 +33,7 @@ _UPGRADE = "run `aip plan upgrade` on its plan, and "
 UPDATE_IT = _UPGRADE + "then `aip submit --update`, or start the application with it"
 RUN_WHY = (
     f"{UPGRADED} its code was written for {V1}, and a task that has begun may act again. `aip transcript list --run` shows its "
-    "acts. `aip upgrade` gives it rewritten code; release it then, or as it is."
+    "acts. Cancel it, or release it; `aip retry --code current` gives rewritten code to a task that today's rules stop."
 )
 
 

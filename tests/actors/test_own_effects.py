@@ -89,7 +89,10 @@ async def governed(
         home, lambda *_: None, lambda _: "cell", known=known, budget=lambda account: left_on(cells, account)
     )
     await policy.open()
-    async with aip.testing.platform(Diarist, Secrets, checks=[policy.check], budget=budget) as p:
+    async with aip.testing.platform(
+        Diarist, Secrets, checks=[policy.check], budget=budget, untrusted="allow"
+    ) as p:
+        p.is_service = False  # As in a run, all calls share one session.
         cells += p.cells.values()
         policies[:] = [policy]
         yield p

@@ -61,10 +61,6 @@ class Payer(aip.Agent):
             raise RuntimeError("the mail is not sent")
         return "paid"
 
-    @aip.capability(durable=True)
-    async def cancel_order(self, book: str) -> str:
-        return await self.refund_and_mail(book)
-
     @aip.capability
     async def crash(self, ctx: aip.Context, within: bool) -> None:
         await ctx.effect("crash", die if within else lambda: None)
@@ -135,21 +131,16 @@ def test_a_call_goes_on_as_a_message(running: Platform, book: Path) -> None:
         running.resolve_effect(id, False)
 
 
-@pytest.mark.parametrize("capability", ["refund_and_mail", "cancel_order"])
-def test_the_retry_of_an_effect_that_has_raised_waits_for_its_own_approval(
-    running: Platform, book: Path, capability: str
-) -> None:
-    """E12, and G7 for the call as a method."""
+def test_an_effect_that_has_raised_is_in_doubt_and_not_approved_again(running: Platform, book: Path) -> None:
+    """E12."""
     with pytest.raises(ApprovalNeeded) as waiting:
-        running.call("payer/mailing", capability, {"book": str(book)})
+        running.call("payer/mailing", "refund_and_mail", {"book": str(book)})
     message = waiting.value.details["message_id"]
     running.decide_approval(row_of(running, book, "approval")["id"])
-    until(book.exists)
-    again = row_of(running, book, "approval")
-    assert "An earlier try raised an exception" in json.dumps(again)
+    until(lambda: running.message(message)["error"] and book.exists())
+    until(lambda: running.message(message)["error"]["code"] in ("agent.failed", "effect.in_doubt"))
     assert book.read_text() == "x"
-    running.decide_approval(again["id"])
-    assert (until(lambda: running.message(message)["answer"]), book.read_text()) == ("paid", "xx")
+    assert not [row for row in running.approvals(kinds=["approval"]) if row["message"] == message]
 
 
 def test_only_an_approver_resolves_a_turns_effect_in_doubt(people: People, book: Path) -> None:

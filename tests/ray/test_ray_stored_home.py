@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import shutil
 import sys
 import tempfile
@@ -13,9 +12,10 @@ from typing import Any
 import pytest
 from ray_kit import CommandLine, until
 from starlette.testclient import TestClient
+from upgraded_home import holds, update_service
 
 from aip.client import connect
-from aip.errors import EffectInDoubt, Killed
+from aip.errors import Killed
 from aip.gateway.app import application
 from aip.storage.settings import Home
 
@@ -42,6 +42,7 @@ def typed() -> Iterator[CommandLine]:
 def test_waiting_run_succeeds_and_agents_have_their_checkpoints(typed: CommandLine) -> None:
     typed("up")
     assert typed.run(WAITS)["state"] == "held"
+    typed("restored", "release", WAITS)
     typed("approve", f"{WAITS}/approve")
     view = until(lambda: (shown := typed.run(WAITS))["finished_at_s"] and shown)
     assert (view["state"], view["outputs"]) == ("succeeded", {"sent": 3})
@@ -66,6 +67,8 @@ def test_a_home_of_3b230011_opens_whole_and_its_work_goes_on(aip: CommandLine, t
         (aip.home.root / "effects.yaml").write_text(EFFECTS.replace("URL", receiver.url))
         aip("up", "--replicas", 1)
         prints_the_same(aip)
+        with connect(aip.home) as platform:
+            update_service(platform, KNOWN["service"], tmp_path / "desk")
         runs_go_on(aip)
         agents_have_their_state(aip)
         messages_go_on(aip)
@@ -85,6 +88,7 @@ def test_a_home_of_3b230011_is_restored_from_its_replicas(aip: CommandLine) -> N
         shutil.copytree(gone / private, home / private)
     aip("up", "--restore")
     prints_the_same(aip)
+    aip("restored", "release", KNOWN["at_gate"])
     aip("approve", KNOWN["at_gate"])
     assert ended(aip, "at_gate")["outputs"] == {"sent": 3}
     assert aip.json("audit", "verify")["ok"]
@@ -101,6 +105,8 @@ def prints_the_same(aip: CommandLine) -> None:
         now = parsed(aip(*command.split(), "-o", "json"))
         if command == "messages list":  # The effect that was kept leaves meanwhile.
             then, now = ([row for row in rows if row["recipient"] != "effects/post"] for rows in (then, now))
+            then = [row for row in then if row["id"] != KNOWN["asking"]]  # It is held.
+            now = [row for row in now if row["id"] != KNOWN["asking"]]
         if command == "reputation list":  # Evidence fades with time.
             then, now = (
                 {f"{row['agent']} {row['capability']}": row["score"] for row in rows if row["score"]}
@@ -112,12 +118,17 @@ def prints_the_same(aip: CommandLine) -> None:
 
 
 def runs_go_on(aip: CommandLine) -> None:
-    stamp = re.findall(r"Who gets stamp (\w+)", str(aip.run(KNOWN["asks"])["gates"]))[0]
+    """The run without code of its own goes on, and the others once they are released."""
+    with connect(aip.home) as platform:
+        assert holds(platform).keys() & {KNOWN[run] for run in ("at_gate", "asks", "at_council")} == {
+            KNOWN["at_gate"],
+            KNOWN["asks"],
+        }
+    aip("restored", "release", KNOWN["at_gate"])
+    aip("restored", "cancel", KNOWN["asks"])
     aip("approve", KNOWN["at_gate"])
-    aip("approve", KNOWN["asks"], "--answer", "Grace")
     aip("council", "vote", "trade", 1, "--member", "initech")  # The third of three.
     assert ended(aip, "at_gate")["outputs"] == {"sent": 3}
-    assert ended(aip, "asks")["outputs"] == {"stamp": f"{stamp} for Grace"}, "its effect is not done again"
     ended(aip, "at_council")
 
 
@@ -125,19 +136,14 @@ def agents_have_their_state(aip: CommandLine) -> None:
     with connect(aip.home) as platform:
         assert platform.call("clerk/desk", "send", {"letters": ["c"]}) == 3
         assert platform.call("desk.clerk/ada", "send", {"letters": ["b"]}) == 2
-        assert platform.call("clerk/desk", "pay", {"bill": "one", "seconds": 0}) == KNOWN["paid"]
-        with pytest.raises(EffectInDoubt):
-            platform.call("clerk/desk", "pay", {"bill": "two", "seconds": 0})
         with pytest.raises(Killed):
             platform.call("clerk/fired", "send", {"letters": []})
         assert platform.call("memory/office", "recall", {"query": "moved"})[0]["text"] == "Ada moved to Oslo"
 
 
 def messages_go_on(aip: CommandLine) -> None:
-    stamp = re.findall(r"Who gets stamp (\w+)", aip("messages", "show", KNOWN["asking"]))[0]
-    aip("messages", "answer", KNOWN["asking"], "Ada")
-    answer = until(lambda: aip.json("messages", "show", KNOWN["asking"])["answer"])
-    assert answer == f"{stamp} for Ada", "its effect is not done again"
+    with connect(aip.home) as platform:
+        assert "Its acts so far: effect stamp of clerk" in holds(platform)[KNOWN["asking"]]
     assert "The shop is open" in aip("messages", "take", "queue/orders", "-o", "json")
 
 

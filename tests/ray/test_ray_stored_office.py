@@ -1,4 +1,4 @@
-"""The home of 84fc0344 keeps its files, logins, triggers and ratings, and its waiting work finishes (J4, E2, W1)."""
+"""The home of 84fc0344 keeps its files, logins, triggers and ratings, and its waiting work is held and pays once (J4, E2, W1)."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ import tempfile
 from base64 import b64decode
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
-from ray_kit import CommandLine, until
+from ray_kit import CommandLine
 from starlette.testclient import TestClient
+from upgraded_home import answer_of, holds, paid, released, update_service
 
 from aip import File
 from aip.client import Platform, connect
@@ -29,7 +29,6 @@ STORED = record_of("84fc0344")
 KNOWN = STORED["known"]
 WAITS = ("sleep", "question", "approval")
 ALL_IS_DUE_S = 2 * 3600
-DECIDED: set[str] = set()
 
 
 @pytest.fixture(scope="module")
@@ -53,43 +52,12 @@ def aip(world: World) -> Iterator[CommandLine]:
 
 
 @pytest.fixture(scope="module")
-def upgraded(aip: CommandLine) -> Iterator[Platform]:
+def upgraded(aip: CommandLine, world: World, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Platform]:
     with connect(aip.home) as platform:
+        assert {*KNOWN["messages"].values(), KNOWN["runs"]["tasks"]} <= holds(platform).keys()
+        update_service(platform, KNOWN["runs"]["office"], tmp_path_factory.mktemp("code"))
+        assert world.ledger == STORED["ledger"]
         yield platform
-
-
-def grant(platform: Platform, key: str, value: str) -> None:
-    """Decide what waited before the upgrade, under its id of then."""
-    for then in STORED["approvals"]:
-        if then[key] == value and then["id"] not in DECIDED:
-            DECIDED.add(then["id"])
-            assert lost(then, {row["id"]: row for row in platform.approvals()}[then["id"]]) == []
-            platform.decide_approval(then["id"], answer="Oslo" if then["kind"] == "question" else None)
-
-
-def answer_of(platform: Platform, message: str) -> Any:
-    grant(platform, "message", message)
-    view = until(lambda: (shown := platform.message(message))["ended_at"] and shown)
-    assert view["state"] == "done", view
-    return view["answer"]
-
-
-def paid(ledger: list[str], order: str) -> list[str]:
-    return [line.removeprefix(f"{order} ") for line in ledger if line.startswith(f"{order} ")]
-
-
-def check(world: World, order: str, work: str, wait: str, receipts: list[str]) -> None:
-    """The ledger has each item once, and each receipt is that of its own item."""
-    before = paid(STORED["ledger"], order)
-    count, after = {
-        "invoices": (3, ["d", "e"]),
-        "stamped": (2, ["rest"]),
-        "keyed": (2, ["c"]),
-        "typed": (1, ["second"]),
-    }[work]
-    assert len(before) == count
-    assert paid(world.ledger, order) == before + ["release"] * (wait == "approval") + after
-    assert receipts == [f"paid {order} {item}" for item in before + ["a"] * (work == "keyed") + after]
 
 
 @pytest.mark.parametrize("command", STORED["running"])
@@ -101,43 +69,34 @@ def test_ratings_schedules_and_logins_are_listed_as_they_were(command: str, aip:
 
 
 @pytest.mark.parametrize("wait", WAITS)
-@pytest.mark.parametrize("work", ["invoices", "stamped", "keyed", "typed"])
-def test_message_resumes_after_its_recorded_effects(
-    work: str, wait: str, upgraded: Platform, world: World
+def test_work_with_keys_goes_on_after_its_release(wait: str, upgraded: Platform, world: World) -> None:
+    order = f"keyed-{wait}"
+    assert answer_of(upgraded, KNOWN["messages"][order]) == [f"paid {order} {item}" for item in "abac"]
+    assert paid(world.ledger, order) == ["a", "b", *["release"] * (wait == "approval"), "c"]
+
+
+@pytest.mark.parametrize("order", ["invoices-sleep", "stamped-question", "typed-approval", "withdraw-sleep"])
+def test_work_whose_records_lack_its_values_is_held_again(
+    order: str, upgraded: Platform, world: World
 ) -> None:
-    order = f"{work}-{wait}"
-    check(world, order, work, wait, answer_of(upgraded, KNOWN["messages"][order]))
+    assert released(upgraded, KNOWN["messages"][order])["state"] == "held"
+    assert paid(world.ledger, order) == paid(STORED["ledger"], order)
 
 
-def test_tasks_resume_after_their_recorded_effects(upgraded: Platform, world: World) -> None:
-    grant(upgraded, "run", run := KNOWN["runs"]["tasks"])
-    view = until(lambda: (shown := upgraded.run(run))["finished_at_s"] and shown)
-    assert view["state"] == "succeeded", view
-    for work, wait in zip(("invoices", "stamped", "keyed"), WAITS, strict=True):
-        check(world, f"task-{work}", work, wait, view["outputs"][work])
+def test_a_released_run_with_closures_fails_before_it_pays(upgraded: Platform, world: World) -> None:
+    assert released(upgraded, KNOWN["runs"]["tasks"])["error"]["code"] == "user.usage"
+    for work in ("invoices", "stamped", "keyed"):
+        assert paid(world.ledger, f"task-{work}") == paid(STORED["ledger"], f"task-{work}")
 
 
-@pytest.mark.parametrize("wait", WAITS)
-def test_a_withdrawal_is_paid_once(wait: str, upgraded: Platform, world: World) -> None:
-    answer_of(upgraded, KNOWN["messages"][f"withdraw-{wait}"])
-    assert paid(world.ledger, f"withdraw-{wait}") == ["cash"] + ["release"] * (wait == "approval")
-
-
-@pytest.mark.parametrize("wait", WAITS)
-def test_a_withdrawal_changes_the_balance_once(wait: str, upgraded: Platform) -> None:
-    answer = answer_of(upgraded, KNOWN["messages"][f"withdraw-{wait}"])
-    assert (answer, upgraded.call(f"office.clerk/withdraw-{wait}", "account")) == (90, 90)
+def test_a_withdrawal_has_changed_the_balance_once(upgraded: Platform) -> None:
+    assert upgraded.call("office.clerk/withdraw-question", "account") == 90
 
 
 def test_the_keys_of_ended_work_are_not_paid_again(upgraded: Platform, world: World) -> None:
     receipts = upgraded.call("office.clerk/keys", "keyed", {"order": "ended", "wait": "none"})
     assert receipts == [f"paid ended {item}" for item in "abac"]
     assert paid(world.ledger, "ended") == ["a", "b", "c"]
-
-
-def test_old_code_gets_typed_results_from_new_effects(upgraded: Platform) -> None:
-    receipts = upgraded.call("office.clerk/new", "typed", {"order": "new", "wait": "none"})
-    assert receipts == ["paid new first", "paid new second"]
 
 
 def test_a_conversation_has_its_turns_and_its_file(upgraded: Platform, world: World) -> None:

@@ -17,7 +17,7 @@ KEPT_MAX = 2_000  # An idle agent takes about 6 KB, and starting it again about 
 LOOKED_AT_MAX = (
     2  # For each new agent. With more than one, the agents that were busy before are caught up with.
 )
-_OF_PLATFORM = frozenset({"config", "step_results"})  # The attributes that `AgentType.make` sets.
+_OF_PLATFORM = frozenset({"config"})  # The attributes that `AgentType.make` sets.
 
 
 class SpareAgents:
