@@ -10,7 +10,6 @@ from aip.actors.records.pool import OF_PLAN, PoolSpec
 
 from ..compute.bundle import files_of
 from ..errors import UsageError
-from .plan_rewriter import is_former
 
 
 def as_moved(before: PoolSpec, pool: PoolSpec) -> PoolSpec | None:
@@ -36,6 +35,8 @@ def as_moved(before: PoolSpec, pool: PoolSpec) -> PoolSpec | None:
 def _differ_only_in_plans(before: str, after: str) -> bool:
     if not (before and after) or before == after:
         return False
+    from .plan_rewriter import is_former  # Imported late: each submission imports this module.
+
     try:
         return (files := files_of(Path(before))) == files_of(Path(after)) and all(
             (old := (before / file).read_bytes()) == (after / file).read_bytes()

@@ -28,8 +28,7 @@ from vendor_kit import running, vendors
 
 import aip
 from aip.adapters import current_context
-from aip.adapters.calls.turn_limits import TurnLimits
-from aip.errors import AgentFailed, EffectInDoubt, InputNeeded
+from aip.errors import AgentFailed, EffectInDoubt
 from aip.runtime.durable import sequencer
 from aip.runtime.durable.recorder import StepsDiverged
 from aip.runtime.waits import each
@@ -58,7 +57,12 @@ def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def shop(program: Any, **options: Any) -> Any:
-    return platform(running(program), ScriptedModel("writer", *[obedient] * 50, serves=["*"]), **options)
+    return platform(
+        running(program),
+        ScriptedModel("writer", *[obedient] * 50, serves=["*"]),
+        untrusted="allow",
+        **options,
+    )
 
 
 def pay(order: str, why: str = "") -> str:
@@ -292,11 +296,14 @@ async def test_each_crash_asks_anew_and_a_call_that_did_not_happen_runs() -> Non
 @pytest.mark.parametrize(
     "kind", ["pydantic", *(pytest.param(one, marks=pytest.mark.nightly) for one in ("by-hand", "own loop"))]
 )
-async def test_without_repeat_framework_tools_each_repeat_is_audited(kind: str) -> None:
+async def test_each_repeat_of_a_listed_tool_is_audited(kind: str) -> None:
     repeats = 0
     for writes in range(1_000):
         ledger.clear()
-        async with shop(lambda _: KINDS[kind](ONE, Basket()) if kind in KINDS else own_loop(ONE)) as p:
+        async with shop(
+            lambda _: KINDS[kind](ONE, Basket()) if kind in KINDS else own_loop(ONE),
+            repeat_framework_tools=["*"],
+        ) as p:
             crash, answer = await crashed(p, writes)
             assert answer.startswith("Done")
             if len(ledger) > 1:
@@ -424,7 +431,7 @@ def late_bank(kind: str, late_calls: int = 1, **options: Any) -> Any:
         return (await graph.ainvoke(graph_input("Pay.")))["messages"][-1].text
 
     writer = ScriptedModel("writer", *[tries_again] * 9, serves=["*"])
-    return platform(running(program), writer, approver=lambda _: True, **{} | options)
+    return platform(running(program), writer, approver=lambda _: True, untrusted="allow", **options)
 
 
 @pytest.fixture
@@ -471,37 +478,11 @@ async def test_work_that_is_not_durable_repeats_no_tool_that_has_timed_out(kind:
 
 
 @pytest.mark.usefixtures("hasty")
-@pytest.mark.parametrize("options", [{"repeat_framework_tools": ["pay"]}, {}])
 @pytest.mark.parametrize("kind", TIME_LIMITS[:3])
-async def test_a_repeatable_tool_runs_again_after_its_time_out(kind: str, options: dict[str, Any]) -> None:
-    async with late_bank(kind, **options) as p:
+async def test_a_repeatable_tool_runs_again_after_its_time_out(kind: str) -> None:
+    async with late_bank(kind, repeat_framework_tools=["pay"]) as p:
         assert await p.call("app/a", "durable", fields=KEY) == "booked"
     assert len(ledger) == 2
-
-
-async def test_work_goes_on_whose_tool_the_sdk_has_cut_off_in_an_earlier_release(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    async def pay(order: str) -> None:
-        ledger.append(("pay", order))
-        await asyncio.Event().wait()
-
-    async def program(ctx: aip.Context) -> Any:
-        clerk = agents.Agent("clerk", model="gpt-4o", tools=[agents.function_tool(pay, timeout=0.5)])
-        result = await agents.Runner.run(clerk, "Pay.")
-        await ctx.effect("mail", str, "late")
-        await ctx.question("Close the case?", bool, name="close")
-        return result.final_output
-
-    writer = ScriptedModel("writer", tool_call("pay", order="A"), "late", serves=["*"])
-    async with platform(running(program), writer, approver=lambda _: True) as p:
-        with monkeypatch.context() as earlier:
-            earlier.setattr(TurnLimits, "is_effect", lambda *_: False)
-            with pytest.raises(InputNeeded):
-                await p.call("app/a", "durable", fields=KEY)
-        p.answers["close"] = True
-        assert await p.call("app/a", "durable", fields=KEY) == "late"
-    assert len(ledger) == 1
 
 
 @pytest.mark.usefixtures("hasty")
@@ -533,6 +514,8 @@ async def test_a_model_reads_that_a_tools_picture_is_left_out(caplog: pytest.Log
         clerk = agents.Agent("clerk", model="gpt-4o", tools=[agents.function_tool(pay)])
         return (await agents.Runner.run(clerk, "Pay.")).final_output
 
-    async with platform(running(program), ScriptedModel("writer", reads, reads, serves=["*"])) as p:
+    async with platform(
+        running(program), ScriptedModel("writer", reads, reads, serves=["*"]), untrusted="allow"
+    ) as p:
         assert "cannot be shown to you" in await p.call("app/a", "durable")
     assert "does not reach the model" in caplog.text

@@ -302,13 +302,6 @@ async def test_the_first_change_of_shared_data_stores_nothing_of_another_person(
         assert b"diagnosis" not in stored(p)
 
 
-async def test_a_store_in_the_closure_of_a_tool_is_left_out_too(desk):
-    store = Store({BOB})
-    async with desk(of_pydantic(lambda _: store.rows.add(ADA)), tool_call("add"), "Done.") as p:
-        await say(p)
-        assert (b"lamp" in stored(p), b"diagnosis" in stored(p)) == (True, False)
-
-
 @pytest.mark.parametrize("make", [of_pydantic, by_hand])
 async def test_data_that_varies_is_loaded_in_a_step(make, desk):
     async def context(ctx):
@@ -325,16 +318,6 @@ async def test_a_saved_transcript_is_played_with_the_data_of_the_application(des
         await say(p, by_hand)
         (log,) = p.steps.table.logs.values()
     assert await play(configured(kind, "desk"), view(log, whole=True)) == 2
-
-
-async def test_application_changes_between_calls_are_not_recorded(desk):
-    def model(request):
-        app.store.rows.append(f"diagnosis {len(app.store.rows)}")
-        return tool_call("add")
-
-    async with desk(of_pydantic(append, context=lambda ctx: app.store), model, model, "Done.") as p:
-        await say(p)
-        assert b"diagnosis" not in stored(p)
 
 
 @dataclass

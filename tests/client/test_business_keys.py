@@ -159,10 +159,10 @@ def test_rent_is_charged_once_and_booked_once(office):
     assert office.paid("t1-02") == office.paid("t2-02") == [900]
 
 
-def test_an_update_after_the_result_of_other_work_is_warned_of(office, caplog):
-    for is_repeat in (False, True):
+def test_an_update_after_the_result_of_other_work_is_refused(office):
+    office.platform.call("pm.account/books", "book_refund", {"order": "booked"})
+    with pytest.raises(aip.errors.UsageError, match="may be counted twice"):
         office.platform.call("pm.account/books", "book_refund", {"order": "booked"})
-        assert ("may be counted twice" in caplog.text) == is_repeat
 
 
 def test_another_agents_key_does_not_get_the_first_ones_receipt(office):
@@ -376,12 +376,13 @@ def test_a_crash_holds_the_next_request_until_a_person_has_resolved_it(tmp_path)
     assert office.paid("x") == [10]
 
 
-def test_a_key_outlasts_a_renamed_class(tmp_path):
+def test_a_release_with_a_renamed_class_is_refused(tmp_path):
     office, call = Office(tmp_path), ASK.format(call="'pm.till/any', 'refund', {'order': 'x'}")
     office.life(call)
     for file in (office.app / "landlord.py", office.app / "plan.yaml"):
         file.write_text(file.read_text().replace("Till", "Cashier"))
-    assert office.life(call) == "receipt for x"
+    with pytest.raises(AssertionError, match=r"till\.refund by order"):
+        office.life(call)
     assert office.paid("x") == [10]
 
 
@@ -406,14 +407,14 @@ def test_an_effect_under_an_older_key_of_the_same_value_is_found_by_ctx_once(tmp
     assert office.paid("x 1") == [10]
 
 
-def test_an_update_warns_of_another_order_in_once_per(tmp_path):
+def test_a_release_with_another_order_in_once_per_is_refused(tmp_path):
     office, source = Office(tmp_path), (APP / "landlord.py").read_text()
     office.life("pass")
     (office.app / "landlord.py").write_text(
         source.replace('("agent_key", "month")', '("month", "agent_key")')
     )
-    office.life("pass")
-    assert "account.collect has changed its `once_per=`" in office.log
+    with pytest.raises(AssertionError, match=r"account\.collect by agent_key, month"):
+        office.life("pass")
 
 
 UNTIL_ENDED = f"""
@@ -475,13 +476,14 @@ def test_only_a_retry_that_keeps_its_records_finishes_half_done_work(office, car
     assert (office.root / "ledger").read_text().count(month) == 1
 
 
-def test_work_that_a_crash_has_cut_off_is_held_if_once_per_is_then_removed(tmp_path):
+def test_once_per_cannot_be_removed_after_a_crash_has_cut_its_work_off(tmp_path):
     office, source = Office(tmp_path), (APP / "landlord.py").read_text()
     call = ASK.format(call="'pm.till/any', 'refund', {'order': 'x'}, idempotency_key='k'")
     (tmp_path / "fault-x").write_text("killed")
     office.life(call)
     (office.app / "landlord.py").write_text(source.replace('effect=True, once_per="order")', "effect=True)"))
-    assert office.life(call) == "effect.in_doubt"
+    with pytest.raises(AssertionError, match=r"till\.refund by order"):
+        office.life(call)
     assert office.paid("x") == [10]
 
 

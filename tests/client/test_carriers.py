@@ -90,9 +90,9 @@ class Case:
         (path := self.root / "app" / f"{name}.yaml").write_text(json.dumps(plan | keys))
         return path
 
-    def inner_plan(self):
+    def inner_plan(self, untrusted="allow"):
         """Return the file of a plan that does the work, and would allow all of it."""
-        return self.write_plan(f"{self.name}-inner", tasks={"work": self.work}, untrusted="allow").name
+        return self.write_plan(f"{self.name}-inner", tasks={"work": self.work}, untrusted=untrusted).name
 
     def submit(self, path):
         """Submit a plan as the gateway does for a deploy key, if the restriction names a person."""
@@ -182,7 +182,7 @@ def by_trigger(case):
 
 
 def by_schedule(case):
-    case.serve(schedules={"nightly": {"cron": NEVER, "plan": case.inner_plan()}})
+    case.serve(schedules={"nightly": {"cron": NEVER, "plan": case.inner_plan("approval")}})
     case.fire("nightly")
 
 
@@ -265,10 +265,15 @@ def test_each_carrier_has_a_cell_for_each_restriction_and_each_exception_has_a_r
     scope="module",
 )
 def test_a_restriction_binds_the_work_of_a_carrier_as_the_table_says(office, carrier, restriction):
+    is_refused = CELLS.get((carrier, restriction)) == "no (6)"
     binds = restriction is not None and CELLS[carrier, restriction] == "yes"
     carrier, restriction = CARRIERS[carrier], RESTRICTIONS.get(restriction, NONE)
     case = Case(*office, restriction)
     try:
+        if is_refused:
+            with pytest.raises(aip.errors.PlanInvalid, match="does not bind the runs of"):
+                case.outcome(carrier)
+            return
         refusal, paid_for = case.outcome(carrier)
         if binds and restriction.refusal:
             assert (paid_for, bool(re.search(restriction.refusal, refusal))) == ([], True), refusal

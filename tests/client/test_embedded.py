@@ -340,18 +340,15 @@ def test_mounted_routes_leave_the_applications_logging_alone(tmp_path, caplog, m
     assert (tmp_path / "app.log").read_text() == "a request of the application\n"
 
 
-def test_a_module_that_hides_the_one_beside_the_plan_is_named(tmp_path, monkeypatch, caplog):
+def test_a_module_that_hides_the_one_beside_the_plan_is_refused(tmp_path, monkeypatch):
     text = "import aip\nclass Clerk(aip.Agent):\n    @aip.capability\n    def file(self) -> None: ...\n"
     for folder in "application", "plan":
         (tmp_path / folder).mkdir()
         (tmp_path / folder / "hidden_clerks.py").write_text(text)
     monkeypatch.syspath_prepend(tmp_path / "application")
     code, own = ImportedCode(tmp_path / "plan", "", tmp_path), tmp_path / "plan" / "hidden_clerks.py"
-    code.load("hidden_clerks:Clerk")
-    assert caplog.text == "", "an installed copy of the same code is no mistake"
+    code.load("hidden_clerks:Clerk")  # An installed copy of the same code is no mistake.
     own.write_text(f"{text}class Teller(aip.Agent): ...\n")
-    code.load("hidden_clerks:Clerk")
-    assert f"and not {own} beside the plan" in caplog.text
     with pytest.raises(aip.errors.PlanInvalid, match="beside the plan; rename one"):
         code.load("hidden_clerks:Teller")
     plan = "apiVersion: aip/v3\nkind: Plan\nmetadata: {name: office}\nagents: {clerk: {use: 'hidden_clerks:Clerk'}}"

@@ -132,7 +132,7 @@ def test_two_plans_have_different_rules_and_sums_for_a_tool_of_one_name(branches
 
 def test_no_other_address_of_an_agent_bypasses_its_rules(branches):
     platform, arguments = branches.platform, {"usd": 9000, "customer": "max"}
-    with pytest.raises(Denied, match="an agent of a plan with rules"):
+    with pytest.raises(aip.AIPError, match="ambiguous address"):
         platform.call("teller/any", "refund", arguments)
     with pytest.raises(Denied, match=r"plan\.rules\.most"):
         platform.call(branches.refund("north", "max", 0, "address"), "refund", arguments)

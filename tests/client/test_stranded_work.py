@@ -139,7 +139,10 @@ def kill(shop, prefix):
 @pytest.mark.parametrize("end", ["crash", "outage", "raises"])
 @pytest.mark.matrix(first=1)
 def test_a_call_is_listed_if_it_has_acted_and_was_cut_off_and_then_goes_on_once(shop, end):
-    cases = {f"{end}-{next(_numbers)}": case for case in itertools.product(("plain", "durable"), ACTS)}
+    kinds = (
+        ("plain",) if end == "crash" else ("plain", "durable")
+    )  # Durable work goes on by itself after a crash.
+    cases = {f"{end}-{next(_numbers)}": case for case in itertools.product(kinds, ACTS)}
     with ThreadPoolExecutor(len(cases)) as clients:
         for order, (capability, act) in cases.items():
             clients.submit(shop.call, capability, act, end, order, timeout_s=300)

@@ -56,6 +56,7 @@ PLAN = """
 apiVersion: aip/v3
 kind: Plan
 metadata: {name: NAME}
+chat_approvals: blocking
 models:
   writer: {base_url: "URL", model: small}
 agents:

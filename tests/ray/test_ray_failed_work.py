@@ -52,6 +52,7 @@ PLAN = """
 apiVersion: aip/v3
 kind: Plan
 metadata: {name: NAME}
+untrusted: allow
 limits: {budget: {per_day: {usd: 10}}}
 models:
   writer: {base_url: "URL", model: NAME, retries: 0, prices: {input: 1, output: 2}, max_output_tokens: 100}

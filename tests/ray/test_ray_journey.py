@@ -91,6 +91,7 @@ class Clerk(aip.Agent):
 HEAD = "apiVersion: aip/v3\nkind: Plan\n"
 SERVICE = """
 metadata: {name: office}
+untrusted: allow
 limits: {budget: {per_person: {per_day: {usd: 5}}}}
 models:
   writer: {max_output_tokens: 100, base_url: "MODEL", model: m, api_key: "secret:MODEL_KEY", prices: {input: 1, output: 2}}
@@ -133,6 +134,7 @@ OF_THE_SHOP = {"secret", "handbook", "event", "schedule", "transfer"}
 ELSEWHERE = {
     *(
         stores.GROUP,
+        stores.UPGRADE,
         stores.CLUSTER,
         stores.CARRIED,
         stores.MOUNTED,

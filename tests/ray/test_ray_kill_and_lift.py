@@ -213,7 +213,6 @@ def test_work_that_waited_in_a_cancelled_service_pays_nothing_in_the_next(shop: 
     with pytest.raises(AIPError) as refused:
         platform.call(ADA, "till.buy", idempotency_key=key)
     assert refused.value.code == "refused.service_ended"
-    platform.answer_message(waiting[1], {"town": "Oslo"})  # The durable one has ended with its service.
     for id in waiting:
         assert shop.message(id, "done", "refused", "asking")["error"]["code"] == "refused.service_ended"
     assert shop.ledger.read_text() == paid

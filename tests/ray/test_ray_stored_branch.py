@@ -1,4 +1,4 @@
-"""The home of c647e968 keeps its sums, workspaces and partitions, and its waiting work is held and pays once (J4, E2, W1, W25, Q22)."""
+"""The home of c647e968 keeps its sums, workspaces and partitions, and its work pays once (J4, E2, W1, W25, Q22)."""
 
 from __future__ import annotations
 

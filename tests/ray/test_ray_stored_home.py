@@ -105,8 +105,8 @@ def prints_the_same(aip: CommandLine) -> None:
         now = parsed(aip(*command.split(), "-o", "json"))
         if command == "messages list":  # The effect that was kept leaves meanwhile.
             then, now = ([row for row in rows if row["recipient"] != "effects/post"] for rows in (then, now))
-            then = [row for row in then if row["id"] != KNOWN["asking"]]  # It is held.
-            now = [row for row in now if row["id"] != KNOWN["asking"]]
+            then = [row for row in then if row["message"] != KNOWN["asking"]]  # It is held.
+            now = [row for row in now if row["message"] != KNOWN["asking"]]
         if command == "reputation list":  # Evidence fades with time.
             then, now = (
                 {f"{row['agent']} {row['capability']}": row["score"] for row in rows if row["score"]}

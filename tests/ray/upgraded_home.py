@@ -58,7 +58,7 @@ def released(platform: Platform, id: str) -> Any:
     platform.decide_restored("release", [id])
 
     def settled() -> Any:
-        for row in platform.approvals(kinds=["approval", "question", "gate"]):
+        for row in platform.approvals(kinds=["approval", "question"]):
             if id in (row["message"], row["run"]):
                 platform.decide_approval(row["id"], answer="Oslo" if row["kind"] == "question" else None)
         view: Any = platform.run(id) if id.startswith("r-") else platform.message(id)

@@ -21,9 +21,6 @@ log. `home.json` holds what that commit printed about it with `-o json`.
 
 `home-b1c29a8d.json` has its ids, its approvals and the bank's ledger.
 
-`home-b1c29a8d-maps.tar.xz` was written by `write_maps_home.py`. Its code tells the types that steps give it: in a service, a
-sandbox, a standing agent, a message that sleeps and a run at a gate. `home-b1c29a8d-maps.json` has its ids, answers and files.
-
 `home-84fc0344.tar.xz` was written by `write_office_home.py`, beside the same bank:
 
     a service   with a webhook that has had an event, a cron trigger, and Ada's login at an MCP server

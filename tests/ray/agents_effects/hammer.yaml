@@ -1,6 +1,7 @@
 apiVersion: aip/v3
 kind: Plan
 metadata: {name: hammer}
+untrusted: allow
 inputs: {url: {type: string}}
 agents:
   hammer: {use: "agents:Hammer", effects: [sink]}
