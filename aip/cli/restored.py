@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING
 
 import click
 
-from ..errors import UsageError
 from ..runtime.guard.restore_record import UPGRADED
 from ..runtime.waits import RESTORED
 from .framework import text
@@ -70,11 +69,6 @@ def preview(session: Session) -> None:
     """
     from ..migrations.waiting_work import preview as held_in
 
-    if session.home.has_database:
-        raise UsageError(
-            "the preview cannot read a state in PostgreSQL",
-            hint="after the first start, `aip restored list` shows the held work",
-        )
     rows = held_in(session.home)
     show_value(
         session,

@@ -27,6 +27,7 @@ class Origin(NamedTuple):
 
     version: str = API_VERSION
     level: int = COMPLETE
+    has_older_requests: bool = False  # Its release may have worded requests to models otherwise.
 
 
 def origin_of(first: bytes) -> Origin:
@@ -36,4 +37,4 @@ def origin_of(first: bytes) -> Origin:
     if tag == "A":
         return Origin(fields[7], fields[6])
     # The oldest form ends with a flag for each level, and one for `aip/v2` among them.
-    return Origin(FORMER[True in fields[10:11]], (fields[6:10] + fields[11:12]).count(True))
+    return Origin(FORMER[True in fields[10:11]], (fields[6:10] + fields[11:12]).count(True), True)

@@ -125,10 +125,16 @@ def hazards(entries: Sequence[bytes]) -> list[str]:
     origin = origin_of(entries[0])
     if origin.level < COMPLETE:
         return ["its release did not record all kinds of acts"]
+    steps = Transcript(map(_decoded, entries)).steps.values()
+    # Only a request in a scope of its own has that scope in its family. Any other is matched by its content.
+    found = [
+        f"{_named(step)} may be asked again"
+        for step in (steps if origin.has_older_requests else ())
+        if step.begun.kind == "model" and " " not in step.begun.family
+    ]
     if origin.version != V1:
-        return []
-    found = []
-    for step in Transcript(map(_decoded, entries)).steps.values():
+        return list(dict.fromkeys(found))
+    for step in steps:
         if _is_closure(step.begun):
             found.append(f"{_named(step)} has a closure")
         if METHOD_CALL in step.begun.key and step.begun.kind == "call":

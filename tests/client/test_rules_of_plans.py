@@ -15,6 +15,7 @@ from aip.actors.runs.service import service_pool
 from aip.cli.framework.session import Session
 from aip.cli.main import aip as command_line
 from aip.errors import ApprovalNeeded, Denied, PlanInvalid, UsageError
+from aip.runtime.addresses import AmbiguousAddress
 from aip.testing import application
 
 CODE = """
@@ -132,7 +133,7 @@ def test_two_plans_have_different_rules_and_sums_for_a_tool_of_one_name(branches
 
 def test_no_other_address_of_an_agent_bypasses_its_rules(branches):
     platform, arguments = branches.platform, {"usd": 9000, "customer": "max"}
-    with pytest.raises(aip.AIPError, match="ambiguous address"):
+    with pytest.raises(AmbiguousAddress, match="ambiguous address"):
         platform.call("teller/any", "refund", arguments)
     with pytest.raises(Denied, match=r"plan\.rules\.most"):
         platform.call(branches.refund("north", "max", 0, "address"), "refund", arguments)

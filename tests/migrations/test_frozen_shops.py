@@ -1,11 +1,17 @@
 """Work that waited under an earlier release finishes or is listed as held, and the ledger has each payment once (J4)."""
 
+import json
 from collections import Counter
 
+import msgspec
 import pytest
-from frozen import ENDED, FIXTURES, STATES, thawed, until
+from click.testing import CliRunner
+from frozen import DATABASE_KEY, ENDED, FIXTURES, STATES, thawed, until
 
+from aip.cli.main import aip as command_line
+from aip.migrations.transcripts import hazards
 from aip.migrations.waiting_work import preview
+from aip.orchestration.stored_runs.transcript_reader import TranscriptReader
 from aip.storage.settings import Home
 
 # The kinds whose shape is unsafe, with a part of the reason and of the acts that the list shows.
@@ -98,3 +104,42 @@ def test_holds_outlast_a_restart_and_the_retry_of_an_unsafe_dead_letter_is_held(
             until(lambda: held(platform).keys() - first, 60)
         assert (shop.paid("dead"), shop.paid("plain")) == (["dead 1"], ["plain 1"])
         assert not paid_twice(shop)
+
+
+def test_the_command_previews_a_state_in_postgresql(tmp_path):
+    with thawed("database-v1", tmp_path) as shop:
+        variables = {
+            "AIP_DATABASE_URL": shop.database,
+            "AIP_DATABASE_KEY": DATABASE_KEY,
+            "AIP_HOME": str(shop.home),
+        }
+        done = CliRunner().invoke(command_line, ["restored", "preview", "-o", "json"], env=variables)
+    assert done.exit_code == 4, done.output
+    ids = {row["id"] for row in json.loads(done.stdout)}
+    assert {kind for kind, id in shop.messages.items() if id in ids} == UNSAFE.keys()
+
+
+def test_only_a_graphs_requests_of_an_older_form_are_a_hazard(tmp_path):
+    with thawed("home-v2", tmp_path) as shop:
+        reader = TranscriptReader(Home(shop.home).state)
+        logs = [reader.as_stored(row["id"]) for row in reader.transcripts(limit=100)["transcripts"]]
+    unsafe = set()
+    for kind, id in shop.messages.items():
+        for log in (log for log in logs if log.work.labels.get("message") == id):
+            oldest = msgspec.msgpack.encode(["a", *msgspec.msgpack.decode(log.entries[0])[1:7], *[True] * 6])
+            unsafe |= {kind} if hazards([oldest, *log.entries[1:]]) else set()
+    assert unsafe == {"graph"}
+
+
+def test_the_runs_of_a_schedule_and_of_a_published_plan_are_held(tmp_path):
+    with thawed("home-v1", tmp_path) as shop, shop.embed() as platform:
+        before = held(platform).keys()
+        assert len([id for id in before if id.startswith("plan/")]) == 2
+        platform.run_schedule("nightly")
+        platform.send("offer/any", {}, "offer")
+        until(lambda: len([id for id in held(platform).keys() - before if id.startswith("r-")]) == 2, 60)
+        assert shop.paid("schedule") == shop.paid("published") == []
+        platform.decide_restored(
+            "release", [id for id in held(platform).keys() - before if id.startswith("r-")]
+        )
+        until(lambda: all(shop.paid(kind) == shop.payments[kind] for kind in ("schedule", "published")), 60)

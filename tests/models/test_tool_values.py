@@ -8,16 +8,11 @@ from uuid import uuid4
 
 import numpy as np
 import pytest
-from langgraph.graph import MessagesState, StateGraph
-from langgraph.types import interrupt
 from pydantic import BaseModel, Field
 
 import aip
-from aip.adapters.langgraph import agent_of
-from aip.errors import InputNeeded
 from aip.models.input.model_tools import DOC_CHARS_MAX, result_text
-from aip.runtime.guard.question import questions_in
-from aip.testing import ScriptedModel, configured, platform, tool_call
+from aip.testing import ScriptedModel, platform, tool_call
 
 EVENING = datetime.fromisoformat("2027-01-04T18:00:00-08:00")
 
@@ -143,30 +138,6 @@ async def test_a_long_error_keeps_its_end_and_a_long_description_has_a_mark():
 )
 def test_the_words_beside_a_picture_are_kept(result):
     assert "in cents" in result_text(result)
-
-
-@pytest.mark.xfail(strict=True, reason="The model is asked again, where the work should be held.")
-async def test_a_graph_that_has_waited_since_descriptions_were_cut_keeps_its_answer(monkeypatch):
-    def graph(model, tools):
-        async def draft(state):
-            answer = await model.bind_tools(tools).ainvoke(state["messages"])
-            interrupt("Send it?")
-            return {"messages": [answer]}
-
-        return StateGraph(MessagesState).add_node(draft).set_entry_point("draft").compile()
-
-    def query() -> None: ...
-
-    query.__doc__ = "A column. " * 150
-    agent = configured(agent_of(graph), "support", model="writer", tools=["query"])
-    async with platform(agent, query, ScriptedModel("writer", "First.", "Second.")) as p:
-        ask = {"prompt": "go", "fields": {"idempotency_key": "m-1", "labels": (("message", "m-1"),)}}
-        monkeypatch.setattr("aip.models.input.model_tools.cut", lambda text, _: text[:1_024])
-        with pytest.raises(InputNeeded) as needed:
-            await p.call("support/a", "ask", **ask)
-        monkeypatch.undo()
-        p.answers[questions_in(needed.value)[0].id] = "true"
-        assert await p.call("support/a", "ask", **ask) == "First."
 
 
 async def test_models_within_unions_and_sequences_arrive_as_objects():

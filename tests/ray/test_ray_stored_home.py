@@ -5,6 +5,7 @@ from __future__ import annotations
 import shutil
 import sys
 import tempfile
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -12,7 +13,7 @@ from typing import Any
 import pytest
 from ray_kit import CommandLine, until
 from starlette.testclient import TestClient
-from upgraded_home import holds, update_service
+from upgraded_home import answer_of, holds, update_service
 
 from aip.client import connect
 from aip.errors import Killed
@@ -92,6 +93,24 @@ def test_a_home_of_3b230011_is_restored_from_its_replicas(aip: CommandLine) -> N
     aip("approve", KNOWN["at_gate"])
     assert ended(aip, "at_gate")["outputs"] == {"sent": 3}
     assert aip.json("audit", "verify")["ok"]
+
+
+@pytest.mark.nightly
+def test_the_messages_of_a_service_outlast_its_wait_for_an_update(aip: CommandLine, tmp_path: Path) -> None:
+    aip("up")
+    with connect(aip.home) as platform:
+        ids = [platform.send("desk.clerk/ada", {"letters": [letter]}, "send") for letter in "bc"]
+    aip("down")
+    clock = aip.home.root.with_name("clock")
+    clock.write_text(str(int(clock.read_text()) + 40 * 86_400))
+    aip("up")
+    assert {aip.json("messages", "show", id)["state"] for id in ids} == {"accepted"}
+    with pytest.MonkeyPatch.context() as later:
+        now_ns = time.time_ns
+        later.setattr(time, "time_ns", lambda: now_ns() + 40 * 86_400 * 10**9)
+        with connect(aip.home) as platform:
+            update_service(platform, KNOWN["service"], tmp_path)
+            assert [answer_of(platform, id) for id in ids] == [2, 3]
 
 
 def ended(aip: CommandLine, run: str) -> Any:
