@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 _UPGRADE = "run `aip plan upgrade` on its plan, and "
 UPDATE_IT = _UPGRADE + "then `aip submit --update`, or start the application with it"
 RUN_WHY = (
-    f"{UPGRADED} its code was written for {V1}, and a task that has begun may act again. `aip transcript list --run` shows its "
+    f"{UPGRADED} its code was written for {V1}, and a task that has begun may act again. `aip transcript list RUN` shows its "
     "acts. Cancel it, or release it; `aip retry --code current` gives rewritten code to a task that today's rules stop."
 )
 

@@ -53,6 +53,7 @@ from .stored_code import (
 from .transcripts import acts_in, hazards, listed
 from .versions import API_VERSION, V1
 
+NO_ACTS = "none in its records, but `aip audit query --kind effect` may show some"
 CURE = (
     "Release it once its code is rewritten (CHANGELOG.md), or finish it by hand and resolve it, or cancel it."
 )
@@ -141,7 +142,7 @@ class Survey:
         if reasons:
             acts = [act for log in logs for act in acts_in(log.entries)]
             acts = acts or [f"effect {name} of {base_type(agent)}" for agent, name, _ in effects]
-            why = f"{UPGRADED} {listed(reasons)}. Its acts so far: {listed(acts) or 'none on record'}. {CURE}"
+            why = f"{UPGRADED} {listed(reasons)}. Its acts so far: {listed(acts) or NO_ACTS}. {CURE}"
             self.held |= dict.fromkeys(ids, why)
             self.open += [] if progress.state in ENDED else [message.id]
         if (

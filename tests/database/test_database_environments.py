@@ -3,7 +3,7 @@
 import json
 
 import pytest
-from database_machines import EMBED, until
+from database_machines import EMBED, PLAN, until
 from simulation import releases
 
 PRODUCTION, PYTEST = {"AIP_ENVIRONMENT": "production"}, {"PYTEST_VERSION": "8.2"}
@@ -105,7 +105,8 @@ def test_a_deployment_of_1a29a092_upgrades_by_a_rolling_restart_and_is_then_name
     if not releases.has_commit("1a29a092"):
         pytest.skip("git does not have the commit 1a29a092, as in a shallow clone")
     with releases.checkout_of("1a29a092") as checkout:
-        replicas = [machines.start(name, PYTHONPATH=str(checkout)) for name in "ab"]
+        machines.code("old", plan=PLAN.replace("aip/v3", "aip/v2"))
+        replicas = [machines.start(name, "old", PYTHONPATH=str(checkout)) for name in "ab"]
         replicas[0].ask("platform.send('shop.till/a', {'invoice': 2}, 'refund')")
         assert "a worker of an earlier AIP" in machines.aip("c", "deployment", "list").stdout
         for count, name in enumerate("de", 1):
@@ -116,7 +117,7 @@ def test_a_deployment_of_1a29a092_upgrades_by_a_rolling_restart_and_is_then_name
             replicas.pop(0).stop()
         assert machines.aip("c", "deployment", "environment", "production").returncode == 0
         assert "a later version of AIP" in refusal(
-            machines, "laptop", program=EMBED, PYTHONPATH=str(checkout)
+            machines, "laptop", "old", program=EMBED, PYTHONPATH=str(checkout)
         )
     staff = "platform.as_user(8, app='shop', role='approver')"
     replicas[0].ask(f"{staff}.decide_approval({staff}.approvals()[0]['id'])")

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import psycopg
 import pytest
-from database_machines import EMBED, until
+from database_machines import EMBED, PLAN, until
 from simulation import releases
 
 from aip.actors.database.notices import EXPORT, Notice
@@ -190,7 +190,8 @@ def test_the_tables_of_1a29a092_are_migrated_under_its_worker_whose_work_goes_on
     if not releases.has_commit("1a29a092"):
         pytest.skip("git does not have the commit 1a29a092, as in a shallow clone")
     with releases.checkout_of("1a29a092") as checkout:
-        old = machines.start("a", PYTHONPATH=str(checkout))
+        machines.code("old", plan=PLAN.replace("aip/v3", "aip/v2"))
+        old = machines.start("a", "old", PYTHONPATH=str(checkout))
         assert old.ask("aip.__file__").startswith(str(checkout))
         assert [old.ask("call('pay', invoice=1)"), old.ask("call('add')")] == ["paid 1", "1"]
         old.ask("platform.send('shop.till/a', {'invoice': 2}, 'refund')")

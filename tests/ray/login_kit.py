@@ -40,7 +40,7 @@ metadata: {name: desk}
 models:
   writer: {base_url: "MODEL", model: desk-1, prices: {input: 1, output: 2}, max_output_tokens: 100}
 tools:
-  notes: {url: "NOTES", login: personal, allow: ['*']}
+  notes: {url: "NOTES", login: personal, allow: ['*'], safe: ['*']}
 agents:
   clerk: {use: "aip.models:LLMAgent", config: {model: writer, tools: [tools.notes]}}
 """

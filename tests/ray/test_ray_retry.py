@@ -129,31 +129,11 @@ def till(platform: Platform, tmp_path: Path) -> Till:
     return Till(platform, tmp_path)
 
 
-@pytest.fixture
-def terminal(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("aip.cli.run.control.can_ask", lambda session: True)
-
-
 def listed(made: Any) -> list[tuple[str, int | None, str]]:
     return [(effect["task"], effect["unit"], effect["effect"]) for effect in made["effects"]]
 
 
-@pytest.mark.usefixtures("terminal")
-@pytest.mark.parametrize(("typed", "charges"), [("keep", 1), ("repeat", 2)])
-def test_a_terminal_lists_the_effects_and_asks(till: Till, typed: str, charges: int) -> None:
-    run = till.failed("pay")
-    till.mend()
-    stopped = till.retry(run, typed="\n")
-    assert (stopped.exit_code, till.platform.run(run)["state"]) == (130, "failed")
-    done = till.retry(run, typed=f"{typed}\n")
-    assert done.exit_code == 0, done.output
-    assert f"pay: charge (done), key charge:{run}/pay/0" in done.stderr
-    assert "warning" not in done.stderr
-    assert till.ledger_after(run) == ["order A"] * charges + ["order A mail"]
-
-
-@pytest.mark.usefixtures("terminal")
-def test_a_task_without_effects_is_retried_without_a_question(till: Till) -> None:
+def test_a_task_without_effects_is_retried_without_a_warning(till: Till) -> None:
     run = till.failed("read")
     till.mend()
     done = till.retry(run)
@@ -161,15 +141,14 @@ def test_a_task_without_effects_is_retried_without_a_question(till: Till) -> Non
     until(lambda: till.platform.run(run)["state"] == "succeeded")
 
 
-def test_a_script_repeats_the_effects_and_gets_a_warning(till: Till) -> None:
+def test_a_fresh_retry_repeats_the_effects_and_lists_them(till: Till) -> None:
     run = till.failed("items")
     till.mend()
     everything = json.loads(till.retry(run, "--dry-run", "--all", "-o", "json").stdout)
     assert listed(everything) == [("pay", 0, "charge"), ("pay", 0, "mail"), ("pay", 1, "charge")]
     assert till.retry(run, "--keep", "--all").exit_code == till.retry(run, "--keep", "--fresh").exit_code == 2
-    done = till.retry(run, "-o", "json")
+    done = till.retry(run, "--fresh", "-o", "json")
     assert listed(json.loads(done.stdout)["repeated"]) == [("pay", 1, "charge")]
-    assert "warning: the retry starts anew" in done.stderr
     assert "pay: charge (done)" in done.stderr
     assert till.ledger_after(run) == ["order fine", "order fine mail", "order A", "order A", "order A mail"]
 
@@ -197,7 +176,7 @@ def test_records_that_cannot_be_kept_are_refused(
     with pytest.raises(UsageError, match=reason):
         till.platform.retry(run, "pay", keep=True)
     with caplog.at_level(logging.WARNING, "aip.retry"):
-        assert listed(till.platform.retry(run, "pay")) == [effect]
+        assert listed(till.platform.retry(run, "pay", fresh=True)) == [effect]
     assert f"{effect[0]}: {effect[2]}" in caplog.text
 
 

@@ -162,7 +162,7 @@ def agents_have_their_state(aip: CommandLine) -> None:
 
 def messages_go_on(aip: CommandLine) -> None:
     with connect(aip.home) as platform:
-        assert "Its acts so far: effect stamp of clerk" in holds(platform)[KNOWN["asking"]]
+        assert "it is not durable" in holds(platform)[KNOWN["asking"]]
     assert "The shop is open" in aip("messages", "take", "queue/orders", "-o", "json")
 
 

@@ -44,8 +44,12 @@ def pay_if_open(party):
 class Jobs(aip.Agent):
     @aip.capability(durable=True)
     async def split(self, order: str, ctx: aip.Context) -> None:
+        await self.share(order, ctx)
+
+    @aip.capability
+    async def share(self, order: str, ctx: aip.Context) -> None:
         await ctx.effect("pay", note, "split", "ann")
-        await ctx.step("verify", crash_once)
+        crash_once()
         await ctx.effect("pay", note, "split", "bob")
 
     @aip.capability(durable=True)
@@ -78,14 +82,14 @@ def test_work_that_a_crash_or_a_failure_has_stranded_is_continued_once(tmp_path,
         assert listed("failed_run")["id"] == run
         timer = platform.call("pm.jobs/rent", "open")
         with suppress(AIPError):
-            platform.call("pm.jobs/A17", "split", {"order": "A17"}, idempotency_key="order-A17", timeout_s=20)
+            platform.call("pm.jobs/A17", "share", {"order": "A17"}, idempotency_key="order-A17", timeout_s=20)
         app.host.kill()
         killed_at = time.time()
         until(lambda: time.time() > killed_at + 5)
         app.host.start()
 
         call = listed("abandoned")
-        assert (call["agent"], call["capability"], call["key"]) == ("pm.jobs/A17", "split", "order-A17")
+        assert (call["agent"], call["capability"], call["key"]) == ("pm.jobs/A17", "share", "order-A17")
         assert call["arguments"] == {"order": "A17"}
         assert app.noted("split") == [["ann"]]
         assert {row["kind"] for row in json.loads(app.aip("stranded", "list", "-o", "json"))} == {

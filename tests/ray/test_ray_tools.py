@@ -142,7 +142,7 @@ def test_a_server_beside_the_plan_starts_even_when_that_folder_is_gone(platform,
 def test_killed_tool_server_fails_the_call_and_a_new_server_retries_it(platform, folder):
     path = folder / "marks"
     task = f"  mark: {{agent: tools.marker, capability: mark, with: {{path: {path}}}}}\n"
-    plan = planned(folder, task, more="limits: {budget: {tool_calls: 10}}\n")
+    plan = planned(folder, task, "safe: [mark]", "limits: {budget: {tool_calls: 10}}\n")
     run = platform.submit(plan, {})
     (first,) = until(lambda: lines(path))
     kill9(int(first))

@@ -23,6 +23,7 @@ PLAN = """
 apiVersion: aip/v3
 kind: Plan
 metadata: {{name: unchanged}}
+untrusted: allow
 limits: {{budget: {{tokens: 10000000}}}}
 models:
   writer: {{base_url: "{url}", model: small-1, timeout: 5m}}
@@ -91,7 +92,9 @@ def bought(platform, folder, model, isolation, ledger="", doubts=None):
     with scripted(model) as server:
         server.http.handle_error = lambda *_: None  # A killed client reads no answer.
         plan = PLAN.format(url=server.url, isolation=isolation, ledger=ledger)
-        (folder / "plan.yaml").write_text(plan if doubts is None else f"{plan}repeat_framework_tools: [task]")
+        (folder / "plan.yaml").write_text(
+            f"{plan}repeat_framework_tools: [{'task, order' if doubts is None else 'task'}]"
+        )
         run = platform.submit(folder / "plan.yaml", {})
         view = until(ended, 500)
     assert view["state"] == "succeeded", view["error"]

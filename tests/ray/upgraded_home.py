@@ -61,8 +61,8 @@ def released(platform: Platform, id: str) -> Any:
         for row in platform.approvals(kinds=["approval", "question"]):
             if id in (row["message"], row["run"]):
                 platform.decide_approval(row["id"], answer="Oslo" if row["kind"] == "question" else None)
-        view: Any = platform.run(id) if id.startswith("r-") else platform.message(id)
         has_stopped = "today's rules" in holds(platform).get(id, "")
+        view: Any = platform.run(id) if id.startswith("r-") else platform.message(id)
         return (view.get("ended_at") or view.get("finished_at_s") or has_stopped) and view
 
     return until(settled)

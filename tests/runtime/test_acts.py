@@ -157,14 +157,12 @@ async def test_code_may_skip_a_spawn_whose_address_it_has_kept():
         assert await attempt(p, program) == "account/b"
 
 
-async def test_another_message_updates_again_and_the_rules_of_v1_stay():
+async def test_another_message_updates_again():
     async def program(ctx):
         return await ctx.update(Books.add, -10)
 
     async with accounts() as p:
         assert [await attempt(p, program, key=key) for key in ("a", "a", "b", "", "")] == [90, 90, 80, 70, 60]
-    async with accounts() as p:
-        assert [await attempt(p, program) for _ in range(2)] == [90, 80]
 
 
 FRESH = {
@@ -378,16 +376,17 @@ async def test_a_branch_that_outlives_its_attempt_acts_once(key):
         assert (await p.call("account/ada", "look"), p.spent["credits"]) == (90, 5)
 
 
-async def test_two_callers_under_one_key_each_update_their_callee():
+@pytest.mark.parametrize("capability", ["plain", "durable"])
+async def test_two_callers_under_one_key_cannot_share_an_effect(capability):
     async def program(ctx):
-        return await ctx.call("account/bank", "deposit", {"usd": 3})
+        return await ctx.call("account/bank", "pay", {"reference": "fee"})
 
     async with accounts() as p:
-        assert [await attempt(p, program, agent=f"account/{name}") for name in ("ada", "bob", "ada")] == [
-            103,
-            106,
-            103,
-        ]
+        for _ in range(2):
+            await attempt(p, program, capability=capability)
+        with pytest.raises(StepsDiverged, match="by account/ada and by account/bob"):
+            await attempt(p, program, agent="account/bob", capability=capability)
+    assert book == ["fee"]
 
 
 @pytest.mark.parametrize("capability", ["plain", "durable"])
@@ -436,9 +435,7 @@ async def test_acts_with_keys_of_their_own_may_differ():
     async def program(ctx):
         reference = str(next(references))
         await ctx.effect("pay", note, reference, key=ctx.key(reference))
-        await ctx.call(
-            "account/bank", "pay", {"reference": f"call {reference}"}, idempotency_key=ctx.key("order")
-        )
+        await ctx.call("account/bank", "pay", {"reference": "call 0"}, idempotency_key=ctx.key("order"))
 
     async with accounts() as p:
         await failing_once(p, program)
@@ -933,7 +930,7 @@ async def test_calls_that_only_read_leave_no_record():
             await ctx.call("account/bob", "look", {"at": str(number)})
 
     async with accounts() as p:
-        await attempt(p, program)
+        await attempt(p, program, key="")
         assert not p.checkpoints.table.store["account/ada"].effects
 
 

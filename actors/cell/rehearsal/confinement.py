@@ -65,7 +65,7 @@ from aip.runtime.guard.conversations import conversation_key
 from aip.runtime.guard.credential import Claims, attributes_of, end_after
 from aip.runtime.hosting.cell import Cell
 from aip.runtime.new_message import NewMessage
-from aip.runtime.ports import Activated, Claim, ClaimChange, Logged
+from aip.runtime.ports import Activated, Claim, ClaimChange, EffectGrant, Logged
 from aip.runtime.terms import Approval, Terms
 from aip.runtime.transcripts import lifetime
 from aip.runtime.transcripts.files import TranscriptFiles
@@ -341,6 +341,12 @@ class _Checkpoints(ShardCheckpoints):
 
     async def save(self, agent: str, incarnation: int, state: bytes, logged: Logged | None = None) -> None:
         """Store nothing, since a rehearsed agent lives for one turn."""
+
+    async def find_effect(
+        self, agent: str, incarnation: int, key: str, default: bytes = b"", syncs: bool = True
+    ) -> EffectGrant:
+        """Find nothing, and leave no mark, since no attempt comes before or after a rehearsed turn."""
+        return EffectGrant("go")
 
     async def claim(self, agent: str, incarnation: int, change: ClaimChange) -> Claim:
         raise NotReplayed("a rehearsal takes no business key")

@@ -120,7 +120,7 @@ async def served(*agents: Any, protocol: str = "auto", **options: Any) -> AsyncI
     async with listening(notes.app(f"http://127.0.0.1:{listener.getsockname()[1]}"), listener) as url:
         entry = f"url: '{url}', login: personal, allow: [who, echo, write, purge], effects: [write], protocol: '{protocol}'"
         kind = configured(tool_server.ToolServer, "tools.x", plan_of(entry).agents["tools.x"].config)
-        async with platform(kind, *agents, **options) as notes.platform:
+        async with platform(kind, *agents, untrusted="allow", **options) as notes.platform:
             yield notes
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from served import hostile
+from served import hostile, list_as_safe
 from skipped_deadlines import DEADLINE_S, expired
 
 from aip.errors import (
@@ -25,6 +25,12 @@ from aip.protocols.mcp import connection, transport
 from aip.protocols.mcp.connection import ToolServerLost
 from aip.protocols.mcp.tool_server import RESTARTS_MAX, ToolServerDown
 from aip.protocols.mcp.untrusted import DOC_CHARS_MAX, TOOLS_MAX, ToolFailed, ToolServerUnusable
+
+
+@pytest.fixture(autouse=True)
+def _reads(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A failure of any other tool would leave its effect in doubt."""
+    list_as_safe(monkeypatch, "*")
 
 
 @pytest.fixture(autouse=True)

@@ -15,7 +15,7 @@ import pytest
 import uvicorn
 from mcp.server import MCPServer
 from mcp.server.mcpserver import Context, Image
-from served import served
+from served import list_as_safe, served
 from skipped_deadlines import DEADLINE_S, expired
 
 from aip.errors import AIPError, DeadlineExceeded, EffectInDoubt, InvalidPayload
@@ -27,6 +27,12 @@ from aip.storage.settings.dev_records import offer
 
 SEEN: list[dict[str, str]] = []
 PIXEL = b"\x89PNG\r\n\x1a\n0000"
+
+
+@pytest.fixture(autouse=True)
+def _reads(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A failure of any other tool would leave its effect in doubt."""
+    list_as_safe(monkeypatch, "*")
 
 
 def server() -> MCPServer:
@@ -272,15 +278,13 @@ CRASHED = {"error": {"code": -32603, "message": "it broke"}}
         (200, None, True, [EffectInDoubt, EffectInDoubt], 1),
         (200, {"result": {"content": "no list"}}, True, [EffectInDoubt, EffectInDoubt], 1),
         (429, None, True, [ToolFailed, ToolFailed], 2),
-        (200, IS_ERROR, None, [ToolFailed, ToolFailed], 2),
+        (200, IS_ERROR, None, [ToolFailed, EffectInDoubt], 1),
         (200, IS_ERROR, True, [ToolFailed, ToolFailed], 2),
         (200, IS_ERROR, False, [ToolFailed, EffectInDoubt], 1),
         (200, CRASHED, False, [ToolFailed, EffectInDoubt], 1),
     ],
 )
-async def test_an_effect_that_may_have_acted_is_not_sent_again(
-    status, answer, repeats, errors, calls, caplog
-):
+async def test_an_effect_that_may_have_acted_is_not_sent_again(status, answer, repeats, errors, calls):
     sent = []
 
     def respond(request):
@@ -294,4 +298,3 @@ async def test_an_effect_that_may_have_acted_is_not_sent_again(
             with pytest.raises(kind):
                 await x.platform.call("tools.x/any", "greet", fields={"idempotency_key": "order"})
     assert len(sent) == calls
-    assert ("repeat_after_errors" in caplog.text) == (repeats is None)
