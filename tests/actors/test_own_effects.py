@@ -153,7 +153,7 @@ async def test_a_new_denial_stops_an_effect_that_has_the_name_of_its_capability(
 ):
     """G3."""
     (folder := tmp_path / "newer").mkdir()
-    rule = {"name": "no", "capability": "copy", "when": f"args.lines[0] == '{first}'", "then": "deny"}
+    rule = {"name": "no", "capability": "copy", "when": f"call.args.lines[0] == '{first}'", "then": "deny"}
     (folder / "rules.yaml").write_text(json.dumps({"base": "laptop", "rules": [rule]}))
 
     async def reload():

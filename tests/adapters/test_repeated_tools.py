@@ -337,7 +337,7 @@ async def test_the_repeat_of_a_tool_with_steps_of_its_own_is_in_the_audit_log() 
     repeats = 0
     for writes in range(1_000):
         ledger.clear()
-        async with shop(program) as p:
+        async with shop(program, repeat_framework_tools=["pay"]) as p:
             crash, _ = await crashed(p, writes)
             repeats += len(ledger) > 1
             assert len(ledger) == 1 or p.audit.of("tool.repeated"), writes

@@ -36,6 +36,7 @@ issuers:
 SERVICE = """
 apiVersion: aip/v3
 kind: Plan
+untrusted: allow
 metadata: {name: desk}
 models:
   writer: {base_url: "MODEL", model: desk-1, prices: {input: 1, output: 2}, max_output_tokens: 100}

@@ -46,12 +46,16 @@ class Ledger(aip.Agent):
     @aip.capability
     async def booked(self, ctx: aip.Context) -> list[int]:
         return sorted(self.numbers)
+
+
+class Books(Ledger):
+    pass
 """
 PLAN = """
 apiVersion: aip/v3
 kind: Plan
 metadata: {name: booking}
-agents: {books: {use: "agents:Ledger"}}
+agents: {books: {use: "agents:Books"}}
 tasks: {book: {agent: books, capability: book, with: {number: 7}}}
 """
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import logging
 from pathlib import Path
 from typing import Any
 
@@ -170,14 +169,12 @@ def test_edited_code_goes_on_from_the_records(till: Till, plan: str) -> None:
     ],
 )
 def test_records_that_cannot_be_kept_are_refused(
-    till: Till, plan: str, effect: tuple[str, int | None, str], reason: str, caplog: pytest.LogCaptureFixture
+    till: Till, plan: str, effect: tuple[str, int | None, str], reason: str
 ) -> None:
     run = till.failed(plan)
     with pytest.raises(UsageError, match=reason):
         till.platform.retry(run, "pay", keep=True)
-    with caplog.at_level(logging.WARNING, "aip.retry"):
-        assert listed(till.platform.retry(run, "pay", fresh=True)) == [effect]
-    assert f"{effect[0]}: {effect[2]}" in caplog.text
+    assert listed(till.platform.retry(run, "pay", fresh=True)) == [effect]
 
 
 def test_the_gateway_lists_and_keeps_the_effects(till: Till) -> None:

@@ -142,7 +142,7 @@ def test_a_server_beside_the_plan_starts_even_when_that_folder_is_gone(platform,
 def test_killed_tool_server_fails_the_call_and_a_new_server_retries_it(platform, folder):
     path = folder / "marks"
     task = f"  mark: {{agent: tools.marker, capability: mark, with: {{path: {path}}}}}\n"
-    plan = planned(folder, task, "safe: [mark]", "limits: {budget: {tool_calls: 10}}\n")
+    plan = planned(folder, task, "safe: [mark]", "untrusted: allow\nlimits: {budget: {tool_calls: 10}}\n")
     run = platform.submit(plan, {})
     (first,) = until(lambda: lines(path))
     kill9(int(first))
@@ -184,7 +184,7 @@ def test_calls_are_drawn_from_the_budget_and_the_run_waits_for_more(platform, fo
     task = "  add: {for_each: [1, 2, 3, 4], agent: tools.marker, capability: add, with: {number: '${{ item }}'}}\n"
     more = "limits: {budget: {tool_calls: 2}, on_exceeded: pause}\n"
     outputs = "outputs: {sums: '${{ tasks.add.outputs }}'}\n"
-    run = platform.submit(planned(folder, task + outputs, more=more), {})
+    run = platform.submit(planned(folder, task + outputs, "safe: [add]", more), {})
     view = last(platform.watch(run))
     assert view["state"] == "paused", view
     until(lambda: not platform.run(run)["in_flight"])

@@ -208,11 +208,7 @@ def test_a_trigger_has_the_role_and_the_budget_of_its_plan(running, gateway):
     assert [reached(running, mail(id))["answer"] for id in ("m1", "m2")] == [["trigger", "user"]] * 2
     third = mail("m3")
     assert "the trigger mail has 0 of 4 stamps" in until(lambda: running.message(third)["error"])["message"]
-    assert reached(running, running.run_schedule("hooked.post"))["answer"] == [
-        "trigger",
-        "operator",
-        "viewer",
-    ]
+    assert reached(running, running.run_schedule("hooked.post"))["answer"] == ["trigger", "user"]
     second = running.run_schedule("hooked.post")
     assert until(lambda: running.message(second)["error"])["details"]["budget"] == "per_person.per_day.stamps"
     running.cancel_message(second)

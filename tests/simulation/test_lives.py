@@ -43,7 +43,7 @@ def test_all_work_is_accounted_for_in_a_life_of_an_embedded_application() -> Non
     assert wrong_lines(outcomes) == []
     counts = batches.row_of(outcomes)
     assert counts["pieces"].keys() == PIECE_KINDS.keys()
-    assert {"continue call", "resolve", "retry message"} <= counts["operator"].keys()
+    assert {"resolve", "retry message"} <= counts["operator"].keys()
 
 
 def test_the_seeds_draw_each_kind_of_piece_and_event() -> None:

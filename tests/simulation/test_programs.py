@@ -93,7 +93,7 @@ def test_a_program_without_source_has_none():
         inspect.getsource(module.work)
 
 
-def by_source(rules, name, arguments, plain=explicit_steps.ExplicitSteps._key_of):
+def by_source(rules, name, arguments, plain=explicit_steps.KeylessActs._key_of):
     frames = (frame.frame for frame in inspect.stack(0) if frame.filename.endswith("generated.py"))
     has_source = any(frame.f_code.co_filename in linecache.cache for frame in frames)
     return plain(rules, name, arguments if has_source else b"")
@@ -106,7 +106,7 @@ def by_source(rules, name, arguments, plain=explicit_steps.ExplicitSteps._key_of
         ("repeats", (keyless.KeylessKeys, "covers", lambda *_: False)),
         ("payments", (own_effect, "has_failed", lambda _: True)),
         ("state", (state, "marked", lambda agent, saved: saved)),
-        ("items", (explicit_steps.ExplicitSteps, "_key_of", by_source)),
+        ("items", (explicit_steps.KeylessActs, "_key_of", by_source)),
     ],
 )
 def test_a_broken_rule_is_found(family, planted, monkeypatch):
