@@ -35,7 +35,7 @@ PROMPT: Any = [{"role": "user", "content": "do: note=A pay=B+note=C"}]
 SCHEMA = {"type": "object", "properties": {"order": {"type": "string"}}}
 TOOLS = ("note", "pay")
 CLAUDE: Any = {"model": "claude-x", "max_tokens": 99}
-IN_EFFECTS = False
+IN_STEPS = False
 ledger: list[str] = []
 
 
@@ -52,8 +52,8 @@ def writer(*script: Any) -> ScriptedModel:
 
 async def carry_out(name: str, arguments: Any) -> str:
     line = f"{name} {(json.loads(arguments) if isinstance(arguments, str) else arguments)['order']}"
-    if IN_EFFECTS:
-        await current_context().effect(name, ledger.append, line)
+    if IN_STEPS:
+        await current_context().step(name, ledger.append, line)
     else:
         ledger.append(line)
     return "done"
@@ -156,7 +156,7 @@ def shop(program: Any, model: ScriptedModel, folder: Path, rule: str) -> Any:
 async def test_an_own_loop_waits_for_an_approval_and_asks_nothing_twice(
     vendor: Server, tmp_path: Path, loop: Any, how: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setitem(globals(), "IN_EFFECTS", True)
+    monkeypatch.setitem(globals(), "IN_STEPS", True)
     model = writer()
     async with shop(lambda _: loop(how), model, tmp_path, "{capability: pay, then: approval}") as p:
         assert await p.call("app/a", "durable") == "It is done."

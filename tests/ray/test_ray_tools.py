@@ -182,7 +182,7 @@ def test_disallowed_tool_is_refused_at_submission_and_at_run_time(platform, fold
 
 def test_calls_are_drawn_from_the_budget_and_the_run_waits_for_more(platform, folder):
     task = "  add: {for_each: [1, 2, 3, 4], agent: tools.marker, capability: add, with: {number: '${{ item }}'}}\n"
-    more = "limits: {budget: {tool_calls: 2}, on_exceeded: pause}\n"
+    more = "untrusted: allow\nlimits: {budget: {tool_calls: 2}, on_exceeded: pause}\n"
     outputs = "outputs: {sums: '${{ tasks.add.outputs }}'}\n"
     run = platform.submit(planned(folder, task + outputs, "safe: [add]", more), {})
     view = last(platform.watch(run))

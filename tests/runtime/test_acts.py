@@ -389,17 +389,16 @@ async def test_two_callers_under_one_key_cannot_share_an_effect(capability):
     assert book == ["fee"]
 
 
-@pytest.mark.parametrize("capability", ["plain", "durable"])
-async def test_two_callers_under_one_key_are_warned_that_they_share_an_effect(capability, caplog):
+async def test_two_callers_under_one_key_each_update_their_callee():
     async def program(ctx):
-        return await ctx.call("account/bank", "pay", {"reference": "fee"})
+        return await ctx.call("account/bank", "deposit", {"usd": 3})
 
     async with accounts() as p:
-        for name in ("ada", "ada", "bob"):
-            assert "runs once" not in caplog.text
-            await attempt(p, program, agent=f"account/{name}", capability=capability)
-    assert book == ["fee"]
-    assert "pay runs once for account/ada and account/bob" in caplog.text
+        assert [await attempt(p, program, agent=f"account/{name}") for name in ("ada", "bob", "ada")] == [
+            103,
+            106,
+            103,
+        ]
 
 
 async def test_parents_of_two_types_with_one_key_spawn_different_children():

@@ -57,7 +57,11 @@ async def test_a_finished_call_of_a_remote_agent_counts_as_an_act():
 def test_an_mcp_tool_counts_as_an_act_unless_it_only_reads(name, answer, told, tmp_path):
     (script := tmp_path / "shop.py").write_text(SERVER)
     tools = {
-        "shop": {"command": ["python", str(script)], "allow": [name], "safe": [name] * (name == "count")}
+        "shop": {
+            "command": ["python", str(script)],
+            "allow": [name],
+            **({"safe": [name]} if name == "count" else {}),
+        }
     }
     result, hint = hint_after(tool_call(name), "tools.shop", tools=tools)
     assert answer in result
