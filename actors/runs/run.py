@@ -843,7 +843,7 @@ class ActiveRun:
                 raise UsageError(
                     f"nothing to resolve: run {self.run} is not held after a restore from a backup"
                 )
-            input = msg.Kill(by, "it ended after the backup, so it is not run again")
+            input = msg.Kill(by, "it has ended elsewhere, so it is not run again")
         elif verb == "pause":
             input = msg.Pause(by, reason)
         else:

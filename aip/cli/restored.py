@@ -52,7 +52,8 @@ def list_held(session: Session) -> None:
         show_rows(session, rows, (), nothing="no restored work is held")
         return
     session.write("\n\n".join("\n".join(_lines(row)) for row in rows))
-    session.say("\nnext  aip restored settle OLD_LOG   or   aip restored release|resolve|cancel ID…")
+    settle = "" if all(UPGRADED in row["question"] for row in rows) else "aip restored settle OLD_LOG   or   "
+    session.say(f"\nnext  {settle}aip restored release|resolve|cancel ID…")
 
 
 @restored.command(

@@ -85,5 +85,5 @@ def resolve(messages: Messages, id: str, now: float, until_s: float) -> Written:
     timer = messages.get(id)[0].timer
     if timer and timer.repeats:
         return release(messages, id, now, until_s)
-    error = to_record(Cancelled("this work ended after the backup, so it is not done again"))
+    error = to_record(Cancelled("this work has ended elsewhere, so it is not done again"))
     return messages.move(id, State.CANCELLED, now, error=error)

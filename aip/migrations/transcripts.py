@@ -39,9 +39,9 @@ from ..runtime.transcripts.transcript import (
     decode_entry,
 )
 from .attempts import COMPLETE, is_former_attempt, origin_of
+from .client_keys import METHOD_CALL
 from .versions import V1
 
-METHOD_CALL = "aip.method."  # The mark in the key of a guarded capability that was called as a method.
 CHECKPOINT = "step aip.checkpoint"
 NAMED_MAX = 10  # A reason names this many acts or causes, and counts the others.
 

@@ -53,6 +53,8 @@ from .stored_code import (
 from .transcripts import acts_in, hazards, listed
 from .versions import API_VERSION, V1
 
+NO_LOG = f"is not durable, and {V1} has kept no log of its acts"
+CURE_WITHOUT_LOG = "Finish it by hand and resolve it, or cancel it. A release starts it anew, and repeats each act without a key."
 NO_ACTS = "none in its records, but `aip audit query --kind effect` may show some"
 CURE = (
     "Release it once its code is rewritten (CHANGELOG.md), or finish it by hand and resolve it, or cancel it."
@@ -128,9 +130,7 @@ class Survey:
                 or (service and has_v1_code(service))
                 or any(actor.has_no_log for actor in actors)
             ):
-                reasons.append(
-                    f"it is not durable, and {V1} has kept no log of its acts, so it may repeat them"
-                )
+                reasons.append(f"it {NO_LOG}")
         for step in (
             step for log in logs for step in Transcript(map(decode_entry, log.entries)).steps.values()
         ):
@@ -138,11 +138,12 @@ class Survey:
                 step.begun.kind == "call" and not step.is_replayed and step.begun.values is not None
             )
             if is_open_call and self._is_plain_v1(step.begun.target, step.begun.capability):
-                reasons.append(f"{step.begun.name} is not durable, and {V1} has kept no log of its acts")
+                reasons.append(f"{step.begun.name} {NO_LOG}")
         if reasons:
             acts = [act for log in logs for act in acts_in(log.entries)]
             acts = acts or [f"effect {name} of {base_type(agent)}" for agent, name, _ in effects]
-            why = f"{UPGRADED} {listed(reasons)}. Its acts so far: {listed(acts) or NO_ACTS}. {CURE}"
+            cure = CURE_WITHOUT_LOG if any(NO_LOG in reason for reason in reasons) else CURE
+            why = f"{UPGRADED} {listed(reasons)}. Its acts so far: {listed(acts) or NO_ACTS}. {cure}"
             self.held |= dict.fromkeys(ids, why)
             self.open += [] if progress.state in ENDED else [message.id]
         if (

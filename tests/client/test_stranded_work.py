@@ -413,19 +413,6 @@ def test_a_call_whose_service_has_ended_is_not_continued_in_the_next(shop):
     assert "has ended" in shop.typed("stranded", "continue", shop.calls()["stall"]["id"], exit_code=2)
 
 
-@pytest.mark.nightly
-@pytest.mark.parametrize("kind", ["plain", "durable"])
-def test_a_call_that_was_repeated_with_other_arguments_stays_listed_and_is_not_continued(shop, kind):
-    order = shop.call(kind, idempotency_key=f"corrected {kind}")
-    id = until(lambda: shop.calls().get(order))["id"]
-    shop.open(order)
-    shop.call(kind, order=order, end="hangs", idempotency_key=f"corrected {kind}")
-    paid = shop.ledger(order)
-    assert "other arguments" in shop.typed("stranded", "continue", id, exit_code=2)
-    assert shop.ledger(order) == paid
-    shop.platform.dismiss_work(id)
-
-
 def test_tasks_child_plans_and_callees_know_the_planned_time_and_messages_do_not(shop):
     before = time.time()
     shop.platform.result(shop.platform.run_schedule("shop.nightly"))

@@ -1,12 +1,16 @@
 """Work that waited under an earlier release finishes or is listed as held, and the ledger has each payment once (J4)."""
 
 import json
+import os
+import subprocess
+import sys
 from collections import Counter
 
 import msgspec
 import pytest
 from click.testing import CliRunner
 from frozen import DATABASE_KEY, ENDED, FIXTURES, STATES, thawed, until
+from simulation.releases import ROOT, checkout_of, has_commit
 
 from aip.cli.main import aip as command_line
 from aip.migrations.transcripts import hazards
@@ -143,3 +147,59 @@ def test_the_runs_of_a_schedule_and_of_a_published_plan_are_held(tmp_path):
             "release", [id for id in held(platform).keys() - before if id.startswith("r-")]
         )
         until(lambda: all(shop.paid(kind) == shop.payments[kind] for kind in ("schedule", "published")), 60)
+
+
+TILL = """
+import os
+
+import aip
+
+
+def pay(what):
+    with open(os.environ["LEDGER"], "a") as ledger:
+        print(what, file=ledger)
+
+
+class Till(aip.Agent):
+    @aip.capability(effect=True)
+    async def charge(self, what: str) -> None:
+        pay(what)
+
+    @aip.capability
+    async def buy(self, how: str, ctx: aip.Context) -> None:
+        if how == "method":
+            await self.charge(how)
+        else:
+            await ctx.effect("pay", pay, how, key=how if how == "key" else None)
+"""
+BUY = """
+import aip
+with aip.embed("plan.yaml", home="../home") as platform:
+    for how in ("method", "effect", "key"):
+        try:
+            platform.call("shop.till/a", "buy", {"how": how}, idempotency_key=f"order-{how}")
+        except aip.AIPError as error:
+            print(how, error.code)
+"""
+
+
+def test_the_repeat_of_a_call_that_has_left_no_log_pays_nothing_again(tmp_path):
+    if not has_commit("251e56f4"):
+        pytest.skip("git does not have the commit 251e56f4, as in a shallow clone")
+    (app := tmp_path / "app").mkdir()
+
+    def buy(version, code, release):
+        (app / "tills.py").write_text(code)
+        (app / "plan.yaml").write_text(
+            f"apiVersion: {version}\nkind: Plan\nmetadata: {{name: shop}}\nagents: {{till: {{use: 'tills:Till'}}}}"
+        )
+        variables = os.environ | {"LEDGER": str(tmp_path / "ledger"), "PYTHONPATH": str(release)}
+        return subprocess.check_output(
+            [sys.executable, "-c", BUY], cwd=app, env=variables, text=True
+        ).splitlines()
+
+    with checkout_of("251e56f4") as release:
+        assert buy("aip/v1", TILL, release) == []
+    rewritten = TILL.replace("self.charge(how)", 'ctx.call_own("charge", {"what": how})')
+    assert buy("aip/v3", rewritten, ROOT) == [f"{how} steps.diverged" for how in ("method", "effect")]
+    assert (tmp_path / "ledger").read_text().split() == ["method", "effect", "key"]

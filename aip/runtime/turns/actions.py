@@ -58,7 +58,7 @@ from .call_order import in_order
 from .chat_charges import note_charge
 from .claimed_acts import note_act
 from .client_call import before_call
-from .declared_kind import has_clients_key, note_kind
+from .declared_kind import check_method_call, has_clients_key, note_kind
 from .effect_doubts import describe_doubt
 from .effect_keys import keyed_effect
 from .effect_ledger import sharing
@@ -194,6 +194,7 @@ class Actions:
             return noted(turn, answer, capability, key, turn.agent)
 
         if action is None and (acts := plain_acts_of(turn)):
+            await check_method_call(turn, capability, envelope.payload)
             return codec.decode(await acts.call(envelope, True, lambda sent: call(None, sent)))
         if action and function and function.group:
             return codec.decode(

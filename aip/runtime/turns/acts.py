@@ -506,6 +506,7 @@ class EarlierActs:
             str, OpenCall
         ] = {}  # The calls whose callees may have durable work to clean up.
         self.has_succeeded, self.answer = False, b""
+        self.unlogged: Act | None = None  # It stands for unknown acts, in whose place any new one might be.
         self.unwound: set[str] = (
             set()
         )  # The ids of what has waited, and has been followed by the acts of handlers.
@@ -574,6 +575,8 @@ class EarlierActs:
 
     def owed(self, asked: Act | None = None) -> Act | None:
         """Return an act of an earlier attempt in whose place `asked`, or else the end of the capability, might be."""
+        if asked is not None and self.unlogged:
+            return self.unlogged
         if asked is not None and asked.id in self._places and not self.has_answered(asked.id):
             return None
         for act in self._unreached.values():

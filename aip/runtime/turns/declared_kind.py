@@ -20,13 +20,15 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from ...errors import AIPError, EffectInDoubt
+from ...migrations.client_keys import UNLOGGED, is_of_earlier_release, key_of_method_call
+from .. import codec
 from ..ports import ANY_REQUEST
 from ..state import effect_table
 from ..state.act_log import log_key
 from ..state.effect_table import Record, Step
 from ..terms import Terms
 from ..transcripts.transcript import StepsDiverged
-from .acts import BEGIN_ANEW, acts_of, id_of, ids_as_twin, is_repeated_by_caller, work_of
+from .acts import BEGIN_ANEW, Acts, acts_of, id_of, ids_as_twin, is_repeated_by_caller, work_of
 from .effect_doubts import consult, doubt_of
 from .effect_ledger import count, find, request_of_call, sharing
 from .turn import CellTurn, PartTurn
@@ -93,6 +95,22 @@ async def _claim_key(turn: CellTurn, name: str) -> None:
             f"{turn.envelope.capability} was called under this idempotency key with other arguments",
             hint="use a new key for each distinct call, and the same arguments when you repeat one",
         )
+    if is_of_earlier_release(first.request) and (acts := _acts_without_log(turn)):
+        acts.earlier.unlogged = UNLOGGED
+
+
+async def check_method_call(turn: CellTurn, capability: str, payload: bytes) -> None:
+    """Let no keyless act follow if an earlier release has made this call of an own capability as a method."""
+    if acts := _acts_without_log(turn.whole):
+        key = key_of_method_call(turn.idempotency_key, capability, codec.decode(payload))
+        if (await find(turn, key + await sharing(turn, turn.idempotency_key))).status != "go":
+            acts.earlier.unlogged = UNLOGGED
+
+
+def _acts_without_log(turn: CellTurn) -> Acts | None:
+    """Return the acts of a client's keyed call if nothing records them so far. The upgrade has held such a message."""
+    acts = acts_of(turn) if has_clients_key(turn) and "message" not in turn.labels else None
+    return acts if acts and not (acts.is_durable or acts.has_log or acts.is_used) else None
 
 
 def _begun(turn: CellTurn) -> str:
