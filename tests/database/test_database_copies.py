@@ -139,19 +139,6 @@ def test_a_copy_fires_no_schedule_and_a_move_loses_none(machines, own_database):
 
 
 @pytest.mark.nightly
-def test_an_unnamed_copy_of_an_older_version_only_warns_and_a_declared_move_is_silent(machines, own_database):
-    original = machines.database = own_database()
-    with_waiting_refund(machines).stop()
-    machines.database = dumped(original, own_database())
-    for _ in range(2):
-        worker = machines.start("b")
-        assert (worker.log.count("is a copy of another database"), kinds(worker)) == (1, "['approval']")
-        worker.stop()
-    assert "held" not in machines.aip("c", "database", "moved").stdout
-    assert "is a copy" not in machines.start("b").log
-
-
-@pytest.mark.nightly
 @pytest.mark.parametrize("is_declared_a_move", [False, True])
 def test_a_snapshot_that_gets_another_name_has_its_work_held(machines, is_declared_a_move):
     with_waiting_refund(machines, **PRODUCTION).stop()

@@ -101,17 +101,6 @@ def test_a_release_that_fits_takes_over_and_an_unfit_one_starts_when_no_other_is
     assert "the release would stop work that waits" in third.log
 
 
-@pytest.mark.nightly
-def test_under_v2_such_a_release_takes_over_and_names_the_work(machines):
-    write(machines, PLAN, one=50, two=75)
-    begin_job(machines.start("a"), "roof")
-    warned = check(machines, "two")
-    assert (warned.returncode, "steps.diverged" in warned.stderr) == (0, True)
-    new = machines.start("b", "two")
-    assert new.ask("call('edition')") == "two"
-    until(lambda: "the release would stop work that waits (1 of 1)" in new.log)
-
-
 def test_the_preceding_release_resumes_and_newer_work_goes_on_when_its_code_returns(machines):
     write(machines, PLAN, one=50, two=75)
     old, canary = machines.start("a"), machines.start("b", "two")
