@@ -361,7 +361,12 @@ class Connection:
         cursor: str | None = None
         for _ in range(LISTED_MAX):
             written = request.write(tool.name, arguments, cursor)
-            answer = await self._send(written, request.answer, call)
+            try:
+                answer = await self._send(written, request.answer, call)
+            except MCPError as error:
+                if isinstance(error.data, AIPError):  # The server has refused the login, so no tool has run.
+                    error.data.details[UNKNOWN] = False
+                raise
             if isinstance(answer, types.InputRequiredResult):
                 return await self._converse(tool, written, request.answer, answer, call)
             if not request.items:
