@@ -115,6 +115,13 @@ class Desk:
         assert old in path.read_text()
         path.write_text(path.read_text().replace(old, new))
 
+    def write_rules(self, text):
+        """Write the platform's rules beside the plan, which has none of its own."""
+        if "rules: []" not in self.plan.read_text():
+            self.edit("models:", "rules: []\nmodels:", "plan.yaml")
+        (file := self.plan.with_name("rules.yaml")).write_text(text)
+        return file
+
     def say(self, text, after=None, person=None, **more):
         if self.run is None:
             self.run = self.platform.submit(self.plan, {})
@@ -159,7 +166,7 @@ def desk(platform, tmp_path):
 
 @pytest.fixture
 def ruled(desk):
-    (file := desk.plan.with_name("rules.yaml")).write_text(RULES)
+    file = desk.write_rules(RULES)
     aip(desk, "policy", "reload", str(file))
     yield
     aip(desk, "policy", "rollback")
@@ -261,12 +268,10 @@ def test_rehearsal_compares_approvals_without_requesting_them(desk):
         list(desk.platform.chat.events(conversation, turn, wait=True))
     desk.unchanged()
     desk.edit("usd > 5", "usd > 50")
-    desk.plan.with_name("rules.yaml").write_text(RULES.replace("> 500", "== 5").replace("deny", "approval"))
+    desk.write_rules(RULES.replace("> 500", "== 5").replace("deny", "approval"))
     assert payments(desk.rehearse()) == [(5, "approval", True), (6, "allowed", True), (7, "allowed", False)]
     assert not [one for one in desk.platform.approvals() if one["capability"] == "pay_back"]
-    desk.plan.with_name("rules.yaml").write_text(
-        "rules: [{capability: ask_stream, when: args.prompt == '5', then: deny}]"
-    )
+    desk.write_rules("rules: [{capability: ask_stream, when: args.prompt == '5', then: deny}]")
     assert [one["prompt"] for one in desk.rehearse() if one["rehearsed"]["error"]] == ["5"]
 
 
@@ -294,11 +299,9 @@ def test_rehearsal_covers_tool_servers_memories_and_untrusted_text(desk):
     desk.say("5")
     assert "wired" in desk.ledger.read_text()
     desk.unchanged()
-    desk.plan.with_name("rules.yaml").write_text(
-        "rules: [{capability: pay_back, unless: args.fast, then: approval}]"
-    )
+    desk.write_rules("rules: [{capability: pay_back, unless: args.fast, then: approval}]")
     assert desk.rehearse()[0]["rehearsed"]["calls"][-1]["verdict"] == "approval"
-    desk.plan.with_name("rules.yaml").write_text("untrusted: {then: deny, sources: [recall]}")
+    desk.write_rules("untrusted: {then: deny, sources: [recall]}")
     assert desk.rehearse()[0]["rehearsed"]["calls"][-1]["rule"] == "untrusted.write"
 
 
@@ -357,7 +360,7 @@ def test_data_labels_apply_to_the_rehearsed_model_despite_the_new_code(desk, tmp
     desk.edit("    def pay_back", "    async def pay_back")
     desk.say("6", desk.say("5"))
     desk.edit("Help", "Assist")
-    desk.plan.with_name("rules.yaml").write_text("rules: []")
+    desk.write_rules("rules: []")
     forbidden = "{after: secret, types: ['*'], capabilities: [chat_stream]}"
     (tmp_path / "rules.yaml").write_text(f"settings: {{sequences: {{forbidden: [{forbidden}]}}}}")
     aip(desk, "policy", "reload", str(tmp_path / "rules.yaml"))

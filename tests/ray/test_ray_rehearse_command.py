@@ -55,8 +55,7 @@ def test_changed_rule_that_no_rehearsed_call_exercises_fails_the_check(desk, hom
         "{capability: pay_back, when: args.usd > 99, then: deny}, {capability: smtp.*, then: deny}",
     )
     desk.say("5")
-    desk.plan.with_name("rules.yaml").write_text(f"rules: [{rules}]")
-    desk.edit("models:", "rules: []\nmodels:", "plan.yaml")
+    desk.write_rules(f"rules: [{rules}]")
     result = cli.json("rehearse", desk.plan, "--check", code=1)
     assert result["untried"] == ["the rule on smtp.*"]
     assert "not tried: the rule on smtp.*" in cli("rehearse", "--show", result["run"], "--max", "untried=1")

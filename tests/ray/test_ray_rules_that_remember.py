@@ -180,8 +180,7 @@ def test_rule_memory_spans_turns_and_regeneration_and_is_deleted_with_the_chat(d
 
     # The rules in force are not tried again, and new ones get the sums of the earlier turns.
     desk.unchanged()
-    desk.plan.with_name("rules.yaml").write_text(RULES.replace("<= 12", "<= 9"))
-    desk.edit("models:", "rules: []\nmodels:", "plan.yaml")
+    desk.write_rules(RULES.replace("<= 12", "<= 9"))
     refused = [usd for usd, verdict, _ in payments(desk.rehearse()) if verdict == "refused"]
     assert refused == [2, 4, 5, 12]
 
