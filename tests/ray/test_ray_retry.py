@@ -161,20 +161,18 @@ def test_edited_code_goes_on_from_the_records(till: Till, plan: str) -> None:
     assert till.ledger_after(run) == ["order A", "order A mail"]
 
 
-@pytest.mark.parametrize(
-    ("plan", "effect", "reason"),
-    [
-        ("keyless", ("pay", None, "mail"), "without an idempotency key"),
-        ("dependent", ("tell", 0, "mail"), "tell has made effects"),
-    ],
-)
-def test_records_that_cannot_be_kept_are_refused(
-    till: Till, plan: str, effect: tuple[str, int | None, str], reason: str
-) -> None:
-    run = till.failed(plan)
-    with pytest.raises(UsageError, match=reason):
+def test_records_that_cannot_be_kept_are_refused(till: Till) -> None:
+    run = till.failed("dependent")
+    with pytest.raises(UsageError, match="tell has made effects"):
         till.platform.retry(run, "pay", keep=True)
-    assert listed(till.platform.retry(run, "pay", fresh=True)) == [effect]
+    assert listed(till.platform.retry(run, "pay", fresh=True)) == [("tell", 0, "mail")]
+
+
+def test_a_kept_retry_does_not_repeat_a_call_without_a_key(till: Till) -> None:
+    run = till.failed("keyless")
+    till.mend()
+    till.platform.retry(run, "pay", keep=True)
+    assert till.ledger_after(run) == ["order A mail"]
 
 
 def test_the_gateway_lists_and_keeps_the_effects(till: Till) -> None:
