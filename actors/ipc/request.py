@@ -42,6 +42,8 @@ from typing import (
 
 import msgspec
 
+from aip.base.signatures import signature_of
+
 if TYPE_CHECKING:
     from .link import Handler
     from .peers import Peers
@@ -115,7 +117,7 @@ class Request(Generic[P, R]):
 
     @cached_property
     def _names(self) -> list[str]:
-        return [*inspect.signature(self.declaration).parameters][1:]
+        return [*signature_of(self.declaration).parameters][1:]
 
     @cached_property
     def _whole(self) -> str:

@@ -19,6 +19,7 @@ from typing import Any, TypeVar, cast, overload
 
 from ..base.ids import check_capability
 from ..base.principals import is_outside_event
+from ..base.signatures import signature_of, text_if_unresolved
 from ..errors import AgentFailed, InvalidPayload, UsageError
 from ..runtime.agent_error import sendable
 from ..runtime.codec import as_json, validated
@@ -182,14 +183,14 @@ class Capability:
         else:
             kind = "sync"
         context_parameter = None
-        for parameter in list(inspect.signature(function).parameters.values())[1:]:
+        for parameter in list(signature_of(function).parameters.values())[1:]:
             if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD, parameter.POSITIONAL_ONLY):
                 raise UsageError(
                     f"{owner.__name__}.{method}: parameter {parameter.name!r} is variadic or positional-only, "
                     "so it cannot be part of a contract",
                     hint="use named parameters; take a dict for open-ended input",
                 )
-            if _is_context(parameter.annotation):
+            if _is_context(text_if_unresolved(parameter.annotation)):
                 context_parameter = parameter.name
         doc = sendable(inspect.getdoc(function) or "")
         offered_as = _offered_as(f"{owner.__name__}.{method}", function, kind, mark, context_parameter)
@@ -226,7 +227,7 @@ class Capability:
         from typing_extensions import TypedDict
 
         function = inspect.unwrap(getattr(self.owner, self.method))
-        signature = inspect.signature(function)
+        signature = signature_of(function)
         try:
             hints = typing.get_type_hints(function, include_extras=True)
         except NameError as error:
@@ -357,7 +358,7 @@ def _check_once_per(
             f"{where}: `once_per` needs a record of what the capability has done",
             hint="add effect=True for one outside act, or durable=True for work with steps and updates",
         )
-    names = [name for name in [*inspect.signature(function).parameters][1:] if name != context_parameter]
+    names = [name for name in [*signature_of(function).parameters][1:] if name != context_parameter]
     for field_name in mark.once_per:
         if field_name != "agent_key" and field_name.partition(".")[0] not in names:
             raise UsageError(
@@ -384,7 +385,7 @@ def _offered_as(
         variables = UriTemplate.parse(mark.resource).variables
     except UsageError as error:
         raise UsageError(f"{where}: {error.message}", hint=error.hint) from None
-    parameters = dict(list(inspect.signature(function).parameters.items())[1:])
+    parameters = dict(list(signature_of(function).parameters.items())[1:])
     parameters.pop(context_parameter or "", None)
     for name in variables:
         if name not in parameters:

@@ -12,6 +12,7 @@ from dataclasses import replace
 from typing import Any
 
 from ..base.ids import CAPABILITY, capability_name
+from ..base.signatures import signature_of
 from ..errors import UsageError
 from .base import Agent
 from .contract import FUNCTIONS, Capability, Mark, cannot_stream
@@ -41,7 +42,7 @@ def agent_of(thing: Any) -> type[Agent]:
 def add_functions(kind: type[Agent], tools: Any) -> None:
     """Turn the functions in a class's `tools` into capabilities. They replace those inherited from a base class's `tools`."""
     if isinstance(tools, str) or inspect.isfunction(tools):
-        if tools and (isinstance(tools, str) or "self" not in inspect.signature(tools).parameters):
+        if tools and (isinstance(tools, str) or "self" not in signature_of(tools).parameters):
             raise UsageError(f"{kind.__name__}.tools is not a list", hint="write `tools = [search, fetch]`")
         return
     specs = {name: spec for name, spec in kind.capabilities.items() if not spec.is_function}
@@ -95,7 +96,7 @@ def _as_method(thing: Any, name: str) -> Any:
     inner = described = inspect.unwrap(outer)
     outer, inner = (target if inspect.isroutine(target) else target.__call__ for target in (outer, inner))
     try:
-        signature, hints = inspect.signature(thing), typing.get_type_hints(inner, include_extras=True)
+        signature, hints = signature_of(thing), typing.get_type_hints(inner, include_extras=True)
     except (NameError, ValueError) as error:
         raise UsageError(f"{name}: {error}", hint="define its parameter types above the function") from None
     method: Any

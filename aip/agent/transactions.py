@@ -45,6 +45,7 @@ from typing import Any, NamedTuple, NoReturn, TypeVar
 
 from ..base.formats.postgres_url import libpq_options
 from ..base.ids import unversioned
+from ..base.signatures import signature_of
 from ..errors import EffectFailed, EffectInDoubt, PlatformUnavailable, UsageError
 from ..runtime import codec
 from ..runtime.agent_error import agent_error
@@ -159,7 +160,7 @@ def transaction(source: Any) -> Callable[[Callable[..., T]], Callable[..., T]]:
     """
 
     def decorate(function: Callable[..., T]) -> Callable[..., T]:
-        signature, is_async = inspect.signature(function), inspect.iscoroutinefunction(function)
+        signature, is_async = signature_of(function), inspect.iscoroutinefunction(function)
         parameters = list(signature.parameters.values())
         at = int([*signature.parameters][:1] in (["self"], ["cls"]))  # The place of `db`.
         if not _is_alias(source) and (
@@ -191,7 +192,7 @@ def transaction(source: Any) -> Callable[[Callable[..., T]], Callable[..., T]]:
 
     if inspect.isfunction(source) and any(
         parameter.default is parameter.empty and parameter.kind <= parameter.POSITIONAL_OR_KEYWORD
-        for parameter in inspect.signature(source).parameters.values()
+        for parameter in signature_of(source).parameters.values()
     ):
         raise UsageError("aip.transaction needs a source: write @aip.transaction(source)", hint=_SOURCES)
     return decorate

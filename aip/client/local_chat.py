@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import inspect
 import secrets
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
@@ -11,6 +10,7 @@ from contextlib import aclosing
 from functools import wraps
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar
 
+from ..base.signatures import signature_of
 from ..errors import PlatformUnavailable
 from .chat import ChatAPI
 from .chat_events import turn_events
@@ -33,7 +33,7 @@ PAUSE_S = 0.5
 
 def _waited(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], T]:
     """Return a blocking `ChatAPI` method that runs the same-named coroutine of `ChatClient`."""
-    signature = inspect.signature(method)
+    signature = signature_of(method)
 
     def request(self: LocalChat, /, *args: Any, **named: Any) -> Any:
         bound = signature.bind(self, *args, **named)

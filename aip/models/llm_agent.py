@@ -60,6 +60,7 @@ from typing import Any, ClassVar, Literal, NamedTuple
 from ..agent import Agent, Context, add_functions, capability, turn_of
 from ..agent.files import attached, report_left_out
 from ..base.ids import WORKSPACE, levels_below
+from ..base.signatures import signature_of
 from ..errors import AIPError, NotFound, UsageError
 from ..file import LEFT_OUT, File
 from ..runtime.durable.recorder import WAITS
@@ -744,12 +745,12 @@ def _instructions_of(agent: LLMAgent) -> Any:
     declared = type(agent).instructions
     if isinstance(declared, property):
         return lambda: agent.instructions
-    is_method = inspect.isfunction(declared) and [*inspect.signature(declared).parameters][:1] == ["self"]
+    is_method = inspect.isfunction(declared) and [*signature_of(declared).parameters][:1] == ["self"]
     return agent.instructions if is_method else declared
 
 
 async def _written(instructions: Callable[..., Any], ctx: Context) -> str:
-    write = functools.partial(instructions, *[ctx][: len(inspect.signature(instructions).parameters)])
+    write = functools.partial(instructions, *[ctx][: len(signature_of(instructions).parameters)])
     text = write() if inspect.iscoroutinefunction(write) else await asyncio.to_thread(write)
     text = await text if inspect.isawaitable(text) else text
     if not isinstance(text, str):

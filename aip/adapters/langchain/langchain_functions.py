@@ -13,6 +13,7 @@ from collections.abc import Callable
 from types import FunctionType, MethodType, ModuleType
 from typing import Any
 
+from ...base.signatures import signature_of
 from ...runtime.turns.tool_functions import FRAMEWORKS
 from ...runtime.turns.ungoverned import BLOCKS
 from ..calls.recorded_call import OF_AN_AGENT
@@ -85,7 +86,7 @@ def _call_of(
     turn: TurnLimits, tool: Any, function: Any, given: tuple[Any, ...], named: dict[str, Any]
 ) -> tuple[ToolCall, Callable[[], Any]]:
     """Return the `ToolCall` with named arguments, and a function that runs it with any corrections from an approver."""
-    parameters = inspect.signature(function).parameters.values()
+    parameters = signature_of(function).parameters.values()
     positional = [p.name for p in parameters if p.kind in (p.POSITIONAL_ONLY, p.POSITIONAL_OR_KEYWORD)]
     names = [positional[at] if at < len(positional) else str(at) for at in range(len(given))]
     call = ToolCall(turn, tool, dict(zip(names, given, strict=True), **named), None)

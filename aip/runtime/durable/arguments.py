@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import functools
 import hashlib
-import inspect
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from enum import Enum
@@ -13,6 +12,7 @@ from numbers import Number
 from types import FunctionType, MethodType, ModuleType
 from typing import Any
 
+from ...base.signatures import signature_of
 from ...errors import InvalidPayload, UsageError
 from .. import codec
 from ..transcripts import typed_values
@@ -39,7 +39,7 @@ def with_arguments(
     if (shape := _shape(function, len(args), tuple(kwargs))) not in _FITTING:
         with contextlib.suppress(ValueError):  # Some built-in functions have no signature.
             try:
-                inspect.signature(function, follow_wrapped=False).bind(*args, **kwargs)
+                signature_of(function, follow_wrapped=False).bind(*args, **kwargs)
             except TypeError as error:
                 raise UsageError(
                     f"{what}: the arguments do not fit the function's signature: {error}"

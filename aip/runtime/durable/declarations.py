@@ -6,7 +6,6 @@ code may use only the agent's methods, `config`, class attributes and declared s
 
 from __future__ import annotations
 
-import annotationlib
 import functools
 import inspect
 import sys
@@ -14,6 +13,7 @@ from collections.abc import Callable
 from types import MemberDescriptorType
 from typing import Annotated, Any, TypeVar, get_args, get_origin
 
+from ...base.signatures import annotations_of, text_if_unresolved
 from ...errors import UsageError
 from ..current_turn import current_turn
 from .introspection import callers_line, is_authors, module_of
@@ -39,19 +39,14 @@ def _declared(kind: type, mark: str) -> frozenset[str]:
     marks = {
         name: _marks_of(annotation, getattr(sys.modules.get(base.__module__), "__dict__", {}))
         for base in reversed(kind.__mro__)
-        for name, annotation in _annotations(base).items()
+        for name, annotation in annotations_of(base).items()
     }
     return frozenset(name for name in marks if mark in marks[name])
 
 
-def _annotations(kind: type) -> dict[str, Any]:
-    # Evaluating a name that is imported only for type checkers would raise.
-    return annotationlib.get_annotations(kind, format=annotationlib.Format.FORWARDREF)
-
-
 def _marks_of(annotation: Any, namespace: dict[str, Any]) -> list[Any]:
     """Return the `Annotated` markers of an annotation, even in a union. A string is resolved only up to its first bracket."""
-    if isinstance(annotation := getattr(annotation, "__forward_arg__", annotation), str):
+    if isinstance(annotation := text_if_unresolved(annotation), str):
         first, *rest = annotation.strip("'\"").partition("[")[0].strip().split(".")
         annotation = functools.reduce(
             lambda owner, name: getattr(owner, name, None), rest, namespace.get(first)

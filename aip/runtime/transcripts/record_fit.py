@@ -32,6 +32,7 @@ from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
+from ...base.signatures import annotations_of, signature_of
 from .transcript import StepsDiverged
 
 T = TypeVar("T")
@@ -165,7 +166,7 @@ def fields_of(kind: Any) -> dict[str, Field]:
             _resolved(parameter.annotation, init.__module__),
             None if parameter.default is parameter.empty else _constant(parameter.default),
         )
-        for name, parameter in list(inspect.signature(init).parameters.items())[1:]
+        for name, parameter in list(signature_of(init).parameters.items())[1:]
         if parameter.kind not in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
     }
 
@@ -232,7 +233,7 @@ def _default(default: Any, missing: object) -> Callable[[], Any] | None:
 
 def _annotation(kind: type, name: str) -> Any:
     for base in kind.__mro__:
-        if name in (annotations := inspect.get_annotations(base)):
+        if name in (annotations := annotations_of(base)):
             return _resolved(annotations[name], base.__module__)
     return Any
 

@@ -23,7 +23,6 @@ from __future__ import annotations
 import asyncio
 import codecs
 import functools
-import inspect
 import io
 import os
 import subprocess
@@ -37,6 +36,7 @@ from threading import Thread, Timer
 from types import MethodType
 from typing import Any, TextIO
 
+from ...base.signatures import signature_of
 from ..agent_error import agent_error
 from ..guard.credential import person_of
 from .frameworks import place_in_framework
@@ -247,7 +247,7 @@ def catch_programs(turn: ContextVar[Any]) -> None:
 
 
 def _popen(init: Callable[..., None], turn: ContextVar[Any]) -> Callable[..., None]:
-    signature = inspect.signature(init)
+    signature = signature_of(init)
 
     @functools.wraps(init)
     def start(*arguments: Any, **named: Any) -> None:

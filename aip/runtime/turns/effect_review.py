@@ -10,7 +10,6 @@ effect's argument never takes their place. If the two differ under a name that a
 from __future__ import annotations
 
 import functools
-import inspect
 import logging
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import suppress
@@ -18,6 +17,7 @@ from typing import Any
 
 import msgspec
 
+from ...base.signatures import signature_of
 from ...errors import AIPError, EffectFailed, EffectInDoubt, InvalidPayload, UsageError
 from .. import codec
 from ..durable.arguments import is_of_turn
@@ -157,7 +157,7 @@ def _arguments_of(bound: Bound | None, read: Collection[str]) -> dict[str, Any]:
     named, defaults, unnamed = dict(kwargs), {}, args
     # A decorator may add or reorder arguments, so the signature of the function that it wraps could give them wrong names.
     with suppress(TypeError, ValueError):  # Some built-in functions have no signature.
-        signature = inspect.signature(function, follow_wrapped=False)
+        signature = signature_of(function, follow_wrapped=False)
         given, unnamed = signature.bind(*args, **kwargs).arguments, ()
         named = {}
         for name, parameter in signature.parameters.items():

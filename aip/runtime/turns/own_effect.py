@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 import msgspec
 
 from ...agent.effects import is_transaction
+from ...base.signatures import return_type_of
 from ...errors import (
     AIPError,
     ApprovalNeeded,
@@ -561,7 +562,7 @@ def _as_declared(result: Any, function: Any) -> Any:
     from pydantic import TypeAdapter
 
     try:
-        declared = inspect.signature(function, eval_str=True).return_annotation
+        declared = return_type_of(function)
         if declared is not inspect.Signature.empty and typed_values.tree_of(result) is None:
             return typed_values.pack(TypeAdapter(declared).validate_python(result))
     except Exception as error:  # noqa: BLE001 - annotations and validators are the author's code
