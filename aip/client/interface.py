@@ -738,7 +738,7 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         """Return a page of messages, newest first. If more follow, the last row has the key `next`.
 
         Args:
-            state: Only messages in this state.
+            state: Only messages in this state. An unknown state raises `UsageError`.
             agent: Only messages to or from `SERVICE.AGENT`, `AGENT` or `SERVICE`. A key selects one agent: `shop.order/A17`.
             person: Only messages that this person has sent, or that agents have sent for them.
             since_s: Only messages that last changed at or after this Unix time.

@@ -50,6 +50,10 @@ def selector(
 
     `public` returns the public form of an address. `member` is the reader, if other people's conversations are hidden from them.
     """
+    if wanted.state and wanted.state not in State:
+        raise UsageError(
+            f"no message has the state {wanted.state!r:.40}", hint=f"use one of {', '.join(State)}"
+        )
     person = person_name(wanted.person)
     # A row shows its sender, but not for whom an agent has sent it. A member must not learn that about others from a filter.
     reads_credential = not member or person_name(member) == person

@@ -60,3 +60,10 @@ def test_a_filter_judges_each_address_once():
     fits = listing.selector(WorkFilter(), AgentPattern.of("order/A7"), lambda to: asked.append(to) or to, "")
     found = sum(fits(sent(number, recipient=f"order@1/A{number % 100}"), DONE) for number in range(100_000))
     assert (found, len(asked)) == (1_000, 100)
+
+
+@pytest.mark.parametrize("state", ["error", "FAILED", "failed "])
+def test_an_unknown_state_is_refused_with_the_known_ones(state):
+    with pytest.raises(UsageError, match=f"no message has the state {state!r}") as refused:
+        listing.selector(WorkFilter(state=state), AgentPattern(), str, "")
+    assert all(known in refused.value.hint for known in State)
