@@ -70,6 +70,8 @@ _CLAIM = (
 )
 _READ = "SELECT arguments, result FROM aip_receipts WHERE id = :id"
 _STORE = "UPDATE aip_receipts SET result = :result WHERE id = :id"
+# Python's driver for SQLite sends BEGIN only before a write. Without that, releasing the savepoint below would commit.
+_FIRST_WRITE = "DELETE FROM aip_receipts WHERE 0"
 _INNER_END = (
     "a function under aip.transaction must not commit or roll back, nor have a session in autocommit mode"
 )
@@ -232,6 +234,8 @@ async def _once(source: Any, is_async: bool, call: _Work, receipt: Receipt, argu
     async def steps(database: _Database) -> tuple[str, bytes | None]:
         nonlocal is_committing
         begin, end = _FENCES[database.vendor]
+        if database.vendor == "sqlite":
+            await database.execute(_FIRST_WRITE)
         await database.execute(begin)
         if await database.execute(_CLAIM, id=receipt.id, arguments=arguments):
             receipt.may_exist = False

@@ -164,6 +164,14 @@ async def test_a_connection_is_used_again_after_its_driver_has_prepared_the_stat
     assert books.rows == (14, 14)
 
 
+@using("session", "psycopg2", "sqlite")
+async def test_nothing_is_stored_if_a_listener_of_the_session_refuses_the_commit(books):
+    event.listen(books.source, "before_commit", sell_out)
+    with pytest.raises(aip.EffectFailed, match="has changed nothing"):
+        await enter(books.writing())
+    assert books.rows == (0, 0)
+
+
 @using("url", "session", "sqlite")
 async def test_a_savepoint_may_be_rolled_back(books):
     def try_another(db):
