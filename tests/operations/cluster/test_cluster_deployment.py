@@ -39,6 +39,19 @@ def test_manifest_runs_the_image_that_the_dockerfile_names() -> None:
     assert f"-t aip:{VERSION} " in (CONFIGS / "Dockerfile").read_text()
 
 
+@pytest.mark.parametrize("folder", ["configs", "examples/postgres"])
+def test_each_file_that_a_dockerfile_copies_is_in_the_build_context(folder: str) -> None:
+    root = CONFIGS.parent
+    kept = [line[1:] for line in (root / ".dockerignore").read_text().splitlines() if line.startswith("!")]
+    lines = (root / folder / "Dockerfile").read_text().splitlines()
+    copies = [line.split()[1:-1] for line in lines if line.startswith("COPY ") and "--from" not in line]
+    sources = {word for words in copies for word in words if word != "." and not word.startswith("--")}
+    assert sources
+    assert [
+        source for source in sources if not any((root / source).is_relative_to(root / path) for path in kept)
+    ] == []
+
+
 def test_a_pod_has_all_that_its_command_needs_and_no_further_rights() -> None:
     environment = {one["name"]: one.get("value") for one in CONTAINER["env"]}
     assert {option.envvar for option in command.params if option.required} <= environment.keys()
