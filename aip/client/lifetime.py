@@ -5,12 +5,15 @@ it.
 
 A forked worker inherits a client's sockets but not its threads, and two processes on one socket would read each other's
 responses. A client therefore drops its connections in the child, and opens new ones with the next request.
+
+A process that `multiprocessing` starts in another way imports the main script again, and must not repeat that script's requests.
 """
 
 from __future__ import annotations
 
 import asyncio
 import os
+import sys
 import time
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
@@ -19,7 +22,7 @@ from typing import Protocol
 from weakref import WeakSet
 
 from ..base.system.database_health import CACHES, problem_of
-from ..errors import DeadlineExceeded
+from ..errors import DeadlineExceeded, UsageError
 
 # The client waits this long past a deadline, because the platform's own report of the missed deadline has more detail.
 GRACE_S = 3.0
@@ -88,3 +91,18 @@ def _after_fork() -> None:
 
 
 os.register_at_fork(after_in_child=_after_fork)
+
+
+def is_repeating_script() -> bool:
+    """Return whether `multiprocessing` is importing the main script again for a child process."""
+    script = sys.modules.get("__mp_main__")
+    # After that import, the module becomes `__main__` too. In the parent, it has the name `__main__`.
+    return getattr(script, "__name__", "") == "__mp_main__" and script is not sys.modules.get("__main__")
+
+
+def refuse_repeated_script() -> None:
+    if is_repeating_script():
+        raise UsageError(
+            "a child process has imported the main script again, and would repeat its requests to AIP",
+            hint='move what the script does with AIP under `if __name__ == "__main__":`',
+        )

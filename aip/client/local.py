@@ -44,7 +44,7 @@ from .interface import (
     forwarded,
     whoami as whoami,
 )
-from .lifetime import GRACE_S, time_limit
+from .lifetime import GRACE_S, is_repeating_script, time_limit
 from .local_connection import LocalConnection, per_start
 from .typed_results import check_sent
 
@@ -153,7 +153,7 @@ def connect(
         from .database import DatabaseClient
 
         DatabaseClient.of(home, tied)
-    if lazy or LocalConnection._is_between_tests():
+    if lazy or LocalConnection._is_between_tests() or is_repeating_script():
         if lazy and (start or options is not None or idle_stop_s is not None):
             raise UsageError(
                 "conflicting arguments: a lazy client starts no platform",

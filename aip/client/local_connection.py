@@ -29,7 +29,7 @@ from ..base.system.ownership import OWNER
 from ..errors import PlatformUnavailable
 from ..storage.environment_name import admit_to
 from ..storage.settings import DatabaseSettings, Home
-from .lifetime import remaining_s, survive_forks, timed_out
+from .lifetime import refuse_repeated_script, remaining_s, survive_forks, timed_out
 
 if TYPE_CHECKING:
     from ..results.status import DatabaseStatus
@@ -330,6 +330,7 @@ class LocalConnection:
     def _loop(self) -> asyncio.AbstractEventLoop:
         with self._changing:
             if self._running is None:
+                refuse_repeated_script()
                 if "greenlet" in sys.modules:
                     from .green_threads import check_client
 

@@ -15,7 +15,7 @@ from typing import Any
 import httpx2
 
 from .http_values import UNHANDLED
-from .lifetime import survive_forks
+from .lifetime import refuse_repeated_script, survive_forks
 
 CONNECTIONS_MAX = 1_000  # Requests beyond this limit wait for a free connection.
 WAIT_S_MAX = 120.0  # The maximum total wait for one request, after which the caller gets the refusal.
@@ -36,6 +36,7 @@ def pause_s(request: httpx2.Request, answer: httpx2.Response, began: float) -> f
 
 class Client(httpx2.Client):
     def send(self, request: httpx2.Request, **options: Any) -> httpx2.Response:
+        refuse_repeated_script()
         began = time.monotonic()
         while (pause := pause_s(request, answer := super().send(request, **options), began)) is not None:
             answer.close()
@@ -45,6 +46,7 @@ class Client(httpx2.Client):
 
 class AsyncClient(httpx2.AsyncClient):
     async def send(self, request: httpx2.Request, **options: Any) -> httpx2.Response:
+        refuse_repeated_script()
         began = time.monotonic()
         while (
             pause := pause_s(request, answer := await super().send(request, **options), began)

@@ -24,6 +24,7 @@ from ..consensus.postgres.database import Database
 from ..errors import UsageError
 from ..runtime import codec
 from ..storage.settings import DATABASE_KEY, DATABASE_SCHEMA, DEFAULT_LIMITS, DatabaseSettings, Home
+from .lifetime import refuse_repeated_script
 from .local_connection import LocalConnection
 from .typed_results import check_sent
 
@@ -62,6 +63,7 @@ class _Row:
         capability: str,
         key: str,
     ) -> None:
+        refuse_repeated_script()
         check_sent(message)
         if ask := LocalConnection._ask:
             ask()

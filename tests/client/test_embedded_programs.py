@@ -1,6 +1,7 @@
 """Whole programs that embed the platform, in which the order of imports and the name of the main module matter."""
 
 import subprocess
+import sys
 
 import pytest
 from warm_python import WARM_PYTHON
@@ -106,3 +107,63 @@ def test_a_module_opens_the_platform_during_import_beside_its_database(tmp_path)
     assert done.returncode == 0, done.stderr
     assert not [*(tmp_path / "home").rglob("shop.db")]
     assert not (tmp_path / "home" / "platform" / "platform.json").exists()
+
+
+POOL = """
+import concurrent.futures, multiprocessing, sys
+import aip
+
+class Till(aip.Agent):
+    @aip.capability
+    def pay(self) -> None:
+        with open("../ledger", "a") as ledger:
+            print("paid", file=ledger)
+
+def embed():
+    return aip.embed({"metadata": {"name": "shop"}, "agents": {"till": Till}}, home="../home")
+
+CLIENTS = {
+    "embed": lambda: embed().open(),
+    "connect": lambda: aip.connect("../home"),
+    "lazy": lambda: aip.connect("../home", lazy=True),
+}
+start_method, client, guard = sys.argv[1:]
+if __name__ == "__main__" and client != "embed":
+    embed().open()
+platform = CLIENTS[client]()
+if __name__ == "__main__" or guard == "none":
+    platform.call("shop.till/a", "pay")
+
+def pay_in_child():
+    platform.call("shop.till/a", "pay")
+
+if __name__ == "__main__":
+    with concurrent.futures.ProcessPoolExecutor(1, multiprocessing.get_context(start_method)) as pool:
+        pool.submit(pay_in_child).result()
+"""
+
+
+@pytest.mark.parametrize(
+    ("start_method", "client", "guard"),
+    [
+        ("forkserver", "embed", "none"),
+        ("spawn", "lazy", "none"),
+        ("forkserver", "lazy", "guarded"),
+        pytest.param("forkserver", "connect", "none", marks=pytest.mark.nightly),
+        pytest.param("spawn", "connect", "guarded", marks=pytest.mark.nightly),
+    ],
+)
+def test_a_process_pool_does_not_repeat_the_requests_of_the_main_script(
+    tmp_path, start_method, client, guard
+):
+    (code := tmp_path / "code").mkdir()
+    (code / "main.py").write_text(POOL)
+    command = [sys.executable, "main.py", start_method, client, guard]
+    done = subprocess.run(command, cwd=code, capture_output=True, text=True, check=False)
+    payments, names_guard = (
+        len((tmp_path / "ledger").read_text().split()),
+        "its requests to AIP" in done.stderr,
+    )
+    assert (done.returncode, payments, names_guard) == ((1, 1, True) if guard == "none" else (0, 2, False)), (
+        done.stderr
+    )

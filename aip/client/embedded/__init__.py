@@ -98,10 +98,12 @@ class Embedded:
                 gevent or eventlet has patched this process.
             UsageError: This process has an open platform already.
         """
+        from ..lifetime import refuse_repeated_script
         from ..local import connect
         from ..local_connection import LocalConnection
         from .worker import Worker
 
+        refuse_repeated_script()
         if self._opened is not None:
             raise UsageError(
                 "this platform is open already",
