@@ -33,7 +33,6 @@ SOCKET = {"host": "/cloudsql/p:r:i"}
         (f"{ADA}?options=-c+search_path%3Dshop", {"options": "-c search_path=shop"}),
         ("postgresql+psycopg://ada:pw@/shop?host=a:1&host=b:2", {"host": "a,b", "port": "1,2"}),
         (f"{ADA}?schema=public&pgbouncer=true&connection_limit=1&pool_timeout=0", {}),
-        (f"{ADA}?sslmode=require&sslaccept=strict", {"sslmode": "verify-full", "sslrootcert": "system"}),
         (f"{ADA}?sslaccept=strict&sslcert=ca.pem", {"sslmode": "verify-full", "sslrootcert": "ca.pem"}),
         (f"{ADA}?sslmode=require&sslaccept=accept_invalid_certs", {"sslmode": "require"}),
         ("postgresql://ada:pw@localhost/shop?host=/cloudsql/p:r:i", SOCKET),
@@ -197,3 +196,10 @@ def test_commands_show_no_piece_of_an_unencoded_password(machines, server):
         ended = machines.aip("laptop", command, "--database", url)
         assert 'role "nobody" does not exist' in " ".join((shown := ended.stdout + ended.stderr).split())
         assert "QZ" not in shown
+
+
+def test_a_strict_url_of_prisma_trusts_the_file_of_the_systems_authorities(tmp_path, monkeypatch):
+    (store := tmp_path / "store.pem").touch()
+    monkeypatch.setenv("SSL_CERT_FILE", str(store))
+    options = libpq_options(f"{ADA}?sslmode=require&sslaccept=strict")
+    assert (options["sslmode"], options["sslrootcert"]) == ("verify-full", str(store))

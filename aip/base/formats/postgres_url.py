@@ -194,7 +194,10 @@ def _with_tls(options: dict[str, str]) -> dict[str, str]:
     # Prisma takes any other value for `strict`, and then trusts the system's authorities.
     if options.get("sslaccept", "accept_invalid_certs") != "accept_invalid_certs":
         modes["sslaccept"] = "verify-full"
-        options.setdefault("sslrootcert", "system")
+        from ..system.tls import system_store  # Imported late, since few URLs need it.
+
+        # The OpenSSL in psycopg's wheel looks for the store `system` in a folder that exists only where the wheel was built.
+        options.setdefault("sslrootcert", system_store() or "system")
     for name, mode in modes.items():
         if (mode := _OTHER_MODES.get(mode.lower(), mode)) not in _MODES:
             raise _invalid(f"`{name}` has an unknown value", f"use one of {', '.join(_MODES[1:])}")

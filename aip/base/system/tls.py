@@ -3,6 +3,16 @@
 import ssl
 from pathlib import Path
 
+# These are the stores of Debian and Alpine, of Fedora, and of macOS.
+_STORES = ("/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/cert.pem")
+
+
+def system_store() -> str | None:
+    """Return the file of the system's authorities, for a library that has its own OpenSSL. `SSL_CERT_FILE` comes first."""
+    return ssl.get_default_verify_paths().cafile or next(
+        (path for path in _STORES if Path(path).is_file()), None
+    )
+
 
 def trusting(ca_file: str | Path | None) -> ssl.SSLContext:
     """Return a context that trusts the authorities in `ca_file`, or else the system's.
