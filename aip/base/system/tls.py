@@ -1,5 +1,6 @@
 """The TLS context of a client that may trust a private certificate authority."""
 
+import os
 import ssl
 from pathlib import Path
 
@@ -9,9 +10,7 @@ _STORES = ("/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.c
 
 def system_store() -> str | None:
     """Return the file of the system's authorities, for a library that has its own OpenSSL. `SSL_CERT_FILE` comes first."""
-    return ssl.get_default_verify_paths().cafile or next(
-        (path for path in _STORES if Path(path).is_file()), None
-    )
+    return os.environ.get("SSL_CERT_FILE") or next((path for path in _STORES if Path(path).is_file()), None)
 
 
 def trusting(ca_file: str | Path | None) -> ssl.SSLContext:
