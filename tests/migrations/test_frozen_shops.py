@@ -85,7 +85,7 @@ def test_the_preview_names_what_is_held_with_its_acts_and_changes_nothing(tmp_pa
     for kind, (reason, act) in UNSAFE.items():
         why, _, acts = rows.pop(shop.messages[kind]).partition("Its acts so far")
         assert (reason in why, act in acts) == (True, True), kind
-    assert "`aip upgrade`" in rows.pop(shop.record["runs"]["run"])
+    assert "`aip retry --code current`" in rows.pop(shop.record["runs"]["run"])
     plans = sorted(why.rpartition("It is a ")[2] for why in rows.values() if "aip plan upgrade" in why)
     assert plans == ["published plan of offer.", "schedule of nightly.", "service of shop."]
 

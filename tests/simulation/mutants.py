@@ -16,8 +16,8 @@ from aip.actors.bank.paid_calls import PaidCalls
 from aip.economy.bank import Books
 from aip.governance.kill import KillCheck, KillOrders
 from aip.orchestration.machine.run_driver import RunDriver
-from aip.protocols.mcp.config import ServerConfig
 from aip.protocols.mcp.connection import Connection, ToolServerUnasked
+from aip.protocols.mcp.tool_server import ToolServer
 from aip.runtime.delivery.backlog import Stalls
 from aip.runtime.delivery.calls import OpenCalls
 from aip.runtime.delivery.frames import FrameReceiver
@@ -237,7 +237,7 @@ def a_run_dispatches_before_it_writes(patch: pytest.MonkeyPatch) -> None:
 
 
 def a_listed_tool_is_no_effect(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(ServerConfig, "has_effects", lambda self, *arguments: False)
+    patch.setattr(ToolServer, "_has_effects", lambda self, *arguments: False)
 
 
 def a_lost_answer_of_a_tool_counts_as_unasked(patch: pytest.MonkeyPatch) -> None:
