@@ -215,7 +215,7 @@ UP_TO_HALFWAY = f"""
 import signal
 import sys
 from pathlib import Path
-from aip.actors import launch
+from aip.actors.launch import launcher
 from aip.storage.settings import Home
 
 signal.signal(signal.SIGINT, signal.default_int_handler)  # Ignored where a shell started the tests in the background.
@@ -225,7 +225,7 @@ def said(line):
     if {HALFWAY!r} in line:
         sys.stdin.read()  # Stands still here until the signal comes.
 
-launch.start(Home(Path(sys.argv[1])), on_progress=said)
+launcher.start(Home(Path(sys.argv[1])), on_progress=said)
 """
 
 
