@@ -64,7 +64,7 @@ OF_ACTS: dict[mutants.Mutant, tuple[set[str], int]] = {
     mutants.a_lost_answer_of_a_tool_counts_as_unasked: ({"E2"}, 3),
     mutants.a_purchase_is_answered_and_not_paid: ({"books"}, 0),
     mutants.a_paid_key_answers_other_arguments: ({"P2"}, 0),
-    mutants.a_buyer_under_an_order_buys: ({"K1"}, 51),
+    mutants.a_buyer_under_an_order_buys: ({"K1"}, 89),
     mutants.an_answer_does_not_wait_for_its_settlement: ({"books"}, 1),
 }
 
