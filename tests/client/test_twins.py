@@ -101,6 +101,11 @@ with aip.embed("bank.yaml", home="../home") as bank:
     assert [bank.call(f"bank.account/{key}", "balance") for key in ("first", "second")] == [151, 101]
     bank.call("bank.account/first", "charge", {"ledger": LEDGER, "order": "first"})
 
+    # Under `aip/v1`, the upgrade holds work that waits within a capability that is not durable.
+    if held := [row["id"] for row in bank.approvals(all=True, kinds=["restored"])]:
+        bank.decide_restored("release", held)
+    until(lambda: sorted(row["kind"] for row in bank.approvals()) == ["approval"] * 2 + ["question"] * 2)
+
     # Each person decides once: no approval and no question is put again.
     for row in bank.approvals():
         bank.decide_approval(row["id"], **({"answer": "yes"} if row["kind"] == "question" else {}))
@@ -168,14 +173,15 @@ SIGNED = """
 with aip.embed("bank.yaml", home="../home") as bank:
     (question,) = bank.approvals()
     bank.decide_approval(question["id"], answer="yes")
-    until(lambda: state(IDS.read_text()) == "done")
-    reaches(bank, "bank.account/bob", 101)
+    (held,) = until(lambda: bank.approvals(all=True, kinds=["restored"]))
+    assert held["message"] == IDS.read_text() and "(effect sign) with other arguments" in held["question"], held
 assert len(Path(LEDGER).read_text().splitlines()) == 1
 """
 
 
 @pytest.mark.nightly
-def test_a_twins_waiting_work_that_has_recorded_its_own_address_goes_on(tmp_path, release):
+def test_a_twins_waiting_work_that_has_recorded_its_own_address_is_held(tmp_path, release):
+    """The upgraded plan is a new release, and an address has the digest of its release."""
     app = write_bank(tmp_path / "app", "agents", version="v2").parent
     run(SIGNING, app, release)
     upgrade_plan(app / "bank.yaml")
