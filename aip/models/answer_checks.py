@@ -22,14 +22,7 @@ def as_declared(answer: Answer, done_reasons: Container[str]) -> Answer:
 
 def ending_warning(answer: Answer, request: Request) -> str:
     """Return a warning for a usable answer that may be incomplete, or else ""."""
-    if answer.tool_calls:
-        return ""
-    if not answer.has_reason:
-        return (
-            "The answer has no finish reason, so it may be incomplete. "
-            f"If this server never sends one, write `done_reasons: [{NO_REASON}]` for the model."
-        )
-    is_mute = not answer.text and not request.stop
+    is_mute = not (answer.text or answer.tool_calls or request.stop)
     return (
         "The model ended without a word after its tools' results, so its work may be unfinished."
         if is_mute
@@ -61,6 +54,11 @@ def ending_error(answer: Answer) -> ModelFailed | None:
         return broken_off(finish)
     if finish == "tool_calls" and not answer.tool_calls:
         fault = "the answer announces a tool call, but has none"
+    elif finish == "stop" and answer.text and not (answer.has_reason or answer.tool_calls):
+        finish, fault = NO_REASON, "the answer has no finish reason, so it may be incomplete"
+        hint = (
+            f"if this server never sends one, write `done_reasons: [{NO_REASON}]` for the model in the plan"
+        )
     elif finish in WORDS:
         return None
     elif word_of(finish) in MALFORMED:

@@ -8,9 +8,9 @@
     ask again   the endpoint's word     the answer is discarded with its tool calls, and the request is retried
 
 A reason that is not listed here or in the model's `done_reasons` is never a success: the request is retried too. So is an answer
-that announces a tool call and has none. An answer without any reason counts as done only if it has text or a tool call, since
-some servers send no reasons. Such a text comes with a warning. A `stop` at exactly the output limit counts as cut, because some
-servers never say `length`. `answer_checks.py` applies these rules to an answer.
+that announces a tool call and has none, and a text without any reason, unless `done_reasons` has `none`. A whole tool call needs
+no reason. A `stop` at exactly the output limit counts as cut, because some servers never say `length`. `answer_checks.py` applies
+these rules to an answer.
 
 Sources: the types of the packages `openai`, `anthropic`, `google-genai` and `botocore`, with which a test compares these tables;
 pydantic-ai's `models` for Cohere, Hugging Face, Mistral, OpenRouter and Z.ai; SGLang's `BaseFinishReason` for its early

@@ -162,10 +162,12 @@ def test_a_plan_cannot_declare_a_known_failure_as_done(word, problems):
 
 
 @whole_and_streamed
-async def test_text_without_a_reason_has_a_warning_and_fails_at_ollama(streamed):
+async def test_text_without_a_reason_fails_unless_the_plan_declares_that_its_server_sends_none(streamed):
     whole = Reply({"choices": [{"message": {"content": "Paid."}, "finish_reason": None}]})
     with scripted(events([{"content": "Paid."}], None) if streamed else whole) as server:
-        assert "done_reasons: [none]" in (await answer_of(server, streamed))["warning"]
+        with pytest.raises(models.Garbage, match="has no finish reason") as raised:
+            await answer_of(server, streamed, retries=0)
+        assert "`done_reasons: [none]`" in raised.value.hint
         assert "warning" not in await answer_of(server, streamed, done_reasons=["none"])
         with pytest.raises(models.CutOff):
             await answer_of(server, streamed, provider="ollama", retries=0)
