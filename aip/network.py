@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Any, Self
 from .agent import AgentCard
 from .base.ids import base_type
 from .base.system.extras import require
+from .base.system.tls import trusting
 from .client import Place, connect
 from .errors import NotFound, PlatformUnavailable, UsageError
 from .orchestrator import located
@@ -147,7 +148,7 @@ async def _read(url: str, most: int) -> bytes:
     data = b""
     try:
         async with (
-            httpx2.AsyncClient(timeout=READ_S, follow_redirects=False) as http,
+            httpx2.AsyncClient(verify=trusting(), timeout=READ_S, follow_redirects=False) as http,
             http.stream("GET", url, headers={"A2A-Version": VERSION}) as answer,
         ):
             async for part in answer.aiter_bytes():

@@ -10,6 +10,7 @@ import re
 
 import httpx2
 
+from ..base.system.tls import trusting
 from ..identity.did import ProofRefused
 from ..identity.proof import DOCUMENT_BYTES_MAX, Json, read_document
 
@@ -29,7 +30,7 @@ def fetch_document(url: str) -> Json:
     data = b""
     try:
         with (
-            httpx2.Client(timeout=FETCH_S, follow_redirects=False) as client,
+            httpx2.Client(verify=trusting(), timeout=FETCH_S, follow_redirects=False) as client,
             client.stream("GET", url, headers={"Accept-Encoding": "identity"}) as answer,
         ):
             answer.raise_for_status()

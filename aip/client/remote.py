@@ -26,6 +26,7 @@ from urllib.parse import quote
 import httpx2
 import msgspec
 
+from ..base.system.tls import trusting
 from ..compute.bundle import packed
 from ..errors import (
     AIPError,
@@ -130,7 +131,7 @@ class RemotePlatform(PlatformAPI):
             "base_url": f"{place.url.rstrip('/')}/v1",
             "headers": {**headers, "Accept": JSON if as_json else f"{MSGPACK}, {JSON}"},
             "timeout": httpx2.Timeout(ANSWER_S, connect=CONNECT_S),
-            "verify": place.trust() if place.url.startswith("https:") else httpx2.create_ssl_context(),
+            "verify": place.trust() if place.url.startswith("https:") else trusting(),
         }
         self._pools = retrying_http.Pools(self._options, transport)
         self._user_headers: dict[str, bytes] = {}

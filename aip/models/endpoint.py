@@ -31,6 +31,7 @@ import msgspec
 
 from .. import secret
 from ..base.system.ownership import owned_client
+from ..base.system.tls import trusting
 from ..runtime.backoff import retry_after_s
 from ..runtime.tick import until_tick_s
 from . import cloud, embeddings
@@ -78,9 +79,7 @@ KEEP_ALIVE_S = 4.0
 @cache
 def _tls(*trusted: str | None) -> SSLContext:
     """Return a TLS context, cached per setting of the trusted certificates."""
-    import httpx2
-
-    return httpx2.create_ssl_context()
+    return trusting()
 
 
 class _Pace:

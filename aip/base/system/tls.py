@@ -1,4 +1,4 @@
-"""The TLS context of a client that may trust a private certificate authority."""
+"""The TLS context of every client in AIP. The linter and `tests/base/test_tls.py` forbid other sources of one."""
 
 import os
 import ssl
@@ -13,13 +13,17 @@ def system_store() -> str | None:
     return os.environ.get("SSL_CERT_FILE") or next((path for path in _STORES if Path(path).is_file()), None)
 
 
-def trusting(ca_file: str | Path | None) -> ssl.SSLContext:
-    """Return a context that trusts the authorities in `ca_file`, or else the system's.
+def trusting(ca_file: str | Path | None = None) -> ssl.SSLContext:
+    """Return a context that trusts the authorities in `ca_file`, or else those of `SSL_CERT_FILE`, `SSL_CERT_DIR` or the system.
 
-    Private authorities often omit the key identifiers that RFC 5280 demands, so Python's strict check is off for them. The
-    chain, the dates and the host's name are still verified.
+    Private authorities and inspecting proxies often omit the key identifiers that RFC 5280 demands, so Python's strict check
+    is off. The chain, the dates and the host's name are still verified.
     """
-    context = ssl.create_default_context(cafile=ca_file or None)
     if ca_file:
-        context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+        context = ssl.create_default_context(cafile=ca_file)  # noqa: TID251
+    else:
+        import httpx2  # Imported late, since a client with its own authority may not need it.
+
+        context = httpx2.create_ssl_context()  # noqa: TID251
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     return context

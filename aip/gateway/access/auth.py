@@ -57,6 +57,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from aip.actors.records.run_spec import Submitter
 
 from ...base.principals import AS_SENT, is_same, person_of_issuer
+from ...base.system.tls import trusting
 from ...errors import AIPError, Denied, PlatformUnavailable, UsageError
 from ...governance.projects import DEFAULT, KeyRefused, Project, ProjectStore, QuotaExceeded, Role
 from ...governance.projects.bindings import Account
@@ -616,7 +617,7 @@ class KeySet:
 
 async def _fetch(method: str, url: str, **request: Any) -> bytes:
     async with (
-        httpx2.AsyncClient(timeout=FETCH_S, follow_redirects=False) as client,
+        httpx2.AsyncClient(verify=trusting(), timeout=FETCH_S, follow_redirects=False) as client,
         client.stream(method, url, **request) as answer,
     ):
         # Do not raise for a 400 or 401 from a token endpoint, since the body explains the error.

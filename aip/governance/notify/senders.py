@@ -6,7 +6,6 @@ import asyncio
 import html
 import json
 import smtplib
-import ssl
 from collections.abc import Callable
 from email.message import EmailMessage
 from email.utils import formatdate
@@ -15,6 +14,7 @@ from typing import Any
 
 import msgspec
 
+from ...base.system.tls import trusting
 from ...runtime.backoff import retry_after_s
 from ...runtime.notifications import NotDelivered, Notification, Send
 from ..effects.connector import EffectFailed
@@ -86,7 +86,7 @@ async def _post(
         route = await proxy.for_httpx(url) if proxy else None
         async with (
             httpx2.AsyncClient(
-                timeout=timeout_s, follow_redirects=False, trust_env=False, proxy=route
+                verify=trusting(), timeout=timeout_s, follow_redirects=False, trust_env=False, proxy=route
             ) as client,
             client.stream("POST", url, content=body, headers=headers) as answer,
         ):
@@ -179,7 +179,7 @@ def _text(said: bytes) -> str:
 
 def _send(message: EmailMessage, smtp: Smtp, password: str) -> dict[str, tuple[int, bytes]]:
     """Send the email and return the refused addresses. Raises if the server refuses all of them."""
-    context = ssl.create_default_context()
+    context = trusting()
     if smtp.tls == "implicit":
         server: smtplib.SMTP = smtplib.SMTP_SSL(smtp.host, smtp.port, timeout=smtp.timeout_s, context=context)
     else:

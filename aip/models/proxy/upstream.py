@@ -12,8 +12,8 @@ from functools import cached_property, lru_cache
 from urllib.parse import urlsplit
 
 import aiohttp
-import httpx2
 
+from ...base.system.tls import trusting
 from ...errors import UsageError
 from ..api_key import REFUSED, ApiKey
 from ..config import ModelConfig
@@ -58,7 +58,7 @@ class Upstream:
         )
         self._provider = next(same_host, vendor)
         self._route = route_to(base_url)
-        self._tls = httpx2.create_ssl_context() if url.scheme == "https" else None
+        self._tls = trusting() if url.scheme == "https" else None
         self._stored: dict[tuple[str, str], int] = {}
         self.config = lru_cache(MODELS_MAX)(self._config)
         catalogue.find(vendor, "")  # A dummy lookup loads the price data before the first request.

@@ -20,6 +20,7 @@ metadata document as the client id, PKCE, and issuer validation (RFC 9207).
 
 from __future__ import annotations
 
+from ...base.system.tls import trusting
 from . import sdk_version  # noqa: F401
 
 # isort: split
@@ -265,7 +266,7 @@ async def _http(url: str, auth: httpx2.Auth | None = None) -> AsyncIterator[http
     headers, hooks = {"Accept-Encoding": "identity"}, {"response": [bound_response]}
     try:
         async with httpx2.AsyncClient(
-            auth=auth, timeout=TIMEOUT_S, headers=headers, event_hooks=hooks
+            verify=trusting(), auth=auth, timeout=TIMEOUT_S, headers=headers, event_hooks=hooks
         ) as http:
             yield http
     except (OAuthFlowError, OAuthRegistrationError, OAuthTokenError) as error:

@@ -44,6 +44,7 @@ import mcp_types as types
 from mcp.client.streamable_http import MCP_SESSION_ID, streamable_http_client
 from mcp.shared.message import SessionMessage
 
+from ...base.system.tls import trusting
 from ...runtime.unknown_outcome import HTTP_UNKNOWN
 from .bounded import bound_response
 from .child import POLL_S, end_child, start_child
@@ -357,6 +358,7 @@ class HttpTransport(Transport):
         self._refusal: LoginNeeded | None = None
         self.has_session = False
         self._client = httpx2.AsyncClient(
+            verify=trusting(),
             auth=login,
             headers={**headers, "Accept-Encoding": "identity"},
             timeout=httpx2.Timeout(CONNECT_S, read=max(READ_S, timeout_s + CONNECT_S)),

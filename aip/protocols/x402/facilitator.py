@@ -18,6 +18,7 @@ import httpx2
 import msgspec
 
 from ...base.system.ownership import owned_client
+from ...base.system.tls import trusting
 from ...errors import AIPError
 from ...governance.effects.proxy import Proxy
 from .errors import FacilitatorFailed, PaymentNeeded
@@ -191,7 +192,7 @@ class Facilitator:
         if route not in self._clients:
             # Ignore the environment's proxies, and set no timeout, since each request has its own.
             self._clients[route] = httpx2.AsyncClient(
-                follow_redirects=False, trust_env=False, timeout=None, proxy=proxy
+                verify=trusting(), follow_redirects=False, trust_env=False, timeout=None, proxy=proxy
             )
             owned_client(self._clients[route], httpx2.AsyncClient.aclose)
         return self._clients[route]

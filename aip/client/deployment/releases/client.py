@@ -21,6 +21,7 @@ from tuf.api import exceptions as tuf
 from tuf.ngclient import FetcherInterface, Updater, UpdaterConfig
 
 from ....base.system.private_file import unforwarded
+from ....base.system.tls import trusting
 from ....compute.bundle import unpack
 from ....errors import Corrupt, NotFound
 from ....storage.at_rest import held
@@ -97,7 +98,7 @@ def updater(
     with (
         unforwarded(known, "fetch a release"),
         held(known),
-        httpx2.Client(timeout=limits, follow_redirects=False) as http,
+        httpx2.Client(verify=trusting(), timeout=limits, follow_redirects=False) as http,
     ):
         try:
             client = Updater(
