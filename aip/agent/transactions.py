@@ -378,12 +378,28 @@ async def _begin(source: Any, is_async: bool, stack: AsyncExitStack) -> _Databas
         return _Database("postgresql", (db,), on_cursor)
     if not hasattr(db, "get_bind"):
         raise UsageError(f"cannot begin a transaction on {type(db).__name__}", hint=_SOURCES)
+    _bind_receipts(source, db)
     vendor = _idle(db.get_bind()).dialect.name
     await enter(db.begin())
     for name in ("commit", "rollback"):
         setattr(db, name, _refuse_ending)
         stack.callback(delattr, db, name)
     return _Database(vendor, (db,), in_session)
+
+
+def _bind_receipts(source: Any, session: Any) -> None:
+    """Give a session that has only `binds` their one engine, for the statements on receipts. Raises `UsageError` for several."""
+    settings = getattr(getattr(source, "session_factory", source), "kw", {})
+    session, engines = getattr(session, "sync_session", session), {*(settings.get("binds") or {}).values()}
+    if not engines or settings.get("bind") is not None:
+        return
+    engine, *others = engines
+    if others:
+        raise UsageError(
+            "the session has several engines, and only one of them can commit together with the receipt",
+            hint="give aip.transaction a sessionmaker of the database that the function writes to",
+        )
+    session.bind = getattr(engine, "sync_engine", engine)
 
 
 def _is_alias(source: Any) -> bool:

@@ -18,7 +18,7 @@ from postgres_server import address
 from psycopg.rows import dict_row
 from sqlalchemy import create_engine, event, text
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
-from sqlalchemy.orm import scoped_session, sessionmaker
+from sqlalchemy.orm import DeclarativeBase, scoped_session, sessionmaker
 from warm_python import WARM_PYTHON
 
 import aip
@@ -170,6 +170,21 @@ async def test_nothing_is_stored_if_a_listener_of_the_session_refuses_the_commit
     with pytest.raises(aip.EffectFailed, match="has changed nothing"):
         await enter(books.writing())
     assert books.rows == (0, 0)
+
+
+@using("session", "sqlite", "async-session")
+async def test_a_session_may_have_only_binds_if_they_name_one_engine(books):
+    class Shop(DeclarativeBase): ...
+
+    class Stock(DeclarativeBase): ...
+
+    make, engine = type(books.source), books.source.kw["bind"]
+    books.source = make(binds={Shop: engine, Stock: engine})
+    await enter(books.writing())
+    books.source = make(binds={Shop: engine, Stock: engine.execution_options(logging_token="other")})
+    with pytest.raises(aip.EffectFailed, match="several engines"):
+        await enter(books.writing())
+    assert books.rows == (1, 1)
 
 
 @using("url", "session", "sqlite")
