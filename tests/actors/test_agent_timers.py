@@ -1,7 +1,5 @@
 """Timers that agents set, through the real processes of cell and broker."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any

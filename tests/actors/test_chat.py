@@ -1,7 +1,5 @@
 """Conversations with an `LLMAgent`, among the platform's real processes and through the gateway."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

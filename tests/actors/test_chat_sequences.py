@@ -4,8 +4,6 @@ A prompt wishes for acts at sites, also at those of earlier prompts. The model a
 may have been done. So a site acts twice exactly if the conversation has forgotten it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

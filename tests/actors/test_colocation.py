@@ -1,7 +1,5 @@
 """Agents that are together live on one node, also after it was lost; and no plan waits for a node that cannot come."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any

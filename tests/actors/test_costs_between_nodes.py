@@ -1,7 +1,5 @@
 """Counts the Ray calls, syncs and records of the shard for first calls of stateful agents on another node."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from dataclasses import dataclass

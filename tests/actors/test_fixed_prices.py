@@ -1,7 +1,5 @@
 """A run keeps the prices that its models had when it was submitted."""
 
-from __future__ import annotations
-
 from decimal import Decimal
 from pathlib import Path
 from typing import Any

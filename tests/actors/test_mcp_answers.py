@@ -1,7 +1,5 @@
 """How the gateway answers MCP: at once, as a stream, or late."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

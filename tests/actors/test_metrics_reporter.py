@@ -1,7 +1,5 @@
 """The meter of a process: what it reads of a cell, and what becomes of a report that nobody takes."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from types import SimpleNamespace

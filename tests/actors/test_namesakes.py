@@ -1,7 +1,5 @@
 """Agents whose classes have one name, as frameworks' agents often do: each is a type of its own, in one plan and in several."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 

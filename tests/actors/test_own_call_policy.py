@@ -1,7 +1,5 @@
 """G2: an agent calls itself without a grant, and the rules of the policy hold for that call."""
 
-from __future__ import annotations
-
 import json
 from contextlib import asynccontextmanager
 from pathlib import Path

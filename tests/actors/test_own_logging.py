@@ -1,7 +1,5 @@
 """An application's own logging beside the log of its run."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A run that is given current code: what it goes on with, and what is refused before anything happens."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

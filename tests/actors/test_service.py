@@ -1,7 +1,5 @@
 """Services: the names of a run's agents outside, and the messages that its process passes on."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

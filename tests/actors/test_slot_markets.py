@@ -1,7 +1,5 @@
 """Runs that bid for slots start when it is their turn, and pay once for the time that they have them."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from pathlib import Path
 from typing import Any

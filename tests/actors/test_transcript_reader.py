@@ -1,7 +1,5 @@
 """W11: lists of transcripts are whole and in order, and each person gets only what they may read."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A plan with `data:` is accepted on a home with replicas, and every way to submit it warns."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import nullcontext
 from pathlib import Path

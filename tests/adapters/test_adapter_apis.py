@@ -1,7 +1,5 @@
 """Every framework works through Responses and Messages, and their reasoning goes back unchanged."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Agents of all frameworks take the history of a chat, and tell of their tool calls."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

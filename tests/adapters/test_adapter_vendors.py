@@ -1,7 +1,5 @@
 """The extra fields of endpoints come back through every framework, also after the death of a cell."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Agents of all frameworks go on when a model or a tool server is down."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The application's own spans lie in the trace of their turn, each once, also across a wait."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable

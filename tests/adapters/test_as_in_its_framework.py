@@ -1,7 +1,5 @@
 """One table of conversations, for `LLMAgent` and each adapter. Each framework alone is the oracle."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

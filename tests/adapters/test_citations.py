@@ -1,7 +1,5 @@
 """The citations and sources of a hosted search reach the program, and its options and its model's are obeyed or refused."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

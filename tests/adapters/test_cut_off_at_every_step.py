@@ -1,7 +1,5 @@
 """W1, W2, W7: a loop with an approval, whose cell dies before each of its writes in turn, in all four kinds of agents."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections import Counter

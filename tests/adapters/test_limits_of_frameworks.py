@@ -1,7 +1,5 @@
 """A replay counts towards a framework's own limits what the first attempt has counted (semantics W22)."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass, field
 from typing import Any

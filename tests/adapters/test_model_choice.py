@@ -1,7 +1,5 @@
 """A model that the code names is answered by a model of the plan, and a private one never by chance."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Q17: during an outage, an attempt probes the cause before it starts code again that has no record."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from typing import Any

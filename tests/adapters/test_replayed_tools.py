@@ -1,7 +1,5 @@
 """W2, W14, W15 with models and frameworks."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pydantic_ai

@@ -1,7 +1,5 @@
 """What LangChain's middleware wants reviewed reaches the approver from any depth, and never the person who chats."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import deepagents

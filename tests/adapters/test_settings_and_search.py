@@ -1,7 +1,5 @@
 """A program's settings and its hosted search reach the plan's model in the form of its API, or are refused by name."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """A replay keeps what a node has changed in its graph's state in place (semantics W22)."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections import OrderedDict, deque

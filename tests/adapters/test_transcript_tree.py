@@ -1,7 +1,5 @@
 """W11: a turn's tree has the steps of nested agents, as far as its viewer may read them."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from typing import Any

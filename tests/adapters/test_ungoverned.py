@@ -1,7 +1,5 @@
 """A request past the guard shows in transcript and audit log, and `ungoverned: refuse` stops it."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Iterator

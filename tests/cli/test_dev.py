@@ -1,7 +1,5 @@
 """`aip dev` without a platform: its plan, saved edits, and the inspection of their code."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """`aip plan make | simulate | diff | graph`, for a person and for a program."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`aip run replay`: a run from its journal, and an attempt of a task."""
 
-from __future__ import annotations
-
 import io
 import json
 import random

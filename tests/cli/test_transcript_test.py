@@ -1,7 +1,5 @@
 """A run's transcript becomes a test (`aip transcript test`), and answers its replay (`aip run replay`)."""
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import json

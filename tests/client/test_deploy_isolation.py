@@ -1,7 +1,5 @@
 """`Platform.deploy` takes an isolation as a member of `Isolation`, or as its text."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

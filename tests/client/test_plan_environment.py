@@ -1,7 +1,5 @@
 """The variables of a plan, and what a submission says and leaves behind. No platform runs."""
 
-from __future__ import annotations
-
 import os
 import shlex
 from pathlib import Path

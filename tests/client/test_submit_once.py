@@ -1,7 +1,5 @@
 """A plan that is submitted again is not unpacked, inspected or checked again, and every change is still noticed."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import tempfile

@@ -1,7 +1,5 @@
 """An upgrade hands the state of agents to the same class, also where another one has its name."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

@@ -1,7 +1,5 @@
 """Bundles: the same code has the same digest, an edit changes it, and the copy fits it."""
 
-from __future__ import annotations
-
 import os
 import stat
 

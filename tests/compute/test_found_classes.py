@@ -1,7 +1,5 @@
 """The classes of a folder that `aip mcp --folder` offers."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from aip.compute.inspection import find_entries

@@ -1,7 +1,5 @@
 """The folder of an ordinary Python project: its `src/` layout and its ignore files."""
 
-from __future__ import annotations
-
 import random
 import subprocess
 from pathlib import Path

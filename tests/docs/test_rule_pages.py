@@ -1,7 +1,5 @@
 """The excerpts of the pages on durable execution and effects do what those pages say. `tests/ray` runs their whole examples."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import textwrap

@@ -3,8 +3,6 @@
 Source: draft-ietf-httpapi-idempotency-key-header-07, 2.4 and 2.7.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

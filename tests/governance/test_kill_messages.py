@@ -1,7 +1,5 @@
 """Levels of kill orders on messages: real cells and mailboxes, one fence in memory."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """`knowledge` and `skills`: folders as an agent's tools."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

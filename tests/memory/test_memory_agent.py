@@ -1,7 +1,5 @@
 """The agent `memory/NAME`: what agents and people call, in one process without Ray."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

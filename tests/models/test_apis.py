@@ -1,7 +1,5 @@
 """Responses and Messages behind `chat`: agents and L1 to L4 are the same with each API (`api_fakes.py`)."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """W1 to W4: the loop of an `LLMAgent` goes on where it was, with a model that never says the same twice."""
 
-from __future__ import annotations
-
 import itertools
 from typing import Any
 

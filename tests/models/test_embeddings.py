@@ -1,7 +1,5 @@
 """`embed`: vectors from a model's endpoint, under guarantees L1 to L5."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import zlib

@@ -1,7 +1,5 @@
 """A call that meets an outage goes to the next model, through the guard again."""
 
-from __future__ import annotations
-
 import random
 import time
 from typing import Any

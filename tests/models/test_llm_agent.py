@@ -1,7 +1,5 @@
 """`LLMAgent`: its answers, its tools, and errors of its model."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The `output` of an `LLMAgent` is validated by its own class."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from typing import Any

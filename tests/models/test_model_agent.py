@@ -1,7 +1,5 @@
 """A model as an agent: guarded and paid for, and its key stays secret."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

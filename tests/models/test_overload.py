@@ -1,7 +1,5 @@
 """Calls that wait for a vendor, through real cells and HTTP (L6 to L8, D1)."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import threading

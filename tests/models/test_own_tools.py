@@ -1,7 +1,5 @@
 """G1: the own capabilities of an `LLMAgent` pass the guard when its model calls them. Its class may have its settings."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Pictures from tools: shown to models that take pictures, described to others, and never read as text."""
 
-from __future__ import annotations
-
 import base64
 import json
 from typing import Any

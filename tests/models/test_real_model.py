@@ -3,8 +3,6 @@
 So small a model shows the wire and the counts. Its words are not judged.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import runpy

@@ -1,7 +1,5 @@
 """Tests without a model: a scripted one, and a transcript that is played."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Teams: children of an `LLMAgent`, with a model that never says the same twice."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import time

@@ -1,7 +1,5 @@
 """The time limit of a model's tool, and an effect that outlasts it."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 

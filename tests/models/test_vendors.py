@@ -1,7 +1,5 @@
 """Endpoints of different vendors (`vendors.py`): each is understood, and each failure has an error, a cost and a hint."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

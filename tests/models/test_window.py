@@ -1,7 +1,5 @@
 """A full window never ends a conversation."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import re

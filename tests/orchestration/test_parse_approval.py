@@ -1,7 +1,5 @@
 """Approvals in plans: of the tools of an MCP server, and the conditions of capabilities; and the key `transcripts`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The rules of a plan: their checks, and that they only tighten the operator's policy (G3)."""
 
-from __future__ import annotations
-
 import json
 import sys
 from contextlib import asynccontextmanager

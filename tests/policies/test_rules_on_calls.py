@@ -1,7 +1,5 @@
 """Rules on arguments and untrusted text hold for calls, tells, streams, tools and effects (G3, G4)."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from decimal import Decimal
 from typing import Any

@@ -1,7 +1,5 @@
 """Sums, earlier calls, the origin of arguments and `mode: log`, through the guard of `aip.testing` (G3)."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import sys

@@ -1,7 +1,5 @@
 """What a shared agent keeps of one conversation has its labels in the next (G5)."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """`ctx.kill`: an agent stops itself and its descendants, and nobody else."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

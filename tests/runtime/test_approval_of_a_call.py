@@ -1,7 +1,5 @@
 """W7: a capability with an approval of its own. W8: durable work that sleeps."""
 
-from __future__ import annotations
-
 import json
 import time
 from datetime import timedelta

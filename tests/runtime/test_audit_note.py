@@ -1,7 +1,5 @@
 """`ctx.note`: what an agent says in the audit log itself, under a kind that is not the platform's, at a rate."""
 
-from __future__ import annotations
-
 import random
 from datetime import date
 from typing import Any

@@ -1,7 +1,5 @@
 """W20: cancelled work replays its records, and runs its `finally` blocks where it waits."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

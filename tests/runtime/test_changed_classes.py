@@ -1,7 +1,5 @@
 """W14: a record that no longer fits its class after an update stops the work, and a harmless change does not."""
 
-from __future__ import annotations
-
 import sys
 import types
 from collections.abc import Callable, Iterator

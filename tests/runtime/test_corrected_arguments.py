@@ -1,7 +1,5 @@
 """W17: an approver corrects the arguments of a call."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 import pytest

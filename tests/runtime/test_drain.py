@@ -1,7 +1,5 @@
 """A drain ends in its time whatever agents do, and `on_stop` can still use other agents (semantics S1, S2). Time is virtual."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable
 from typing import ClassVar

@@ -1,7 +1,5 @@
 """Generated programs that wait, and are then edited. Each gives the right ledger, or stops (semantics W32, W35)."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

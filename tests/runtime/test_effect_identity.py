@@ -1,7 +1,5 @@
 """W26, E11: a record answers only the effect that it was made for."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import uuid

@@ -1,7 +1,5 @@
 """E11: several effects of one name without a key, in one turn."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

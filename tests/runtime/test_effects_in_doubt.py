@@ -1,7 +1,5 @@
 """Effects in doubt are listed, never repeated, and ended by a person's word (E3, E4)."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import AsyncIterator

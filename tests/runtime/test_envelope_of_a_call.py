@@ -1,7 +1,5 @@
 """An agent's call inherits fields from the message that caused it."""
 
-from __future__ import annotations
-
 import msgspec
 
 import aip

@@ -1,7 +1,5 @@
 """Q21: files that go as bytes to a recipient whose parameters the cell does not know, such as a sandboxed agent."""
 
-from __future__ import annotations
-
 from typing import Any, ClassVar
 
 import pytest

@@ -1,7 +1,5 @@
 """`FrameAuth`: a cell accepts only items that their sender may send (semantics B3, B4). Real cells in one process."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import asynccontextmanager

@@ -3,8 +3,6 @@
 Time is the simulator's: a turn of minutes costs nothing here, and nothing here depends on how fast the machine is.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

@@ -1,7 +1,5 @@
 """Log lines of `on_start` and `on_stop` belong to the agent, not to the turn whose message activated it."""
 
-from __future__ import annotations
-
 import aip
 from aip.runtime.turns.turn import CURRENT
 from aip.testing import platform

@@ -1,7 +1,5 @@
 """The objects in a message arrive equal, or a warning or an error names what plain data cannot carry (semantics D6)."""
 
-from __future__ import annotations
-
 import json
 from datetime import datetime
 from decimal import Decimal

@@ -1,7 +1,5 @@
 """The error for an entry whose module has no such agent."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

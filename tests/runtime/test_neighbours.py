@@ -1,7 +1,5 @@
 """An agent's code that exits, panics, cancels or blocks: its own task fails at once, and its neighbours in the cell work on."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -1,7 +1,5 @@
 """W25: durable work waits for an outside event, which one wait gets, whenever it comes."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """An agent's call to itself that ends with its caller's attempt is cancelled, and has not failed."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

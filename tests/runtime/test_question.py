@@ -1,7 +1,5 @@
 """An agent asks its caller: the call ends with the question, and is sent again with the answer."""
 
-from __future__ import annotations
-
 import asyncio
 from enum import Enum
 from typing import Any, Literal

@@ -1,7 +1,5 @@
 """W25: an event is used up only when the code gets it, however the code races its waits."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """W1 to W6: durable capabilities, whose repeated attempts get the recorded answers of their steps."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """W2, W4, W15, W16: a repeated attempt sees what the first one saw, whatever the program looks like."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """`ctx.send`: an agent has messages delivered."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import aip

@@ -1,7 +1,5 @@
 """Agents whose modules take long to import."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from pathlib import Path

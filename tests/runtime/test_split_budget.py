@@ -1,7 +1,5 @@
 """An agent that plans hands its children parts of its budget: each is held to its part, all together to the whole."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

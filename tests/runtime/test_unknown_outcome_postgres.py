@@ -1,7 +1,5 @@
 """E4 with a real PostgreSQL server and its real drivers: a connection that is cut at COMMIT leaves an effect in doubt."""
 
-from __future__ import annotations
-
 import asyncio
 import select
 import socket

@@ -1,7 +1,5 @@
 """`aip upgrade`: standing agents go on with new code, once each; whatever stops on the way, exactly one version is in charge."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Work that waits for an approval or for a time has not failed."""
 
-from __future__ import annotations
-
 import pytest
 
 import aip

@@ -1,7 +1,5 @@
 """A program and a plan work in a folder of their own, and all imports of the manual and the examples resolve."""
 
-from __future__ import annotations
-
 import ast
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """What the homes of earlier commits hold is read, and printed with the same fields."""
 
-from __future__ import annotations
-
 import json
 import sys
 import time

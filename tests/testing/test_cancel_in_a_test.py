@@ -1,7 +1,5 @@
 """`aip.testing` cancels work that waits."""
 
-from __future__ import annotations
-
 import pytest
 
 import aip

@@ -1,7 +1,5 @@
 """Configured agents, agents that take what they have not declared, names of a plan, and money held before it is spent."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`platform(plan=…)` runs a plan's agents under its version, its budget and its settings."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

@@ -1,7 +1,5 @@
 """`aip.testing` ends sleeps by moving the clock of its cells."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """An agent in an image: it works like any other, runs the image's programs, and cannot leave its container."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

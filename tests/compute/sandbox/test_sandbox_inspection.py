@@ -1,7 +1,5 @@
 """Manifests of untrusted agents are read in a sandbox, and checked."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Host calls of a sandboxed agent are guarded, done in its own turn, and outlive its process."""
 
-from __future__ import annotations
-
 import logging
 import random
 from dataclasses import replace

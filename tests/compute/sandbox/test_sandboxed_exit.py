@@ -1,7 +1,5 @@
 """An agent whose sandbox exits: the caller learns where, and the next call gets a new process."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

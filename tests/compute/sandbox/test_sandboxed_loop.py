@@ -1,7 +1,5 @@
 """G1, W1 and W7 in a sandbox: its cell guards and records the agent's loop."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

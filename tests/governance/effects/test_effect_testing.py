@@ -1,7 +1,5 @@
 """Agents with connectors tested without Ray: `aip.testing.platform(..., effects={...})` goes the way of the real gateway."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

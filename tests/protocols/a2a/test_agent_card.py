@@ -1,7 +1,5 @@
 """Agent cards, read by the SDK of A2A's authors."""
 
-from __future__ import annotations
-
 import pytest
 from a2a.types import AgentCard
 from a2a.utils.proto_utils import validate_proto_required_fields

@@ -1,7 +1,5 @@
 """ANP's documents: pages that lead to every agent, interfaces whose references hold, and foreign descriptions as cards."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator
 from typing import Any

@@ -1,7 +1,5 @@
 """An MCP server that is down fails no ask, and changes no list of tools that an agent already has."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Outside servers that ask during their work: a person through the caller, a model of the plan on the turn's budget."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

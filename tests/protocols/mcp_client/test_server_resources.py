@@ -1,7 +1,5 @@
 """Resources and prompts of outside servers: read by agents, with the governance of a tool's call."""
 
-from __future__ import annotations
-
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The marks of capabilities, URIs and their templates, and answers as contents and messages, without a client."""
 
-from __future__ import annotations
-
 from typing import Any
 from urllib.parse import quote
 
