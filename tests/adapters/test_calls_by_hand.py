@@ -333,7 +333,7 @@ async def test_a_middleware_that_carries_out_a_call_does_so_once() -> None:
     async def answer(ctx: aip.Context) -> str:
         return (await program(ctx))[-1]
 
-    assert await outcomes(answer, ONE, repeat_framework_tools=[], untrusted="allow") == {"happened": 1}
+    assert await outcomes(answer, ONE, repeat_framework_tools=[]) == {"happened": 1}
 
 
 async def test_a_rule_holds_for_the_arguments_that_a_middleware_has_changed(tmp_path: Path) -> None:
