@@ -95,7 +95,7 @@ class Handler(BaseHTTPRequestHandler):
             self.server.ports.append(self.client_address[1])
             self.server.go.wait(120)
         said = {
-            "choices": [{"message": {"content": "Hello"}}],
+            "choices": [{"message": {"content": "Hello"}, "finish_reason": "stop"}],
             "usage": {"prompt_tokens": 9, "completion_tokens": 1},
         }
         answer = {"jsonrpc": "2.0", "id": asked.get("id"), "result": MCP.get(method, {})} if method else said
