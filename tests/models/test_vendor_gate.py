@@ -103,7 +103,11 @@ class Vendor:
         if self.kind == "headers":
             self.headers.newest = {f"x-ratelimit-{name}-tokens": str(value) for name, value in told.items()}
         usage = {"prompt_tokens": tokens - 1, "completion_tokens": 1}
-        return read_answer(msgspec.json.encode({"choices": [{"message": {"content": "ok"}}], "usage": usage}))
+        return read_answer(
+            msgspec.json.encode(
+                {"choices": [{"message": {"content": "ok"}, "finish_reason": "stop"}], "usage": usage}
+            )
+        )
 
 
 class Fleet:

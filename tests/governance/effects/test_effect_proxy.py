@@ -121,8 +121,7 @@ async def network(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
             module, "is_allowed", lambda one, private: is_allowed(one, [*private, PUBLIC_RANGE])
         )
     made = Network(Home(tmp_path), make_certificate(tmp_path, "api.test"))
-    system = ssl.get_default_verify_paths()._replace(openssl_cafile=str(made.certificate))
-    monkeypatch.setattr(ssl, "get_default_verify_paths", lambda: system)
+    monkeypatch.setenv("SSL_CERT_FILE", str(made.certificate))
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(made.certificate)
     servers = {
