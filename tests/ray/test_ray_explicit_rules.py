@@ -55,6 +55,7 @@ PLAN = """
 apiVersion: aip/v3
 kind: Plan
 metadata: {{name: {name}}}
+rules: [{{capability: close, when: args.usd > 5000, then: deny}}]
 agents:
   account: {{use: "accounts:Account", isolation: {isolation}}}
   clerk: {{use: "accounts:Clerk"}}

@@ -74,6 +74,8 @@ from .journal import StoredRun, arguments_hash, recorded_effects
 # The `module:Class` prefix of built-in agents, such as models and tool servers, which contact outside systems.
 AIP_PREFIX = "aip."
 CALL_TIMEOUT_S = 3_600.0  # Applies to an attempt that has no timeout of its own.
+# A replay enforces no policy, since the recorded calls were judged when they ran. Each agent type keeps its plan's `ungoverned`.
+UNJUDGED: Mapping[str, Any] = {"untrusted": "allow", "ungoverned": "allow"}
 COPIED_BYTES_MAX = 2**30  # The maximum size of an agent's data folder that a replay copies.
 DEBUG_TIMEOUT_S = 24 * 3_600.0
 
@@ -598,7 +600,7 @@ async def _call_again(
     timeout_s = DEBUG_TIMEOUT_S if debugger is not None else call.timeout_s or CALL_TIMEOUT_S
     with tempfile.TemporaryDirectory(prefix="aip-replay-") as scratch:
         kinds, approver = agent_types(stored, Path(scratch)), (lambda _: True) if call.approves else None
-        async with testing.platform(*kinds, answers=call.answers, approver=approver) as platform:
+        async with testing.platform(*kinds, answers=call.answers, approver=approver, **UNJUDGED) as platform:
             if player is not None:
                 platform.play(player)
                 again.parted, player.blocked = player.differences, blocked

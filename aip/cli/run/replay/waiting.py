@@ -50,6 +50,7 @@ from ....storage.settings import Home
 from ....testing.local_platform import CREDENTIALS
 from .attempt import (
     AIP_PREFIX,
+    UNJUDGED,
     OutsideAgent,
     RecordedEffects,
     Replayed,
@@ -162,7 +163,9 @@ class _Playback:
         arguments: Any = msgspec.Raw(first.arguments or b"\x80")
         steps = _StoredSteps(log, self._version.spec.types.get(self._name_of(log), ""))
         with tempfile.TemporaryDirectory(prefix="aip-replay-") as scratch:
-            async with testing.platform(*self._kinds(log, Path(scratch)), skip_time=True) as platform:
+            async with testing.platform(
+                *self._kinds(log, Path(scratch)), skip_time=True, **UNJUDGED
+            ) as platform:
                 for cell in platform.cells.values():
                     cell.steps, cell.checkpoints = (
                         steps,
