@@ -210,14 +210,14 @@ class BrokerGuard:
         for new in alike:
             try:
                 capability, payload = new.capability, new.payload
-                decoded = codec.decode(payload)
+                decoded = codec.decode_exact(payload)
                 is_whole = not new.work and is_message(decoded)
                 cancels = new.timer is not None and new.timer.cancels
                 if new.work:
                     self._types.manifest(kind)
                 elif kind and not cancels:
                     capability, arguments = addressed(self._types.manifest(kind), capability, decoded)
-                    payload = codec.encode(arguments, self._broker.site.limits)
+                    payload = codec.encode_exact(arguments, self._broker.site.limits)
                 message = Message(
                     new.id or new_id("m", now, rng),
                     sender,

@@ -346,9 +346,9 @@ class Broker(Process):
                 parts = cell.stream(*call_args, answers=answers, **fields)
                 return await project.turns.gather(message.id, parts, cell.peers)
             if await self.store.types.streams(message):
-                parts = cell.stream(*call_args, answers=answers, **fields)
+                parts = cell.stream(*call_args, answers=answers, is_exact=True, **fields)
                 return await self._gather(message.id, project, parts)
-            replies = codec.decode(answers) if answers else None
+            replies = codec.decode_exact(answers) if answers else None
             left_out: list[str] = []
 
             def told(_: float | None, text: str) -> None:
@@ -359,7 +359,9 @@ class Broker(Process):
                 if text.startswith(LEFT_OUT) and len(left_out) < LEFT_OUT_MAX:
                     left_out.append(text.removeprefix(LEFT_OUT))
 
-            answer = codec.encode(await cell.call(*call_args, answers=replies, on_progress=told, **fields))
+            answer = codec.encode_exact(
+                await cell.call(*call_args, answers=replies, on_progress=told, is_exact=True, **fields)
+            )
             return PartlyRead(answer, tuple(left_out)) if left_out else answer
 
     async def _pass_on(self, message: Message) -> bytes:
@@ -378,7 +380,7 @@ class Broker(Process):
         """Join a streamed answer into one text or list of parts. Watchers get each part as it arrives."""
         gathered, size_bytes, limit = [], 0, self.site.limits.payload_bytes_max
         async for part in parts:
-            data = codec.encode(part, self.site.limits)
+            data = codec.encode_exact(part, self.site.limits)
             project.admission.started(id)
             project.updates.add_part(id, data)
             gathered.append(part)
@@ -388,7 +390,7 @@ class Broker(Process):
                     f"the answer has more than {limit} bytes",
                     hint="write large results to files instead of returning them",
                 )
-        return codec.encode(joined(gathered), self.site.limits)
+        return codec.encode_exact(joined(gathered), self.site.limits)
 
     async def _publish(self, message: Message, authority: Authority) -> bytes:
         """Send a copy of a message to each subscriber of its topic.

@@ -140,6 +140,10 @@ class BrokerRequests:
         rows = [views.whole(*entry) for entry in later[: min(limit, LISTED_MAX)]]
         return {"messages": rows, "total": len(entries), "more": len(later) > len(rows)}
 
+    @handles(BrokerClient.answer_of)
+    async def _answer_of(self, id: str, tenant: str | None = None) -> bytes:
+        return self._store.find(id, tenant, "").messages.get(id)[1].answer or codec.NIL
+
     @handles(BrokerClient.watch)
     async def _watch(self, id: str, tenant: str | None = None, sender: str = "") -> WatchedMessage:
         project = self._store.find(id, tenant, sender)

@@ -15,6 +15,7 @@ import msgspec
 
 from aip.base.ids import sender_of
 from aip.errors import AIPError, ErrorRecord, PlatformUnavailable, from_record
+from aip.runtime import codec
 from aip.runtime.batcher import Batcher
 from aip.runtime.envelope import Envelope
 from aip.runtime.failure_selection import Selection
@@ -24,7 +25,7 @@ from aip.runtime.guard.waiting import Reader, WaitQuery
 from aip.runtime.new_message import NewMessage
 from aip.runtime.partitions import BROKER, OtherPartition, partition_of, process_of
 
-from ..ipc.request import Request, at_most_once, idempotent
+from ..ipc.request import Encoded, Request, at_most_once, idempotent
 from .orchestrator import OnDemandClient, OrchestratorClient
 
 if TYPE_CHECKING:
@@ -124,6 +125,7 @@ class BrokerClient(OnDemandClient):
 
     process = BROKER
     late_types = {"Stranded": "aip.runtime.stranded"}
+    encode_plain = staticmethod(codec.encode_record)  # Answers and views hold the values of applications.
     _count = 1  # The number of partitions, as last reported by the broker (`actors/broker/partitions.py`).
 
     @cached_property
@@ -260,6 +262,10 @@ class BrokerClient(OnDemandClient):
 
     @idempotent
     async def message(self, id: str, tenant: str | None = ..., sender: str = ...) -> MessageView: ...
+
+    @idempotent
+    async def answer_of(self, id: str, tenant: str | None = ...) -> Encoded:
+        """Return the answer of a message that is done, with its marks."""
 
     @idempotent
     async def settled(

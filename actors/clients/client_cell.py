@@ -209,12 +209,14 @@ class ClientCell:
         on_progress: Listener | None = None,
         log: LogReader | None = None,
         answers: Mapping[str, Any] | None = None,
+        is_exact: bool = False,
         **fields: Any,
     ) -> Any:
         """Call an agent on behalf of `person` (by default the platform's owner), limited to the capabilities in `may`.
 
         `on_progress` receives the agent's progress, and `log` its log lines. Cancelling the awaiting task cancels the call at
-        the agent. `fields` are further fields of the envelope, such as `tenant` and `idempotency_key`.
+        the agent. `fields` are further fields of the envelope, such as `tenant` and `idempotency_key`. With `is_exact`,
+        the answer keeps its marks (`aip/runtime/marks.py`).
 
         If the agent asks a question, this raises `InputNeeded` with an idempotency key in its details. Repeat the call with
         that key and with `answers`. `ApprovalNeeded` and `Sleeping` carry the key too, and also the `message_id` under which
@@ -236,10 +238,10 @@ class ClientCell:
             needed.details["idempotency_key"] = envelope.idempotency_key or envelope.id
             raise
         except (ApprovalNeeded, Sleeping, EffectInDoubt) as waits:
-            return await self._hand_over(envelope, waits)
+            return await self._hand_over(envelope, waits, is_exact)
         except AIPError as error:
             raise self._with_cure(envelope, error) from None
-        return codec.decode(answer or b"\xc0")
+        return (codec.decode_exact if is_exact else codec.decode)(answer or codec.NIL)
 
     def _with_cure(self, call: Envelope, error: AIPError) -> AIPError:
         """Add the call's idempotency key to an error that may leave work half done, since only that key continues the work."""
@@ -257,7 +259,7 @@ class ClientCell:
                 error.args = (error.message,)
         return error
 
-    async def _hand_over(self, call: Envelope, waits: AIPError) -> Any:
+    async def _hand_over(self, call: Envelope, waits: AIPError, is_exact: bool) -> Any:
         from . import waiting_calls
 
         # A waiting call normally becomes a durable message, but not if the broker or the bank made it. The broker's call
@@ -265,7 +267,8 @@ class ClientCell:
         if self.name.startswith(INNER_CLIENTS):
             raise waits
         sender = sender_of(person_of(call.credential) or self._credentials.owner)
-        return await waiting_calls.outcome(self.broker, sender, call, waits)
+        answer = await waiting_calls.outcome(self.broker, sender, call, waits)
+        return answer if is_exact else codec.unmarked(answer)
 
     async def stream(
         self,
@@ -277,6 +280,7 @@ class ClientCell:
         person: Claims | None = None,
         may: Sequence[str] = (),
         answers: Mapping[str, Any] | bytes | None = None,
+        is_exact: bool = False,
         **fields: Any,
     ) -> AsyncGenerator[Any]:
         """Like `call`, but yield the parts of the answer as they arrive. Closing the generator cancels the call.
@@ -297,14 +301,14 @@ class ClientCell:
             try:
                 async with aclosing(self._cell.dispatch_stream(envelope)) as parts:
                     async for part in parts:
-                        value = codec.decode(part)
+                        value = (codec.decode_exact if is_exact else codec.decode)(part)
                         count, chars = count + 1, chars + (len(value) if isinstance(value, str) else 0)
                         yield value
                 return
             except (ApprovalNeeded, Sleeping, EffectInDoubt) as waits:
                 from .waiting_calls import rest
 
-                for value in rest(await self._hand_over(envelope, waits), count, chars):
+                for value in rest(await self._hand_over(envelope, waits, is_exact), count, chars):
                     yield value
                 return
             except InputNeeded as needed:
@@ -346,7 +350,7 @@ class ClientCell:
         return Authority(tenant, credential, budget=budget).message(
             sender,
             recipient,
-            codec.encode(payload, self._limits),
+            codec.encode_exact(payload, self._limits),
             capability,
             f"{sender} {key or next(self._idempotency_keys)}",
             id=id,

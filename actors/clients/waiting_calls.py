@@ -28,6 +28,7 @@ from aip.errors import (
     from_record,
     to_record,
 )
+from aip.runtime import codec
 from aip.runtime.envelope import Envelope
 from aip.runtime.guard.authority import Authority
 from aip.runtime.waits import DoubtWait, wait_in
@@ -57,7 +58,8 @@ async def outcome(broker: BrokerClient, sender: str, call: Envelope, waits: AIPE
     # The message's key includes the call's content, since several calls may share an idempotency key. It omits the recipient's
     # version, so that it still matches after an upgrade.
     to = base_type(call.recipient), call.recipient.partition("/")[2]
-    key = hashlib.sha256(msgspec.msgpack.encode((work, to, call.capability, call.payload))).hexdigest()
+    about = work, to, call.capability, codec.identity(call.payload)
+    key = hashlib.sha256(msgspec.msgpack.encode(about)).hexdigest()
     handed = Authority.of(call).message(
         sender, call.recipient, call.payload, call.capability, f"{sender}/call {key}", work=work
     )
@@ -75,7 +77,7 @@ async def outcome(broker: BrokerClient, sender: str, call: Envelope, waits: AIPE
         left_s = call.deadline - time.time()
         message = await broker.settled(message["message"], call.tenant, wait_s=left_s)
     if message["state"] == "done":
-        return message["answer"]
+        return codec.decode_exact(await broker.answer_of(message["message"], call.tenant))
     error = _error_of(message)
     error.details |= {"message_id": message["message"], "idempotency_key": work}
     raise error from None

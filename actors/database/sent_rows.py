@@ -127,7 +127,7 @@ class SentRows:
                 warn_of_other_account(sent.by, f"user:{user_name()}")
             return cell.new_message(
                 address,
-                codec.decode(sent.payload),
+                codec.decode_exact(sent.payload),
                 sent.capability,
                 by=sent.by,
                 person=Claims(sent.by, (OWNER_ROLE,), project=tenant) if tenant else None,

@@ -117,7 +117,8 @@ class CallRecall:
         agent = unversioned(envelope.sender if self._is_own_effect else envelope.recipient)
         self._id = digest(envelope.tenant, agent, envelope.capability, key, self._person)
         repeat = [call.callee.repeat] if call.callee.repeat else []
-        self._reservation, self._attempt = digest(self._id, envelope.payload, *repeat), os.urandom(8).hex()
+        self._reservation = digest(self._id, codec.identity(envelope.payload), *repeat)
+        self._attempt = os.urandom(8).hex()
         # Calls that clean up cancelled work are not remembered.
         self._is_clean_up = CANCEL in dict(envelope.labels)
         self._only_logs = all(rule.mode == "log" for rule in rules)

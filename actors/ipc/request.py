@@ -43,6 +43,7 @@ from typing import (
 import msgspec
 
 from aip.base.signatures import signature_of
+from aip.runtime import codec
 
 if TYPE_CHECKING:
     from .link import Handler
@@ -86,6 +87,7 @@ class Request(Generic[P, R]):
         whole, (decode, typed, result) = self._whole, self._types
         if whole and self._is_encoded and result is Encoded:
             return handler
+        encode = self._owner.encode_plain if result is Any else _encode
 
         async def serve(payload: bytes) -> bytes:
             if whole:
@@ -95,7 +97,7 @@ class Request(Generic[P, R]):
                 for name in typed.keys() & arguments.keys():
                     arguments[name] = msgspec.convert(arguments[name], typed[name])
                 answer = await handler(**arguments)
-            return answer if result is Encoded else _encode(answer)
+            return answer if result is Encoded else encode(answer)
 
         return serve
 
@@ -104,16 +106,20 @@ class Request(Generic[P, R]):
         """Return the payload's decoder, the types of the arguments that need conversion, and the result's type."""
         whole = self._whole
         typed = {} if whole else {name: kind for name in self._names if (kind := self._type(name)) is not Any}
-        return _decoder(self._type(whole) if whole else Any), typed, self._type("return")
+        return (
+            _decoder(self._type(whole) if whole else Any, codec.read_exact_mark),
+            typed,
+            self._type("return"),
+        )
 
     def payload(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
         if self._whole:
             return args[0] if self._is_encoded else _encode(args[0])
-        return _encode({**dict(zip(self._names, args, strict=False)), **kwargs})
+        return self._owner.encode_plain({**dict(zip(self._names, args, strict=False)), **kwargs})
 
     @cached_property
     def result(self) -> Callable[[bytes], R]:
-        return _decoder(self._type("return"))
+        return _decoder(self._type("return"), codec.read_mark)
 
     @cached_property
     def _names(self) -> list[str]:
@@ -158,10 +164,10 @@ def _is_plain(kind: Any) -> bool:
     return origin in _PLAIN and all(map(_is_plain, get_args(kind)))
 
 
-def _decoder(kind: Any) -> Callable[[bytes], Any]:
+def _decoder(kind: Any, read_mark: Callable[[int, memoryview], Any]) -> Callable[[bytes], Any]:
     if kind is Encoded:
         return bytes
-    decode = msgspec.msgpack.Decoder(kind).decode
+    decode = msgspec.msgpack.Decoder(kind, ext_hook=read_mark).decode
     return lambda payload: decode(payload or b"\xc0")
 
 
@@ -244,6 +250,8 @@ class Client:
     process: str
     # Maps a struct's name in a declaration to its module, for modules too slow to import for every command.
     late_types: ClassVar[Mapping[str, str]] = {}
+    # Encodes named arguments, and results that are plain data.
+    encode_plain: ClassVar[Callable[[Any], bytes]] = staticmethod(_encode)
 
     def __init__(self, peers: Peers, process: str = "", *, timeout_s: float = TIMEOUT_S) -> None:
         self.peers = peers

@@ -15,6 +15,7 @@ from aip.base.system.private_file import sync_folder
 from aip.errors import Corrupt, NotFound, UsageError
 from aip.governance.projects import Demand, Role
 from aip.orchestration.stored_runs import SPEC_FILE
+from aip.runtime import codec
 from aip.runtime.service_limits import MessageLimits
 from aip.storage import stores
 from aip.storage.at_rest import read_file, write_file
@@ -281,7 +282,7 @@ class Addresses:
     @cached_property
     def _keys(self) -> dict[str, str]:
         has_keys = any(agent.key is not None for agent in self._plan.agents.values())
-        return keys_of(self._plan, msgspec.msgpack.decode(self._spec.inputs)) if has_keys else {}
+        return keys_of(self._plan, codec.decode(codec.identity(self._spec.inputs))) if has_keys else {}
 
 
 def keys_of(plan: Plan, inputs: Any) -> dict[str, str]:
@@ -315,7 +316,7 @@ def copy_for_run(
     return msgspec.structs.replace(
         template,
         run=run,
-        inputs=msgspec.msgpack.encode(inputs),
+        inputs=codec.encode_record(inputs),
         pools=[renamed(use, template.run, run) for use in template.pools],
         submitted_by=by,
         submitted_at=now,

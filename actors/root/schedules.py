@@ -36,6 +36,7 @@ from aip.orchestration.schedules import Schedule, ScheduleState
 from aip.orchestration.stored_runs import VIEW_FILE, last_view
 from aip.results.messages import MessageView
 from aip.results.platform import ScheduleView
+from aip.runtime import codec
 from aip.runtime.guard.approval import COMMENT_CHARS_MAX
 from aip.runtime.guard.restore_record import Action, is_paused_copy, last_restore
 from aip.runtime.outages import outside_cause
@@ -409,7 +410,7 @@ def made(template: RunSpec, schedule: Schedule, at: float, now: float) -> RunSpe
     The time is an input of the run if the plan declares one for it.
     """
     run = core.run_of(schedule, at)
-    inputs = msgspec.msgpack.decode(template.inputs)
+    inputs = codec.decode_exact(template.inputs)
     if core.SCHEDULED_AT in inputs:
         inputs[core.SCHEDULED_AT] = core.stamp(at, schedule.timezone)
     by, key = f"schedule/{schedule.name}", core.key_of(schedule, at)

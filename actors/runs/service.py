@@ -219,7 +219,7 @@ class ServiceAgent(Agent):
                 try:
                     async with aclosing(run.cell.dispatch_stream(envelope)) as parts:
                         async for part in parts:
-                            yield codec.decode(part)
+                            yield codec.decode_exact(part)
                     return
                 except Upgraded as moved:  # `Upgraded` comes before any streamed part, so a retry is safe.
                     envelope = self._followed(envelope, moved, moves)

@@ -50,7 +50,7 @@ class RunValues:
         if ref not in self._loaded:
             if len(self._loaded) >= LOADED_MAX:
                 del self._loaded[next(iter(self._loaded))]
-            self._loaded[ref] = codec.decode(self._store.get(ref))
+            self._loaded[ref] = codec.decode_exact(self._store.get(ref))
         return self._loaded[ref]
 
 

@@ -174,7 +174,7 @@ class GuardCell:
     def encoded(self, arguments: Any) -> bytes:
         """Encode the arguments for `call`. `joined` must have returned first. Raises `InvalidPayload`."""
         assert self._cell is not None
-        return codec.encode(arguments, self._cell.limits)
+        return codec.encode_exact(arguments, self._cell.limits)
 
     def keeps_result(self, kind: str, capability: str) -> bool:
         """Return whether policy rules remember a capability's results. `joined` must have returned first."""

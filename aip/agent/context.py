@@ -23,7 +23,7 @@ from typing import (
 
 from ..base import ids
 from ..errors import AIPError, EventTimeout, InvalidPayload, UsageError
-from ..runtime.codec import has_objects
+from ..runtime.codec import has_objects, unmarked
 from ..runtime.new_message import SCHEDULED_AT
 from ..runtime.terms import check_once_name, seconds_of, timer_of
 from .effects import EffectOptions, bound_function, check_name, check_undoable, is_transaction, performer
@@ -96,9 +96,11 @@ class Context:
         Raises:
             UsageError: No part is given, or a part has a type whose string form may differ in the next attempt.
         """
-        from ..runtime.durable.keyless import key_text
+        from ..runtime.durable.keyless import in_utc, key_text
 
-        return (ids.ACROSS_RUNS if across_runs else f"{self._turn.idempotency_key}:key:") + key_text(parts)
+        return (ids.ACROSS_RUNS if across_runs else f"{self._turn.idempotency_key}:key:") + key_text(
+            in_utc(parts)
+        )
 
     def once(self, *parts: str | int | UUID | date | Enum, name: str = "") -> str:
         """Build a business key, under which an effect happens once in the project, whoever asks (docs/guides/effects.md).
@@ -115,9 +117,9 @@ class Context:
         Raises:
             UsageError: No part is given, or a part is empty or has another type.
         """
-        from ..runtime.durable.keyless import business_text
+        from ..runtime.durable.keyless import business_text, in_utc
 
-        return f"{ids.ONCE}{name and check_once_name(name)}/{business_text(parts)}"
+        return f"{ids.ONCE}{name and check_once_name(name)}/{business_text(in_utc(parts))}"
 
     @property
     def labels(self) -> Mapping[str, str]:
@@ -457,7 +459,7 @@ class Context:
         if not events:
             raise EventTimeout(f"the event {name} has not come within {timeout_s:g} s", event=name)
         if schema is None:
-            return events[0]
+            return unmarked(events[0])
         from ..runtime.transcripts.message_values import received
 
         return received(schema, events[0], f"the event {name}")
@@ -548,7 +550,7 @@ class Context:
         from ..runtime.guard.question import Question
 
         question = Question(kind="sample", text=prompt, system=system, tokens_max=tokens_max, name=name)
-        answer = await self._turn.ask_caller(question)
+        answer = unmarked(await self._turn.ask_caller(question))
         if not isinstance(answer, str):
             raise InvalidPayload(f"the caller's model answered with a {type(answer).__name__}, not a text")
         return answer
@@ -557,7 +559,7 @@ class Context:
         """Ask an MCP client for its folders (`uri`, perhaps `name`), as `question` asks a person. Other callers decline."""
         from ..runtime.guard.question import Question
 
-        answer = await self._turn.ask_caller(Question(kind="roots"))
+        answer = unmarked(await self._turn.ask_caller(Question(kind="roots")))
         if not isinstance(answer, list) or not all(
             isinstance(root, dict) and "uri" in root for root in answer
         ):
@@ -885,7 +887,7 @@ class Context:
 
 
 def sent(value: T) -> T:
-    """Return the value of a message, after warning of each object in it that plain data cannot carry."""
+    """Return the value of a message. Raises `InvalidPayload` for an object in it that plain data cannot carry."""
     if has_objects(value):
         from ..runtime.transcripts.message_values import check_sent
 

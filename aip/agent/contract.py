@@ -22,9 +22,9 @@ from ..base.principals import is_outside_event
 from ..base.signatures import signature_of, text_if_unresolved
 from ..errors import AgentFailed, InvalidPayload, UsageError
 from ..runtime.agent_error import sendable
-from ..runtime.codec import as_json, validated
+from ..runtime.codec import as_json, unmarked, validated
 from ..runtime.terms import OF_FUNCTIONS, PLAIN, Approval, Terms, check_once_name
-from .context import Context, sent
+from .context import Context
 from .method_calls import guarded
 from .reservation import with_micro_dollars
 
@@ -165,7 +165,6 @@ class Capability:
     _gives_files: bool = False
     _is_for_model: bool = False
     _defaults: Mapping[str, Any] = field(default_factory=dict)  # Parameter defaults other than `Field`s.
-    # The behaviour `tools_follow_pydantic`. Only `for_model` sets this, in its copy.
     # A `Receiver`, if the arguments have models or dataclasses.
     _receiver: Any = field(default=None, repr=False)
 
@@ -260,10 +259,10 @@ class Capability:
                 f"{self.owner.__name__}.{self.method}: {str(error).splitlines()[0]}",
                 hint="annotate with types that have a JSON form, or Any",
             ) from None
-        if re.search("'cls':|'type': '(date|decimal)", repr(self._takes.core_schema)):
+        if re.search("'cls':|'type': '(date|decimal|time|uuid)", repr(self._takes.core_schema)):
             from ..runtime.transcripts.message_values import Receiver
 
-            self._receiver = Receiver(*fields.values())
+            self._receiver = Receiver(arguments)
         self._gives_files = _has_files(self._gives)
         if _has_files(self._takes):
             self.file_parameters = tuple(
@@ -288,11 +287,17 @@ class Capability:
         """
         if self._takes is None:
             self._build()
-        bound: dict[str, Any] = validated(self._takes, arguments, self.name, "takes")
-        if self._receiver is not None:
-            is_strict = labels is not None and not is_outside_event(labels)
-            check = self._receiver.check_strictly if is_strict else self._receiver.check
-            check(arguments, bound, f"{self.name} takes")
+        bound: dict[str, Any]
+        if self._receiver is None:
+            bound = validated(self._takes, unmarked(arguments), self.name, "takes")
+        else:
+            from ..runtime.transcripts.message_values import Refuses
+
+            refuses = Refuses.ALIASES if labels is None or is_outside_event(labels) else Refuses.DROPS
+            what = f"{self.name} takes"
+            bound = self._receiver.read(
+                arguments, lambda plain: validated(self._takes, plain, what), what, refuses
+            )
         if self._is_for_model:
             for name, default in self._defaults.items():
                 if name not in bound and not isinstance(default, Hashable):
@@ -312,7 +317,7 @@ class Capability:
             from .model_values import for_model, without_numpy
 
             return for_model(self._checked(without_numpy(result)))
-        return sent(self._checked(result))
+        return self._checked(result)
 
     def _checked(self, result: Any) -> Any:
         try:

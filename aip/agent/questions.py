@@ -8,7 +8,7 @@ from typing import Any
 from ..base.formats.json_schema import SchemaUnusable, UntrustedSchema
 from ..errors import InvalidPayload, UsageError
 from ..message import MESSAGE_FIELD, Message, text_message
-from ..runtime.codec import validated
+from ..runtime.codec import unmarked, validated
 from ..runtime.guard.question import Question, form, with_defaults
 from ..runtime.transcripts.message_values import answered
 from .turn import Turn
@@ -21,7 +21,7 @@ async def ask_until_valid(turn: Turn, text: str, schema: Any, name: str) -> Any:
 
         reply = await turn.ask_caller(Question(text=text, schema=MESSAGE_FIELD, name=name))
         whole = text_message(reply) if isinstance(reply, str) else reply
-        return validated(TypeAdapter(Message), whole, "the answer")
+        return validated(TypeAdapter(Message), unmarked(whole), "the answer")
     if not isinstance(schema, Mapping):
         from pydantic import TypeAdapter
 
@@ -34,7 +34,7 @@ async def ask_until_valid(turn: Turn, text: str, schema: Any, name: str) -> Any:
     prompt = text
     while True:
         reply = await turn.ask_caller(Question(text=prompt, schema=fields, name=name))
-        answer = with_defaults(fields, reply)
+        answer = with_defaults(fields, unmarked(reply))
         problems = "; ".join(check.problems(answer))
         if not problems:
             try:

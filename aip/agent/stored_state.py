@@ -9,7 +9,8 @@ reads its plain data back, and stores each place that differs beside it, in the 
     exact values    {"payout": [PACKED_ACCOUNT]}
 
 The exact values are a tree with the keys of `differences.parts_of`, and each leaf is a list of one packed value. Most states
-have none. For an enum whose values are numbers, a leaf is the member's name, since a new member may shift the numbers.
+have none. For an enum whose values are numbers, a leaf is the member's name, since a new member may shift the numbers. A
+model with unset fields has their names under the key `UNSET`.
 
 An update still gets from its classes what validation has always given it. It is refused if it breaks a constraint. A value
 that lacks its declared type is converted. And a validator that *settles*, so that a second pass changes nothing, is applied:
@@ -30,6 +31,7 @@ from typing import Any
 from ..errors import InvalidPayload, UsageError
 from ..runtime import codec
 from ..runtime.durable.state_marks import Stored
+from ..runtime.marks import SCALARS
 from ..runtime.transcripts import record_fit, typed_values
 from ..runtime.transcripts.differences import (
     Difference,
@@ -47,6 +49,7 @@ from ..runtime.transcripts.transcript import StepsDiverged
 PROBLEMS_SHOWN = 5
 WARNINGS_MAX = 1_024  # A process remembers this many warnings, so as to give each once.
 _CONVERT = "convert an older state in `on_upgrade`"
+UNSET = "__unset__"
 _ABSENT = object()
 
 _log = logging.getLogger("aip.agent")
@@ -124,6 +127,8 @@ def _corrected(value: Any, exact: Any, find: typed_values.FindClass) -> Any:
     }
     changed = {}
     for stored_key, inner in exact.items():
+        if stored_key == UNSET and UNSET not in parts:
+            continue
         if (key := renamed.get(stored_key, stored_key)) not in parts:
             _warn(
                 f"a stored state has a value for `{key}`, which {kind.__name__} no longer has; it is dropped"
@@ -134,7 +139,10 @@ def _corrected(value: Any, exact: Any, find: typed_values.FindClass) -> Any:
         annotation = fields[key].annotation if key in fields else Any
         if not record_fit.fits(changed[key], annotation) and record_fit.fits(parts[key], annotation):
             changed[key] = _converted(kind, key, changed[key])
-    return _with_parts(value, changed) if changed else value
+    value = _with_parts(value, changed) if changed else value
+    if UNSET in exact and hasattr(value, "model_fields_set"):
+        value.model_fields_set.difference_update(renamed.get(name, name) for name in exact[UNSET])
+    return value
 
 
 def _converted(kind: type, name: str, value: Any) -> Any:
@@ -223,7 +231,7 @@ class Draft:
             return Stored(plain)
         if found and self._settle(found):
             plain, found = self._read_back()
-        names = _member_names(self.state) if _has_numbered_enum(type(self.state)) else None
+        names = _names(self.state) if _has_names(type(self.state)) else None
         exact: dict[Any, Any] = {None: names} if names else {}
         for difference in found:
             if leaf := self._leaf(difference):
@@ -235,7 +243,8 @@ class Draft:
         if not exact:
             return Stored(plain)
         stored = Stored(plain, codec.encode(exact[None]))
-        loaded(self._instance, self._agent, stored)  # A state that cannot be loaded is never saved.
+        if found:
+            loaded(self._instance, self._agent, stored)  # A state that cannot be loaded is never saved.
         return stored
 
     def _read_back(self) -> tuple[bytes, list[Difference]]:
@@ -280,17 +289,32 @@ class Draft:
 
 
 @record_fit.cached_for_class
-def _has_numbered_enum(state_class: type) -> bool:
-    enums = (kind for kind in declared_classes(state_class) if issubclass(kind, Enum))
-    return any(type(member.value) is int for kind in enums for member in kind)
+def _has_names(state_class: type) -> bool:
+    """Return whether `_names` may find anything in a state of this class."""
+    return any(
+        any(type(member.value) is int for member in kind)
+        if issubclass(kind, Enum)
+        else not all(field.is_required() for field in getattr(kind, "model_fields", {}).values())
+        for kind in declared_classes(state_class)
+    )
 
 
-def _member_names(value: Any, owners: tuple[int, ...] = ()) -> Any:
-    """Return the tree of the names of the enum members in `value` whose values are numbers. It is false if there are none."""
+def _names(value: Any, owners: tuple[int, ...] = ()) -> Any:
+    """Return the tree of the names of unset fields, and of enum members whose values are numbers. It is false without any."""
     if isinstance(value, Enum):
         return type(value.value) is int and value.name in type(value).__members__ and value.name
     parts = {} if id(value) in owners else parts_of(value) or {}
-    return {key: names for key, part in parts.items() if (names := _member_names(part, (*owners, id(value))))}
+    inner = (*owners, id(value))
+    tree = {
+        key: names
+        for key, part in parts.items()
+        if type(part) not in SCALARS and (names := _names(part, inner))
+    }
+    if parts and (
+        unset := getattr(type(value), "model_fields", {}).keys() - getattr(value, "model_fields_set", ())
+    ):
+        tree[UNSET] = sorted(unset)
+    return tree
 
 
 def _is_exact_already(exact: Any, difference: Difference) -> bool:

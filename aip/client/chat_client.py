@@ -123,7 +123,7 @@ class ChatClient:
     async def resume(self, conversation: str, answers: Maps) -> TurnView:
         check_sent(answers)
         fields = [msgspec.structs.asdict(answer) for answer in _read(answers, list[Answer], "answers")]
-        checked = _read(codec.decode(codec.encode(fields)), list[Answer], "answers")
+        checked = _read(codec.decode_exact(codec.encode_exact(fields)), list[Answer], "answers")
         return await _sent(self._broker.chat_resume(self._who, conversation, checked))
 
     async def stop(self, conversation: str, turn: str) -> ConversationRow:

@@ -26,12 +26,12 @@ _LIMITS = Limits(payload_bytes_max=sys.maxsize, payload_depth_max=200)
 
 def carried(value: Any) -> Any:
     """Return the value as the receiver of a message would get it, after encoding and decoding. Raises `InvalidPayload`."""
-    return codec.decode(codec.encode(value, _LIMITS))
+    return codec.decode_exact(codec.encode_exact(value, _LIMITS))
 
 
 def encode_body(value: Any) -> tuple[bytes, str]:
     """Return the encoded body of a request and its media type. Raises `InvalidPayload`."""
-    packed = codec.encode(value, _LIMITS)
+    packed = codec.encode_exact(value, _LIMITS)
     with suppress(TypeError):
         text = msgspec.json.encode(codec.decode(packed))
         if msgspec.msgpack.encode(msgspec.json.decode(text)) == packed:

@@ -16,7 +16,7 @@ from __future__ import annotations
 import secrets
 import time
 from base64 import b64decode, b64encode
-from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from copy import copy
 from pathlib import Path
@@ -354,18 +354,18 @@ class RemotePlatform(PlatformAPI):
 
     def _answer(self, call: CallRequest) -> Any:
         with self._reaching():
-            return value_of(self._http.request(**self._call_request(call)))
+            return value_of(self._http.request(**self._call_request(call)), codec.decode_exact)
 
     def _parts(self, call: CallRequest) -> Generator[Any]:
         with self._reaching(), self._http.stream(**self._call_request(call, streams=True)) as answer:
             if not has_events(answer):
                 answer.read()
-                yield value_of(answer)
+                yield value_of(answer, codec.decode_exact)
                 return
             for event in httpx2.EventSource(answer, PART_BYTES_MAX):
                 if event.event == "end":
                     return
-                yield event_value(event)
+                yield event_value(event, codec.decode_exact)
             raise httpx2.ReadError(CUT_OFF)
 
     # Messages -------------------------------------------------------------------------------------------------------
@@ -702,12 +702,12 @@ def _path(address: str) -> str:
     return "/".join(quote(part, safe="@") for part in address.split("/", 1))
 
 
-def value_of(answer: httpx2.Response) -> Any:
+def value_of(answer: httpx2.Response, decode: Callable[[bytes], Any] = codec.decode) -> Any:
     """Return the decoded value of a response, or raise the error that the response carries."""
     if answer.status_code == 204:
         return None
     if answer.is_success and answer.headers.get("content-type") == MSGPACK:
-        return codec.decode(answer.content)
+        return decode(answer.content)
     if answer.is_success and answer.headers.get("content-type") == "application/octet-stream":
         return answer.content
     try:
@@ -721,9 +721,9 @@ def value_of(answer: httpx2.Response) -> Any:
     raise _error(value)
 
 
-def event_value(event: httpx2.ServerSentEvent) -> Any:
+def event_value(event: httpx2.ServerSentEvent, decode: Callable[[bytes], Any] = codec.decode) -> Any:
     if event.event == EVENT:
-        return codec.decode(b64decode(event.data))
+        return decode(b64decode(event.data))
     value = msgspec.json.decode(event.data)
     if event.event == "problem":
         raise _error(value)

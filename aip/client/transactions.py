@@ -72,7 +72,7 @@ class _Row:
         is_worker = Home.embedded is not None and settings == Home.embedded_database
         self._is_unnamed_client = not (self._database.environment or is_worker)
         self.id = None if key else id
-        sent = inbox.Sent(id, by, target, codec.encode(message, DEFAULT_LIMITS), capability, key)
+        sent = inbox.Sent(id, by, target, codec.encode_exact(message, DEFAULT_LIMITS), capability, key)
         self.arguments = {
             "data": inbox.sealed(self._database, inbox.MESSAGE, msgspec.msgpack.encode(sent))["data"]
         }

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from ..errors import AgentFailed, Cancelled, ErrorRecord, InvalidPayload, Refused, UsageError, from_record
+from ..runtime import codec
 
 PROBLEMS_SHOWN = 5
 
@@ -16,10 +17,10 @@ def converter(kind: Any, source: str, *, is_json: bool = False) -> Callable[[Any
     `source` names the result's origin in error messages, such as "run 42".
     """
     if kind is None:
-        return lambda value: value
+        return codec.unmarked
     from pydantic import TypeAdapter, ValidationError
 
-    from ..runtime.transcripts.message_values import Receiver
+    from ..runtime.transcripts.message_values import Receiver, Refuses
 
     name = kind.__name__ if isinstance(kind, type) else repr(kind)
     try:
@@ -37,10 +38,10 @@ def converter(kind: Any, source: str, *, is_json: bool = False) -> Callable[[Any
 
     receiver = Receiver(kind)
 
-    def convert(value: Any) -> Any:
+    def validate(value: Any) -> Any:
         # Be lenient: decimals and dates arrive as text, and fields are keyed by name instead of by alias.
         try:
-            result = adapter.validate_python(value, strict=False, by_name=True)
+            return adapter.validate_python(value, strict=False, by_name=True)
         except ValidationError as error:
             faults = error.errors()[:PROBLEMS_SHOWN]
             problems = "; ".join(
@@ -51,17 +52,20 @@ def converter(kind: Any, source: str, *, is_json: bool = False) -> Callable[[Any
                 hint="correct `result_type`; the work itself succeeded, and its raw result is in this error's `details`",
                 result=value,
             ) from error
-        receiver.check(value, result, f"the result of {source}", by_name=True)
-        return result
+
+    def convert(value: Any) -> Any:
+        try:
+            return receiver.read(value, validate, f"the result of {source}", Refuses.CHANGES, by_name=True)
+        except InvalidPayload as error:
+            error.details.setdefault("result", codec.unmarked(value))
+            raise
 
     return convert
 
 
 def check_sent(value: Any) -> None:
-    """Warn of each object in a message that plain data cannot carry."""
-    from ..runtime.codec import has_objects
-
-    if has_objects(value):
+    """Raise `InvalidPayload` for an object in a message that plain data cannot carry."""
+    if codec.has_objects(value):
         from ..runtime.transcripts import message_values
 
         message_values.check_sent(value)

@@ -46,7 +46,6 @@ M = TypeVar("M", bound=BaseModel)
 
 _WEIGHT = re.compile(r";\s*q=([01](?:\.[0-9]{0,3})?)")
 _encode = msgspec.json.Encoder(enc_hook=plain).encode
-_pack = msgspec.msgpack.Encoder(enc_hook=plain).encode
 
 
 class NoDetails(RequestBody):
@@ -70,7 +69,7 @@ async def read_body(request: Request, kind: type[M], most: int = 0) -> M:
     data = await read_bytes(request, most or service_of(request).limits.request_bytes) or b"{}"
     try:
         if _media_type(request) == MSGPACK:
-            return kind.model_validate(carried(codec.decode(data)))
+            return kind.model_validate(carried(codec.decode_exact(data)))
         return kind.model_validate_json(data)
     except ValidationError as error:
         if error.errors()[0]["type"] == "json_invalid":
@@ -101,7 +100,7 @@ def _media_type(request: Request) -> str:
 def _encoded(value: Any, packs: bool) -> tuple[bytes, str]:
     if packs:
         with suppress(OverflowError):  # Fall back to JSON for an integer beyond MessagePack's 64 bits.
-            return _pack(value), MSGPACK
+            return codec.encode_record(value), MSGPACK
     try:
         return _encode(value), JSON
     except TypeError, RecursionError:  # A dict has keys that JSON cannot encode, such as None or tuples.
@@ -284,7 +283,7 @@ async def read_arguments(request: Request) -> dict[str, Any]:
     data = await read_bytes(request, service_of(request).limits.request_bytes)
     is_packed = _media_type(request) == MSGPACK and not hasattr(request.state, "stranger")
     try:
-        arguments = codec.decode(data) if is_packed else msgspec.json.decode(data or b"{}")
+        arguments = codec.decode_exact(data) if is_packed else msgspec.json.decode(data or b"{}")
     except (msgspec.DecodeError, RecursionError) as error:
         raise not_json(request, str(error)) from None
     if not isinstance(arguments, dict) or not all(isinstance(name, str) for name in arguments):

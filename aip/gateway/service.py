@@ -190,6 +190,7 @@ class Service:
         on_progress: Listener | None = None,
         answers: Mapping[str, Any] | None = None,
         log: LogReader | None = None,
+        is_exact: bool = False,
     ) -> Any:
         """Call an agent for the caller. Cancelling this cancels the call at the agent."""
         return await self.cell.call(
@@ -202,6 +203,7 @@ class Service:
             on_progress=on_progress,
             answers=answers,
             log=log,
+            is_exact=is_exact,
             **rights_of(caller),
         )
 
@@ -238,6 +240,7 @@ class Service:
                 idempotency_key=key,
                 labels=(("person", caller.person),),
                 answers=answers,
+                is_exact=True,
                 **rights_of(caller),
             )
             async with aclosing(parts):

@@ -21,6 +21,7 @@ from itertools import chain
 
 import msgspec
 
+from ..runtime.codec import read_mark
 from .items import Item, Relation
 
 KIND = "user:"
@@ -124,7 +125,7 @@ def _texts(value: object) -> Iterator[str]:
                 yield item
             case bytes() | msgspec.Raw():
                 try:
-                    left.append(msgspec.msgpack.decode(item))
+                    left.append(msgspec.msgpack.decode(item, ext_hook=read_mark))
                 except ValueError, RecursionError:
                     yield bytes(item).decode(errors="replace")
             case dict():

@@ -392,7 +392,7 @@ def key_of(message: Message, agent: str, source: str) -> str:
     """Return the key of a message for `agent`. All messages that lack the argument in `source` share the key ""."""
     if source in (BY_AGENT, BY_SENDER):
         return agent.partition("/")[2] if source == BY_AGENT else unversioned(message.sender)
-    value = codec.decode(message.payload)
+    value = codec.decode(codec.identity(message.payload))
     for part in source.split(".")[1:]:
         if isinstance(value, list) and part.isdecimal() and int(part) < len(value):
             value = value[int(part)]

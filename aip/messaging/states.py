@@ -194,7 +194,7 @@ class Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def content(self) -> tuple[str, str, bytes]:
-        return unversioned(self.recipient), self.capability, self.payload
+        return unversioned(self.recipient), self.capability, codec.identity(self.payload)
 
 
 def setter(sender: str) -> str:
@@ -294,7 +294,7 @@ def answered(progress: MessageProgress, answers: Mapping[str, Any]) -> Iterator[
             asked = WaitRequest(run="", digest=question.id, question=question.text, approvers=())
             key = question.id if question.id in answers else question.name
             if key and key in answers and question.kind == "question" and LOGIN_FIELD not in question.schema:
-                yield Decided(asked, b"" if answers[key] is None else codec.encode(answers[key]))
+                yield Decided(asked, b"" if answers[key] is None else codec.encode_exact(answers[key]))
 
 
 def age_from(message: Message, progress: MessageProgress) -> float:

@@ -41,7 +41,7 @@ class Output:
         if self._type is not None:
             from ..runtime.transcripts.message_values import Receiver
 
-            self._receiver = Receiver(output, warns=False)
+            self._receiver = Receiver(output)
 
     def parsed(self, text: str) -> tuple[Any, list[str]]:
         """Parse and validate a model's answer `text`. Return `(value, [])`, or `(None, problems)` if it is invalid.

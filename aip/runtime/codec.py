@@ -3,10 +3,16 @@
 In transit a payload is bytes, which cells only forward, measure and hash. It can hold JSON values, bytes and dates. Dataclasses
 and pydantic models become maps, URLs and IP addresses become text, and numpy values become numbers and lists. The format is
 MessagePack, which is compact and typed, and cannot carry code.
+
+    encode_exact    for a value on its way to an application: adds what plain data would lose (`marks.py`)
+    decode_exact    for code that forwards such a value, or converts it to a declared type
+    decode          for everybody else
+    identity        for every id or digest of a payload: its bytes without marks
 """
 
 from __future__ import annotations
 
+import functools
 import os
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Iterable
@@ -17,17 +23,20 @@ import msgspec
 
 from ..errors import InvalidPayload
 from ..storage.settings import DEFAULT_LIMITS, Limits
+from . import marks
+from .marks import SCALARS
 
 # Modules whose types can be rebuilt from their string form: IP addresses and networks, and pydantic's URLs.
 WRITTEN_AS_TEXT = frozenset({"ipaddress", "pydantic.networks", "pydantic_core._pydantic_core"})
 NIL = b"\xc0"  # The encoded form of None.
 FROZEN_DATES = "freezegun.api"
 KEY_CHARS_MAX = 80  # An error message shows this much of a field's name.
-_SCALARS = frozenset({type(None), bool, int, float, str, bytes})
 
 
 def plain(value: Any) -> Any:
     """Convert a value whose type MessagePack does not support to a supported type. Raises `TypeError` if that is impossible."""
+    if type(value) is marks.Mark:
+        return msgspec.msgpack.Ext(marks.CODE, marks.SIGN + _encoder.encode(value.parts))
     dump = getattr(value, "model_dump", None)
     if dump is not None:
         return dump(mode="python")
@@ -62,19 +71,52 @@ def _of_numpy(value: Any) -> Any:
     return value.tolist()
 
 
+def read_mark(code: int, data: memoryview, is_exact: bool = False) -> Any:
+    """Decode a MessagePack extension. This is the `ext_hook` of each decoder that may meet a mark."""
+    if code != marks.CODE or data[: len(marks.SIGN)] != marks.SIGN:
+        return msgspec.msgpack.Ext(code, bytes(data))
+    return marks.read((_exact_decoder if is_exact else _decoder).decode(data[len(marks.SIGN) :]), is_exact)
+
+
+read_exact_mark = functools.partial(read_mark, is_exact=True)
 _encoder = msgspec.msgpack.Encoder(enc_hook=plain)
-_decoder: msgspec.msgpack.Decoder[Any] = msgspec.msgpack.Decoder()
+_decoder: msgspec.msgpack.Decoder[Any] = msgspec.msgpack.Decoder(ext_hook=read_mark)
+_exact_decoder: msgspec.msgpack.Decoder[Any] = msgspec.msgpack.Decoder(ext_hook=read_exact_mark)
 
 
-def encode(value: Any, limits: Limits = DEFAULT_LIMITS) -> bytes:
+def encode_exact(value: Any, limits: Limits = DEFAULT_LIMITS) -> bytes:
+    return encode(value, limits, True)
+
+
+def decode_exact(data: bytes) -> Any:
+    return decode(data, _exact_decoder)
+
+
+def encode_record(value: Any) -> bytes:
+    """Encode like `encode_exact`, but without its limits. This is for a record or response that has such values in it."""
+    return _encoder.encode(marks.marked(value, plain) if has_objects(value) else value)
+
+
+def identity(payload: bytes) -> bytes:
+    """Return a payload without its marks. Stored ids and digests were made of these bytes, also by releases without marks."""
+    return _encoder.encode(decode(payload)) if marks.SIGN in payload else payload
+
+
+def unmarked(value: Any) -> Any:
+    """Return what `decode` would have given in place of this result of `decode_exact`."""
+    return marks.unmarked(value) if has_objects(value) else value
+
+
+def encode(value: Any, limits: Limits = DEFAULT_LIMITS, is_exact: bool = False) -> bytes:
     """Encode `value`. Raises `InvalidPayload`, which names the type or the limit."""
-    if not _shallow(value, limits.payload_depth_max):
+    is_plain = not has_objects(value, limits.payload_depth_max - 1)
+    if not (is_plain or _shallow(value, limits.payload_depth_max)):
         raise InvalidPayload(
             f"cannot be serialised: nested deeper than {limits.payload_depth_max} levels, or contains itself",
             hint="flatten the value, or send it as text",
         )
     try:
-        data = _encoder.encode(value)
+        data = _encoder.encode(marks.marked(value, plain) if is_exact and not is_plain else value)
     except TypeError as error:
         raise InvalidPayload(
             f"cannot be serialised: {error}{field_at_fault(value, _encoder.encode)}",
@@ -132,11 +174,14 @@ def has_objects(value: Any, levels: int = DEFAULT_LIMITS.payload_depth_max) -> b
     """Return whether a value has anything but JSON's types and bytes, or is nested more than `levels` deep."""
     kind = type(value)
     if kind is dict:
+        for key in value:
+            if type(key) not in SCALARS:
+                return True
         value = value.values()
     elif kind is not list:
-        return kind not in _SCALARS
+        return kind not in SCALARS
     for item in value:  # noqa: SIM110 - every call passes here, and `any` would triple the cost
-        if type(item) not in _SCALARS and (not levels or has_objects(item, levels - 1)):
+        if type(item) not in SCALARS and (not levels or has_objects(item, levels - 1)):
             return True
     return False
 
@@ -151,7 +196,7 @@ async def all_parts(
     encoded, size_bytes = [], 0
     async with aclosing(parts):
         async for part in parts:
-            encoded.append(msgspec.Raw(encode(promised(part), limits)))
+            encoded.append(msgspec.Raw(encode_exact(promised(part), limits)))
             size_bytes += len(encoded[-1])
             if size_bytes > limits.payload_bytes_max:
                 raise InvalidPayload(
@@ -177,10 +222,10 @@ def _shallow(value: Any, levels: int) -> bool:
     return True
 
 
-def decode(data: bytes) -> Any:
+def decode(data: bytes, decoder: msgspec.msgpack.Decoder[Any] = _decoder) -> Any:
     """Decode a value. Raises `InvalidPayload` if the bytes are not exactly one value."""
     try:
-        return _decoder.decode(data)
+        return decoder.decode(data)
     except (msgspec.DecodeError, RecursionError, TypeError, ValueError) as error:
         raise InvalidPayload(f"not a payload in valid MessagePack: {error}") from None
 

@@ -266,7 +266,7 @@ class LocalPlatform:
         A call that waits for the event may already have raised `Sleeping`. To continue that call, the test must repeat it with
         the same idempotency key.
         """
-        self._events.send(name, codec.encode({"data": sent(data)}), self.clock())
+        self._events.send(name, codec.encode_exact({"data": sent(data)}), self.clock())
 
     def resolve_effect(self, id: str, happened: bool, result: Any = None) -> None:
         """Record whether an effect in doubt has `happened`, and with which `result`.

@@ -19,6 +19,7 @@ from langgraph.types import Command, StateSnapshot
 
 from ...agent import turn_of
 from ...errors import UsageError
+from ...runtime import codec
 from ...runtime.durable.turn_keys import Scope
 from ...runtime.guard import question
 from ...runtime.terms import Function
@@ -118,7 +119,7 @@ async def _question(interrupt: Any, turn: TurnLimits, name: str) -> Any:
         text = f"[the beginning of {len(text)} characters] {text}"[: question.TEXT_CHARS_MAX]
     with asker.keys.within(Scope(f"interrupt.{name}")):
         prompt = question.Question(text=text, schema=form or {"type": "string"}, name=name)
-        answer = await asker.ask_caller(prompt)
+        answer = codec.unmarked(await asker.ask_caller(prompt))
     if form or not isinstance(answer, str):
         return answer
     try:

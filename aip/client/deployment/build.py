@@ -51,6 +51,7 @@ from ...orchestration.egress import is_egress
 from ...orchestration.parse import Problem, agents, check, parse, resolve_inputs
 from ...orchestration.parse.check import unclear_conditions, unknown_connectors
 from ...orchestration.plan import USD_MICRO, AgentSpec, Isolation, Plan, Position, Restart, TaskSpec
+from ...runtime import codec
 from ...storage.settings import DEFAULT_LIMITS, Home
 from .copy_warnings import copy_warnings
 from .demand import demand_of
@@ -200,7 +201,7 @@ def prepare(
         spec,
         triggers=plan.triggers,
         schedules=templates,
-        inputs=msgspec.msgpack.encode(resolved),
+        inputs=codec.encode_record(resolved),
         submitted_by=by,
         submitted_at=now,
         idempotency_key=idempotency_key,

@@ -16,12 +16,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 
-import msgspec
-
 from aip.actors.records.run_spec import RunSpec, read_spec
 
 from ...compute.bundle import files_of
 from ...errors import NotFound, UserError
+from ...runtime import codec
 from ...storage.settings import Home
 
 
@@ -55,7 +54,7 @@ def first_run(home: Home, wanted: RunSpec, run: str) -> str:
 def _differences(home: Home, first: RunSpec, wanted: RunSpec) -> Iterator[str]:
     if _plans(first) != _plans(wanted):
         yield "plan"
-    before, now = (msgspec.msgpack.decode(spec.inputs) for spec in (first, wanted))
+    before, now = (codec.decode(spec.inputs) for spec in (first, wanted))
     for name in sorted(before.keys() | now.keys()):
         if before.get(name) != now.get(name):
             yield f"input {name}"

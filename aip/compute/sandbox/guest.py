@@ -72,6 +72,8 @@ from .limits import (
 )
 
 Stream = Literal["stdout", "stderr"]
+SENDING = ("call", "call_own", "tell", "stream", "send")  # The host calls whose values keep their marks.
+CONVERTED = ("event", "ask_caller")  # The host calls whose answers may be converted to a declared type.
 # The host calls during which the agent's own code runs and can make further host calls.
 NESTING = ("call_own", "step", "update")
 STEPS = (
@@ -254,7 +256,7 @@ class Guest:
             self.send(wire.Blocked(turn.number, attempt))
         code = turn.code = Branches(turn.keys, turn.instance, turn.timer) if turn.is_durable else None
         try:
-            value = _returned(codec.encode, await self._answer(turn, begin))
+            value = _returned(codec.encode_exact, await self._answer(turn, begin))
         except asyncio.CancelledError as error:
             raised, is_unwound = error, code is not None and code.is_cancelled and not turn.is_stopped
             failed = to_record(cancelled(turn.agent) if is_unwound else Cancelled("the turn was ended"))
@@ -309,11 +311,12 @@ class Guest:
                 error = from_record(begin.error) if begin.error else AgentFailed("unknown")
                 return await agent.on_failure(turn.context, error)
         spec = type(agent).capabilities.get(begin.capability)
-        arguments = codec.decode(begin.arguments)
+        arguments = codec.decode_exact(begin.arguments)
         if spec is not None:
             return await self._invoke(turn, agent, spec, arguments, begin.what == "stream")
         if not agent.open_ended:
             raise unknown_capability(type(agent), begin.capability)
+        arguments = codec.unmarked(arguments)
         if begin.what == "stream":
             parts = agent.handle_stream(begin.capability, arguments, turn.context)
             return await self._stream(turn, _as_it_is, parts, True)
@@ -355,13 +358,13 @@ class Guest:
         self, turn: GuestTurn, promise: Callable[[Any], Any], parts: Any, streaming: bool
     ) -> Any:
         if not streaming:
-            return codec.decode(await codec.all_parts(promise, parts))
+            return codec.decode_exact(await codec.all_parts(promise, parts))
         number, needs_receipt = 0, receipt_check(turn.labels)
         async with contextlib.aclosing(parts):
             async for part in parts:
                 promised = promise(part)
                 await turn.room.acquire()
-                self.send(wire.Part(turn.number, data := codec.encode(promised)))
+                self.send(wire.Part(turn.number, data := codec.encode_exact(promised)))
                 # The caller may want a chunk of the stream acknowledged. Then wait until the parent has forwarded every chunk.
                 if needs_receipt(data):
                     for _ in range(STREAM_WINDOW):
@@ -408,7 +411,7 @@ class Guest:
             self.send(turn.host_call(number, verb, arguments, turn.keys.scope(), origin))
             try:
                 answer = await self._frame(number, turn, origin)
-                return codec.decode(answer.value or b"\xc0")
+                return (codec.decode_exact if verb in CONVERTED else codec.decode)(answer.value or codec.NIL)
             except AgentFailed:
                 if number not in self._raised:
                     raise
@@ -581,7 +584,7 @@ class GuestTurn:
     def host_call(
         self, number: int, verb: str, arguments: Any, scope: Scope, origin: Origin | None = None
     ) -> wire.HostCall:
-        data = codec.encode(arguments)
+        data = codec.encode(arguments, is_exact=verb in SENDING)
         return wire.HostCall(
             self.number, number, self.part, verb, data, self.narrowed, scope.name, scope.single, origin
         )

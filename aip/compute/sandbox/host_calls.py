@@ -366,7 +366,7 @@ class HostCalls:
         value: bytes | None = None
         failed: ErrorRecord | None = None
         try:
-            value = codec.encode(await self._do(call))
+            value = codec.encode_exact(await self._do(call))
         except Exception as error:  # noqa: BLE001 - each error is the agent's to see
             failed = to_record(error)
             self._given.add(failed.code)
@@ -423,7 +423,7 @@ class HostCalls:
         async with aclosing(parts):
             async for part in parts:
                 wanted.clear()
-                await self._send(wire.Answer(call.number, codec.encode(part), last=False))
+                await self._send(wire.Answer(call.number, codec.encode_exact(part), last=False))
                 await wanted.wait()
 
     async def _step(self, ctx: Context, call: wire.HostCall) -> Any:
@@ -627,7 +627,7 @@ def _as_called(ctx: Context, given: _CallArguments | _CallOwn) -> Iterator[None]
 
 def _read(call: wire.HostCall, kind: type[A]) -> A:
     try:
-        return msgspec.msgpack.decode(call.arguments, type=kind)
+        return msgspec.msgpack.decode(call.arguments, type=kind, ext_hook=codec.read_exact_mark)
     except (msgspec.DecodeError, ValueError, RecursionError) as error:
         raise InvalidPayload(f"invalid arguments for the host call {call.verb}: {str(error)[:200]}") from None
 

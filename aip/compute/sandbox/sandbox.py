@@ -165,13 +165,13 @@ class Sandbox:
             outcome = await self._outcome(turn)
             if isinstance(outcome, wire.Part):
                 raise await self._end(wire.BrokenFrame("a turn that is not a stream sent a part"))
-            return codec.decode(outcome.value or b"\xc0")
+            return codec.decode_exact(outcome.value or b"\xc0")
 
     async def stream(self, ctx: Context, capability: str, arguments: Any) -> AsyncGenerator[Any]:
         """Yield the parts of a streaming capability. The sandbox runs at most `STREAM_WINDOW` parts ahead of the reader."""
         async with self._running(ctx, "stream", capability, arguments, None, None) as turn:
             while isinstance(outcome := await self._outcome(turn), wire.Part):
-                yield codec.decode(outcome.value)
+                yield codec.decode_exact(outcome.value)
                 await self._send(wire.More(turn.number))
 
     async def close(self) -> None:
@@ -195,7 +195,7 @@ class Sandbox:
             what,
             _about(ctx, restored),
             capability,
-            codec.encode(arguments),
+            codec.encode_exact(arguments),
             to_record(error) if error is not None else None,
         )
         turn = self._turns[begin.turn] = _Turn(

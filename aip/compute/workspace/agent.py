@@ -17,6 +17,7 @@ from ... import documents
 from ...agent import Agent, Context, capability, turn_of
 from ...errors import AgentLost, Denied, NotFound
 from ...file import File, from_base64, links_in
+from ...runtime import codec
 from ...runtime.turns.actions import cell_turn
 from ..sandbox.commands.wire import WRITABLE, Entry
 from . import text as texts
@@ -165,7 +166,9 @@ class Workspace(Agent):
     async def _step(self, ctx: Context, step: Callable[[Stored], Awaitable[tuple[Any, Changes]]]) -> Any:
         """Run a step that may change the tree, and return its result. The change is applied once per idempotency key."""
         call = cell_turn(ctx).envelope
-        key = digest_of(msgspec.msgpack.encode((ctx.idempotency_key, call.capability, call.payload)))
+        key = digest_of(
+            msgspec.msgpack.encode((ctx.idempotency_key, call.capability, codec.identity(call.payload)))
+        )
         for _ in range(TRIES_MAX):
             if (done := await (stored := await self._stored(ctx)).open(key)) is not None:
                 return done.result

@@ -10,8 +10,6 @@ import json
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, TypedDict
 
-import msgspec
-
 from aip.actors.clients.broker import Origin
 from aip.actors.records.pool import service_pool_name
 from aip.actors.records.run_spec import read_spec
@@ -91,7 +89,7 @@ def of_task(home: Home, tenant: str, row: Mapping[str, Any]) -> Context:
     # no other item matches, since the wrong steps would mislead the approver.
     asking = [works for works in items.values() if any(_waits_for(work, row) for work in works)]
     if len(asking) != 1:
-        return _context(msgspec.msgpack.decode(read_spec(home, run).inputs), earlier, [])
+        return _context(codec.decode(read_spec(home, run).inputs), earlier, [])
     return _context(min(asking[0], key=lambda work: work["started_at_s"])["arguments"], earlier, asking[0])
 
 

@@ -234,7 +234,7 @@ async def _call(request: Request, arguments: dict[str, Any], answers: dict[str, 
     target, capability = f"{path['type']}/{path['key']}", path["capability"]
     if accepts(request, EVENTS) and await service.streams(caller, target, capability):
         return PartStream(service.parts(caller, target, capability, arguments, timeout_s, key, answers))
-    work = service.call(caller, target, capability, arguments, timeout_s, key, answers=answers)
+    work = service.call(caller, target, capability, arguments, timeout_s, key, answers=answers, is_exact=True)
     return json_response(await while_connected(request, work))
 
 

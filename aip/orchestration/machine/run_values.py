@@ -87,7 +87,7 @@ class Scopes:
         self._inputs: Any = None
 
     def open(self, value: Value) -> Any:
-        return self._load(value) if isinstance(value, ArtifactRef) else codec.decode(value)
+        return self._load(value) if isinstance(value, ArtifactRef) else codec.decode_exact(value)
 
     def forget(self, task: TaskRun) -> None:
         self._bases.pop(task.number, None)
@@ -293,7 +293,7 @@ class Scopes:
 
 def encoded_arguments(arguments: Any) -> bytes:
     """Encode arguments deterministically, in the form whose SHA-256 is journaled."""
-    return _encoder.encode(_with_text_keys(arguments))
+    return _encoder.encode(_with_text_keys(codec.unmarked(arguments)))
 
 
 def check_result(rule: OutputRule, value: Any) -> AIPError | None:

@@ -18,7 +18,7 @@ import re
 import unicodedata
 from collections import Counter
 from collections.abc import Sequence
-from datetime import date
+from datetime import date, datetime
 from decimal import Decimal
 from enum import Enum
 from urllib.parse import quote
@@ -98,6 +98,17 @@ def at_line(stop: StepsDiverged, key: str, place: str) -> StepsDiverged:
     The idempotency `key` of such a call contains `AGAIN`.
     """
     return StepsDiverged(f"{place}: {stop.message}", hint=stop.hint) if place and AGAIN in key else stop
+
+
+def in_utc[Parts: Sequence[object]](parts: Parts) -> Parts:
+    """Return the parts of a key. Raises `UsageError` for a time with an offset, since one instant would give several keys."""
+    for part in parts:
+        if isinstance(part, datetime) and part.utcoffset():
+            raise UsageError(
+                f"a time in a key must be in UTC, but got {part}",
+                hint="pass at.astimezone(UTC); to make the offset part of the key, pass at.isoformat()",
+            )
+    return parts
 
 
 def business_text(parts: Sequence[object]) -> str:

@@ -363,7 +363,10 @@ class Recorder:
             try:
                 begun, ended = await self._begin(slot, asked, check)
                 asked.number, asked.repeat = begun.number, self._unrecorded.repeat(asked, slot.record)
-                asked.follows_cancelled |= (asked.capability, asked.payload) in self._unrecorded.cancelled
+                asked.follows_cancelled |= (
+                    asked.capability,
+                    codec.identity(asked.payload),
+                ) in self._unrecorded.cancelled
                 if ended is not None:
                     return await self._outcome(slot, asked, ended)
                 if self.has_records:

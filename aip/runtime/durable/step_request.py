@@ -6,6 +6,7 @@ import hashlib
 from dataclasses import dataclass, field
 
 from ...base.ids import is_well_known, name_in_plan, plain_type
+from .. import codec
 from ..terms import Terms
 from ..transcripts.transcript import ACTS, EMBED, Origin, Step, StepKind
 from .keyless import KEYLESS
@@ -102,7 +103,7 @@ def kind_of(target: str, capability: str) -> StepKind:
 
 def identity_of(asked: StepRequest) -> Identity:
     kind, scope = asked.kind, asked.scope
-    content = asked.key.encode() if kind in ("effect", "update") else asked.payload
+    content = asked.key.encode() if kind in ("effect", "update") else codec.identity(asked.payload)
     if kind == "step":  # The name of a `ctx.step` already includes its scope and number.
         name, family = asked.name, step_family(asked.name)
         digest = asked.origin.fingerprint or short_digest(content)

@@ -111,7 +111,10 @@ def _cancelled(transcript: Transcript) -> set[tuple[str, bytes]]:
     """Return the capability and arguments of each cancelled call that no person has been asked about."""
     calls = set()
     for step in transcript.steps.values():
-        call, outcomes = (step.begun.capability, step.begun.request), [*step.earlier, step.ended]
+        call, outcomes = (
+            (step.begun.capability, codec.identity(step.begun.request)),
+            [*step.earlier, step.ended],
+        )
         if any(ended and ended.error and ended.error.code == EffectInDoubt.code for ended in outcomes):
             calls.discard(call)
         has_failed = not step.is_open and step.ended is not None and step.ended.error is not None

@@ -123,7 +123,7 @@ def digest(run: str, sender: str, recipient: str, capability: str, payload: byte
 
 
 def digest_of(envelope: Envelope) -> str:
-    payload = envelope.payload
+    payload = codec.identity(envelope.payload)
     # Include an effect's idempotency key, so that an approval does not cover other effects of the same name.
     if envelope.recipient == OWN:
         payload = _encode((envelope.idempotency_key, payload))
@@ -196,7 +196,15 @@ def call_digest(envelope: Envelope, text: str = "", *terms: Any) -> str:
     # Include the idempotency key only if an agent makes the call. A client's key is optional. If a client has one, it repeats
     # the call with the same key.
     key = envelope.idempotency_key if envelope.chain else ""
-    call = (envelope.run, _callee(envelope), envelope.capability, envelope.payload, text, key, *terms)
+    call = (
+        envelope.run,
+        _callee(envelope),
+        envelope.capability,
+        codec.identity(envelope.payload),
+        text,
+        key,
+        *terms,
+    )
     return hashlib.sha256(_encode(call)).hexdigest()[:DIGEST_CHARS]
 
 

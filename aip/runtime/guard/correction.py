@@ -25,6 +25,7 @@ import msgspec
 
 from ...errors import AIPError, InvalidPayload, UsageError
 from .. import codec
+from ..marks import Fields, with_unset
 from ..waits import ApprovalWait
 from .approval import COMMENT_CHARS_MAX, CORRECTED, DIGEST_CHARS, Grant, Grants
 
@@ -120,6 +121,36 @@ def correct(
     about = asked.digest, asked.call, asked.key, asked.capability, asked.approvers, asked.excluded
     removed = tuple(sorted({*before, *asked.corrected} - arguments.keys()))
     return Correction(*about, by, comment[:COMMENT_CHARS_MAX], changes, removed)
+
+
+def keeping_marks(sent: Any, corrected: Any) -> Any:
+    """Return corrected arguments, in which each value that the approver has left as it was shown is the one that was sent."""
+    if corrected is sent or (
+        type(sent) not in (dict, Fields, list, bytes) and _same(corrected, codec.as_json(sent))
+    ):
+        return sent
+    if isinstance(sent, dict) and isinstance(corrected, dict):
+        kept = {
+            key: keeping_marks(sent[key], part) if key in sent else part for key, part in corrected.items()
+        }
+        unset = (key for key in getattr(sent, "unset", ()) if key in kept and key in sent)
+        return with_unset(
+            kept, [key for key in unset if _same(codec.as_json(kept[key]), codec.as_json(sent[key]))]
+        )
+    if isinstance(sent, list) and isinstance(corrected, list):
+        # An approver may remove or add items. An item that is shown alike is the same one; the others keep their places.
+        shown = {json.dumps(codec.as_json(item), sort_keys=True): item for item in reversed(sent)}
+        placed = sent if len(sent) == len(corrected) else [None] * len(corrected)
+        return [
+            keeping_marks(
+                item
+                if _same(part, codec.as_json(item))
+                else shown.get(json.dumps(part, sort_keys=True), item),
+                part,
+            )
+            for item, part in zip(placed, corrected, strict=True)
+        ]
+    return corrected
 
 
 def as_arguments(value: Any) -> dict[str, Any]:

@@ -107,7 +107,7 @@ def question_id(question: Question, before: int, agent: str, cause: Envelope) ->
     # Include the idempotency key only if an agent makes the call. A client may repeat its call with or without a key, and the
     # question's id must stay the same.
     key = cause.idempotency_key if cause.chain else ""
-    about = (asker(agent, cause.run), cause.capability, cause.payload, key, before, question)
+    about = (asker(agent, cause.run), cause.capability, codec.identity(cause.payload), key, before, question)
     return hashlib.sha256(_encode(about)).hexdigest()[:ID_CHARS]
 
 
@@ -122,7 +122,7 @@ def encode_answers(answers: Mapping[str, Any]) -> bytes:
     """Encode answers, keyed by question id or name, for an envelope. Raises `InvalidPayload`."""
     if not answers:
         return b""
-    data = codec.encode(dict(answers))
+    data = codec.encode_exact(dict(answers))
     if len(data) > ANSWERS_BYTES_MAX:
         raise InvalidPayload(
             f"answers too large: {len(data)} bytes, the limit is {ANSWERS_BYTES_MAX}",
@@ -132,7 +132,7 @@ def encode_answers(answers: Mapping[str, Any]) -> bytes:
 
 
 def decode_answers(data: bytes) -> dict[str, Any]:
-    answers = codec.decode(data) if data else {}
+    answers = codec.decode_exact(data) if data else {}
     return answers if isinstance(answers, dict) else {}
 
 

@@ -484,7 +484,7 @@ class Cell:
             sender=sender,
             recipient=recipient,
             capability=capability,
-            payload=codec.encode(arguments, self.limits),
+            payload=codec.encode_exact(arguments, self.limits),
             sequence=sequence,
             deadline=0.0 if kind is Kind.TELL else self.clock() + limit_s,
             origin=self.name,

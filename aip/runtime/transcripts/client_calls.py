@@ -123,7 +123,7 @@ class CallRecorder(Protocol):
 
 def call_id(message: NewMessage, public: str) -> str:
     """Return the id that all attempts at a call share. `public` is its recipient's address as `AddressBook.public` gives it."""
-    return _id_of(*_keyed(message, public), message.payload)
+    return _id_of(*_keyed(message, public), codec.identity(message.payload))
 
 
 def _keyed(message: NewMessage, public: str) -> tuple[object, ...]:

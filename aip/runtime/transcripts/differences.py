@@ -6,7 +6,7 @@ States and messages are plain data, which pydantic validates again. That can cha
     Account(number="1") in Card | Account           Card(number="1")
     Gift(sku="a", to="bob") in list[Item]           Item(sku="a")
     Price(cents=1200), whose validator adds tax     Price(cents=1440)
-    09:00 in Europe/Zurich                          08:00 in UTC
+    09:00 in Europe/Zurich, in a state              08:00 in UTC
 
 The comparison is stricter than `==`, since it also compares types, time zones and the digits of decimals.
 """
@@ -22,6 +22,8 @@ from decimal import Decimal
 from enum import Enum
 from types import UnionType
 from typing import Any, NamedTuple
+
+from typing_extensions import is_typeddict
 
 from . import record_fit
 
@@ -188,6 +190,8 @@ def declared_classes(annotation: Any) -> dict[type, list[type]]:
                 classes.setdefault(kind, []).extend(other for other in members if other is not kind)
         elif type(annotation).__name__ == "TypeAliasType":
             waiting.append(annotation.__value__)
+        elif is_typeddict(annotation):
+            waiting += annotation.__annotations__.values()
         elif isinstance(kind := origin or annotation, type):
             others = classes.setdefault(kind, [])
             if has_fields(kind) and kind.__module__ != "pydantic.main":

@@ -1,31 +1,37 @@
 """Checks that the models and dataclasses in a message reach their receiver unchanged (semantics D6). No I/O.
 
 A message is plain data. Policy rules and approvers judge that data, and it may come from anybody. So the receiver always
-validates it, and no type information travels beside it that could override the result. Validation may change a value
-(`differences.py`), and each side reports what it can see:
+validates it, and its marks (`marks.py`) cannot override the result. Validation may change a value (`differences.py`), and each
+side raises `InvalidPayload` for what it can see:
 
-    side        finding                                                         result
-    sender      an object's own class does not read its plain data back         a warning
-    receiver    the data has exactly the fields of a subclass or union member   a warning
-    receiver    a field is given by its name, and only its alias is read        `InvalidPayload`
+    side        finding                                                         from the level
+    sender      an object's own class does not read its plain data back
+    receiver    a field is given by its name, and only its alias is read        ALIASES
+    receiver    the data has exactly the fields of a subclass or union member   CLASSES
+    receiver    the object's class would not read it back                       CHANGES
+    receiver    a model drops a field, or a date or `Decimal` is misread        DROPS
 
-The first two are only warnings, since the receiver may want just the plain data, or just the class that it declares.
-A capability refuses both, a field that its model drops without saying so, and a date or `Decimal` that is misread.
+The level depends on who may have sent the data (`Refuses`).
 """
 
 from __future__ import annotations
 
 import functools
 import logging
-from collections.abc import Iterator, Mapping
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from datetime import date, datetime
 from decimal import Decimal
+from enum import IntEnum
 from sys import float_info
 from typing import Any
 
+from typing_extensions import is_typeddict
+
 from ...errors import InvalidPayload
 from .. import codec
+from ..marks import Fields, Text, with_unset
 from . import record_fit
 from .differences import (
     Difference,
@@ -33,6 +39,7 @@ from .differences import (
     declared_classes,
     differences,
     has_fields,
+    is_same,
     parts_of,
 )
 
@@ -53,11 +60,18 @@ _BY_NAME = "set `validate_by_name=True` in the class's config"
 _log = logging.getLogger("aip.agent")
 
 
+class Refuses(IntEnum):
+    ALIASES = 0  # Data that was never an object, such as a webhook's or a model's answer.
+    CLASSES = 1  # An event, whose sender has checked its objects, if it had any.
+    CHANGES = 2  # A result. Its sender has acted already, and so has refused nothing.
+    DROPS = 3  # A capability's arguments.
+
+
 def check_sent(value: Any) -> None:
-    """Warn of each model or dataclass of the application in `value` that its class would read back as another value."""
+    """Raise `InvalidPayload` for an application's model or dataclass that its class would read back as another value."""
     with suppress(RecursionError):  # The encoder refuses a value that contains itself.
         for change, cure in _changes_in_transit(value):
-            _warn(f"{change}: {cure}")
+            raise InvalidPayload(change, hint=f"{cure}; or send a dict")
 
 
 def _changes_in_transit(value: Any, by_name: bool | None = None) -> Iterator[tuple[str, str]]:
@@ -68,11 +82,12 @@ def _changes_in_transit(value: Any, by_name: bool | None = None) -> Iterator[tup
     elif record_fit.is_authors_class(kind) and not _is_flat(kind):
         # The encoder refuses what cannot be sent, and the receiver refuses what does not validate.
         with suppress(Exception):
-            plain = codec.decode(codec.encode(value))
+            plain = codec.decode_exact(codec.encode_exact(value))
+            validate = adapter_of(kind).validate_python
             try:
-                read = adapter_of(kind).validate_python(plain, by_name=by_name)
+                _, read = _with_marks(plain, functools.partial(validate, by_name=by_name), kind)
             except ValueError:
-                read = adapter_of(kind).validate_python(plain, by_name=True)
+                _, read = _with_marks(plain, functools.partial(validate, by_name=True), kind)
             yield from _described(value, read)
 
 
@@ -89,7 +104,7 @@ def _is_flat(kind: type) -> bool:
 def changes_of(written: Any, read: Any) -> Iterator[Difference]:
     """Yield the differences that a message does not have by design.
 
-    A message has no private or excluded fields. Its times are in UTC, and an object in a field without a type becomes a map.
+    A message has no private or excluded fields. A zone without a name becomes an offset, and an object in a field without a type becomes a map.
     """
     for found in differences(written, read):
         is_untyped = type(found.read) in (dict, list) and type(found.written) is not type(found.read)
@@ -127,23 +142,35 @@ def _described(written: Any, read: Any) -> Iterator[tuple[str, str]]:
 class Receiver:
     """Checks the objects that were validated from a message against its plain data.
 
-    `annotations` are their declared types. `warns` is false for data that was never an object, such as a model's answer.
+    `annotation` is their declared type.
     """
 
-    def __init__(self, *annotations: Any, warns: bool = True) -> None:
+    def __init__(self, annotation: Any) -> None:
+        self._annotation = annotation
         classes = {
             kind: others
-            for kind, others in declared_classes(tuple[annotations]).items()  # type: ignore[valid-type]
+            for kind, others in declared_classes(annotation).items()
             if has_fields(kind) and record_fit.is_authors_class(kind)
         }
-        self._others = {kind: others for kind, others in classes.items() if others and warns}
+        self._others = {kind: others for kind, others in classes.items() if others}
         self._aliased = {kind: names for kind in classes if (names := _aliased_fields(kind))}
         self.has_checks = bool(self._others or self._aliased)
 
+    def read(
+        self, sent: Any, validate: Callable[[Any], Any], what: str, refuses: Refuses, *, by_name: bool = False
+    ) -> Any:
+        """Return the value that `validate` makes of a result of `codec.decode_exact`. Raises `InvalidPayload`."""
+        plain, value = _with_marks(sent, validate, self._annotation)
+        self.check(plain, value, what, refuses, by_name=by_name)
+        for change, cure in _changes_in_transit(value, by_name=True) if refuses >= Refuses.CHANGES else ():
+            raise InvalidPayload(f"{what}: {change}", hint=cure)
+        return value
+
     def check(
-        self, plain: Any, value: Any, what: str, *, by_name: bool = False, is_strict: bool = False
+        self, plain: Any, value: Any, what: str, refuses: Refuses = Refuses.ALIASES, *, by_name: bool = False
     ) -> None:
         """Raise `InvalidPayload` if `value` has ignored a field of `plain`. With `by_name`, it was validated by names too."""
+        is_strict = refuses is Refuses.DROPS
         if is_strict and type(plain) in (str, float):
             _check_scalar(plain, value, what)
         if not (self.has_checks or is_strict) or type(plain) not in (dict, list):
@@ -153,7 +180,7 @@ class Receiver:
         if getattr(kind, "__pydantic_root_model__", False):
             given = {"root": plain}
         elif has_fields(kind) and type(plain) is dict:
-            self._check_class(plain, kind, what, is_strict)
+            self._check_class(plain, kind, what, refuses)
             for name, keys in self._aliased.get(kind, {}).items():
                 if (key := next((key for key in keys if key in plain), None)) is not None:
                     given[name] = plain[key]
@@ -163,28 +190,81 @@ class Receiver:
                         hint=f"{_BY_NAME}, or send the field under its alias",
                     )
         for key in parts.keys() & given.keys():
-            self.check(given[key], parts[key], what, by_name=by_name, is_strict=is_strict)
+            self.check(given[key], parts[key], what, refuses, by_name=by_name)
 
-    def check_strictly(self, plain: Any, value: Any, what: str) -> None:
-        """Also raise `InvalidPayload` if `value` may differ from the object that its sender had."""
-        self.check(plain, value, what, is_strict=True)
-        for change, cure in _changes_in_transit(value, by_name=True):
-            raise InvalidPayload(f"{what}: {change}", hint=cure)
-
-    def _check_class(self, plain: Mapping[Any, Any], kind: type, what: str, is_strict: bool) -> None:
-        for other in self._others.get(kind, ()):
+    def _check_class(self, plain: Mapping[Any, Any], kind: type, what: str, refuses: Refuses) -> None:
+        for other in self._others.get(kind, ()) if refuses >= Refuses.CLASSES else ():
             if plain.keys() == _written_names(other) and _fits(other, plain):
-                doubt = (
-                    f"{what}: a value is read as {kind.__name__}, but may have been sent as {other.__name__}"
+                raise InvalidPayload(
+                    f"{what}: a value is read as {kind.__name__}, but may have been sent as {other.__name__}",
+                    hint=_TAG,
                 )
-                if is_strict:
-                    raise InvalidPayload(doubt, hint=_TAG)
-                _warn(f"{doubt}: {_TAG}")
-        if is_strict and (known := _kept_keys(kind)) and (dropped := sorted(map(str, plain.keys() - known))):
+        known = _kept_keys(kind) if refuses is Refuses.DROPS else None
+        if known and (dropped := sorted(map(str, plain.keys() - known))):
             raise InvalidPayload(
                 f"{what}: {kind.__name__} has no field `{dropped[0][:80]}`",
                 hint=f'its fields are {", ".join(record_fit.fields_of(kind))}; to drop others, give it extra="ignore"',
             )
+
+
+def _with_marks(sent: Any, validate: Callable[[Any], Any], annotation: Any) -> tuple[Any, Any]:
+    """Return the plain data of `sent`, and the value that `validate` makes of it, with what its marks say."""
+    value = validate(plain := codec.unmarked(sent))
+    if plain is not sent:
+        originals: list[Any] = []
+        exact = _apply_marks(sent, value, annotation, originals)
+        if originals:
+            _apply_marks(sent, value := validate(exact), annotation, [])
+    return plain, value
+
+
+def _apply_marks(sent: Any, value: Any, annotation: Any, originals: list[Any]) -> Any:
+    """Unset the fields of `value` that its sender had not set, and return the plain data of `sent`.
+
+    Where validation has made something else of a text than its original, whose type `annotation` declares, the result has the
+    original. These are also added to `originals`.
+    """
+    if type(sent) is Text:
+        if is_same(sent.original, value) or type(sent.original) not in declared_classes(annotation):
+            return str.__str__(sent)
+        originals.append(sent.original)
+        return sent.original
+    if not isinstance(sent, dict | list):
+        return sent
+    kind, parts = type(value), parts_of(value) or {}
+    fields = record_fit.fields_of(kind) if has_fields(kind) else {}
+    if getattr(kind, "__pydantic_root_model__", False):
+        return _apply_marks(sent, value.root, fields["root"].annotation, originals)
+    if isinstance(sent, list):
+        return [_apply_marks(*pair, annotation, originals) for pair in _paired(sent, parts)]
+    declared = {name: field.annotation for name, field in fields.items()}
+    if is_typeddict(annotation):
+        declared = annotation.__annotations__
+    names = {alias: name for name, field in fields.items() for alias in field.aliases if alias not in fields}
+    if type(sent) is Fields and hasattr(value, "model_fields_set"):
+        value.model_fields_set.difference_update(
+            names.get(key, key) for key in sent.unset if type(key) is str
+        )
+    # Validation may convert the keys of a dict, but keeps their order.
+    items = [*value.values()] if isinstance(value, dict) and len(value) == len(sent) else [None] * len(sent)
+    return {
+        key: _apply_marks(
+            part, parts.get(name := names.get(key, key), item), declared.get(name, annotation), originals
+        )
+        for (key, part), item in zip(sent.items(), items, strict=True)
+    }
+
+
+def _paired(sent: list[Any], parts: Mapping[int, Any]) -> Iterator[tuple[Any, Any]]:
+    """Yield each item with its validated form. A validator may have sorted or filtered a list of models."""
+    equal: dict[bytes, deque[Any]] = {}
+    if Fields in map(type, sent):
+        with suppress(InvalidPayload):
+            for part in parts.values():
+                equal.setdefault(codec.encode(part), deque()).append(part)
+    for at, item in enumerate(sent):
+        found = equal and equal.get(codec.encode(item))
+        yield item, found.popleft() if found else parts.get(at)
 
 
 def _check_scalar(plain: str | float, value: Any, what: str) -> None:
@@ -248,9 +328,14 @@ def received(annotation: Any, plain: Any, what: str) -> Any:
     """Validate plain data that no policy rule reads by its aliases, such as an event's. Raises `InvalidPayload`."""
     from pydantic import TypeAdapter
 
-    value = codec.validated(TypeAdapter(annotation), plain, what, by_name=True)
-    Receiver(annotation).check(plain, value, what, by_name=True)
-    return value
+    adapter = TypeAdapter(annotation)
+    return Receiver(annotation).read(
+        plain,
+        lambda data: codec.validated(adapter, data, what, by_name=True),
+        what,
+        Refuses.CLASSES,
+        by_name=True,
+    )
 
 
 def answered(annotation: Any, reply: Any, with_defaults: Any) -> Any:
@@ -262,7 +347,13 @@ def answered(annotation: Any, reply: Any, with_defaults: Any) -> Any:
             is_default = keys[0] not in reply and keys[0] in with_defaults
             if is_default and name in reply and reply[name] != with_defaults[keys[0]]:
                 raise InvalidPayload(f"the answer: give the field `{name}` as `{keys[0]}`")
-    return codec.validated(TypeAdapter(annotation), with_defaults, "the answer")
+    if isinstance(reply, dict):
+        unset = [*(with_defaults.keys() - reply.keys()), *getattr(reply, "unset", ())]
+        with_defaults = with_unset(with_defaults | reply, unset)
+    adapter = TypeAdapter(annotation)
+    return _with_marks(with_defaults, lambda data: codec.validated(adapter, data, "the answer"), annotation)[
+        1
+    ]
 
 
 @functools.lru_cache(WARNINGS_MAX)

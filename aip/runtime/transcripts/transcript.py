@@ -364,7 +364,9 @@ def id_of_work(envelope: Envelope, person: str, run: str, agent: str, payload: b
     # `attempt` without its trailing number. That text identifies the plan's task and item.
     item = dict(envelope.labels).get("attempt", "").rpartition(".")[0]
     key = envelope.idempotency_key or envelope.id
-    return work_id(envelope.tenant, person, run, item, party(agent), envelope.capability, key, payload)
+    return work_id(
+        envelope.tenant, person, run, item, party(agent), envelope.capability, key, codec.identity(payload)
+    )
 
 
 # Requests to models -----------------------------------------------------------------------------------------------------
@@ -392,7 +394,7 @@ class Request(msgspec.Struct, frozen=True):
 
     @classmethod
     def of(cls, step: int, payload: bytes) -> Request:
-        fields = _fields.decode(payload)
+        fields = _fields.decode(codec.identity(payload))
         try:
             messages = _items.decode(fields["messages"])
         except KeyError, msgspec.DecodeError:  # The request is malformed, and the model will refuse it.

@@ -240,12 +240,17 @@ class Actions:
         turn = self.turn
         turn.check_running()
         turn.check_in_order()
-        payload, id = codec.encode(message, turn.cell.limits), ""
+        payload, id = codec.encode_exact(message, turn.cell.limits), ""
         # Each scope, such as a step, numbers its sends separately. A retry may skip a scope, which would shift a shared count.
         counted = counted or turn.keys.count(SENT)
         if (acts := plain_acts_of(turn)) and not acts.is_durable:
             id = acts.numbered(
-                "send", _unversioned(target), capability, payload, timer and sendable(timer["key"]), given_key
+                "send",
+                _unversioned(target),
+                capability,
+                codec.identity(payload),
+                timer and sendable(timer["key"]),
+                given_key,
             )
             # Concurrent sends may be numbered in another order than before.
             if made := acts.earlier.made.get(id):
@@ -284,14 +289,19 @@ class Actions:
         # These values go into the new message's idempotency key, so they must be equal in every attempt and replica. The key
         # also covers the new message's payload. On a retry a model may write a different text, which must not be dropped as a
         # duplicate.
-        work = (question.asker(turn.agent, turn.run), cause.capability, cause.payload, turn.idempotency_key)
-        name, number = counted
-        about = (*work, number if name == SENT else (name, number), to, capability, payload)
+        work = (
+            question.asker(turn.agent, turn.run),
+            cause.capability,
+            codec.identity(cause.payload),
+            turn.idempotency_key,
+        )
+        (name, number), content = counted, codec.identity(payload)
+        about = (*work, number if name == SENT else (name, number), to, capability, content)
         if timer is not None:
             name = sendable(timer["key"])
             # Without a key, each start of the agent would add another repeating timer.
             if not name and Timer(**timer).repeats:
-                name = hashlib.sha256(msgspec.msgpack.encode((to, capability, payload))).hexdigest()[:32]
+                name = hashlib.sha256(msgspec.msgpack.encode((to, capability, content))).hexdigest()[:32]
             timer = {**timer, "key": name}
         # The key omits the timer's time, which a retry may compute differently.
         key = hashlib.sha256(msgspec.msgpack.encode(about if timer is None else (*about, name))).hexdigest()
@@ -299,7 +309,7 @@ class Actions:
             given_key or (timer and Timer(**timer).repeats)
         ):
             # The recipient is left out, since its address may name the run.
-            given_key = _across_runs(turn, id_of(work, counted, capability, payload))
+            given_key = _across_runs(turn, id_of(work, counted, capability, content))
         new = turn.authority().message(
             turn.agent,
             sendable(target),
@@ -426,7 +436,7 @@ class Actions:
         wait, is_over = self._wait_id(name, step), turn.cell.clock() >= until_s
         if (claimed := await turn.cell.services.claim_event(self._work(), name, wait, until_s)) is not None:
             label_untrusted(turn)
-            event, arrived_s = codec.decode(claimed[0]), claimed[1]
+            event, arrived_s = codec.decode_exact(claimed[0]), claimed[1]
             return [
                 event["data"] if isinstance(event, dict) and event.keys() == {"data"} else event
             ], arrived_s

@@ -41,6 +41,7 @@ from ...errors import (
     from_record,
     to_record,
 )
+from .. import codec
 from ..durable.keyless import KEYLESS, is_derived
 from ..durable.open_calls import OpenCall
 from ..durable.state_marks import Stored, memory_of
@@ -206,7 +207,7 @@ class Acts:
         if is_keyless:
             # The key covers the address as it is written, which an update of the code may change. So the log has the first key.
             equal = self._equal_calls[
-                digest := id_of(party(envelope.recipient), capability, envelope.payload)
+                digest := id_of(party(envelope.recipient), capability, codec.identity(envelope.payload))
             ]
             id = f"{digest}-{equal.setdefault(key, len(equal))}"
             if made := self.earlier.made.get(id):

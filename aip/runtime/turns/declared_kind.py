@@ -102,7 +102,7 @@ async def _claim_key(turn: CellTurn, name: str) -> None:
 async def check_method_call(turn: CellTurn, capability: str, payload: bytes) -> None:
     """Let no keyless act follow if an earlier release has made this call of an own capability as a method."""
     if acts := _acts_without_log(turn.whole):
-        key = key_of_method_call(turn.idempotency_key, capability, codec.decode(payload))
+        key = key_of_method_call(turn.idempotency_key, capability, codec.decode(codec.identity(payload)))
         if (await find(turn, key + await sharing(turn, turn.idempotency_key))).status != "go":
             acts.earlier.unlogged = UNLOGGED
 

@@ -275,7 +275,7 @@ class DurableTurn:
         acts = function is not None and not (is_covered or function.only_admits)
         is_effect = acts and bool(unlisted([capability], turn.repeated_tools))
         # The code may have cancelled an equal call, as a time-out of a graph's node does. That call's outcome is unknown.
-        call, cancelled = (capability, asked.payload), turn.keys.cancelled_tools
+        call, cancelled = (capability, codec.identity(asked.payload)), turn.keys.cancelled_tools
         asked.follows_cancelled = is_effect and cancelled.pop(call, False)
 
         async def make(_: str, key: str, tool: Any) -> Any:
@@ -316,7 +316,7 @@ class DurableTurn:
         asked = await self._message(turn.keys.scope(), target, capability, arguments, "", "tell")
         key = ""
         if turn.idempotency_key.startswith(ACROSS_RUNS):
-            key = id_of(turn.keys.numbered(id_of(asked.name, asked.payload)))
+            key = id_of(turn.keys.numbered(id_of(asked.name, codec.identity(asked.payload))))
         await self._step(asked, lambda to, *_: self._actions.tell(to, capability, _raw(asked), key))
 
     async def send(
@@ -330,11 +330,11 @@ class DurableTurn:
         turn = self.turn
         if not self._recorder.takes_messages:
             return await self._actions.send(target, message, capability, timer, given_key)
-        payload, (name, number) = codec.encode(message, turn.cell.limits), turn.keys.count(SENT)
+        payload, (name, number) = codec.encode_exact(message, turn.cell.limits), turn.keys.count(SENT)
         whom = self._party(target, capability) if "/" in target else target
         name, key = f"send {whom}.{capability}", f"{name}-{number}"
         asked = self._asked("tell", name, payload, capability or "send", key)
-        self._known_by(asked, hashlib.sha256(payload).digest(), timer and timer["key"])
+        self._known_by(asked, hashlib.sha256(codec.identity(payload)).digest(), timer and timer["key"])
         asked.origin = msgspec.structs.replace(asked.origin, is_numbered=True)
 
         def make(_: str, key: str, __: None) -> Awaitable[str]:
@@ -353,7 +353,9 @@ class DurableTurn:
             question.check_count(turn.agent, turn.keys.count("aip.questions")[1] - 1)
         asked = self._asked("step", turn.keys.numbered("aip.question"), payload, key=key)
         asked.origin = msgspec.structs.replace(asked.origin, is_numbered=True)
-        return await self._step(asked, lambda _, key, __: turn.ask_caller(put, _counted(key)[1] - 1))
+        return await self._step(
+            asked, lambda _, key, __: turn.ask_caller(put, _counted(key)[1] - 1), decode=codec.decode_exact
+        )
 
     def stream(
         self, target: str | None, capability: str, arguments: Mapping[str, Any], timeout_s: float | None
@@ -377,7 +379,7 @@ class DurableTurn:
                     self._caller(asked).stream(to, capability, _raw(asked), timeout_s, key)
                 ) as parts:
                     async for part in parts:
-                        yield codec.encode(part)
+                        yield codec.encode_exact(part)
             except ApprovalNeeded as needed:
                 raise self._unapproved(needed) from None
 
@@ -501,7 +503,7 @@ class DurableTurn:
             events, claim.happened_s = await self._actions.claim_event(name, key, until_s)
             return events
 
-        return list(await self._step(claim, make))
+        return list(await self._step(claim, make, decode=codec.decode_exact))
 
     async def patched(self, step: str) -> bool:
         asked = self._asked("step", step)
@@ -529,7 +531,7 @@ class DurableTurn:
         kind: StepKind | None = None,
     ) -> StepRequest:
         turn = self.turn
-        payload = codec.encode(arguments, turn.cell.limits)
+        payload = codec.encode_exact(arguments, turn.cell.limits)
         origin = self._code.origin(key)
         address = target
         if address is None or not (address == turn.agent or ("@" in address and "/" in address)):
@@ -608,12 +610,18 @@ class DurableTurn:
         labels = ((CANCEL, "1") if asked.cancels else (DIVERGED, asked.diverged), *turn.envelope.labels)
         return Actions(PartTurn(turn, msgspec.structs.replace(turn.envelope, labels=labels)))
 
-    async def _step(self, asked: StepRequest, make: Make, action: Action | None = None) -> Any:
+    async def _step(
+        self,
+        asked: StepRequest,
+        make: Make,
+        action: Action | None = None,
+        decode: Callable[[bytes], Any] = codec.decode,
+    ) -> Any:
         async def send(_: Origin, function: Any) -> Any:
             async def encoded(target: str, key: str) -> bytes:
                 self.keys.steps_run += 1
                 try:
-                    return codec.encode(await make(target, key, function), self.turn.cell.limits)
+                    return codec.encode_exact(await make(target, key, function), self.turn.cell.limits)
                 except ApprovalNeeded as needed:
                     raise self._unapproved(needed) from None
                 except StepsDiverged as stop:
@@ -621,7 +629,7 @@ class DurableTurn:
                         raise at_line(stop, key, asked.origin.values.where) from None
                     raise
 
-            return codec.decode(await self._recorder.step(asked, encoded, lambda: self._check(asked)))
+            return decode(await self._recorder.step(asked, encoded, lambda: self._check(asked)))
 
         asked.has_code = action is not None
         typed = asked.kind if asked.has_code and asked.kind != "call" else ""

@@ -14,6 +14,7 @@ from collections.abc import Iterable
 
 import msgspec
 
+from .. import codec
 from ..envelope import Envelope
 from ..guard import approval
 from .effect_ledger import count
@@ -31,7 +32,13 @@ class Tries:
 
     def __init__(self, turn: CellTurn, call: Envelope, action: str, policy_digests: Iterable[str]) -> None:
         self._turn = turn
-        self._key = _key(call.tenant, call.capability, call.idempotency_key or call.id, call.payload, action)
+        self._key = _key(
+            call.tenant,
+            call.capability,
+            call.idempotency_key or call.id,
+            codec.identity(call.payload),
+            action,
+        )
         work = approval.work_of(call.labels)
         self._policy_keys = {
             digest: _key(call.run, work, digest, action.partition(":")[0]) for digest in policy_digests

@@ -54,7 +54,7 @@ def request_of_call(turn: CellTurn, key: str = "") -> EffectRequest:
     # A buyer counts as another person at each offer.
     person = f"{key or envelope.idempotency_key} {folded(person_of(envelope.credential))} {labels.get('offer', '')}"
     return EffectRequest(
-        digest_of(codec.decode(turn.sent)),
+        digest_of(codec.decode(codec.identity(turn.sent))),
         is_call=True,
         is_exact=True,
         run=run,

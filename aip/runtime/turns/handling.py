@@ -218,7 +218,7 @@ async def _begin(
     try:
         if turn.activation.logging and (happened := await check_kind(turn, terms)):
             await note_act(turn)
-            return turn.reply(codec.decode(happened.result))
+            return turn.reply(codec.decode_exact(happened.result))
         await _check_twin_has_begun(turn, sent)
         await _bind_clients_key(turn, spec)
         answer = await _attempt(turn, instance, spec, terms, sent)
@@ -251,7 +251,7 @@ async def _bind_clients_key(turn: CellTurn, spec: Capability | None) -> None:
     """Refuse other arguments under a client's key before any code runs."""
     if spec is not None and has_clients_key(turn):
         spec.bind(
-            codec.decode(turn.envelope.payload), turn.labels
+            codec.decode_exact(turn.envelope.payload), turn.labels
         )  # Invalid arguments must not use up the key.
         await note_kind(turn)
 
@@ -298,7 +298,7 @@ async def _load_acts(turn: CellTurn) -> None:
 def _attempt(
     turn: CellTurn, instance: Agent, spec: Capability | None, terms: Terms, sent: bytes
 ) -> Awaitable[bytes]:
-    arguments = codec.decode(turn.envelope.payload)
+    arguments = codec.decode_exact(turn.envelope.payload)
     if not terms.durable or turn.cell.steps is None:
         return _handle(turn, instance, spec, terms, arguments)
     from .durable_turn import attempt  # Imported lazily: many cells run no durable work.
@@ -316,6 +316,7 @@ async def _handle(
     turn.runs_unrecorded = turn.recorder is None
     if spec is None:
         name = envelope.capability
+        given = given if hasattr(instance, "_is_sandboxed") else codec.unmarked(given)
         if terms.effect:
             return await of_capability(turn, lambda: instance.handle(name, given, context_of(turn)), None)
         if envelope.kind == Kind.STREAM:
@@ -388,7 +389,7 @@ async def _send_parts(turn: CellTurn, promised: Callable[[Any], Any], parts: Any
                 if envelope.kind != Kind.STREAM:
                     number += 1
                     continue
-                encoded = codec.encode(value := promised(part), cell.limits)
+                encoded = codec.encode_exact(value := promised(part), cell.limits)
                 is_deferred = passages is not None and is_summary(value)
                 for data in passages.parts(value, encoded) if passages else (encoded,):
                     while number - turn.credited >= cell.limits.stream_window:

@@ -86,7 +86,7 @@ class Taken:
 
 def of_call(turn: CellTurn, spec: Capability | None, terms: Terms) -> Request:
     """Describe the turn's whole call. Raises `InvalidPayload` if its arguments lack the key."""
-    envelope, sent = turn.envelope, codec.decode(turn.envelope.payload)
+    envelope, sent = turn.envelope, codec.decode(codec.identity(turn.envelope.payload))
     arguments = spec.with_defaults(sent) if spec else _with_defaults(sent, terms.schema)
     name = terms.once_as or f"{plain_type(turn.agent)}.{envelope.capability}"
     # A personal login has results for one person. Stored claims have a digest of this pair.

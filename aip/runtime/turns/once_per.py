@@ -49,7 +49,7 @@ async def once_per(
                     raise taken.refusal
                 if turn.envelope.chain and business_parts(taken.key)[1] not in request.works:
                     turn.tell_caller(REPLAYED + turn.envelope.capability)
-                return turn.reply(as_reply(codec.decode(record.result)))
+                return turn.reply(as_reply(codec.decode_exact(record.result)))
 
             # A rule that denies the call still does, and then tells nothing of the key. No approval or sum is used.
             record = review.answer = taken.record or Record(State.DONE)

@@ -255,7 +255,7 @@ class OwnEffect:
         if decision.step is Step.REFUSE:
             self._note_refusal(refusal := other_arguments(self._name))
             raise refusal
-        result = codec.decode(record.result)
+        result = codec.decode_exact(record.result)
         is_step = self._request.arguments and self._function and self._turn.recorder is not None
         return _as_declared(result, self._function) if is_step and record.state is State.ENTERED else result
 
@@ -312,7 +312,7 @@ class OwnEffect:
         except BaseException as error:  # noqa: BLE001 - it is raised again
             await self._fail(error, handled)
         try:
-            result = codec.decode(data := codec.encode(result, turn.cell.limits))
+            result = codec.decode_exact(data := codec.encode(result, turn.cell.limits, self._request.is_call))
             await self._end(Outcome.RETURNED, data)
         except Exception as error:
             why = f"it has run, and its result could not be recorded: {_reason(error)}"
@@ -380,7 +380,9 @@ class OwnEffect:
         with suppress(
             InvalidPayload
         ):  # If the result is too large, the first record still leads to the work.
-            stored = effect_table.ended(self._request, outcome, codec.encode(result, turn.cell.limits), why)
+            stored = effect_table.ended(
+                self._request, outcome, codec.encode(result, turn.cell.limits, self._request.is_call), why
+            )
             await find(turn, COMPLETED + self._key, stored or b"", syncs=True)
         if error is not None:
             mark_acted(error)

@@ -65,7 +65,7 @@ def with_occasions(turn: CellTurn, call: Envelope, is_tool: bool = False) -> Env
         return call
 
     def arguments() -> bytes:
-        return digest_of(codec.decode(call.payload))
+        return digest_of(codec.decode(codec.identity(call.payload)))
 
     occasions = _of_node(turn, call.capability, arguments)
     if is_tool or call.for_model:

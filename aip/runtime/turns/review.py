@@ -26,7 +26,7 @@ from ..agent_error import sendable
 from ..envelope import Envelope, Kind
 from ..guard import approval
 from ..guard.checks import Recall, admit_and_count
-from ..guard.correction import Correction, check_schema, corrections
+from ..guard.correction import Correction, check_schema, corrections, keeping_marks
 from ..guard.question import SCHEMA_BYTES_MAX, decode_answers
 from ..guard.totals import covers_totals
 from ..terms import Approval, Function, Terms
@@ -284,7 +284,7 @@ class Review:
                 raise approval_needed(asked, f"the approval of {self._sent.capability} was not given")
 
     def _apply(self, correction: Correction) -> None:
-        function, given = self._function, codec.decode(self._sent.payload)
+        function, given = self._function, codec.decode_exact(self._sent.payload)
         if self._grants.approvers(correction.reopened) or not self._can_correct:
             raise InvalidPayload(
                 "the arguments cannot be corrected: the call is already approved as it was sent"
@@ -305,21 +305,27 @@ class Review:
                 raise InvalidPayload(
                     f"an argument that has the file {file.name} cannot be changed by an approver"
                 )
-        after = correction.applied(given)
+        after = keeping_marks(given, correction.applied(given))
         if (
             self._terms.once_per
-            and len({once.value_in(self._turn, self._spec, self._terms, a) for a in (given, after)}) > 1
+            and len(
+                {
+                    once.value_in(self._turn, self._spec, self._terms, a)
+                    for a in (codec.decode(codec.encode([given, after])))
+                }
+            )
+            > 1
         ):
             raise InvalidPayload(
                 f"{', '.join(self._terms.once_per)} cannot be corrected: the call happens once for that value"
             )
         self._validated(after)
         check_schema(self._terms.schema, shown, codec.as_json(after))
-        payload = codec.encode(after, self._turn.cell.limits)
+        payload = codec.encode_exact(after, self._turn.cell.limits)
         self._turn.envelope = msgspec.structs.replace(self._sent, payload=payload)
 
     def _validated(self, given: Any) -> Any:
-        return given if self._spec is None else self._spec.with_defaults(given)
+        return codec.unmarked(given) if self._spec is None else self._spec.with_defaults(given)
 
     async def _check(self, recalls: bool) -> None:
         if self._turn.has_rules():
@@ -358,7 +364,7 @@ class Review:
         mark = last.mark(needed.approvers, excluded, bool(self._refusal)) if last else ""
         note = f" (The correction was refused: {self._refusal})" if self._refusal else ""
         note = note or (f" (Corrected by {last.by})" if last else "")
-        arguments = self._validated(codec.decode(envelope.payload))
+        arguments = self._validated(codec.decode_exact(envelope.payload))
         replies = self.replies(envelope)
         shown = {"reply": replies[0], "to_call": arguments} if replies else arguments
         note += " (The agent has asked back, and would now get this reply)" if replies else ""

@@ -158,5 +158,5 @@ def _label(turn: CellTurn) -> None:
 
 
 def _arguments(envelope: Envelope, spec: Capability | None) -> Any:
-    arguments = codec.decode(envelope.payload)
+    arguments = codec.decode(envelope.payload) if spec is None else codec.decode_exact(envelope.payload)
     return arguments if spec is None else spec.with_defaults(arguments)

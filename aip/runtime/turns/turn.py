@@ -490,7 +490,7 @@ class CellTurn:
         """Encode the answer as the reply's payload. For a stream, send the answer as its only part."""
         if self._keys is not None and self._keys.refusal is not None:
             raise self._keys.refusal
-        data = codec.encode(answer, self.cell.limits)
+        data = codec.encode_exact(answer, self.cell.limits)
         if self.envelope.kind != Kind.STREAM:
             return data
         self.streamed = data
@@ -674,7 +674,9 @@ class CellTurn:
             # item.
             item = self.labels.get("attempt", "").rpartition(".")[0]
             work = self.run, item, name_in_plan(self.agent), cause.idempotency_key or cause.id
-            key = conversation_key(person, "\0".join(work) + hashlib.sha256(cause.payload).hexdigest())
+            key = conversation_key(
+                person, "\0".join(work) + hashlib.sha256(codec.identity(cause.payload)).hexdigest()
+            )
         # The key holds the person's name and ends in a hash. If it is too long, keep only the hash. That is safe, since the
         # broker stores each person's files separately anyway.
         is_short = len(f"{self.run}.{WORKSPACE}:{key}") + 2 * key.count(".") <= 128
@@ -718,7 +720,7 @@ class CellTurn:
             self.agent,
             target,
             capability,
-            codec.encode(of_model or arguments, cell.limits),
+            codec.encode_exact(of_model or arguments, cell.limits),
             activation.next_sequence(),
             deadline,
             cell.name,  # origin

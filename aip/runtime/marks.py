@@ -1,0 +1,164 @@
+"""Marks the values whose plain data would lose something that their receiver needs (semantics D6). No I/O.
+
+    value                              plain data       what the mark adds
+    a datetime with a time zone        the instant      the offset and the zone's name
+    a model with unset fields          all its fields   the names of the unset ones
+    a Decimal, UUID, date or time      text             its type, for a parameter that takes other types too
+
+A mark is a MessagePack extension in the value's place. It never changes what rules and approvers judge: the fields, the instant
+and the text. Everybody reads a time in its zone. The other marks are read only on the way to a declared type, as `Fields` and
+`Text`. These two classes pass through code that forwards values, and `unmarked` removes them before they reach an application.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import is_dataclass
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from enum import Enum
+from typing import Any
+from uuid import UUID
+from zoneinfo import ZoneInfo
+
+import msgspec
+from msgspec.msgpack import Ext
+
+CODE = 1
+SIGN = b"\xc1aip"  # Each mark begins with these bytes, so a payload without them has no marks.
+UNSET, ZONED = "unset", "zoned"
+SCALARS = frozenset({type(None), bool, int, float, str, bytes})
+_TEXT_TYPES = {
+    "Decimal": Decimal,
+    "UUID": UUID,
+    "date": date,
+    "datetime": datetime,
+    "time": time,
+    "timedelta": timedelta,
+}
+_TEXT_NAMES = {kind: name for name, kind in _TEXT_TYPES.items()}
+
+
+class Fields(dict[Any, Any]):
+    """The fields of a model, some of which were never set."""
+
+    __slots__ = ("unset",)
+    unset: list[Any]
+
+
+class Text(str):
+    """The text form of a value of another type."""
+
+    __slots__ = ("original",)
+    original: Any
+
+
+class Mark:
+    """A mark that the encoder has yet to write. Unlike an extension, it can be the key of a map."""
+
+    __slots__ = ("parts",)
+
+    def __init__(self, *parts: Any) -> None:
+        self.parts = parts
+
+
+def marked(value: Any, plain: Callable[[Any], Any]) -> Any:
+    """Return a copy of `value` with marks. `plain` converts the types that MessagePack lacks, as for the encoder."""
+    kind = type(value)
+    if kind in SCALARS:
+        return value
+    if isinstance(value, dict):
+        fields = {
+            key if type(key) is str else _marked_key(key): part
+            if type(part) in SCALARS
+            else marked(part, plain)
+            for key, part in value.items()
+        }
+        return Mark(UNSET, fields, value.unset) if type(value) is Fields else fields
+    if isinstance(value, list | tuple | set | frozenset):
+        return [part if type(part) in SCALARS else marked(part, plain) for part in value]
+    if kind is datetime and value.utcoffset() is not None:
+        return _marked_key(value)
+    if kind is Text:
+        return marked(value.original, plain)
+    if kind in _TEXT_NAMES:
+        return Mark(_TEXT_NAMES[kind], value, _zone_name(value), getattr(value, "fold", 0))
+    if kind is Mark:  # This stands for a value that `to_builtins` has left alone.
+        return marked(value.parts[0], plain)
+    if is_dataclass(kind) or isinstance(value, msgspec.Struct) or hasattr(kind, "__attrs_attrs__"):
+        kept = (Mark, bytes, bytearray, memoryview, *_TEXT_NAMES)
+        return marked(msgspec.to_builtins(value, builtin_types=kept, enc_hook=Mark), plain)
+    if isinstance(value, Enum | UUID | Ext | msgspec.Raw | bytearray | memoryview):
+        return value
+    data = plain(value)
+    if hasattr(value, "model_fields_set"):
+        with suppress(TypeError):  # An overridden `model_dump` need not take this option.
+            data = _with_unset(data, value.model_dump(mode="python", exclude_unset=True))
+    return marked(data, plain)
+
+
+def _marked_key(key: Any) -> Any:
+    if type(key) is datetime and key.utcoffset() is not None and (key.utcoffset() or _zone_name(key)):
+        return Mark(ZONED, key.isoformat(), _zone_name(key), key.fold)
+    return key
+
+
+def _zone_name(value: Any) -> str:
+    zone = getattr(value, "tzinfo", None)
+    return getattr(zone, "key", None) or getattr(zone, "zone", None) or ""  # pytz calls it `zone`.
+
+
+def _with_unset(whole: Any, given: Any) -> Any:
+    """Compare the dump of a model with its dump without unset fields, and return the first with `Fields`."""
+    if type(whole) is dict and type(given) is dict:
+        fields = {key: _with_unset(part, given.get(key)) for key, part in whole.items()}
+        return with_unset(fields, [key for key in whole if key not in given])
+    if isinstance(whole, list | tuple) and type(given) is type(whole) and len(whole) == len(given):
+        return list(map(_with_unset, whole, given, strict=True))
+    return whole
+
+
+def with_unset(fields: dict[Any, Any], unset: list[Any]) -> dict[Any, Any]:
+    if not unset:
+        return fields
+    partly_set = Fields(fields)
+    partly_set.unset = unset
+    return partly_set
+
+
+def read(parts: Any, is_exact: bool) -> Any:
+    """Return the value that a mark's parts stand for. Raises `ValueError` if they are no mark."""
+    match parts:
+        case ["unset", dict(fields), list(unset)]:
+            return with_unset(fields, unset) if is_exact else fields
+        case ["zoned", str(text), str(zone), 0 | 1 as fold]:
+            return _in_zone(datetime.fromisoformat(text), zone, fold)
+        case [str(name), str(text), str(zone), 0 | 1 as fold] if name in _TEXT_TYPES:
+            if not is_exact:
+                return text
+            exact, original = Text(text), msgspec.convert(text, _TEXT_TYPES[name])
+            exact.original = (
+                _in_zone(original, zone, fold) if isinstance(original, datetime | time) else original
+            )
+            return exact
+    raise ValueError("a value has an unknown mark")
+
+
+def _in_zone(value: Any, name: str, fold: int) -> Any:
+    """Put a time into the named zone. If this machine lacks the zone or has other rules for it, the time keeps its offset."""
+    value = value.replace(fold=fold)
+    with suppress(KeyError, OSError, ValueError):
+        if name and (zoned := value.replace(tzinfo=ZoneInfo(name))).utcoffset() == value.utcoffset():
+            return zoned
+    return value
+
+
+def unmarked(value: Any) -> Any:
+    """Return plain data without `Fields` and `Text`."""
+    kind = type(value)
+    if kind is dict or kind is Fields:
+        return {key: part if type(part) in SCALARS else unmarked(part) for key, part in value.items()}
+    if kind is list:
+        return [part if type(part) in SCALARS else unmarked(part) for part in value]
+    return str.__str__(value) if kind is Text else value
