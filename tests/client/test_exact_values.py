@@ -1,27 +1,229 @@
-"""Values outlast a restart of the embedded host with their classes and time zones (semantics W14, W27)."""
+"""Generated values arrive exactly as they were sent, by each carrier and through each record (semantics D6)."""
 
-import importlib
+import json
 import time
+from contextlib import contextmanager
+from datetime import UTC
 from pathlib import Path
 
+import pytest
+from exact_values import ACTS, TIMES, ZONES, Change, Contact, Desk, Relay, Size, described, generated
+from fastapi import FastAPI
+from fastapi.testclient import TestClient
+from hypothesis import given
+from hypothesis import strategies as st
+from test_doubts_for_people import typed
+
 import aip
+from aip.client.remote import Place, RemotePlatform
+from aip.errors import AIPError, ApprovalNeeded, InvalidPayload, Sleeping
+from aip.memory.persons import _texts
+from aip.runtime import codec, marks
+from aip.testing import application
 
-PLAN = Path(__file__).parent / "exact_values" / "plan.yaml"
+PLAN = {"apiVersion": "aip/v3", "metadata": {"name": "shop"}, "agents": {"desk": Desk, "relay": Relay}}
+SEEDS = range(8)
+EVENING = TIMES[2].replace(tzinfo=ZONES[0])
 
 
-def message_in(platform, id, *states):
-    while (message := platform.message(id))["state"] not in (*states, "failed"):
+def until(condition):
+    deadline = time.monotonic() + 120
+    while not (value := condition()):
+        assert time.monotonic() < deadline
         time.sleep(0.02)
-    return message
+    return value
 
 
-def test_a_state_a_step_and_an_event_come_back_equal_after_a_restart(tmp_path, monkeypatch):
-    monkeypatch.syspath_prepend(PLAN.parent)
-    payouts = importlib.import_module("payouts")
-    discount = payouts.Discount(discountUsd=30)
-    with aip.embed(PLAN, home=tmp_path) as platform:
-        id = platform.send("shop.clerk/a", {}, "settle")
-        assert message_in(platform, id, "scheduled", "asking")["error"]["code"] == "work.sleeping"
-    with aip.embed(PLAN, home=tmp_path) as platform:
-        platform.send_event("discount", discount)
-        assert message_in(platform, id, "done")["answer"] == repr([payouts.due(), payouts.due(), discount])
+def answer_of(platform, id):
+    view = until(lambda: (view := platform.message(id))["state"] in ("done", "failed") and view)
+    assert view["state"] == "done", view["error"]
+    return view["answer"]
+
+
+def approve(platform, **more):
+    (row,) = until(platform.approvals)
+    platform.as_user(8, app="shop", role="approver").approve(row["id"], **more)
+
+
+@pytest.fixture(scope="module")
+def hosts():
+    (web := FastAPI()).mount("/aip", aip.routes())
+    with application(plan=PLAN) as app, TestClient(web, "http://localhost") as browser:
+        key = json.loads(typed(app.platform, "project", "key", "default", "--role", "admin", "-o", "json"))["key"]
+        yield {
+            "local": app.platform,
+            "remote": RemotePlatform(Place("http://localhost/aip", key), transport=browser._transport),
+        }
+
+
+@pytest.fixture(params=["local", "remote"])
+def host(request):
+    return request.param
+
+
+@given(st.integers())
+def test_a_payload_without_its_marks_is_what_earlier_releases_hashed(seed):
+    value = {"change": generated(seed), "at": {EVENING}}
+    payload = codec.encode_exact(value)
+    assert codec.identity(payload) == codec.encode(value)
+    assert codec.encode_exact(codec.decode_exact(payload)) == payload
+    assert described(codec.unmarked(codec.decode_exact(payload))) == described(codec.decode(payload))
+
+
+@given(st.recursive(st.sampled_from(["unset", "zoned", "date", "Decimal", "", "../x", 0, 1, {}]), st.lists, max_leaves=5))
+def test_a_broken_mark_is_refused(parts):
+    with pytest.raises(InvalidPayload):
+        codec.decode_exact(codec.encode(marks.Mark("zoned", parts)))
+
+
+def test_erasure_finds_a_person_inside_a_marked_value():
+    assert "ada@example.org" in _texts(codec.encode_exact(Contact(email="ada@example.org")))
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_client_sends_and_gets_exact_values(hosts, host, seed):
+    platform, change, agent = hosts[host], generated(seed), f"shop.desk/{host}"
+    given, asked = {"change": change}, {"seed": seed}
+    (batched,) = platform.send_all([{"target": agent, "message": given, "capability": "look"}])
+    platform.call(agent, "keep", given)
+    arrived = {
+        "call": platform.call(agent, "look", given),
+        "stream": next(platform.stream(agent, "look_parts", given)),
+        "send": answer_of(platform, platform.send(agent, given, "look")),
+        "batch": answer_of(platform, batched),
+        "state": platform.call(agent, "kept"),
+        "part": described(next(platform.stream(agent, "give_parts", asked, result_type=Change))),
+    }
+    for name in ("give", "give_once", "give_per"):
+        for attempt in ("first", "repeated"):
+            key = f"{host} {name} {seed}"
+            result = platform.call(agent, name, asked, idempotency_key=key, result_type=Change)
+            arrived[f"{name} {attempt}"] = described(result)
+    assert arrived == dict.fromkeys(arrived, described(change))
+
+
+@pytest.mark.parametrize("seed", SEEDS[:3])
+def test_a_result_that_was_waited_for_is_exact(hosts, host, seed):
+    platform, seed = hosts[host], seed + 100 * len(host)
+
+    def call():
+        return platform.call("shop.desk/a", "give_later", {"seed": seed}, idempotency_key=str(seed), result_type=Change)
+
+    with pytest.raises(Sleeping) as waits:
+        call()
+    platform.send_event(f"give-{seed}")
+    plain = answer_of(platform, waits.value.details["message_id"])
+    assert described(plain) == described(codec.decode(codec.encode_exact(generated(seed))))
+    assert described(call()) == described(generated(seed))
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("work", ["plain", "durable"])
+def test_an_agent_passes_on_exact_values(hosts, work, seed):
+    platform, change, key = hosts["local"], generated(seed), f"{work}-{seed}"
+    id = platform.send("shop.relay/a", {"change": change, "key": key}, work)
+    if work == "durable":  # The rest of the work is a replay.
+        until(lambda: platform.message(id)["state"] in ("sleeping", "failed"))
+        hosts["remote" if seed % 2 else "local"].send_event(key, change)
+    arrived = answer_of(platform, id)
+    arrived["message"] = answer_of(platform, arrived["message"])
+    assert arrived == dict.fromkeys(arrived, described(change))
+
+
+def test_a_receiver_without_a_type_gets_plain_data_with_its_zones(hosts, host):
+    change = Change(at=EVENING)
+    plain = codec.decode(codec.encode(change)) | {"at": EVENING}
+    assert hosts[host].call("shop.desk/a", "untyped", {"change": change}) == described(plain)
+    assert described(hosts[host].call("shop.desk/a", "give", {"seed": 1})) == described(
+        codec.decode(codec.encode_exact(generated(1)))
+    )
+
+
+def test_unset_fields_follow_their_model_when_a_validator_sorts(hosts):
+    contacts = [Contact(email="b", phone=None), Contact(email="a")]
+    assert hosts["local"].call("shop.desk/a", "ordered", {"contacts": contacts}) == described(contacts[::-1])
+
+
+@pytest.mark.parametrize("answer", [Size(width=2), {"width": 2}])
+def test_an_answer_leaves_the_other_fields_unset(hosts, host, answer):
+    platform = hosts[host]
+    assert platform.call("shop.desk/a", "ask", answers={"size": answer}) == described(Size(width=2))
+    id = platform.send("shop.desk/a", {}, "ask")
+    until(lambda: platform.message(id)["state"] == "asking")
+    platform.answer_message(id, {"size": answer})
+    assert answer_of(platform, id) == described(Size(width=2))
+
+
+def test_a_correction_changes_only_what_the_approver_has_changed(hosts):
+    platform = hosts["local"]
+    change = Change(at=EVENING, contact=Contact(phone="1"), others=(Contact(phone="3"), Contact(phone="4")))
+    id = platform.send("shop.desk/a", {"change": change}, "approved")
+    shown = codec.as_json(change)
+    shown["contact"]["phone"] = "2"
+    del shown["others"][0]
+    approve(platform, arguments={"change": shown, "note": ""})
+    corrected = Change(at=EVENING, contact=Contact(phone="2"), others=(Contact(phone="4"),))
+    assert answer_of(platform, id) == described(corrected)
+
+
+def test_a_time_in_a_key_must_be_in_utc(hosts):
+    assert "2027-04-01" in hosts["local"].call("shop.relay/a", "once", {"at": EVENING.astimezone(UTC)})
+    with pytest.raises(AIPError, match="a time in a key must be in UTC"):
+        hosts["local"].call("shop.relay/a", "once", {"at": EVENING})
+
+
+@pytest.mark.parametrize("seed", SEEDS[:2])
+def test_a_plan_passes_exact_values_from_its_input_and_between_tasks(hosts, tmp_path, seed):
+    def look(value):
+        return {"agent": "desk", "capability": "look", "with": {"change": f"${{{{ {value} }}}}"}}
+
+    tasks = {
+        "given": look("inputs.change"),
+        "give": {"agent": "desk", "capability": "give", "with": {"seed": seed}},
+        "passed": look("tasks.give.output"),
+        "each": look("item") | {"for_each": "${{ [tasks.give.output] }}"},
+    }
+    outputs = {name: f"${{{{ tasks.{name}.output }}}}" for name in ("given", "passed")}
+    plan = {
+        "apiVersion": "aip/v3",
+        "kind": "Plan",
+        "metadata": {"name": "batch"},
+        "inputs": {"change": {"type": "object"}},
+        "agents": {"desk": {"use": "exact_values:Desk"}},
+        "tasks": tasks,
+        "outputs": outputs | {"each": "${{ tasks.each.output[0] }}"},
+    }
+    (tmp_path / "exact_values.py").write_text(Path(__file__).with_name("exact_values.py").read_text())
+    (tmp_path / "plan.yaml").write_text(json.dumps(plan))
+    platform, change = hosts["local"], generated(seed)
+    arrived = platform.result(platform.submit(tmp_path / "plan.yaml", {"change": change}))
+    assert arrived == dict.fromkeys(arrived, described(change))
+
+
+@contextmanager
+def release_without_marks():
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(marks, "marked", lambda value, plain: value)
+        yield
+
+
+@pytest.mark.parametrize("work", ["acts", "durable_acts"])
+def test_work_that_has_begun_without_marks_acts_once(hosts, work):
+    platform = hosts["local"]
+
+    def call():
+        return platform.call("shop.relay/a", work, {"change": generated(2)}, idempotency_key=work)
+
+    platform.call("shop.desk/b", "book", {"at": EVENING.astimezone(UTC)})
+    ACTS.clear()
+    with release_without_marks(), pytest.raises(ApprovalNeeded) as waits:
+        call()
+    until(lambda: len(ACTS) == 4)
+    with pytest.raises(ApprovalNeeded) as again:
+        call()
+    assert again.value.details["message_id"] == waits.value.details["message_id"]
+    approve(platform)
+    answer_of(platform, waits.value.details["message_id"])
+    call()
+    answer_of(platform, platform.send("shop.desk/b", {}, "last"))
+    assert sorted(ACTS) == ["approved", "call", "keyed", "send", "tell"]

@@ -1,4 +1,4 @@
-"""The objects in a message arrive equal, or a warning or an error names what plain data cannot carry (semantics D6)."""
+"""The objects in a message arrive equal, or an error names what plain data cannot carry (semantics D6)."""
 
 import json
 from datetime import datetime
@@ -12,9 +12,9 @@ from pydantic import AfterValidator, BaseModel, Field
 
 import aip
 from aip.client.interface import CallRequest, PlatformAPI, Sent
+from aip.client.typed_results import converter
 from aip.errors import InputNeeded, InvalidPayload
 from aip.models.structured_output import Output
-from aip.runtime.transcripts.message_values import _warn
 from aip.testing import platform
 
 
@@ -105,11 +105,19 @@ async def test_the_receiver_refuses_a_union_and_the_sender_a_validator():
     ],
     ids=["message", "inputs", "answers"],
 )
-def test_a_client_warns_of_messages_inputs_and_answers(send, caplog):
-    _warn.cache_clear()
-    send({"price": Price(cents=1000)})
-    assert "Price.cents is sent as plain data" in caplog.text
-    _warn.cache_clear()
+def test_a_client_refuses_messages_inputs_and_answers(send):
+    with pytest.raises(InvalidPayload, match=r"Price\.cents is sent as plain data"):
+        send({"price": Price(cents=1000)})
+
+
+@pytest.mark.parametrize(
+    ("kind", "result", "finding"),
+    [(Card | Account, {"number": "1"}, "may have been sent as Account"), (Price, {"cents": 1200}, "reads back")],
+)
+def test_a_result_that_may_have_changed_is_refused_with_its_plain_data(kind, result, finding):
+    with pytest.raises(InvalidPayload, match=finding) as refused:
+        converter(kind, "till/a.pay")(result)
+    assert refused.value.details["result"] == result
 
 
 async def test_a_field_with_an_alias_never_falls_back_to_its_default():

@@ -104,7 +104,8 @@ def _is_flat(kind: type) -> bool:
 def changes_of(written: Any, read: Any) -> Iterator[Difference]:
     """Yield the differences that a message does not have by design.
 
-    A message has no private or excluded fields. A zone without a name becomes an offset, and an object in a field without a type becomes a map.
+    A message has no private or excluded fields. A zone without a name becomes an offset, and an object in a field without a
+    type becomes a map.
     """
     for found in differences(written, read):
         is_untyped = type(found.read) in (dict, list) and type(found.written) is not type(found.read)
