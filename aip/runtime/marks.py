@@ -12,7 +12,8 @@ and the text. Everybody reads a time in its zone. The other marks are read only 
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import is_dataclass
 from datetime import date, datetime, time, timedelta
@@ -91,11 +92,7 @@ def marked(value: Any, plain: Callable[[Any], Any]) -> Any:
         return marked(msgspec.to_builtins(value, builtin_types=kept, enc_hook=Mark), plain)
     if isinstance(value, Enum | UUID | Ext | msgspec.Raw | bytearray | memoryview):
         return value
-    data = plain(value)
-    if hasattr(value, "model_fields_set"):
-        with suppress(TypeError):  # An overridden `model_dump` need not take this option.
-            data = _with_unset(data, value.model_dump(mode="python", exclude_unset=True))
-    return marked(data, plain)
+    return marked(_noting_unset(plain(value), value), plain)
 
 
 def _marked_key(key: Any) -> Any:
@@ -109,14 +106,29 @@ def _zone_name(value: Any) -> str:
     return getattr(zone, "key", None) or getattr(zone, "zone", None) or ""  # pytz calls it `zone`.
 
 
-def _with_unset(whole: Any, given: Any) -> Any:
-    """Compare the dump of a model with its dump without unset fields, and return the first with `Fields`."""
-    if type(whole) is dict and type(given) is dict:
-        fields = {key: _with_unset(part, given.get(key)) for key, part in whole.items()}
-        return with_unset(fields, [key for key in whole if key not in given])
-    if isinstance(whole, list | tuple) and type(given) is type(whole) and len(whole) == len(given):
-        return list(map(_with_unset, whole, given, strict=True))
-    return whole
+def _noting_unset(dumped: Any, value: Any) -> Any:
+    """Return the dump of `value`, with `Fields` in the place of each model that has unset fields."""
+    kind: Any = type(value)
+    if getattr(kind, "__pydantic_root_model__", False):
+        return _noting_unset(dumped, value.root)
+    if type(dumped) is dict and (hasattr(kind, "model_fields_set") or is_dataclass(kind)):
+        declared = getattr(kind, "__pydantic_fields__", {})
+        names = {field.serialization_alias: name for name, field in declared.items()} | {
+            name: name for name in declared
+        }
+        fields = {
+            key: part
+            if type(part) in SCALARS
+            else _noting_unset(part, getattr(value, str(names.get(key, key)), None))
+            for key, part in dumped.items()
+        }
+        given = getattr(value, "model_fields_set", declared)
+        return with_unset(fields, [key for key in dumped if key in names and names[key] not in given])
+    if type(dumped) is dict and isinstance(value, dict) and dumped.keys() == value.keys():
+        return {key: _noting_unset(part, value[key]) for key, part in dumped.items()}
+    if isinstance(dumped, list | tuple | deque) and isinstance(value, Sequence) and len(dumped) == len(value):
+        return list(map(_noting_unset, dumped, value, strict=True))
+    return dumped
 
 
 def with_unset(fields: dict[Any, Any], unset: list[Any]) -> dict[Any, Any]:

@@ -93,7 +93,9 @@ def generated(seed: int) -> Change:
 def described(value: Any) -> str:
     """Return a text that differs for any two values that a program could tell apart."""
     if isinstance(value, BaseModel) or is_dataclass(value):
-        return f"{type(value).__name__}{sorted(getattr(value, 'model_fields_set', ()))}{described(vars(value))}"
+        return (
+            f"{type(value).__name__}{sorted(getattr(value, 'model_fields_set', ()))}{described(vars(value))}"
+        )
     if isinstance(value, datetime | time):
         zone = getattr(value.tzinfo, "key", None)
         return f"{value.isoformat()} {zone} {value.fold if zone else ''}"
@@ -175,12 +177,20 @@ class Desk(aip.Agent):
 
     @aip.capability
     async def keep(self, change: Change, ctx: aip.Context) -> None:
-        await ctx.update("keep", lambda state: state.pending.append(change))
-        await ctx.update("again", lambda state: None)
+        await ctx.update(lambda state, kept: state.pending.append(kept), change)
+        await ctx.update(lambda state: None)
 
     @aip.capability
-    def kept(self) -> str:
-        return described(self.state.pending[-1])
+    async def kept(self, ctx: aip.Context) -> str:
+        return described((await ctx.state()).pending[-1])
+
+    @aip.capability
+    def contacts(self) -> list[Contact]:
+        return [Contact(phone="1"), Contact(email="a")]
+
+    @aip.capability
+    def all_of(self, seed: int) -> list[Change]:
+        return [generated(seed)]
 
     @aip.capability
     async def ask(self, ctx: aip.Context) -> str:
@@ -207,7 +217,10 @@ class Relay(aip.Agent):
 
     @aip.capability(durable=True)
     async def durable(self, change: Change, key: str, ctx: aip.Context) -> dict[str, Any]:
-        recorded = {"step": await ctx.step("same", same, change), "effect": await ctx.effect("same", same, change)}
+        recorded = {
+            "step": await ctx.step("same", same, change),
+            "effect": await ctx.effect("same", same, change),
+        }
         seen = await self.plain(change, key, ctx)
         recorded["event"] = await ctx.wait_for_event(key, Change)
         return seen | {name: described(value) for name, value in recorded.items()}

@@ -8,26 +8,31 @@ from pathlib import Path
 
 import pytest
 from exact_values import ACTS, TIMES, ZONES, Change, Contact, Desk, Relay, Size, described, generated
-from fastapi import FastAPI
 from fastapi.testclient import TestClient
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 from test_doubts_for_people import typed
 
-import aip
 from aip.client.remote import Place, RemotePlatform
+from aip.client.typed_results import converter
 from aip.errors import AIPError, ApprovalNeeded, InvalidPayload, Sleeping
+from aip.gateway.app import application as gateway
 from aip.memory.persons import _texts
 from aip.runtime import codec, marks
+from aip.runtime.transcripts import message_values
 from aip.testing import application
 
-PLAN = {"apiVersion": "aip/v3", "metadata": {"name": "shop"}, "agents": {"desk": Desk, "relay": Relay}}
+PLAN = {
+    "apiVersion": "aip/v3",
+    "metadata": {"name": "shop"},
+    "untrusted": "allow",
+    "agents": {"desk": Desk, "relay": Relay},
+}
 SEEDS = range(8)
 EVENING = TIMES[2].replace(tzinfo=ZONES[0])
 
 
 def until(condition):
-    deadline = time.monotonic() + 120
+    deadline = time.monotonic() + 20
     while not (value := condition()):
         assert time.monotonic() < deadline
         time.sleep(0.02)
@@ -42,17 +47,21 @@ def answer_of(platform, id):
 
 def approve(platform, **more):
     (row,) = until(platform.approvals)
-    platform.as_user(8, app="shop", role="approver").approve(row["id"], **more)
+    platform.as_user(8, app="shop", role="approver").decide_approval(row["id"], **more)
 
 
 @pytest.fixture(scope="module")
 def hosts():
-    (web := FastAPI()).mount("/aip", aip.routes())
-    with application(plan=PLAN) as app, TestClient(web, "http://localhost") as browser:
-        key = json.loads(typed(app.platform, "project", "key", "default", "--role", "admin", "-o", "json"))["key"]
+    with (
+        application(plan=PLAN) as app,
+        TestClient(gateway(app.platform.home, []), "http://localhost") as browser,
+    ):
+        key = json.loads(typed(app.platform, "project", "key", "default", "--role", "admin", "-o", "json"))[
+            "key"
+        ]
         yield {
             "local": app.platform,
-            "remote": RemotePlatform(Place("http://localhost/aip", key), transport=browser._transport),
+            "remote": RemotePlatform(Place("http://localhost", key), transport=browser._transport),
         }
 
 
@@ -70,10 +79,20 @@ def test_a_payload_without_its_marks_is_what_earlier_releases_hashed(seed):
     assert described(codec.unmarked(codec.decode_exact(payload))) == described(codec.decode(payload))
 
 
-@given(st.recursive(st.sampled_from(["unset", "zoned", "date", "Decimal", "", "../x", 0, 1, {}]), st.lists, max_leaves=5))
+@given(
+    st.recursive(
+        st.sampled_from(["unset", "zoned", "date", "Decimal", "", "../x", 0, 1, {}]), st.lists, max_leaves=5
+    )
+)
 def test_a_broken_mark_is_refused(parts):
     with pytest.raises(InvalidPayload):
         codec.decode_exact(codec.encode(marks.Mark("zoned", parts)))
+
+
+@given(st.integers())
+def test_a_declared_type_reads_back_the_exact_value(seed):
+    read = converter(Change, "a test")(codec.decode_exact(codec.encode_exact(generated(seed))))
+    assert described(read) == described(generated(seed))
 
 
 def test_erasure_finds_a_person_inside_a_marked_value():
@@ -107,7 +126,9 @@ def test_a_result_that_was_waited_for_is_exact(hosts, host, seed):
     platform, seed = hosts[host], seed + 100 * len(host)
 
     def call():
-        return platform.call("shop.desk/a", "give_later", {"seed": seed}, idempotency_key=str(seed), result_type=Change)
+        return platform.call(
+            "shop.desk/a", "give_later", {"seed": seed}, idempotency_key=str(seed), result_type=Change
+        )
 
     with pytest.raises(Sleeping) as waits:
         call()
@@ -123,7 +144,7 @@ def test_an_agent_passes_on_exact_values(hosts, work, seed):
     platform, change, key = hosts["local"], generated(seed), f"{work}-{seed}"
     id = platform.send("shop.relay/a", {"change": change, "key": key}, work)
     if work == "durable":  # The rest of the work is a replay.
-        until(lambda: platform.message(id)["state"] in ("sleeping", "failed"))
+        until(lambda: platform.message(id)["state"] in ("scheduled", "failed"))
         hosts["remote" if seed % 2 else "local"].send_event(key, change)
     arrived = answer_of(platform, id)
     arrived["message"] = answer_of(platform, arrived["message"])
@@ -147,7 +168,8 @@ def test_unset_fields_follow_their_model_when_a_validator_sorts(hosts):
 @pytest.mark.parametrize("answer", [Size(width=2), {"width": 2}])
 def test_an_answer_leaves_the_other_fields_unset(hosts, host, answer):
     platform = hosts[host]
-    assert platform.call("shop.desk/a", "ask", answers={"size": answer}) == described(Size(width=2))
+    asked = platform.call("shop.desk/a", "ask", on_question=lambda _: answer)
+    assert asked == described(Size(width=2))
     id = platform.send("shop.desk/a", {}, "ask")
     until(lambda: platform.message(id)["state"] == "asking")
     platform.answer_message(id, {"size": answer})
@@ -173,30 +195,12 @@ def test_a_time_in_a_key_must_be_in_utc(hosts):
 
 
 @pytest.mark.parametrize("seed", SEEDS[:2])
-def test_a_plan_passes_exact_values_from_its_input_and_between_tasks(hosts, tmp_path, seed):
-    def look(value):
-        return {"agent": "desk", "capability": "look", "with": {"change": f"${{{{ {value} }}}}"}}
-
-    tasks = {
-        "given": look("inputs.change"),
-        "give": {"agent": "desk", "capability": "give", "with": {"seed": seed}},
-        "passed": look("tasks.give.output"),
-        "each": look("item") | {"for_each": "${{ [tasks.give.output] }}"},
-    }
-    outputs = {name: f"${{{{ tasks.{name}.output }}}}" for name in ("given", "passed")}
-    plan = {
-        "apiVersion": "aip/v3",
-        "kind": "Plan",
-        "metadata": {"name": "batch"},
-        "inputs": {"change": {"type": "object"}},
-        "agents": {"desk": {"use": "exact_values:Desk"}},
-        "tasks": tasks,
-        "outputs": outputs | {"each": "${{ tasks.each.output[0] }}"},
-    }
-    (tmp_path / "exact_values.py").write_text(Path(__file__).with_name("exact_values.py").read_text())
-    (tmp_path / "plan.yaml").write_text(json.dumps(plan))
+def test_a_plan_passes_exact_values_from_its_input_and_between_tasks(hosts, seed):
     platform, change = hosts["local"], generated(seed)
-    arrived = platform.result(platform.submit(tmp_path / "plan.yaml", {"change": change}))
+    arrived = platform.result(
+        platform.submit(Path(__file__).with_name("exact_values.yaml"), {"change": change, "seed": seed})
+    )
+    assert arrived.pop("filtered") == described([Contact(phone="1")])
     assert arrived == dict.fromkeys(arrived, described(change))
 
 
@@ -204,6 +208,7 @@ def test_a_plan_passes_exact_values_from_its_input_and_between_tasks(hosts, tmp_
 def release_without_marks():
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(marks, "marked", lambda value, plain: value)
+        patch.setattr(message_values, "check_sent", lambda value: None)
         yield
 
 

@@ -112,7 +112,10 @@ def test_a_client_refuses_messages_inputs_and_answers(send):
 
 @pytest.mark.parametrize(
     ("kind", "result", "finding"),
-    [(Card | Account, {"number": "1"}, "may have been sent as Account"), (Price, {"cents": 1200}, "reads back")],
+    [
+        (Card | Account, {"number": "1"}, "may have been sent as Account"),
+        (Price, {"cents": 1200}, "reads back"),
+    ],
 )
 def test_a_result_that_may_have_changed_is_refused_with_its_plain_data(kind, result, finding):
     with pytest.raises(InvalidPayload, match=finding) as refused:

@@ -38,6 +38,8 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 from ...base.formats.json_schema import VALUE_DEPTH_MAX, kind_of
 from ...base.formats.text_file import nearest
+from ...runtime import codec
+from ...runtime.marks import with_unset
 from .cel import (
     CASES,
     EXPRESSION_CHARS_MAX,
@@ -153,6 +155,7 @@ class Expression:
         for path in self._projection:
             _project(scope, path, seen)
         self._check_cost(self.tree, seen)
+        sent, seen = seen, codec.unmarked(seen)
         try:
             context = cel.Context(variables=seen, functions=self._functions) if self._functions else seen
             value = self._program.execute(context)
@@ -160,7 +163,20 @@ class Expression:
             raise
         except BaseException as error:  # noqa: BLE001 - a panic of the library derives from BaseException
             self._fail(error, scope)
-        return self._plain(value, 0)
+        value = self._plain(value, 0)
+        return value if sent is seen else self._with_unset(value, _unset_by_content(sent))
+
+    def _with_unset(self, value: Any, known: Mapping[bytes, set[tuple[str, ...]]]) -> Any:
+        """Give each map that the expression has passed on, as `filter` does, the unset fields that it has had."""
+        if isinstance(value, list):
+            return [self._with_unset(item, known) for item in value]
+        if not isinstance(value, dict):
+            return value
+        unset, *others = known.get(_content(value), [()])
+        if others:
+            problem = "two objects that it reads differ only in which fields are set"
+            raise ExpressionFailed(problem, self.text, hint="pass the objects by a plain reference")
+        return with_unset({key: self._with_unset(part, known) for key, part in value.items()}, list(unset))
 
     def _compile(self, source: str) -> None:
         try:
@@ -258,6 +274,23 @@ class Expression:
             return f"{value.total_seconds():.6f}".rstrip("0").rstrip(".") + "s"
         hint = "convert it with string()" if not isinstance(value, dict) else "keys must be strings"
         raise ExpressionFailed(f"the result, {kind_of(value)}, is not JSON", self.text, hint=hint)
+
+
+def _content(fields: Any) -> bytes:
+    return json.dumps(codec.as_json(fields), sort_keys=True).encode()
+
+
+def _unset_by_content(value: Any) -> dict[bytes, set[tuple[str, ...]]]:
+    """Return the names of the unset fields of each model in `value`, by the model's content."""
+    known: dict[bytes, set[tuple[str, ...]]] = {}
+    waiting = [value]
+    while waiting:
+        if isinstance(part := waiting.pop(), dict):
+            known.setdefault(_content(part), set()).add(tuple(getattr(part, "unset", ())))
+            waiting += part.values()
+        elif isinstance(part, list):
+            waiting += part
+    return known
 
 
 @lru_cache(maxsize=EXPRESSIONS_CACHED_MAX)

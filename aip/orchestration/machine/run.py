@@ -297,7 +297,7 @@ class RunMachine:
 
     def output(self, task: str) -> Any:
         """Return the task's output, or None if it has none."""
-        return self._step.scopes.output(self.run.tasks[task])
+        return codec.unmarked(self._step.scopes.output(self.run.tasks[task]))
 
     def key_of(self, task: TaskRun, unit: int) -> str:
         """Return the idempotency key of the task's unit of work `unit`. Raises `AIPError`."""

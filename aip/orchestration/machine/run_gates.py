@@ -7,6 +7,7 @@ from collections.abc import Mapping
 import msgspec
 
 from ...errors import AIPError, ErrorRecord, to_record
+from ...runtime import codec
 from ...runtime.waits import AnyWait, ApprovalWait, ExternalEventWait, records
 from . import run_events as ev, run_messages as msg
 from .alarms import wakes_at_s
@@ -33,7 +34,7 @@ def open_gate(step: RunStep, task: TaskRun) -> None:
     gate = task.spec.gate
     assert gate is not None
     try:
-        value = gate.question.evaluate(step.scopes.base(task))
+        value = codec.unmarked(gate.question.evaluate(step.scopes.base(task)))
     except AIPError as error:
         step.end(task, TaskState.FAILED, located(task, None, to_record(error)))
         return

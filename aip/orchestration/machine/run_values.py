@@ -213,7 +213,7 @@ class Scopes:
         template = task.spec.idempotency_key
         if template is None:
             return default_key(self._run.id, task.name, unit, task.generation)
-        key = template.evaluate(scope)
+        key = codec.unmarked(template.evaluate(scope))
         if isinstance(key, str) and (reason := why_not_across_runs(task.spec, key)):
             raise InvalidPayload(reason[0], hint=reason[1], position=str(task.spec.position))
         if key and isinstance(key, str):
@@ -237,7 +237,7 @@ class Scopes:
         assert task.units is not None
         voters = task.spec.voter_count
         values = task.units.values[item * voters : (item + 1) * voters]
-        return [None if value is None else self.open(value) for value in values]
+        return [None if value is None else codec.unmarked(self.open(value)) for value in values]
 
     def output(self, task: TaskRun) -> Any:
         if task.expired:

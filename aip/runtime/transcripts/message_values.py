@@ -74,20 +74,16 @@ def check_sent(value: Any) -> None:
             raise InvalidPayload(change, hint=f"{cure}; or send a dict")
 
 
-def _changes_in_transit(value: Any, by_name: bool | None = None) -> Iterator[tuple[str, str]]:
+def _changes_in_transit(value: Any) -> Iterator[tuple[str, str]]:
     if not has_fields(kind := type(value)):
         for part in value if isinstance(value, set | frozenset) else (parts_of(value) or {}).values():
             if codec.has_objects(part):
-                yield from _changes_in_transit(part, by_name)
+                yield from _changes_in_transit(part)
     elif record_fit.is_authors_class(kind) and not _is_flat(kind):
         # The encoder refuses what cannot be sent, and the receiver refuses what does not validate.
         with suppress(Exception):
-            plain = codec.decode_exact(codec.encode_exact(value))
-            validate = adapter_of(kind).validate_python
-            try:
-                _, read = _with_marks(plain, functools.partial(validate, by_name=by_name), kind)
-            except ValueError:
-                _, read = _with_marks(plain, functools.partial(validate, by_name=True), kind)
+            validate = functools.partial(adapter_of(kind).validate_python, by_name=True)
+            _, read = _with_marks(codec.decode_exact(codec.encode_exact(value)), validate, kind)
             yield from _described(value, read)
 
 
@@ -135,7 +131,7 @@ def _described(written: Any, read: Any) -> Iterator[tuple[str, str]]:
         cure = (
             _TAG
             if type(found.written) is not type(found.read)
-            else f"make its validator idempotent and its serializer exact; if it has an alias, {_BY_NAME}"
+            else "make its validator idempotent and its serializer exact"
         )
         yield f"{found.place} is sent as plain data, which its class reads back {found.change}", cure
 
@@ -163,7 +159,7 @@ class Receiver:
         """Return the value that `validate` makes of a result of `codec.decode_exact`. Raises `InvalidPayload`."""
         plain, value = _with_marks(sent, validate, self._annotation)
         self.check(plain, value, what, refuses, by_name=by_name)
-        for change, cure in _changes_in_transit(value, by_name=True) if refuses >= Refuses.CHANGES else ():
+        for change, cure in _changes_in_transit(value) if refuses >= Refuses.CHANGES else ():
             raise InvalidPayload(f"{what}: {change}", hint=cure)
         return value
 
