@@ -210,7 +210,7 @@ class Relay(aip.Agent):
         return {
             "call": await ctx.call("desk/a", "look", given),
             "own": await ctx.call_own("look", given),
-            "stream": [part async for part in ctx.stream("desk/a", "look_parts", given)][0],
+            "stream": "".join([part async for part in ctx.stream("desk/a", "look_parts", given)]),
             "tell": await ctx.call(f"desk/told-{key}", "last"),
             "message": await ctx.send("desk/a", given, "look"),
         }
@@ -238,7 +238,8 @@ class Relay(aip.Agent):
         await ctx.tell("desk/b", "act", {"change": own, "road": "tell"})
         await ctx.send("desk/b", {"change": own, "road": "send"}, "act")
         await ctx.call("desk/b", "book", {"at": zoned})
-        await ctx.call("desk/b", "approved", {"change": own})
+        # An approval covers the text that was shown. A time in its zone is another text, and is asked for again.
+        await ctx.call("desk/b", "approved", {"change": Change(contact=Contact(phone="2"))})
 
     @aip.capability(durable=True)
     async def durable_acts(self, change: Change, ctx: aip.Context) -> None:

@@ -61,7 +61,7 @@ Sdk = openai_agents.agent_of(agents.Agent(name="sdk"), **shared)
 Keeping = openai_agents.agent_of(agents.Agent(name="keeping"), context=lambda ctx: Visit(), **shared)
 Typed = pydantic.agent_of(pydantic_ai.Agent(name="typed"), **shared)
 """
-V2 = "apiVersion: aip/v3"
+HEADER = "apiVersion: aip/v3"
 Serve = Callable[..., None]
 
 
@@ -110,13 +110,13 @@ def approve(platform: Platform, turn: dict[str, Any]) -> str:
 def test_overtaken_turns_pay_once_after_summaries_new_code_and_a_killed_broker(
     platform: Platform, serve: Serve, tmp_path: Path
 ) -> None:
-    serve("patient", V2, "brief")
+    serve("patient", HEADER, "brief")
     first = say(platform, "refund A1", agent="patient.brief")
     assert [say(platform, text, first)["answer"] for text in "ab"] == ["Well: a", "Well: b"]
     second = say(platform, "refund B2", first)
     assert [say(platform, text, first)["state"] for text in "cde"] == ["done"] * 3
     assert approve(platform, first) == "Well: paid A1"
-    serve("patient", V2, "brief", AGENTS.replace("Version 1", "Version 2"))
+    serve("patient", HEADER, "brief", AGENTS.replace("Version 1", "Version 2"))
     kill9(broker := pids(platform)["broker"])
     until(lambda: pids(platform).get("broker") not in (None, broker))
     assert approve(platform, second) == "Well: paid B2"
@@ -125,15 +125,15 @@ def test_overtaken_turns_pay_once_after_summaries_new_code_and_a_killed_broker(
 
 
 @pytest.mark.nightly
-def test_v1_chat_explains_a_blocked_turn_and_the_terminal_continues(platform: Platform, serve: Serve) -> None:
-    serve("orderly", "apiVersion: aip/v3")
+def test_a_blocking_chat_explains_a_blocked_turn_and_the_terminal_continues(platform: Platform, serve: Serve) -> None:
+    serve("orderly", f"{HEADER}\nchat_approvals: blocking")
     first = say(platform, "refund A1", agent="orderly.support")
     assert say(platform, "Hello?", first)["state"] == "accepted"
     *_, unanswered = platform.chat.conversation(first["conversation"])["messages"]
     assert (
         unanswered["notice"] == "This message is answered after an earlier one, which waits for an approval."
     )
-    serve("orderly", "apiVersion: aip/v3\nchat_approvals: background")
+    serve("orderly", HEADER)
     assert approve(platform, first) == "Well: paid A1"
     # The broker reads the types of agents again within a second.
     until(lambda: say(platform, "refund B2", agent="orderly.support").get("in_background"))
@@ -153,7 +153,7 @@ def test_adapted_agents_go_on_unless_they_keep_values_between_turns(
     platform: Platform, serve: Serve, tmp_path: Path
 ) -> None:
     agents = "graph sdk typed stateful keeping"
-    serve("adapting", V2, agents, AGENTS + ADAPTED)
+    serve("adapting", HEADER, agents, AGENTS + ADAPTED)
     for agent in agents.split():
         first = say(platform, f"refund {agent}", agent=f"adapting.{agent}")
         second = say(platform, "recall", first)

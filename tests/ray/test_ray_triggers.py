@@ -104,7 +104,7 @@ def deliver(gateway, path, id, data, age_s=0, key=SECRET):
 def reached(platform, id, state="done"):
     until(lambda: platform.message(id)["state"] not in {"accepted", "working", "held"} - {state})
     found = platform.message(id)
-    assert found["state"] == state, found["error"]
+    assert found["state"] == state, found["error"] or found["answer"]
     return found
 
 
@@ -288,8 +288,9 @@ def test_payables_works_under_the_strict_policy_with_its_rules(running, gateway,
     calls = [
         ("search_knowledge", {"query": "discount"}),
         ("load_skill", {"name": "reminders"}),
-        ("add_invoice", {"invoice": INVOICE}),
-        ("pay", {"number": "A17", "usd": 80}),
+        # Other tests on this platform spend the business key of A17.
+        ("add_invoice", {"invoice": {**INVOICE, "number": "S17"}}),
+        ("pay", {"number": "S17", "usd": 80}),
     ]
 
     def clerk(request):

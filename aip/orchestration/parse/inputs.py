@@ -19,6 +19,7 @@ from typing import Any
 from ...base.formats.json_schema import violations
 from ...base.formats.text_file import nearest, quoted_kind
 from ...errors import UsageError
+from ...runtime.marks import with_unset
 from ..plan import InputSpec, Plan
 from .document import Node
 from .problem import quoted
@@ -187,9 +188,10 @@ def _with_absolute_paths(value: Any, schema: Any, base: Path) -> Any:
         return [_with_absolute_paths(item, schema.get("items"), base) for item in value]
     if isinstance(value, dict):
         properties, other = schema.get("properties", {}), schema.get("additionalProperties")
-        return {
+        fields = {
             key: _with_absolute_paths(item, properties.get(key, other), base) for key, item in value.items()
         }
+        return with_unset(fields, getattr(value, "unset", []))
     if schema.get("format") == "path" and isinstance(value, str):
         return str(base / Path(value).expanduser())
     return value

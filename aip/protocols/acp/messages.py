@@ -24,7 +24,7 @@ from starlette.responses import Response
 
 from ...errors import AIPError, UsageError
 from ...runtime.batcher import REQUESTS_MAX
-from ...runtime.codec import as_json, decode
+from ...runtime.codec import as_json, decode_exact
 from ..message_bodies import Address, Draft, RequestBody, SettleBody, SubscribeBody, TakeBody
 
 # Maps each message state to the delivery status that a client is shown. Every message ends in one of the last five states.
@@ -124,7 +124,7 @@ def _read(given: Any, key: str) -> Draft | AIPError:
     """Parse one message to send, or return its error. `key` is the idempotency key to use if the message has none."""
     try:
         if isinstance(given, dict) and "msgpack" in given:
-            given = decode(Packed.model_validate(given).msgpack)
+            given = decode_exact(Packed.model_validate(given).msgpack)
         sent = Send.model_validate(given)
     except AIPError as error:
         return error
