@@ -11,7 +11,7 @@ import msgspec
 
 from ..errors import AIPError, InvalidPayload
 from ..file import LEFT_OUT, File, from_base64, is_link, load, opened, with_links
-from ..runtime import codec
+from ..runtime import codec, marks
 from .context import Context, Turn
 from .folders import workspace_of
 
@@ -36,7 +36,7 @@ def _linked(value: Any) -> tuple[bytes, list[File]]:
         return item.link
 
     try:
-        return msgspec.msgpack.encode(value, enc_hook=plain), files
+        return msgspec.msgpack.encode(marks.marked(value, plain), enc_hook=plain), files
     except TypeError as error:
         raise InvalidPayload(f"a value that may contain files cannot be serialised: {error}") from None
 
@@ -109,7 +109,7 @@ async def answer_with_files(turn: Turn, answer: Any, is_effect: bool = False) ->
         if not is_effect:
             raise
         return answer  # Storing the files failed, but the effect has happened. Keep the bytes in its result.
-    return codec.decode(encoded)
+    return codec.decode_exact(encoded)
 
 
 async def attached(turn: Turn, prompt: str, files: Sequence[File], agent: Any) -> str:

@@ -249,7 +249,9 @@ class Draft:
 
     def _read_back(self) -> tuple[bytes, list[Difference]]:
         adapter = adapter_of(type(self._instance).State)
-        plain = codec.encode(adapter.dump_python(self.state, round_trip=True, warnings=False))
+        dumped = adapter.dump_python(self.state, round_trip=True, warnings=False)
+        # A state without fields has no exact values, so its plain data keeps the time zones.
+        plain = codec.encode(dumped, is_exact=not has_fields(type(self.state)))
         return plain, list(differences(self.state, _validated(self._instance, self._agent, plain)))
 
     def _leaf(self, difference: Difference) -> list[Any] | None:

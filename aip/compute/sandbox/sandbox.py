@@ -366,7 +366,7 @@ def _about(ctx: Context, restored: Any) -> wire.About:
         ctx.idempotency_key,
         dict(ctx.labels),
         None if left_s == float("inf") else left_s,
-        None if restored is None else codec.encode(restored),
+        None if restored is None else codec.encode_exact(restored),
         ctx.principal.id,
         ctx.principal.roles,
         dict(ctx.principal.attributes),

@@ -52,7 +52,7 @@ def marked(agent: object, state: Any, exact: bytes = b"") -> Any:
     if (memory := _MEMORIES.get(id(agent))) is None:
         return state
     if memory.declared is not None:
-        memory.declared = Stored(codec.encode(state), exact)
+        memory.declared = Stored(codec.encode_exact(state), exact)
     more = {key: part for key, part in ((_UPDATES, memory.updates), (_EXACT, exact)) if part}
     return {_STATE: state, _MARKS: {}, **more} if more else state
 
@@ -62,7 +62,7 @@ def declare(agent: object, state: Any) -> None:
     if getattr(agent, "State", None) is not None:
         # A state that cannot be encoded stays undeclared, and `ctx.update` then says so.
         with contextlib.suppress(InvalidPayload):
-            memory, plain = memory_of(agent), codec.encode(state)
+            memory, plain = memory_of(agent), codec.encode_exact(state)
             old = memory.declared or Stored(plain)
             memory.declared = Stored(plain, old.exact, old.plain if old.exact and old.plain != plain else b"")
 
@@ -78,5 +78,5 @@ def restored(agent: object, saved: Any) -> Any:
     if state is not saved and _UPDATES in saved:
         memory_of(agent).updates = saved[_UPDATES]
     if state is not saved and _EXACT in saved and hasattr(agent, "State"):
-        memory_of(agent).declared = Stored(codec.encode(state), saved[_EXACT])
+        memory_of(agent).declared = Stored(codec.encode_exact(state), saved[_EXACT])
     return state

@@ -173,4 +173,5 @@ def _with_successors(state: bytes) -> bytes:
 # it includes (`durable/state_marks.py`). Version 8 adds the effect status `made`. Version 9 adds logs of acts, effects that
 # replicas and runs share, and twins that were taken over. Version 10 adds the exact values of a `State`, and version 11
 # the `UpdateRecord`. Version 12 stores each effect with its request (`effect_record.py`), and version 13 adds business keys.
-FORM = Form((Lift(state=_with_successors), *(Lift(),) * 11))
+# Version 14 adds marks in results (`marks.py`), and the unset fields of a `State`.
+FORM = Form((Lift(state=_with_successors), *(Lift(),) * 12))

@@ -107,10 +107,10 @@ _snapshot = msgspec.msgpack.Decoder(tuple[dict[str, Log], Days, dict[str, Client
 # steps that update an agent's state, and digests of the data that a framework's context held before a call. Version 7 adds the
 # deadlines of time-outs, the answers of `ctx.patched`, and the changes to LangGraph's `configurable`. Version 8 adds the lengths
 # of time-outs that have expired. Version 9 adds the calls of clients. Version 10 has attempts that name their rules.
-# Version 11 has attempts with the tag `B`, which have the only rules.
+# Version 11 has attempts with the tag `B`, which have the only rules. Version 12 adds marks in values (`marks.py`).
 _WITH_CALLS = Lift(state=lambda state: _encode((*msgspec.msgpack.decode(state, type=list[msgspec.Raw]), {})))
 FORM = Form(
-    (Lift(state=lambda logs: _encode((msgspec.Raw(logs), {}))), *(Lift(),) * 6, _WITH_CALLS, Lift(), Lift())
+    (Lift(state=lambda logs: _encode((msgspec.Raw(logs), {}))), *(Lift(),) * 6, _WITH_CALLS, *(Lift(),) * 3)
 )
 
 

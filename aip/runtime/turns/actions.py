@@ -542,7 +542,7 @@ class Actions:
 
     async def checkpoint(self, state: Any, logged: Logged | None = None) -> None:
         turn = self.turn
-        data = codec.encode(state, turn.cell.limits)
+        data = codec.encode_exact(state, turn.cell.limits)
         if len(data) > turn.cell.limits.checkpoint_bytes_max:
             raise InvalidPayload(f"checkpoint of {len(data)} bytes exceeds the limit `checkpoint_bytes_max`")
         activation = turn.activation
