@@ -30,7 +30,7 @@ CODE = 1
 SIGN = b"\xc1aip"  # Each mark begins with these bytes, so a payload without them has no marks.
 UNSET, ZONED = "unset", "zoned"
 SCALARS = frozenset({type(None), bool, int, float, str, bytes})
-_TEXT_TYPES = {
+_TEXT_TYPES: dict[str, type[Any]] = {
     "Decimal": Decimal,
     "UUID": UUID,
     "date": date,

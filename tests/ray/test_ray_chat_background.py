@@ -125,7 +125,9 @@ def test_overtaken_turns_pay_once_after_summaries_new_code_and_a_killed_broker(
 
 
 @pytest.mark.nightly
-def test_a_blocking_chat_explains_a_blocked_turn_and_the_terminal_continues(platform: Platform, serve: Serve) -> None:
+def test_a_blocking_chat_explains_a_blocked_turn_and_the_terminal_continues(
+    platform: Platform, serve: Serve
+) -> None:
     serve("orderly", f"{HEADER}\nchat_approvals: blocking")
     first = say(platform, "refund A1", agent="orderly.support")
     assert say(platform, "Hello?", first)["state"] == "accepted"

@@ -207,7 +207,7 @@ def test_an_end_user_has_the_chat_and_nothing_else(
         "Rename…",
         "Delete…",
         "Attach",
-        "Stop",
+        "Withdraw",
         "Send",
     }
     assert hers.get_by_role("navigation", name="Console").get_by_role("link").all_inner_texts() == ["aip"]
@@ -316,7 +316,7 @@ def test_chat_pages_have_no_accessibility_violations(
     turn.get_by_role("button", name="Transcript").click()
     turn.get_by_role("list", name="Steps").wait_for()
     check("approval and transcript")
-    page.get_by_role("button", name="Stop the answer").click()
+    page.get_by_role("button", name="Withdraw").click()
     go_to(page, "Services")
     page.get_by_role("region", name="lamps").wait_for()
     check("services")

@@ -125,7 +125,9 @@ def payables(running: Platform, home: Home, people: People, tmp_path_factory: An
     # These tests need many approvals for one invoice, which its business key would prevent.
     agent = plan.parent / "src" / "payables" / "agent.py"
     # They also pay it again, which would be a failure.
-    agent.write_text(agent.read_text().replace(' once_per="number",', "").replace("raise aip.EffectFailed", "return str"))
+    agent.write_text(
+        agent.read_text().replace(' once_per="number",', "").replace("raise aip.EffectFailed", "return str")
+    )
     with scripted(clerk) as model:
         text = plan.read_text().replace("http://127.0.0.1:8080/v1", model.url)
         plan.write_text(

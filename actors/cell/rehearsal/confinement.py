@@ -65,7 +65,7 @@ from aip.runtime.guard.conversations import conversation_key
 from aip.runtime.guard.credential import Claims, attributes_of, end_after
 from aip.runtime.hosting.cell import Cell
 from aip.runtime.new_message import NewMessage
-from aip.runtime.ports import Activated, Claim, ClaimChange, EffectGrant, Logged
+from aip.runtime.ports import Act, Activated, Attempted, Claim, ClaimChange, EffectGrant, Logged
 from aip.runtime.terms import Approval, Terms
 from aip.runtime.transcripts import lifetime
 from aip.runtime.transcripts.files import TranscriptFiles
@@ -347,6 +347,22 @@ class _Checkpoints(ShardCheckpoints):
     ) -> EffectGrant:
         """Find nothing, and leave no mark, since no attempt comes before or after a rehearsed turn."""
         return EffectGrant("go")
+
+    async def count_tries(
+        self, agent: str, incarnation: int, key: str, at_least: int, syncs: bool = True
+    ) -> int:
+        return at_least
+
+    async def read_acts(self, agent: str, incarnation: int, key: str, attempt: str = "") -> list[Act]:
+        return []
+
+    async def add_acts(
+        self, agent: str, incarnation: int, to: Attempted, acts: list[Act], syncs: bool
+    ) -> None:
+        """Log nothing. The shard would fence an agent that it does not know, which would then start again without end."""
+
+    async def stand_for_twin(self, agent: str, incarnation: int, heir: str) -> None:
+        """Do nothing, since a rehearsed agent takes over nothing."""
 
     async def claim(self, agent: str, incarnation: int, change: ClaimChange) -> Claim:
         raise NotReplayed("a rehearsal takes no business key")
