@@ -10,16 +10,17 @@ from __future__ import annotations
 
 import base64
 import hashlib
-import logging
 import os
 import re
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from functools import cached_property
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote, unquote
 
 from . import documents
+from .base.formats.text_file import NotText, decoded, encoding_named
 from .errors import InvalidPayload, UsageError
 
 SCHEME = "aip-file:"
@@ -29,8 +30,7 @@ NAME_BYTES_MAX = 200
 LEFT_OUT = "Left out: "
 
 LINK = re.compile(rf"{SCHEME}([0-9a-f]{{64}})(?:/([\w.~%-]{{0,{3 * NAME_BYTES_MAX}}}[\w~-]))?", re.ASCII)
-
-_log = logging.getLogger("aip.agent")  # The logger of `ctx.log`.
+_CHARSET = re.compile(r'(?i);\s*charset="?([\w:.-]{1,40})')
 
 
 class File:
@@ -44,7 +44,7 @@ class File:
         InvalidPayload: The file is larger than 25 MiB.
     """
 
-    _is_encoding_checked = False
+    _charset = ""  # The encoding in the media type with which the file was sent.
 
     def __init__(self, name: str, data: bytes | str) -> None:
         self.name = _plain_name(name)
@@ -80,28 +80,17 @@ class File:
         """The Markdown link that represents the file in a text, once the file is stored."""
         return f"[{self.name}]({SCHEME}{self.sha256}/{quote(self.name, safe='')})"
 
-    @cached_property
-    def encoding_doubt(self) -> str:
-        """A warning that `text()` may decode plain text wrongly, as when the encoding is guessed; otherwise empty."""
-        return documents.encoding_doubt(self.data, self.mime)
-
     def text(self, encoding: str | None = None) -> str:
         """Return the file's text. Blocks while parsing, unless the file is stored. Raises `InvalidPayload` if parsing fails.
 
-        If the encoding of plain text is guessed, the first call logs `encoding_doubt` as a warning.
+        Plain text must be UTF-8, unless a byte order mark, `encoding`, its sender or an XML declaration names another encoding.
 
         Args:
             encoding: The encoding of plain text such as CSV, as in `cp1250`. It is refused for other formats.
         """
         if encoding is not None:
             return documents.plain_text(self.data, self.name, encoding)
-        text = self._text or documents.read(self.data, self.name).text
-        if not self._is_encoding_checked and self.encoding_doubt:
-            _log.warning(
-                "%s: %s Code can name the encoding with text(encoding=...).", self.name, self.encoding_doubt
-            )
-        self._is_encoding_checked = True
-        return text
+        return self._text or documents.read(in_utf8(self).data, self.name).text
 
     def model_dump(self, mode: str = "python") -> Any:
         """Serialise the file for a message: as a `blob` part, or as a link if its content is not loaded."""
@@ -110,7 +99,7 @@ class File:
         return {
             "type": "blob",
             "uri": self.name,
-            "mime": self.mime,
+            "mime": f"{self.mime}; charset={self._charset}" if self._charset else self.mime,
             "data": base64.b64encode(self.data).decode(),
         }
 
@@ -157,7 +146,8 @@ def _given(value: Any) -> File:
             return links[0]
         case {"type": "blob" | "image", "data": str() | bytes() as data}:
             name = str(value.get("name") or value.get("uri") or value["type"])
-            return from_base64(name, data) if isinstance(data, str) else File(name, data)
+            file = from_base64(name, data) if isinstance(data, str) else File(name, data)
+            return sent_as(file, str(value.get("mime")))
     raise ValueError(f"the value is not a file: give an aip.File, or a link to a file ({SCHEME}…)")
 
 
@@ -165,11 +155,32 @@ def from_base64(name: str, data: str) -> File:
     """Decode a file from base64 or a `data:` URL. Raises `InvalidPayload`."""
     encoded = data.partition(";base64,")[2] if data.startswith("data:") else data
     try:
-        return File(name, base64.b64decode("".join((encoded or data).split()), validate=True))
+        file = File(name, base64.b64decode("".join((encoded or data).split()), validate=True))
     except ValueError:
         raise InvalidPayload(
             f"{_plain_name(name)} is not in base64", hint="send its content: URLs are not fetched"
         ) from None
+    return sent_as(file, data.partition(",")[0]) if data.startswith("data:") else file
+
+
+def sent_as(file: File, media_type: str) -> File:
+    """Give a text file the encoding of a media type such as `text/csv; charset=cp1250`, and return the file."""
+    if (match := _CHARSET.search(media_type)) and file.mime.startswith("text/"):
+        file._charset = match[1]
+    return file
+
+
+def in_utf8(file: File) -> File:
+    """Convert a file that was sent in another encoding, since a stored file has only its name and its bytes.
+
+    Any other file is returned as it is. So is one whose sender has named a wrong encoding, which reading it will report.
+    """
+    if file._charset and encoding_named(file._charset) not in ("", "utf-8"):
+        with suppress(NotText):
+            if (text := decoded(file.data, file._charset)).encode() != file.data:
+                # The byte order mark overrides a declaration within the text.
+                return File(file.name, text.encode("utf-8-sig"))
+    return file
 
 
 def links_in(text: str) -> list[File]:

@@ -49,6 +49,7 @@ CACHED_MAX = 1_000
 BLOCK_BYTES = 4_096
 FREE_BYTES_MIN = 256 * 2**20  # This much disk space stays free for the journals.
 DAY, WORK = "day-", "work-"
+EARLIER = "earlier"  # The refs file that lists a person's files from before data format 31. It retains none of them.
 
 
 class PeopleFiles:
@@ -99,6 +100,8 @@ class PeopleFiles:
 
         def write() -> list[ArtifactRef]:
             store = ArtifactStore(self._folder(sender), free_bytes_min=FREE_BYTES_MIN)
+            if sender not in self._bytes:
+                _earlier_files(store)
             used = self._bytes.get(sender) or sum(max(ref.size_bytes, BLOCK_BYTES) for ref in store.objects())
             new = (ref for ref in set(map(ArtifactRef.of, objects)) if not store.has(ref))
             used += sum(max(ref.size_bytes, BLOCK_BYTES) for ref in new)
@@ -154,7 +157,7 @@ class PeopleFiles:
     async def view(self, sender: str, file: File, page: int = 0) -> View:
         key, views = (sender, file.link, page), self._views
         if key not in views:
-            views[key] = asyncio.wrap_future(self._parsers.submit(view_of, file.data, file.name, page))
+            views[key] = asyncio.wrap_future(self._parsers.submit(self._parse, sender, file, page))
         views.move_to_end(key)
         if (future := views[key]).done():
             return future.result()
@@ -171,6 +174,12 @@ class PeopleFiles:
             }
             while len(sizes) > CACHED_MAX or sum(sizes.values()) > CACHED_SIZE_MAX:
                 del views[oldest := next(iter(sizes))], sizes[oldest]
+
+    def _parse(self, sender: str, file: File, page: int) -> View:
+        def is_earlier() -> bool:
+            return bool((store := self.store_of(sender)) and file.sha256 in _earlier_files(store))
+
+        return view_of(file.data, file.name, page, self._disk.submit(is_earlier).result())
 
     def release(self, chat: Chat) -> None:
         """Stop retaining a conversation's files, so that `erase_released` can remove them."""
@@ -223,11 +232,26 @@ class PeopleFiles:
                 if is_old and ("." not in holder or has_ended(holder.partition(".")[2])):
                     store.release(holder)
             store.collect(now)
+            # The digest of a removed file must not outlast it.
+            if (kept := list(filter(store.touched_s, listed := _earlier_files(store)))) != listed:
+                store.release(EARLIER)
+                store.hold(EARLIER, (), " ".join([EARLIER, *kept]))
 
         for folder in await self._on_disk(lambda: folders_in(self._root, "[0-9a-f]+")):
             if self._is_own(folder.name):
                 await self._on_disk(partial(sweep, folder))
         self._bytes.clear()
+
+
+def _earlier_files(store: ArtifactStore) -> list[str]:
+    """Return the digests of the files that may be in an undeclared encoding (`aip/migrations/stored_text.py`).
+
+    The first call lists them, so it must come before anything is added to the store. Call it only in the disk's thread.
+    """
+    if not (notes := store.notes_of(EARLIER)):
+        notes = [" ".join([EARLIER, *(stored.sha256 for stored in store.objects())])]
+        store.hold(EARLIER, (), notes[0])
+    return notes[0].split()[1:]
 
 
 def no_file(name: str) -> NotFound:

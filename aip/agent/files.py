@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 
 from ..errors import AIPError, InvalidPayload
-from ..file import LEFT_OUT, File, from_base64, is_link, load, opened, with_links
+from ..file import LEFT_OUT, File, from_base64, in_utf8, is_link, load, opened, with_links
 from ..runtime import codec
 from .context import Context, Turn
 from .folders import workspace_of
@@ -118,7 +118,8 @@ async def attached(turn: Turn, prompt: str, files: Sequence[File], agent: Any) -
     Raise `Unreadable` if a file's content cannot be extracted for a model. This check is skipped if `agent` has a workspace,
     since the agent can open the file there.
     """
-    for file in opened(files):
+    files = [in_utf8(file) for file in opened(files)]
+    for file in files:
         has_workspace = workspace_of(
             type(agent), agent.config.model_dump(include={"workspace"}, exclude_unset=True)
         )

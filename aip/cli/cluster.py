@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from ..base.formats.text_file import NotText, decoded
 from ..base.system.private_file import write_private
 from ..errors import AIPError, NotFound, UsageError
 from .framework.arguments import option_set
@@ -113,7 +114,9 @@ def _spec(session: Session, file: Path | None, options: dict[str, Any]) -> Clust
 
 def _text(file: Path) -> str:
     try:
-        return file.read_text(encoding="utf-8")
+        return decoded(file.read_bytes())
+    except NotText as error:
+        raise UsageError(f"{file}:{error.line}: {error.message}", hint=error.hint) from None
     except OSError as error:
         raise NotFound(f"cannot read {file}: {error.strerror}") from None
 

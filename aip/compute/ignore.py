@@ -9,6 +9,7 @@ from pathlib import Path
 
 from pathspec.patterns.gitignore.spec import GitIgnoreSpecPattern
 
+from ..base.formats.text_file import decoded
 from ..errors import UsageError
 
 FILE_BYTES_MAX = 256 << 10
@@ -23,7 +24,7 @@ class IgnoreFile:
         try:
             if file.stat().st_size > FILE_BYTES_MAX:
                 raise ValueError(f"the file is larger than the limit of {FILE_BYTES_MAX >> 10} KiB")
-            lines = file.read_text("utf-8-sig").splitlines()
+            lines = decoded(file.read_bytes()).splitlines()
             self._patterns = [_pattern(line) for line in reversed(lines)]
         except (OSError, ValueError) as error:
             raise UsageError(

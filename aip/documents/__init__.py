@@ -11,7 +11,7 @@ OCR.
 
 from aip.documents.document import Document, LeftOut
 from aip.documents.mime import mime_of
-from aip.documents.reader import FILE_BYTES_MAX, Reader, Unreadable, encoding_doubt, plain_text, read
+from aip.documents.reader import FILE_BYTES_MAX, Reader, Unreadable, plain_text, read
 
 __all__ = [
     "FILE_BYTES_MAX",
@@ -19,7 +19,6 @@ __all__ = [
     "LeftOut",
     "Reader",
     "Unreadable",
-    "encoding_doubt",
     "mime_of",
     "plain_text",
     "read",

@@ -1,11 +1,16 @@
-"""Detects a file's media type from its content."""
+"""Detects a file's media type from its content.
+
+puremagic 2.3 cannot do this for bytes in memory. It takes a workbook for a Word file, does not tell the formats of Office 97
+apart, and takes a table that begins with `BMW` for a picture.
+"""
 
 from __future__ import annotations
 
 import re
 
-from aip.documents.encoding import HEAD_BYTES, unicode_text
+from aip.base.formats.text_file import marked_encoding, unmarked_utf16
 
+HEAD_BYTES = 8192
 PDF = "application/pdf"
 HTML = "text/html"
 MAIL = "message/rfc822"
@@ -65,7 +70,9 @@ def mime_of(data: bytes, name: str = "") -> str:
     # PDF viewers accept other data before the `%PDF-` header.
     if b"%PDF-" in data[:1024] and data[-1024:].rstrip().endswith(b"%%EOF"):
         return PDF
-    head, _ = unicode_text(data[:HEAD_BYTES])
+    # Text in a wrong encoding is still text, so that its refusal can name that cause.
+    mark, encoding = marked_encoding(data)
+    head = data[len(mark) : HEAD_BYTES].decode(unmarked_utf16(data) or encoding, "replace")
     controls = len(re.findall(r"[\x00-\x06\x0e-\x19]", head))
     if controls > min(_STRAY_CONTROLS_MAX, len(head) // 30):
         return UNKNOWN

@@ -26,11 +26,14 @@ def answer(data: bytes, mime: str, unpacked_bytes_max: int, text_chars_max: int)
 
 
 def main() -> None:
-    paths, parse_s_max, memory_bytes_max, unpacked_bytes_max, text_chars_max = json.loads(sys.argv[1])
+    paths, is_earlier, parse_s_max, memory_bytes_max, unpacked_bytes_max, text_chars_max = json.loads(
+        sys.argv[1]
+    )
     # Import this copy of AIP, even if another is installed.
     sys.path.insert(0, os.path.abspath(f"{__file__}/../../.."))
     import_module("aip")
     sys.path = sys.path[1:] + paths
+    import_module("aip.documents.formats.markup").Omissions.is_earlier = is_earlier
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     with contextlib.suppress(ValueError):  # This fails if a lower limit is already set, and on macOS.
         resource.setrlimit(resource.RLIMIT_AS, (memory_bytes_max, memory_bytes_max))

@@ -6,15 +6,17 @@ import base64
 import contextlib
 import json
 import os
+import re
 import signal
 import sys
 from typing import TYPE_CHECKING, Self
 
+from aip.base.formats.text_file import NotText, decoded, encoding_named
 from aip.base.system.extras import install_command
 from aip.documents.document import Document as Document, LeftOut
-from aip.documents.encoding import UNKNOWN_ENCODING, decode, with_unix_lines
 from aip.documents.mime import HTML, PDF, UNKNOWN, mime_of
 from aip.errors import InvalidPayload, UsageError
+from aip.migrations.stored_text import stored_text
 
 if TYPE_CHECKING:
     from subprocess import Popen
@@ -25,6 +27,8 @@ UNPACKED_BYTES_MAX = 256 << 20
 PARSE_S_MAX = 60.0
 PARSER_MEMORY_BYTES_MAX = 1 << 30  # macOS does not enforce this limit.
 
+_XML_DECLARATION = re.compile(rb"""<\?xml\s[^>]*encoding\s*=\s*["']([\w:.-]+)""")
+_HTML_DECLARATION = re.compile(rb"""(?i)<meta\s[^<>]*charset\s*=\s*["']?([\w:.-]+)""")
 _SPLIT = "split it into smaller files"
 _CAUSES = {
     "empty": ("it is empty", "check that it is the right file"),
@@ -38,7 +42,7 @@ _CAUSES = {
     "pixels": ("it has more than 256 million pixels", "scale it down"),
     "unknown": ("its type is unknown", "save it as PDF, Word, Excel, PowerPoint, HTML or plain text"),
     "encoding": (
-        "its encoding is neither Unicode nor Windows-1252",
+        "its text is neither UTF-8 nor in an encoding that it declares",
         "save it as UTF-8, in Excel as CSV UTF-8",
     ),
     "scan": ("it has no text, like a scan", "run OCR on it first, for example with ocrmypdf"),
@@ -83,38 +87,52 @@ def _is_plain(mime: str) -> bool:
     return mime.startswith("text/") and mime != HTML
 
 
-def encoding_doubt(data: bytes, mime: str) -> str:
-    """Return a warning if a plain text file's encoding is uncertain, or "". Other formats include the warning in their text."""
-    if not _is_plain(mime):
-        return ""
-    decoded = decode(data)
-    return decoded.doubt if decoded.is_known else UNKNOWN_ENCODING
+def declared_in(data: bytes, is_html: bool) -> str:
+    """Return the encoding that an XML file or an HTML page declares, or ""."""
+    match = (is_html and _HTML_DECLARATION.search(data, 0, 1 << 16)) or _XML_DECLARATION.match(data)
+    name = encoding_named(match[1].decode()) if match else ""
+    # A declaration that is legible as ASCII is not in UTF-16. The HTML standard then prescribes UTF-8.
+    return "" if name.startswith(("utf-16", "utf-32")) else name
+
+
+def decoded_lines(data: bytes, declared: str, is_earlier: bool = False) -> tuple[str, str]:
+    """Return a text with Unix line endings, and the warning that only an earlier release's file can have. Raises `NotText`."""
+    text, warning = stored_text(data, declared) if is_earlier else (decoded(data, declared), "")
+    return text.replace("\r\n", "\n").replace("\r", "\n").replace("\0", ""), warning
 
 
 def plain_text(data: bytes, name: str, encoding: str) -> str:
     """Decode a plain text file with the given encoding. Raises `Unreadable` or `UsageError`."""
     if not _is_plain(mime := mime_of(data, name)) and mime != UNKNOWN:
         raise UsageError(f"`encoding` is only for plain text, and {name} is {mime}", hint="leave it out")
+    if not encoding_named(encoding):
+        raise UsageError(f"unknown encoding {encoding!r}", hint="use a name such as utf-8 or cp1250")
+    return source_of(data, name, mime, encoding).pages[0]
+
+
+def source_of(data: bytes, name: str, mime: str, encoding: str = "", is_earlier: bool = False) -> Document:
+    """Decode a file without parsing it. Raises `Unreadable`, with the line of the first invalid byte."""
     try:
-        return with_unix_lines(data.decode(encoding)).removeprefix("\ufeff").replace("\0", "")
-    except LookupError:
-        raise UsageError(
-            f"unknown encoding {encoding!r}", hint="use a name such as utf-8 or cp1250"
-        ) from None
-    except UnicodeError:
+        text, warning = decoded_lines(data, encoding or declared_in(data, mime == HTML), is_earlier)
+    except NotText as error:
         raise Unreadable(
-            f"cannot read {name}: it is not valid {encoding}",
-            hint="name another encoding",
+            f"cannot read {name or 'the file'}: line {error.line}: {error.message}",
+            hint="name another encoding" if encoding else _CAUSES["encoding"][1],
             file=name,
             cause="encoding",
         ) from None
+    return Document(mime, (text,), (LeftOut(warning),) if warning else ())
 
 
 class Reader:
-    """Reads files one after another. It reuses one parser process, since starting a process takes longer than most parsing."""
+    """Reads files one after another. It reuses one parser process, since starting a process takes longer than most parsing.
 
-    def __init__(self) -> None:
+    `is_earlier` is for attachments that an earlier release has stored (`aip/migrations/stored_text.py`).
+    """
+
+    def __init__(self, is_earlier: bool = False) -> None:
         self._process: Popen[bytes] | None = None
+        self._is_earlier = is_earlier
 
     def read(self, data: bytes, name: str) -> Document:
         if len(data) > FILE_BYTES_MAX:
@@ -125,12 +143,9 @@ class Reader:
         if mime == UNKNOWN:
             promised = name.lower().endswith((".pdf", ".docx", ".xlsx", ".pptx", ".doc", ".xls", ".ppt"))
             raise Unreadable.of(name, "damaged" if promised else "unknown")
-        if _is_plain(mime):
-            text, is_known, doubt = decode(data)
-            doubts = (LeftOut(doubt),) if doubt else ()
-            document = Document(mime, (text.replace("\0", ""),), doubts) if is_known else "encoding"
-        else:
-            document = self._parse(data, mime)
+        document = (
+            source_of(data, name, mime, "", self._is_earlier) if _is_plain(mime) else self._parse(data, mime)
+        )
         if isinstance(document, str):
             raise Unreadable.of(name, document)
         if not any(page.strip() for page in document.pages):
@@ -158,7 +173,7 @@ class Reader:
             script = os.path.join(os.path.dirname(__file__), "parser_process.py")
             limits = [PARSE_S_MAX, PARSER_MEMORY_BYTES_MAX, UNPACKED_BYTES_MAX, TEXT_CHARS_MAX]
             paths = [path for path in map(str, sys.path) if os.path.isabs(path)]
-            command = [sys.executable, "-I", script, json.dumps([paths, *limits])]
+            command = [sys.executable, "-I", script, json.dumps([paths, self._is_earlier, *limits])]
             # Some Python builds need this variable to find their own library.
             env = {name: value for name, value in os.environ.items() if name == "LD_LIBRARY_PATH"}
             self._process = Popen(command, stdin=PIPE, stdout=PIPE, stderr=DEVNULL, env=env, cwd="/")  # noqa: S603

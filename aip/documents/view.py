@@ -52,14 +52,14 @@ class FilesCall(msgspec.Struct, frozen=True):
     start: int | None = None
 
 
-def view_of(data: bytes, name: str, page: int = 0) -> View:
+def view_of(data: bytes, name: str, page: int = 0, is_earlier: bool = False) -> View:
     """Return a file's text, or a picture of `page` if given. For a file without text, return a picture of page 1.
 
-    This function blocks.
+    This function blocks. `is_earlier` is the argument of `Reader`.
     """
     mime = mime_of(data, name)
     try:
-        with closing(Reader()) as reader:
+        with closing(Reader(is_earlier)) as reader:
             if not page and not mime.startswith("image/") and (view := _with_text(reader, data, name, mime)):
                 return view
             picture, count = _picture(reader, data, name, mime, page or 1)

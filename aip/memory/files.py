@@ -17,7 +17,7 @@ from itertools import chain, islice
 from typing import Any
 
 from ..base.formats.spreadsheet import csv_row, formula_safe
-from ..base.formats.text_file import NotText, decoded, stray
+from ..base.formats.text_file import NotText, decoded, encoding_named, stray
 from ..errors import InvalidPayload
 
 COLUMNS = (
@@ -44,14 +44,13 @@ def at_line(line: int, message: str, hint: str = "") -> InvalidPayload:
 def text_of(data: bytes, encoding: str = "") -> str:
     if data.startswith((b"PK\x03\x04", b"\xd0\xcf\x11\xe0", b"\x1f\x8b")):
         raise InvalidPayload("this is a workbook or an archive", hint="save it as CSV, or unpack it")
+    if encoding and not encoding_named(encoding):
+        raise InvalidPayload(f"unknown encoding: {encoding}", hint="check --encoding")
     try:
-        return data.decode(encoding).removeprefix("\ufeff") if encoding else decoded(data)
+        return decoded(data, encoding)
     except NotText as error:
-        raise at_line(
-            error.line, error.message, f"{error.hint}, or name its --encoding, such as cp1252"
-        ) from None
-    except (LookupError, UnicodeError) as error:
-        raise InvalidPayload(str(error), hint="check --encoding") from None
+        hint = "check --encoding" if encoding else f"{error.hint}, or name its --encoding, such as cp1252"
+        raise at_line(error.line, error.message, hint) from None
 
 
 def looks_like_json(text: str) -> bool:

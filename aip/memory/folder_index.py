@@ -24,7 +24,7 @@ from weakref import WeakValueDictionary
 
 import msgspec
 
-from ..documents import Reader, Unreadable
+from ..documents import Reader, Unreadable, mime_of
 from ..documents.folder import documents_in
 from ..documents.passages import Passage
 from ..errors import Corrupt
@@ -41,7 +41,8 @@ PASSAGES_MAX = 600_000  # This is about 150,000 pages.
 # The size limit of the index. It keeps the index, the models and one file being read within 2 GiB of RAM.
 INDEX_BYTES_MAX = 1_400 << 20
 SHARDS = 64
-TEXT_FORM = 4  # Increment this when a parser's output changes.
+# Increment the first when the output for plain text or HTML changes, and the second for any other parser.
+PLAIN_FORM, TEXT_FORM = 4, 5
 PASSING = ("time", "crash", "extra")  # Transient failure causes, which are not the file's fault.
 
 Read = Callable[[], bytes]
@@ -209,7 +210,8 @@ class FolderIndex:
         return msgspec.structs.replace(file, model=self._model_name, vectors=vectors)
 
     def _key(self, name: str, data: bytes) -> str:
-        digest = hashlib.sha256(f"{TEXT_FORM}.{FORM} {self._project} {Path(name).suffix}\0".encode())
+        form = PLAIN_FORM if mime_of(data, name).startswith("text/") else TEXT_FORM
+        digest = hashlib.sha256(f"{form}.{FORM} {self._project} {Path(name).suffix}\0".encode())
         digest.update(data)
         return digest.hexdigest()
 

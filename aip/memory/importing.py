@@ -24,7 +24,7 @@ from typing import IO, Any, NamedTuple, cast
 
 import msgspec
 
-from ..base.formats.text_file import marked_encoding
+from ..base.formats.text_file import encoding_named, marked_encoding
 from ..errors import InvalidPayload
 from .contents import (
     BYTES_MAX,
@@ -115,11 +115,10 @@ def bounded(file: IO[bytes], encoding: str, options: Options) -> bytes:
 
     rest, rows = pieces(), 0
     head = next(rest, b"")
-    with suppress(
-        InvalidPayload, LookupError, UnicodeError
-    ):  # Ignored here, since parsing the file later reports these errors with line numbers.
-        name = encoding or marked_encoding(head)[1]
-        head.decode(name, "replace")  # This raises for a codec that is not a text encoding.
+    # This pass only counts rows. Parsing the file later reports its errors with line numbers.
+    with suppress(InvalidPayload, UnicodeError):
+        mark, name = marked_encoding(head)
+        name = name if mark else encoding_named(encoding) or name
         texts = codecs.iterdecode(chain([head], rest), name, "replace")
         first = next(texts, "").removeprefix("\ufeff")
         scan = json_rows if _is_json(first, options) else partial(csv_records, known=partial(_known, options))

@@ -21,9 +21,9 @@ import yaml
 
 from ..agent import Agent, Context, capability
 from ..documents import FILE_BYTES_MAX, mime_of, read
-from ..documents.encoding import decode
 from ..documents.folder import bytes_of, files_in, warnings_of
 from ..documents.mime import HTML, MAIL
+from ..documents.reader import source_of
 from ..errors import InvalidPayload, NotFound
 from ..models.input.model_tools import KEPT_CHARS_MAX, cut
 from ..storage.settings import Home
@@ -83,8 +83,9 @@ def _folder_name(skill: str) -> str:
 def _text(path: Path) -> str:
     data = bytes_of(path, path.name)
     # In a skill, HTML and mail files are templates, so return their source instead of their text.
-    is_template = mime_of(data, path.name) in (HTML, MAIL)
-    return cut(decode(data)[0] if is_template else read(data, path.name).text, KEPT_CHARS_MAX)
+    mime = mime_of(data, path.name)
+    document = source_of(data, path.name, mime) if mime in (HTML, MAIL) else read(data, path.name)
+    return cut(document.text, KEPT_CHARS_MAX)
 
 
 class Skills(Agent):

@@ -89,11 +89,17 @@ async def test_a_key_in_a_dotenv_file_goes_to_that_files_address_and_no_other_ke
     st.sampled_from(["K={}", " export K = '{}' # mine", 'K=old\r\nK="{}"\r', "K={}\n#K=a\nL=$K\nM= # none"]),
     st.text("aZ09-_:/.=+", min_size=1),
     st.sampled_from(["utf-8", "utf-8-sig", "utf-16"]),
-    st.binary(),
+    st.text(),
 )
 def test_a_dotenv_file_is_parsed_in_common_syntaxes_and_encodings(line, value, encoding, garbage):
     assert variables_in(line.format(value).encode(encoding)) == {"K": value}
-    assert all(variables_in(garbage).values())
+    assert all(variables_in(garbage.encode("utf-8-sig")).values())
+
+
+def test_a_dotenv_file_in_a_code_page_is_refused_with_its_line(tmp_path):
+    (tmp_path / ".env").write_bytes(f"OPENAI_API_KEY={FILED}\n# Schlüssel".encode("cp1252"))
+    with pytest.raises(UsageError, match=r"\.env:2: this is not UTF-8"):
+        Vendors(Home(tmp_path), {}, None)
 
 
 def test_a_wrong_address_in_a_dotenv_file_matters_only_without_an_exported_key(tmp_path, monkeypatch):

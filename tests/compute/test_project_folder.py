@@ -59,7 +59,7 @@ def test_aipignore_keeps_out_what_git_would(tmp_path):
 
 def test_an_unreadable_aipignore_is_refused_but_that_of_an_upload_is_not_read(tmp_path):
     folder = written(tmp_path / "project", {"a.py": ""})
-    (folder / ".aipignore").write_bytes("a.py".encode("utf-16"))
+    (folder / ".aipignore").write_bytes("ä.py".encode("cp1252"))
     with pytest.raises(UsageError, match=r"cannot read .*\.aipignore"):
         files_of(folder)
     assert (pack(folder, tmp_path / "store", is_upload=True)[1] / "a.py").exists()

@@ -34,17 +34,16 @@ def test_word_and_excel_become_markdown() -> None:
     assert "| Bolts | 12.5 |" in read(xlsx(["Item", "Price"], ["Bolts", 12.5]), "").text
 
 
-@pytest.mark.parametrize(
-    "encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32", "cp1252"]
-)
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-32"])
 def test_plain_text_needs_no_process(encoding: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delattr("subprocess.Popen")
     for end in ("\n", "\r\n", "\r"):
         assert read(TEXT.replace("\n", end).encode(encoding), "a.txt").text == TEXT
 
 
-def test_one_broken_character_leaves_the_rest_of_utf_8_alone() -> None:
-    assert read(TEXT.encode() + b"\xc3", "").text == TEXT + "\ufffd"
+def test_one_broken_character_is_refused_with_its_line() -> None:
+    with pytest.raises(Unreadable, match=r"line 2: this is not UTF-8 \(byte 0xc3\)"):
+        read(TEXT.encode() + b"\xc3", "")
     assert read(TEXT.encode() + b"\0", "").text == TEXT
 
 
@@ -52,6 +51,7 @@ def test_mime_type_is_detected_from_the_content() -> None:
     assert mime_of(b"RIFF\n\0\0\0WEBP", "a.pdf") == "image/webp"
     assert mime_of(b"A PDF begins with %PDF-1.4.", "A.MD") == "text/markdown"
     assert mime_of(b"Content-Type: x\r\n\r\n" + pdf("a")) == "application/pdf"
+    assert mime_of(b"BMW;5\nAudi;6\n") == "text/plain"
     assert mime_of(xlsx([1]), "a.docx").endswith("spreadsheetml.sheet")
     assert mime_of(bytes(100), "a.txt") == "application/octet-stream"
 

@@ -1,4 +1,6 @@
-"""Code that reads plain text is told of a guessed encoding, and can name the right one."""
+"""Plain text is UTF-8, unless the file, its sender or the code that reads it names another encoding."""
+
+import base64
 
 import pytest
 
@@ -6,50 +8,42 @@ import aip
 import aip.testing
 from aip.documents import Unreadable
 from aip.errors import UsageError
-from aip.file import links_in, load
+from aip.file import from_base64, in_utf8, sent_as
+from tests.document_files import pdf
 
 KEY = "ključ;5\r\n".encode("cp1250")
 
 
-@pytest.mark.parametrize("is_stored", [False, True])
-def test_a_guess_is_logged_once_and_leaves_the_text_unchanged(is_stored, caplog):
-    file = aip.File("parts.csv", KEY)
-    if is_stored:
-        file = load(links_in(file.link)[0], KEY, "kljuè;5\n")
-    assert file.text() == file.text() == "kljuè;5\n"
-    (line,) = caplog.records
-    assert (line.name, line.levelname) == ("aip.agent", "WARNING")
-    assert "Windows-1252 is assumed" in file.encoding_doubt
-    assert (
-        line.message
-        == f"parts.csv: {file.encoding_doubt} Code can name the encoding with text(encoding=...)."
-    )
+def test_an_undeclared_code_page_is_refused_with_cause_and_cure():
+    with pytest.raises(Unreadable, match=r"parts.csv: line 1: this is not UTF-8 \(byte 0xe8\)") as caught:
+        aip.File("parts.csv", KEY).text()
+    assert "CSV UTF-8" in caught.value.hint
 
 
-async def test_a_tool_gets_its_text_and_the_log_gets_the_guess(caplog):
+async def test_a_tool_gets_the_bytes_that_were_sent_and_the_text_that_their_media_type_declares():
     def first_word(file: aip.File) -> str:
+        assert file.data == KEY
         return file.text().partition(";")[0]
 
+    file = sent_as(aip.File("parts.csv", KEY), 'text/csv; Charset="windows-1250"')
     async with aip.testing.platform(first_word) as p:
-        assert await p.call("first-word/any", "first_word", file=aip.File("parts.csv", KEY)) == "kljuè"
-    assert caplog.text.count("parts.csv: The file does not name its encoding") == 1
+        assert await p.call("first-word/any", "first_word", file=file) == "ključ"
 
 
-@pytest.mark.parametrize("data", [b"key;5", "ključ;5".encode(), "ključ;5".encode("utf-16")])
-def test_a_known_encoding_gets_no_warning(data, caplog):
-    file = aip.File("parts.csv", data)
-    assert file.text().endswith(";5")
-    assert (file.encoding_doubt, caplog.records) == ("", [])
+def test_only_text_in_another_declared_encoding_is_converted_for_storing():
+    url = f"data:text/csv;charset=windows-1250;base64,{base64.b64encode(KEY).decode()}"
+    assert in_utf8(from_base64("a.csv", url)).data == "ključ;5\r\n".encode("utf-8-sig")
+    for data, charset in ((b"key", "cp1250"), (KEY, "utf-8"), (KEY, "base64"), (pdf("é"), "latin1")):
+        assert in_utf8(sent_as(aip.File("a.csv", data), f"text/csv; charset={charset}")).data == data
 
 
-def test_a_named_encoding_is_obeyed_or_refused(caplog):
+def test_a_named_encoding_is_obeyed_or_refused():
     assert aip.File("a.csv", KEY).text(encoding="cp1250") == "ključ;5\n"
-    assert aip.File("a.csv", "ključ".encode("utf-8-sig")).text("utf-8") == "ključ"
+    assert aip.File("a.csv", "ključ".encode("utf-8-sig")).text("cp1250") == "ključ"
+    assert aip.File("a.csv", "ključ".encode("utf-16-le")).text("utf-16-le") == "ključ"
     russian = aip.File("a.csv", "Иван;120".encode("cp1251"))
     assert russian.text("cp1251") == "Иван;120"
-    assert "neither Unicode" in russian.encoding_doubt
-    assert not caplog.records
-    with pytest.raises(Unreadable, match="not valid utf-8"):
+    with pytest.raises(Unreadable, match="not UTF-8"):
         russian.text("utf-8")
     with pytest.raises(UsageError, match="unknown encoding"):
         russian.text("base64")

@@ -554,80 +554,38 @@ def test_an_open_document_text_has_its_superscripts_and_list_numbers(read: Read)
 
 
 @pytest.mark.parametrize(
-    "text",
-    [
-        "Größe;12 m³;£5m;20°C",
-        "Hélène;Besançon;cœur;août;n° 1",
-        "¿Cuánto?;Muñoz;1ª;nº 2",
-        "São João;informações",
-        "Søren;Æbeltoft;Malmö",
-        "Þórður;Città;it’s “so” – 50 µg",
-        "Hurðin;með",
-        "Skýring",
-        "aparèixer;homogènies",
-        "definiçãp",
-        "ÅÅÅÅ-MM-DD",
-    ],
-)
-def test_western_text_is_read_as_windows_1252_with_a_warning(text: str, read: Read) -> None:
-    document = read(text.encode("cp1252"), "a.csv")
-    assert document.text == text
-    assert "Windows-1252 is assumed" in lacks(document)
-    assert not read(text.encode(), "a.csv").left_out
-
-
-def test_no_guess_of_an_encoding_is_silent(read: Read) -> None:
-    assert "as perhaps in kljuè, save it as UTF-8" in lacks(read("ključ;5".encode("cp1250"), "a.csv"))
-    assert "not valid UTF-8" in lacks(read("Köln".encode() + b"\xc3", "a.txt"))
-    assert not read(b"plain;5", "a.csv").left_out
-    attached = b"Subject: a\nFrom: b\nContent-Type: text/csv; charset=us-ascii; name=a.csv\n\nK\xf6ln"
-    for name, data in (
-        ("a.html", b"<p>K\xf6ln"),
-        ("a.eml", b"Subject: a\nFrom: b\n\nK\xf6ln"),
-        ("a.eml", b"Subject: K\xf6ln\nFrom: b\n\na"),
-        ("a.eml", attached),
-    ):
-        assert re.search("(?s)Köln.*Windows-1252 is assumed", read(data, name).text), data
-    assert not read(b"<meta charset=latin1><p>K\xf6ln", "a.html").left_out
-
-
-@pytest.mark.parametrize(
-    ("text", "encoding", "rival"),
-    [
-        *(
-            (one, "cp1250", "Windows-1250")
-            for one in ("Łódź", "120 zł", "Gdańsk", "Dvořák", "120 Kč;Plzeň", "Győr", "Petrović", "Bucureşti")
-        ),
-        ("Işık;Doğan", "cp1254", "Windows-1254"),
-        ("Kėdainiai;Šiauliai", "cp1257", "Windows-1257"),
-        ("Köln", "cp850", "code page 850"),
-        ("Köln;Müller", "mac_roman", "Mac Roman"),
-        ("12 €", "iso8859-15", "ISO 8859-15"),
-    ],
-)
-def test_one_or_two_odd_words_are_read_and_their_code_page_is_named(
-    text: str, encoding: str, rival: str, read: Read
-) -> None:
-    document = read(data := f"name;sum\n{text};120".encode(encoding), "a.csv")
-    assert document.text == data.decode("cp1252", "replace")
-    word = next(one for one in re.split("[ ;]", text) if not one.isascii())
-    assert re.search(f"It may well be .*{rival}.*, which gives .*{word}", lacks(document))
-
-
-@pytest.mark.parametrize(
     ("text", "encoding"),
+    [("Köln;£4", "cp1252"), ("Łódź", "cp1250"), ("Иван", "cp1251"), ("東京", "cp932"), ("Köln", "utf-16-le")],
+)
+def test_text_in_an_undeclared_encoding_is_refused(text: str, encoding: str, read: Read) -> None:
+    assert cause_of(read, f"name;sum\n{text};120".encode(encoding), "a.csv") == "encoding"
+    assert cause_of(read, f"<html><p>{text}".encode(encoding), "a.html") == "encoding"
+
+
+@pytest.mark.parametrize(
+    ("name", "data"),
     [
-        ("Łódź;120 zł;Białystok", "cp1250"),
-        ("Иван", "cp1251"),
-        ("Αθήνα", "cp1253"),
-        ("שלום", "cp1255"),
-        ("コーヒー;ケーキ;サービス", "cp932"),
-        ("北京", "gbk"),
-        ("서울", "cp949"),
+        ("a.html", b"<meta charset=latin1><p>K\xf6ln \x80"),
+        ("a.html", "<meta charset=utf-16><p>Köln €".encode()),
+        ("a.html", "<meta charset=latin1><p>Köln €".encode("utf-8-sig")),
+        ("a.xml", b'<?xml version="1.0" encoding="ISO-8859-15"?><a>K\xf6ln \xa4</a>'),
+        ("a.eml", b"From: b\nContent-Type: text/plain; charset=iso-8859-1\n\nK\xf6ln \x80"),
+        ("a.eml", "From: b\nContent-Type: text/plain; charset=us-ascii\n\nKöln €".encode()),
+        ("a.eml", "From: b\nContent-Type: text/plain; charset=unknown-8bit\n\nKöln €".encode()),
+        ("a.eml", "From: b\nContent-Type: text/plain; charset=unicode_escape\n\nKöln €".encode()),
+        ("a.eml", "From: b\nSubject: Köln €\n\na".encode("utf-16")),
     ],
 )
-def test_text_in_another_code_page_is_refused(text: str, encoding: str, read: Read) -> None:
-    assert cause_of(read, f"name;sum\n{text};120".encode(encoding), "a.csv") == "encoding"
+def test_a_file_is_read_as_it_declares(name: str, data: bytes, read: Read) -> None:
+    document = read(data, name)
+    assert ("Köln €" in document.text, document.left_out) == (True, ())
+
+
+def test_a_mail_in_an_undeclared_encoding_is_refused_and_such_an_attachment_is_named(read: Read) -> None:
+    for data in (b"Subject: a\nFrom: b\n\nK\xf6ln", b"Subject: K\xf6ln\nFrom: b\n\na"):
+        assert cause_of(read, data, "a.eml") == "encoding"
+    attached = b"Subject: a\nFrom: b\nContent-Type: text/csv; charset=us-ascii; name=a.csv\n\nK\xf6ln"
+    assert lacks(read(attached, "a.eml")) == "Cannot read a.csv: line 1: this is not UTF-8 (byte 0xf6)."
 
 
 def test_html_is_read_as_a_browser_shows_it(read: Read) -> None:

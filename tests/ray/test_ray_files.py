@@ -71,8 +71,8 @@ agents:
 """
 CLERK = "office.clerk"
 GIF = "R0lGODlhAQABAAAAACwAAAAAAQABAAACAkQBADs="
-GUESSED = File("towns.csv", "Köln;12".encode("cp1252"))
-GUESS = "towns.csv: The file does not name its encoding, so Windows-1252 is assumed."
+PICTURED = File("towns.html", "<p>Köln<img src=map.png>")
+GAP = "towns.html: 1 picture is not read."
 
 
 def think(request):
@@ -299,7 +299,7 @@ def test_a_file_of_a2a_reaches_the_model(office):
 
 
 def test_openai_sdk_is_told_of_omitted_attachments_and_the_chat_continues(office):
-    part = {"type": "file", "file": {"filename": GUESSED.name, "file_data": GUESSED.model_dump()["data"]}}
+    part = {"type": "file", "file": {"filename": PICTURED.name, "file_data": PICTURED.model_dump()["data"]}}
     first = {"role": "user", "content": [part]}
     with openai.OpenAI(base_url=f"{office.url}/openai/v1", api_key=office.keys["bob"]) as client:
         ask = partial(client.chat.completions.create, model=CLERK)
@@ -307,9 +307,9 @@ def test_openai_sdk_is_told_of_omitted_attachments_and_the_chat_continues(office
         whole = ask(messages=[first], user="waits")
         text = whole.choices[0].message.content
         assert text == "".join(one.choices[0].delta.content or "" for one in chunks)
-        assert text.rpartition("\n\n")[2].startswith(f"[Left out of the attachments: {GUESS}")
+        assert text.rpartition("\n\n")[2].startswith(f"[Left out of the attachments: {GAP}")
         assert whole.aip_left_out == chunks[-1].aip_left_out
-        assert whole.aip_left_out[0].startswith(GUESS)
+        assert whole.aip_left_out[0].startswith(GAP)
         then = ask(
             messages=[first, {"role": "assistant", "content": text}, {"role": "user", "content": "And?"}],
             user="waits",
@@ -325,15 +325,15 @@ def test_ag_ui_client_is_told_of_omitted_attachments_and_the_chat_continues(offi
         lines = http(office, "ada", "POST", f"/ag-ui/{CLERK}", json=given).text.splitlines()
         return [json.loads(one[5:]) for one in lines if one.startswith("data:")]
 
-    source = {"type": "data", "value": GUESSED.model_dump()["data"], "mimeType": "text/csv"}
-    part = {"type": "document", "source": source, "metadata": {"filename": GUESSED.name}}
+    source = {"type": "data", "value": PICTURED.model_dump()["data"], "mimeType": "text/html"}
+    part = {"type": "document", "source": source, "metadata": {"filename": PICTURED.name}}
     *texts, closed, custom, finished = run("1", first := {"id": "u", "role": "user", "content": [part]})
     text = "".join(one.get("delta", "") for one in texts)
-    assert text.startswith(f"{finished['result']}\n\n[Left out of the attachments: {GUESS}")
-    assert (custom["type"], custom["name"], custom["value"][0][: len(GUESS)]) == (
+    assert text.startswith(f"{finished['result']}\n\n[Left out of the attachments: {GAP}")
+    assert (custom["type"], custom["name"], custom["value"][0][: len(GAP)]) == (
         "CUSTOM",
         "aip.left_out",
-        GUESS,
+        GAP,
     )
     answer = {"id": closed["messageId"], "role": "assistant", "content": text}
     assert [one["type"] for one in run("2", first, answer)] == ["RUN_STARTED", "CUSTOM", "RUN_FINISHED"]
@@ -343,18 +343,18 @@ def test_ag_ui_client_is_told_of_omitted_attachments_and_the_chat_continues(offi
 
 
 def test_a2a_task_reports_omitted_attachments(office):
-    part = {"raw": GUESSED.model_dump()["data"], "filename": GUESSED.name, "mediaType": "text/csv"}
+    part = {"raw": PICTURED.model_dump()["data"], "filename": PICTURED.name, "mediaType": "text/html"}
     sent = {"message": {"messageId": "g", "role": "ROLE_USER", "parts": [{"text": "Read"}, part]}}
     answer = http(office, "eva", "POST", f"/a2a/{CLERK}/message:send", json=sent)
     task = Parse(answer.text, SendMessageResponse()).task
     assert (task.status.state, len(task.artifacts[0].parts)) == (TaskState.TASK_STATE_COMPLETED, 1)
-    assert task.status.message.parts[0].text.startswith(f"Left out: {GUESS}")
-    assert task.status.message.metadata["aip.left_out"][0].startswith(GUESS)
+    assert task.status.message.parts[0].text.startswith(f"Left out: {GAP}")
+    assert task.status.message.metadata["aip.left_out"][0].startswith(GAP)
     assert (
         http(office, "eva", "GET", f"/a2a/{CLERK}/tasks/{task.id}").json()["status"]
         == answer.json()["task"]["status"]
     )
-    assert GUESS in command(office, "messages", "show", task.id).decode()
+    assert GAP in command(office, "messages", "show", task.id).decode()
     streamed = http(office, "eva", "POST", f"/a2a/{CLERK}/message:stream", json=sent).text
     assert "aip.left_out" in streamed.strip().splitlines()[-1]
 
@@ -393,8 +393,8 @@ def test_an_agent_in_a_sandbox_takes_and_returns_files(office, tmp_path):
     assert str(office.model.requests[-1]["messages"]).count("data:image/jpeg") == 2
     turn = say(office.owner, "open", File("long.txt", "word " * 90_000), agent="boxed.clerk")
     assert (json.loads(turn["text"])["part"], turn["left_out"][0][:8]) == (35, "long.txt")
-    id = office.owner.send("boxed.clerk/any", {"prompt": "Read", "files": [GUESSED]})
-    assert until(lambda: office.owner.message(id).get("left_out"))[0].startswith(GUESS)
+    id = office.owner.send("boxed.clerk/any", {"prompt": "Read", "files": [PICTURED]})
+    assert until(lambda: office.owner.message(id).get("left_out"))[0].startswith(GAP)
 
 
 @pytest.mark.nightly

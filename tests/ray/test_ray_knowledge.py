@@ -88,16 +88,14 @@ def test_payables_takes_a_pdf_and_cites_its_handbook(page, platform, tmp_path):
         until(lambda: platform.run(run)["state"] == "serving")
         go_to(page, "Services")
         page.get_by_role("link", name="Chat with cited.clerk").click()
-        (towns := tmp_path / "towns.csv").write_bytes("Köln;12".encode("cp1252"))
+        (towns := tmp_path / "towns.html").write_text("<p>Köln<img src=map.png>")
         page.locator("#files").set_input_files([EXAMPLE / "invoice.pdf", towns])
         page.get_by_role("textbox", name="Message").fill("Enter this. Who approves it?")
         page.get_by_role("button", name="Send").click()
         expect(page.locator(".answer")).to_have_text("An administrator approves each payment above 500 USD.")
-        expect(note := page.get_by_role("note")).to_contain_text(
-            "Left out towns.csv: The file does not name its encoding"
-        )
+        expect(note := page.get_by_role("note")).to_contain_text("Left out towns.html: 1 picture is not read")
         page.reload()
-        expect(note).to_contain_text("Köln")
+        expect(note).to_contain_text("towns.html")
         source = page.locator(".source").first
         source.get_by_text("payments.pdf, page 2").click()
         expect(source.get_by_text("Never split an amount")).to_be_visible()

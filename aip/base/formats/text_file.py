@@ -1,8 +1,8 @@
-"""Decodes hand-written text files, and detects look-alike characters and misspelt names in them.
+"""Decodes text files, and detects look-alike characters and misspelt names in them.
 
-Editors and programs save text as UTF-8, with or without a byte order mark, or as UTF-16 with one (Windows calls that
-"Unicode"). `decoded` reads these. It rejects anything else with a position and a hint, since code pages cannot be
-distinguished.
+`decoded` turns the bytes of every text file into text, by one strict decode. The encoding is that of the byte order mark, or
+else the one that the file or its sender declares, or else UTF-8. Anything else is rejected with a position and a hint. No
+encoding is guessed, since the same bytes are valid in many code pages: `Łódź` in Windows-1250 is `£ódŸ` in Windows-1252.
 
 Text copied from a web page, a chat or a word processor contains characters that look like spaces and quotes, but that parsers
 reject. `stray` finds them in a rejected line. `nearest` suggests a known name for an unknown one.
@@ -24,6 +24,21 @@ _MARKS = (
     (codecs.BOM_UTF16_LE, "utf-16-le"),
     (codecs.BOM_UTF16_BE, "utf-16-be"),
 )
+# Programs declare the first encoding of each pair and write its superset. For example, pages in "ISO-8859-1" have a € sign.
+# Except for ASCII, these follow https://encoding.spec.whatwg.org/#names-and-labels.
+_SUPERSETS = {
+    "ascii": "utf-8",
+    "iso8859-1": "cp1252",
+    "iso8859-9": "cp1254",
+    "tis-620": "cp874",
+    "shift_jis": "cp932",
+    "iso2022_jp": "iso2022_jp_ext",
+    "gb2312": "gb18030",
+    "gbk": "gb18030",
+    "euc_kr": "cp949",
+    "big5": "cp950",
+}
+_NO_ENCODINGS = ("idna", "punycode", "unicode-escape", "raw-unicode-escape")  # These codecs are Python's own.
 _UTF8_HINT = "save the file as UTF-8"
 _QUOTED = re.compile(r'"(?:[^"\\]|\\.)*"|\'[^\']*\'')
 _COMMENT = re.compile(r"(^|(?<=\s))#.*")
@@ -55,11 +70,31 @@ def marked_encoding(data: bytes) -> tuple[bytes, str]:
     return next(((mark, name) for mark, name in _MARKS if data.startswith(mark)), (b"", "utf-8"))
 
 
-def decoded(data: bytes) -> str:
-    """Decode a file's bytes and drop the byte order mark. Raises `NotText`."""
+def encoding_named(label: str) -> str:
+    """Return the codec for a name such as `Windows-1250` or `x-sjis`, or "" if the name is not that of an encoding."""
+    try:
+        name = codecs.lookup(label.lower().removeprefix("x-")).name
+        "".encode(name)  # This raises for a codec such as base64.
+    except LookupError, ValueError:
+        return ""
+    return "" if name in _NO_ENCODINGS else _SUPERSETS.get(name, name)
+
+
+def unmarked_utf16(data: bytes) -> str:
+    """Return the form of UTF-16 that a file without a byte order mark seems to have, or ""."""
+    halves = {"utf-16-be": data[:16:2], "utf-16-le": data[1:16:2]}
+    return next((name for name, half in halves.items() if len(half) > 1 and not any(half)), "")
+
+
+def decoded(data: bytes, declared: str = "") -> str:
+    """Decode a file's bytes and drop the byte order mark. Raises `NotText`.
+
+    A name in `declared` that `encoding_named` does not know, such as a mail's `unknown-8bit`, declares nothing.
+    """
     mark, encoding = marked_encoding(data)
-    body = data[len(mark) :]
-    if not mark and any(len(half) > 1 and not any(half) for half in (data[:16:2], data[1:16:2])):
+    body, encoding = data[len(mark) :], encoding if mark else encoding_named(declared) or encoding
+    # The zero bytes of UTF-16 are valid UTF-8, so the decode would not fail.
+    if not mark and encoding == "utf-8" and unmarked_utf16(data):
         raise NotText(1, 1, "this looks like UTF-16 without its byte order mark", _UTF8_HINT)
     try:
         return body.decode(encoding)
@@ -69,7 +104,7 @@ def decoded(data: bytes) -> str:
         if mark not in (b"", codecs.BOM_UTF8):
             raise NotText(line, column, f"this is broken {encoding[:6].upper()}", _UTF8_HINT) from None
         raise NotText(
-            line, column, f"this is not UTF-8 (byte 0x{body[error.start]:02x})", _UTF8_HINT
+            line, column, f"this is not {encoding.upper()} (byte 0x{body[error.start]:02x})", _UTF8_HINT
         ) from None
 
 

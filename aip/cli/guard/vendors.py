@@ -10,6 +10,7 @@ from pathlib import Path
 
 from ... import secret
 from ...base.formats.env_file import SIZE_BYTES_MAX, nearest_files
+from ...base.formats.text_file import NotText, decoded
 from ...errors import NotFound, UsageError
 from ...models.api_key import ApiKey
 from ...models.config import ModelConfig
@@ -175,8 +176,7 @@ _LINE = re.compile(r"""(?:export\s+)?(\w+)\s*=\s*(["'`]?)([!#%&(-_a-~]+)\2(?:\s+
 
 
 def variables_in(data: bytes) -> dict[str, str]:
-    encoding = "utf-16" if data.startswith((b"\xff\xfe", b"\xfe\xff")) else "utf-8-sig"
-    lines = (_LINE.fullmatch(line.strip()) for line in data.decode(encoding, "replace").splitlines())
+    lines = (_LINE.fullmatch(line.strip()) for line in decoded(data).splitlines())
     return {line[1]: line[3] for line in lines if line and not line[3].startswith("#")}
 
 
@@ -192,5 +192,9 @@ def dotenv_files(command: Sequence[str]) -> dict[str, dict[str, str]]:
         with suppress(OSError):  # The program could not read such a file either.
             for path in nearest_files(Path(start).resolve()):
                 with path.open("rb") as file:
-                    files[os.path.relpath(path)] = variables_in(file.read(SIZE_BYTES_MAX))
+                    name, data = os.path.relpath(path), file.read(SIZE_BYTES_MAX)
+                try:
+                    files[name] = variables_in(data)
+                except NotText as error:
+                    raise UsageError(f"{name}:{error.line}: {error.message}", hint=error.hint) from None
     return files

@@ -12,6 +12,7 @@ import msgspec
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
+from ...base.formats.text_file import decoded
 from ...base.ids import OWN_CODE
 from ...base.system.extras import SLIM, WHOLE
 from ...base.system.requirements import is_met
@@ -40,7 +41,7 @@ def with_dependencies(plan: Plan, folder: Path) -> Plan:
 def to_install(file: Path) -> list[str]:
     """Return all of a project's requirements if any is missing, or else an empty list. Raises `PlanInvalid`."""
     try:
-        pyproject = tomllib.loads(file.read_text("utf-8-sig")) if file.is_file() else {}
+        pyproject = tomllib.loads(decoded(file.read_bytes())) if file.is_file() else {}
         project, sources = (
             pyproject.get("project", {}),
             pyproject.get("tool", {}).get("uv", {}).get("sources", {}),

@@ -2,8 +2,8 @@
 
 A format has `parse(data: bytes, mime: str) -> Document`, which raises `Refusal` with a cause. Any other error means `damaged`.
 
-Most formats are parsed here rather than by a converter, since converters return only the displayed form of a cell or text run
-and silently drop the rest. Each module lists the parts that it does not read in `left_out`.
+Most formats are parsed here, since the libraries anydoc and calamine change numbers, or show deleted and hidden text as valid.
+Each module names the cases for its format, and lists the parts that it does not read in `left_out`.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import zipfile
 import zlib
 from importlib import import_module
 
+from aip.base.formats.text_file import NotText
 from aip.documents import mime as types
 from aip.documents.document import Document, Refusal
 
@@ -38,7 +39,7 @@ def parse(data: bytes, mime: str) -> Document:
     module = import_module(f"{__name__}.{_MODULES[mime]}")
     try:
         document: Document = module.parse(data, mime)
-    except Refusal, MemoryError, ModuleNotFoundError, zipfile.BadZipFile, zlib.error:
+    except Refusal, NotText, MemoryError, ModuleNotFoundError, zipfile.BadZipFile, zlib.error:
         raise
     except Exception:
         if _MODULES[mime] not in _OFFICE:
@@ -59,6 +60,8 @@ def attempt(data: bytes, mime: str, unpacked_bytes_max: int) -> Document | str:
         return parse(data, mime)
     except Refusal as refusal:
         return str(refusal)
+    except NotText:
+        return "encoding"
     except ModuleNotFoundError:
         return "extra"
     except MemoryError:

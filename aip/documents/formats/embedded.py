@@ -33,7 +33,7 @@ class _InProcessReader(reader.Reader):
 def embedded(data: bytes, name: str, omissions: Omissions) -> str:
     """Return the text of an embedded file. Missing parts and read errors are recorded in `omissions`."""
     try:
-        return within(_InProcessReader().read(data, name), name, omissions)
+        return within(_InProcessReader(omissions.is_earlier).read(data, name), name, omissions)
     except reader.Unreadable as error:
         omissions.say(f"C{error.message[1:]}.")
         return ""

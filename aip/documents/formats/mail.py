@@ -6,15 +6,17 @@ import email
 import email.policy
 import re
 from collections.abc import Iterator
+from contextlib import suppress
 from email.errors import CloseBoundaryNotFoundDefect, InvalidBase64LengthDefect
 from email.message import Message
 from typing import cast
 
+from aip.base.formats.text_file import NotText, decoded, encoding_named, marked_encoding
 from aip.documents.document import Document, Refusal
-from aip.documents.encoding import decode
 from aip.documents.formats import web_page
 from aip.documents.formats.embedded import embedded, within
 from aip.documents.formats.markup import Omissions, paragraph
+from aip.documents.reader import declared_in
 
 _HEADERS = ("From", "Reply-To", "To", "Cc", "Bcc", "Date", "Subject")
 _NEXT_MAIL = re.compile(rb"\n(?=From \S+ +\w{3} \w{3} .*\n[\w-]+:)")  # Splits an mbox file into mails.
@@ -22,9 +24,9 @@ _SIGNATURES = ("application/pkcs7-signature", "application/x-pkcs7-signature", "
 
 
 def parse(data: bytes, mime: str) -> Document:
-    if data.startswith((b"\xff\xfe", b"\xfe\xff")):
-        data = decode(data)[0].encode()
-    data = data.removeprefix(b"\xef\xbb\xbf").lstrip()
+    mark, encoding = marked_encoding(data)
+    # The parts of a mail have encodings of their own, so only a mail that was saved as UTF-16 is decoded as a whole.
+    data = (data.removeprefix(mark) if encoding == "utf-8" else decoded(data).encode()).lstrip()
     mails = _NEXT_MAIL.split(data) if data.startswith(b"From ") else [data]
     documents = [_document(email.message_from_bytes(mail), mime) for mail in mails]
     left_out = dict.fromkeys(item for document in documents for item in document.left_out)
@@ -47,28 +49,22 @@ def _document(message: Message, mime: str) -> Document:
 
 
 def _header(raw: str, omissions: Omissions) -> str:
-    """Decode a header, including encoded words. Some mail programs write raw bytes in their own code page."""
-    text, is_known, doubt = decode(raw.encode("utf-8", "surrogateescape"))
-    omissions.say(doubt)
-    plain = str(email.policy.default.header_factory("subject", " ".join(text.split())))
-    return (
-        " ".join(plain.split())
-        if is_known
-        else text.encode("ascii", "replace").decode().replace("?", "\ufffd")
-    )
+    """Decode a header, including encoded words. Its other bytes must be UTF-8 (RFC 6532)."""
+    text = omissions.text(raw.encode("utf-8", "surrogateescape"))
+    return " ".join(str(email.policy.default.header_factory("subject", " ".join(text.split()))).split())
 
 
-def _name(part: Message) -> str:
+def _name(part: Message, omissions: Omissions) -> str:
     # Copy the headers into an `EmailMessage`, because the older `Message` class cannot decode all encodings of file names.
     copy = email.message.EmailMessage()
     for key, text in part.raw_items():
         if key.lower() in ("content-type", "content-disposition"):
-            copy.set_raw(key, decode(text.encode("utf-8", "surrogateescape"))[0])
+            copy.set_raw(key, omissions.text(text.encode("utf-8", "surrogateescape")))
     return " ".join((copy.get_filename() or "").split())
 
 
 def _blocks(part: Message, mime: str, omissions: Omissions) -> Iterator[str]:
-    kind, name = part.get_content_type(), _name(part)
+    kind, name = part.get_content_type(), _name(part, omissions)
     if kind == "multipart/encrypted" or part.get_param("smime-type") == "enveloped-data":
         raise Refusal("encrypted")
     if any(isinstance(defect, CloseBoundaryNotFoundDefect) for defect in part.defects):
@@ -102,10 +98,14 @@ def _blocks(part: Message, mime: str, omissions: Omissions) -> Iterator[str]:
             else ""
         )
     else:
-        if kind.startswith("text/") and (charset := part.get_content_charset()) and b"\0" not in data:
-            text, is_known, doubt = decode(data, charset)
-            if is_known and not doubt and not data.startswith((b"%PDF", b"{\\rtf")):
-                data = text.encode("utf-8-sig")
+        charset = encoding_named(part.get_content_charset("")) if kind.startswith("text/") else ""
+        is_binary = data.startswith((b"%PDF", b"{\\rtf")) or (
+            b"\0" in data and not charset.startswith("utf-16")
+        )
+        if charset and not is_binary:
+            # If the charset is wrong, `embedded` reads the file by its own declaration or names it as unreadable.
+            with suppress(NotText):
+                data = omissions.text(data, charset).encode("utf-8-sig")
         name = name or f"part.{part.get_content_subtype()}"
         yield from attachment(name, embedded(data, name, omissions))
 
@@ -134,14 +134,11 @@ def _forwarded(part: Message, name: str, mime: str, omissions: Omissions) -> lis
         inner = email.message_from_bytes(cast(bytes, inner.get_payload(decode=True)))
     try:
         return attachment(name, within(_document(inner, mime), name, omissions))
-    except Refusal:
+    except Refusal, NotText:
         omissions.say(f"Cannot read {name}: it is encrypted, or in an unknown encoding.")
         return attachment(name, "")
 
 
 def body(data: bytes, charset: str, is_html: bool, omissions: Omissions) -> str:
-    text, is_known, doubt = decode(data, charset or (web_page.charset_of(data) if is_html else ""))
-    if not is_known:
-        raise Refusal("encoding")
-    omissions.say(doubt)
+    text = omissions.text(data, charset or (declared_in(data, is_html=True) if is_html else ""))
     return "\n\n".join(web_page.blocks(text, omissions)) if is_html else text.strip()

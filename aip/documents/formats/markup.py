@@ -10,6 +10,7 @@ from itertools import groupby
 from typing import NamedTuple
 
 from aip.documents.document import Document, LeftOut
+from aip.documents.reader import decoded_lines
 
 PLACES_MAX = 10  # The maximum number of locations named in one sentence about omissions.
 RED_MAX = 40  # The maximum number of amounts in red type (possible losses) that one warning lists.
@@ -135,6 +136,8 @@ def numeral(number: int, kind: str) -> str:
 class Omissions:
     """Collects what is missing from a file's extracted text. `place` is the parser's current location, such as `slide 3`."""
 
+    is_earlier = False  # The parser process sets this to the argument of its `Reader`.
+
     def __init__(self) -> None:
         self.place = ""
         self._places: dict[tuple[str, str], list[str]] = {}
@@ -152,6 +155,12 @@ class Omissions:
     def say(self, sentence: str) -> None:
         if sentence:
             self._sentences[sentence] = None
+
+    def text(self, data: bytes, declared: str = "") -> str:
+        """Decode a part of a file. Raises `NotText`."""
+        text, warning = decoded_lines(data, declared, self.is_earlier)
+        self.say(warning)
+        return text
 
     def document(self, mime: str, blocks: Iterable[str]) -> Document:
         text = "\n\n".join(filter(None, blocks)).replace("\0", "")

@@ -7,7 +7,6 @@ from struct import iter_unpack
 from typing import Any
 
 from aip.documents.document import Document, Refusal
-from aip.documents.encoding import decode
 from aip.documents.formats.embedded import DEPTH_MAX, embedded, within
 from aip.documents.formats.mail import attachment, body
 from aip.documents.formats.markup import Omissions
@@ -53,12 +52,9 @@ class _Properties:
         for id in ids:
             text = self._stream(f"__substg1.0_{id:04X}001F").decode("utf-16-le", "replace")
             if not text:
-                text, is_known, doubt = decode(
+                text = self._omissions.text(
                     self._stream(f"__substg1.0_{id:04X}001E").rstrip(b"\0"), self.charset
                 )
-                if not is_known:
-                    raise Refusal("encoding")
-                self._omissions.say(doubt)
             if text := text.replace("\r\n", "\n").strip("\0 \n"):
                 return text
         return ""
@@ -96,8 +92,10 @@ def parse(file: Any, mime: str, folder: str = "") -> Document:
             headers.append((name, str(datetime(1601, 1, 1, tzinfo=UTC) + timedelta(seconds=ticks // 10**7))))
     headers.append(("Subject", message.text(0x0037)))
     blocks = ["\n".join(f"{name}: {text}" for name, text in headers if text)]
-    page = message.binary(0x1013) or message.text(0x1013).encode()
-    blocks.append(body(page, message.charset_in(0x3FDE), True, omissions) or message.text(0x1000))
+    page, charset = message.binary(0x1013), message.charset_in(0x3FDE)
+    if not page:
+        page, charset = message.text(0x1013).encode(), "utf-8"
+    blocks.append(body(page, charset, True, omissions) or message.text(0x1000))
     if not page and message.binary(0x1009):
         omissions.say(
             "The formatted text of the mail is not read: tables and superscripts may have lost their form."

@@ -7,8 +7,7 @@ from collections.abc import Iterator
 from html.parser import HTMLParser
 from xml.etree.ElementTree import Element, SubElement
 
-from aip.documents.document import Document, Refusal
-from aip.documents.encoding import decode
+from aip.documents.document import Document
 from aip.documents.formats.grid import Grid
 from aip.documents.formats.markup import (
     CHECKED,
@@ -24,6 +23,7 @@ from aip.documents.formats.markup import (
     paragraph,
 )
 from aip.documents.formats.package import integer
+from aip.documents.reader import declared_in
 
 DEPTH_MAX = 150  # The maximum nesting depth. Deeper elements, mostly from unclosed tags, become siblings.
 SPAN_MAX = 1000  # The largest `colspan`, as in browsers.
@@ -69,19 +69,11 @@ _MATH = {
 
 
 def parse(data: bytes, mime: str) -> Document:
-    text, is_known, doubt = decode(data, charset_of(data))
-    if not is_known:
-        raise Refusal("encoding")
     omissions = Omissions()
-    if not (parts := blocks(text, omissions)):  # With no visible text, return the HTML source.
-        parts, omissions = [text], Omissions()
-    omissions.say(doubt)
-    return omissions.document(mime, parts)
-
-
-def charset_of(data: bytes) -> str:
-    match = re.search(rb"""(?i)<meta\s[^<>]*charset\s*=\s*["']?([\w:-]+)""", data[: 1 << 16])
-    return match[1].decode() if match else ""
+    text = omissions.text(data, declared_in(data, is_html=True))
+    if parts := blocks(text, omissions):
+        return omissions.document(mime, parts)
+    return Omissions().document(mime, [text])  # With no visible text, return the HTML source.
 
 
 def blocks(text: str, omissions: Omissions) -> list[str]:

@@ -12,7 +12,7 @@ from starlette.responses import Response
 from ...client.chat import LISTED, TURNS
 from ...documents import FILE_BYTES_MAX
 from ...errors import NotFound, UsageError
-from ...file import SCHEME, File
+from ...file import SCHEME, File, in_utf8, sent_as
 from ...governance.projects import Role
 from ...results.chat import ChatAgent, ConversationRow, ConversationView, MemoryItem, TurnEvent, TurnView
 from ..chat import CallersChat
@@ -104,12 +104,13 @@ async def send(request: Request) -> Response:
 
 async def upload(request: Request) -> Response:
     chat, data = _chat(request), await read_bytes(request, FILE_BYTES_MAX, UPLOAD_S_MAX)
-    if request.headers.get("content-type", "").startswith("multipart/"):
+    if (media_type := request.headers.get("content-type", "")).startswith("multipart/"):
         raise UsageError(
             "the body is a multipart form, which is not supported",
             hint="send the raw file: curl --data-binary @FILE",
         )
-    return json_response({"link": await chat.upload(File(request.query_params.get("name", ""), data))}, 201)
+    file = sent_as(File(request.query_params.get("name", ""), data), media_type)
+    return json_response({"link": await chat.upload(in_utf8(file))}, 201)
 
 
 async def download(request: Request) -> Response:

@@ -19,7 +19,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from ...errors import InvalidPayload, UsageError
-from ...file import FILES_MAX, SCHEME, File, from_base64, with_links
+from ...file import FILES_MAX, SCHEME, File, from_base64, in_utf8, sent_as, with_links
 from .host import Host, Json, Part, text_in
 
 ATTACHED_MAX = 200  # The maximum number of attachments processed per request, newest first.
@@ -87,4 +87,6 @@ def _file_in(part: Part) -> File:
                 hint="send text, or the content of a picture or a document",
             )
     name = named.get("filename") or named.get("name") or part.type.removesuffix("_url")
-    return from_base64(str(name), data)
+    source = fields["source"] if isinstance(fields.get("source"), dict) else fields
+    media_type = source.get("mimeType") or source.get("mediaType")
+    return in_utf8(sent_as(from_base64(str(name), data), str(media_type)))

@@ -124,7 +124,7 @@ async def test_read_gives_pages_folders_pictures_and_the_text_of_documents():
         for name, data in (
             ("d/a.gif", GIF),
             ("d/b.docx", docx("Total 4711")),
-            ("d/c.csv", "Köln".encode("cp1252")),
+            ("d/c.csv", "Köln".encode("utf-16")),
         ):
             await tools("write", path=name, text=base64.b64encode(data).decode(), base64=True)
         await tools("write", path="~/long", text="".join(f"{n:099}\n" for n in range(1, 301)))
@@ -135,7 +135,7 @@ async def test_read_gives_pages_folders_pictures_and_the_text_of_documents():
         assert await tools("read", path="d") == "a.gif\nb.docx\nc.csv"
         assert (await tools("read", path="d/a.gif"))["mime"] == "image/gif"
         assert "Total 4711" in await tools("read", path="d/b.docx")
-        assert "Windows-1252 is assumed" in await tools("read", path="d/c.csv")
+        assert await tools("read", path="d/c.csv") == "Köln"
         assert base64.b64decode(await tools("read", path="d/a.gif", base64=True)) == GIF
 
 
