@@ -1,6 +1,8 @@
 """Parses Word 97 to 2003 files. Structure names and numbers follow the [MS-DOC] specification.
 
 The text is a list of pieces of the `WordDocument` stream. Properties are lists of modifiers (sprms), indexed by stream offset.
+
+anydoc 0.2.5 shows deleted and hidden text as valid, and reads cm⁻¹ as cm-1.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Parses OpenDocument texts, spreadsheets and presentations, by the same rules as Word, Excel and PowerPoint."""
+"""Parses OpenDocument texts, spreadsheets and presentations, by the same rules as Word, Excel and PowerPoint.
+
+anydoc 0.2.5 reads 10³ as 103, shows hidden text, and gives a cell as it is displayed, so that -3.4 can become 3.
+python-calamine 0.12 reads 10³ as 103 too, and the code 00042 as 42.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Parses PowerPoint 2007 and later. Each slide appears under its number and title, with its notes and comments."""
+"""Parses PowerPoint 2007 and later. Each slide appears under its number and title, with its notes and comments.
+
+anydoc 0.2.5 reads 10³ as 103.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,8 @@
 
 RTF nests groups in braces, and each group inherits its parent's state. A group's first control word can send the group's text
 somewhere other than the body, such as to a footnote.
+
+anydoc 0.2.5 reads 50 µg as 50 mg and 10³ as 103, and shows deleted and hidden text: 30 corrected to 60 becomes 3060.
 """
 
 from __future__ import annotations

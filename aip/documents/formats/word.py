@@ -1,4 +1,8 @@
-"""Parses Word 2007 and later, with all tracked changes accepted. Headers come first; notes, comments and footers come last."""
+"""Parses Word 2007 and later, with all tracked changes accepted. Headers come first; notes, comments and footers come last.
+
+anydoc 0.2.5 reads 10³ as 103, drops a minus sign that is a symbol or a non-breaking hyphen, and shows hidden text. It also
+counts a deleted clause, so that clause 4.1 becomes 4.2.
+"""
 
 from __future__ import annotations
 

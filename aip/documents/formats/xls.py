@@ -1,4 +1,8 @@
-"""Parses Excel workbooks from before 2007, using xlrd."""
+"""Parses Excel workbooks from before 2007, using xlrd.
+
+anydoc 0.2.5 gives a cell as it is displayed, so that a red -3 becomes 3. python-calamine 0.12 reads the code 00042 as 42 and 7%
+as 0.07, drops currencies, and shows struck numbers and hidden rows without a mark.
+"""
 
 from __future__ import annotations
 

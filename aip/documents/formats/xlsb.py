@@ -1,4 +1,8 @@
-"""Parses Excel's binary workbook (.xlsb), a zip archive of binary records instead of XML. [MS-XLSB] 2.3 lists their types."""
+"""Parses Excel's binary workbook (.xlsb), a zip archive of binary records instead of XML. [MS-XLSB] 2.3 lists their types.
+
+anydoc 0.2.5 gives a cell as it is displayed, so that 3.03 can become 3. python-calamine 0.12 reads the code 00013 as 13 and 20%
+as 0.2, and drops currencies.
+"""
 
 from __future__ import annotations
 
