@@ -43,7 +43,7 @@ _CAUSES = {
     "unknown": ("its type is unknown", "save it as PDF, Word, Excel, PowerPoint, HTML or plain text"),
     "encoding": (
         "its text is neither UTF-8 nor in an encoding that it declares",
-        "save it as UTF-8, in Excel as CSV UTF-8",
+        "save it as UTF-8, in Excel as CSV UTF-8, or a mail as PDF",
     ),
     "scan": ("it has no text, like a scan", "run OCR on it first, for example with ocrmypdf"),
     "encrypted": ("it is encrypted", "save a copy without a password"),
@@ -117,7 +117,7 @@ def source_of(data: bytes, name: str, mime: str, encoding: str = "", is_earlier:
     except NotText as error:
         raise Unreadable(
             f"cannot read {name or 'the file'}: line {error.line}: {error.message}",
-            hint="name another encoding" if encoding else _CAUSES["encoding"][1],
+            hint="name another encoding" if encoding else "save it as UTF-8, in Excel as CSV UTF-8",
             file=name,
             cause="encoding",
         ) from None

@@ -15,6 +15,7 @@ import pytest
 
 from aip.documents import Document, Reader, Unreadable, mime_of
 from aip.documents.formats.cell_values import cell_text
+from aip.documents.formats.markup import SIDE_BY_SIDE
 from tests import office_files as office
 from tests.document_files import docx, pdf, xlsx
 from tests.office_files import Cell, excel, word
@@ -252,7 +253,6 @@ def headers_of(document: Document) -> list[str]:
             [("Item", "A", "B"), ("x", 1, 2), (), ("Who", "Role", "Town"), ("Ann", "a", "b")],
             ["Item | A | B", "Who | Role | Town"],
         ),
-        ([("Who", "Role"), ("Ann", "a"), (), ("Bob", "b"), ("Eva", "c")], ["Who | Role"]),
     ],
 )
 def test_only_names_head_the_columns_of_a_sheet(
@@ -273,6 +273,33 @@ def test_possible_header_row_gets_a_warning(read: Read) -> None:
     assert lacks(close).startswith("Sheet Sums: Row 3 may be the header of another table.")
     apart = sheet(read, ("Town", "Sales"), ("Ulm", 1), (), ("Bonn", "Closed"), ("Kiel", 3))
     assert lacks(apart).startswith("Sheet Sums: Row 4 is taken for the header of another table.")
+
+
+def test_a_row_of_text_after_a_gap_may_be_a_header(read: Read) -> None:
+    document = sheet(read, ("Who", "Role"), ("Ann", "a"), (), ("Room", "Deputy"), ("North", "Eva"))
+    assert headers_of(document) == ["Who | Role"]
+    assert lacks(document).startswith("Sheet Sums: Row 4 may be the header of another table.")
+
+
+@pytest.mark.parametrize(
+    ("rows", "second"),
+    [
+        ([("Source", "In", None, "Purpose", "Out"), ("Sales", 9, None, "Rent", 8)], "Purpose"),
+        ([("Source", "In", "Purpose", "Out"), ("Sales", 9, "Rent", 8), ("Grants", 5, "Post", 6)], "Purpose"),
+        ([("Who", "Role", "Who", "Town"), ("Ann", "a", "Bob", "Ulm")], "Who"),
+        ([("Guests", None, "Rooms"), ("Ann", None, "North")], "Rooms"),
+        ([("Kg", "Fee", None, "Km", "Toll"), (1, 5, None, 10, 7)], "Km"),
+        ([("Item", "Sum"), ("a", 1, None, "Code", "Rate"), ("b", 2, None, "A", 7), ("c", 3)], "Code"),
+        ([("Item", "Qty", "Unit", "Price"), ("Pens", 2, "box", 4), ("Ink", 1, "box", 6)], ""),
+        ([("Item", None, "Plan", None, "Actual"), ("Rent", None, 8, None, 9), (None, None, 8, None, 9)], ""),
+        ([("Name:", None, "Ann"), ("Town:", None, "Ulm")], ""),
+        ([("Item", "Sum", None, "in EUR"), ("Rent", 8)], ""),
+    ],
+)
+def test_tables_that_may_stand_side_by_side_in_a_sheet_get_a_warning(
+    rows: list[tuple[str | float | None, ...]], second: str, read: Read
+) -> None:
+    assert lacks(sheet(read, *rows)) == (second and f"Sheet Sums: {SIDE_BY_SIDE.format(second)}")
 
 
 def test_a_merged_amount_that_looks_like_a_year_is_given_once(read: Read) -> None:

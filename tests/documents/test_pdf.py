@@ -21,6 +21,7 @@ from aip.documents.formats.pdf_seams import (
     MAY_BE_ROW,
     MAY_BE_SPLIT,
     SIDE_BY_SIDE,
+    UNMARKED,
 )
 from aip.documents.formats.pdf_tables import IRREGULAR, UNCLEAR_REACH
 
@@ -292,6 +293,10 @@ def test_row_with_weak_evidence_of_being_a_header_gets_a_warning(look, y):
     assert notes_of(page) == [MAY_BE_HEADER.format("Room, Deputy")]
 
 
+def test_tables_of_text_that_follow_each_other_without_any_sign_get_a_warning():
+    assert notes_of("".join(drawn(OWNERS + DEPUTIES))) == [UNMARKED.format("Task, Owner")]
+
+
 def test_a_second_table_keeps_its_header_of_two_lines():
     xs, rows = (50, 130, 210), [[*one, other[1]] for one, other in zip(OWNERS, DEPUTIES, strict=True)]
     upper = at(130, 170, "First", font="bold") + at(210, 170, "Second", font="bold")
@@ -305,7 +310,8 @@ def test_a_second_table_keeps_its_header_of_two_lines():
 def test_a_lone_wrapped_name_heads_a_table_of_text():
     rows = [[*one, other[1]] for one, other in zip(OWNERS, DEPUTIES, strict=True)]
     document = read(at(130, 88, "First") + "".join(drawn(rows, xs=(50, 130, 210))))
-    assert (rows_in(document.text), document.left_out) == ([["Task", "First Owner", "Deputy"], *rows[1:]], ())
+    assert rows_in(document.text) == [["Task", "First Owner", "Deputy"], *rows[1:]]
+    assert document.left_out == (LeftOut(UNMARKED.format("Task, First Owner, Deputy"), 1),)
 
 
 def test_a_row_of_text_that_heads_the_next_page_is_named():
@@ -316,7 +322,7 @@ def test_a_row_of_text_that_heads_the_next_page_is_named():
 
 
 @pytest.mark.parametrize("look", ["", "bold", "rule", "grid"])
-def test_a_single_table_gets_no_note(look):
+def test_a_single_table_gets_a_note_only_if_nothing_marks_its_header(look):
     items = [
         ["Item", "Qty", "Unit", "Price"],
         *([name, "2", "box", "4.00"] for name in ("Pens", "Ink", "Tape")),
@@ -324,13 +330,14 @@ def test_a_single_table_gets_no_note(look):
     people = [[*one, *other] for one, other in zip(OWNERS, DEPUTIES, strict=True)]
     for rows in (items, people + people[1:]):
         document = read("".join(drawn(rows, xs=(50, 130, 210, 290), look=look)))
-        assert (rows_in(document.text), document.left_out) == (rows, ())
+        notes = [LeftOut(UNMARKED.format(", ".join(rows[0])), 1)] * (not look and rows is not items)
+        assert (rows_in(document.text), [*document.left_out]) == (rows, notes)
     if look in ("bold", "rule"):  # Groups of rows.
         assert not notes_of("".join(drawn(INCOME, look=look) + drawn(COSTS[1:], 166)))
 
 
 @pytest.mark.parametrize(
-    "sign", ["names", "rule", "grid", "order", "captions", "font", "gap", "baselines", "length", "totals"]
+    "sign", ["", "names", "rule", "grid", "order", "captions", "font", "gap", "baselines", "length", "totals"]
 )
 def test_tables_side_by_side_are_named(sign):
     left = INCOME + {"length": [["Fees", "1.00"], ["Gifts", "2.00"]], "totals": [["Total in", "954.00"]]}.get(

@@ -5,7 +5,8 @@ twice. Hidden rows and columns are included, and marked as hidden.
 
 No file format marks the header row reliably. So the first row becomes the header. If its values resemble the rows below, the
 table gets an empty header instead. Sometimes it is unclear whether a row of a sheet begins another table. Such a row gets a
-warning in the document's list of omissions.
+warning in the document's list of omissions. So does a column that may begin a second table beside the first. The two are never
+split, since a wrong split would separate values from their rows.
 """
 
 from __future__ import annotations
@@ -14,17 +15,19 @@ import re
 from bisect import bisect_left, bisect_right
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
+from itertools import islice, pairwise
 
 from aip.documents.document import Refusal
-from aip.documents.formats.markup import Omissions, paragraph
+from aip.documents.formats.markup import SIDE_BY_SIDE, Omissions, paragraph
 
 CELLS_MAX = (
     # The maximum number of cells per grid, including empty ones. A small file can repeat a cell endlessly.
     12_000_000
 )
 LABEL_CHARS_MAX = 100  # The maximum length of a label that is repeated in each cell of a merged range.
+NAME_CHARS_MAX = 40  # The maximum number of characters of a cell that a warning quotes.
 SAMPLED_ROWS = 20  # The number of rows sampled to infer a column's type.
-DOUBTS_MAX = 5  # The maximum number of warnings about uncertain headers per sheet.
+DOUBTS_MAX = 5  # The maximum number of warnings of each kind about the shape of a sheet's tables.
 
 _AMOUNT = re.compile(r"(?:[A-Z]{3}\b)?[^\w]*\d[\d\s.,']*[^\w]*(?:[^\W\d]{1,3}\W*)?")
 _YEAR = re.compile(r"(?:19|20)\d\d")
@@ -49,6 +52,7 @@ class Grid:
         self._contents: list[str] = []
         self._inner: list[str] = []
         self._doubts: list[str] = []
+        self._seams: dict[str, None] = {}  # The first cells of tables that may stand beside another.
 
     def put(self, row: int, column: int, blocks: Iterable[str], height: int = 1, width: int = 1) -> None:
         """Fill a table cell. Markdown cannot nest tables, so an inner table is placed after the outer table."""
@@ -87,6 +91,8 @@ class Grid:
             omissions.say(
                 f"Sheet {name}: {doubts}. So the values below it may have the wrong names of columns."
             )
+        for first in islice(self._seams, DOUBTS_MAX):
+            omissions.say(f"Sheet {name}: {SIDE_BY_SIDE.format(first)}")
         for how in sorted(filter(None, self.distortions)):
             omissions.say(
                 f"Sheet {name} shows some numbers {how}. The text has their stored values, whatever a title says."
@@ -106,7 +112,32 @@ class Grid:
                 yield paragraph(next(filter(None, self.rows[part[start]].values())))
                 start += 1
             used = sorted({col for row in part[start:] for col in self.rows[row]}) if is_sheet else columns
+            if is_sheet:
+                self._seams |= dict.fromkeys(self._beside(part[start:], used))
             yield self._pipes(part[start:], used, spans)
+
+    def _beside(self, rows: list[int], columns: list[int]) -> Iterator[str]:
+        """Yield the first text of each column at which another table may begin, to the right of the first."""
+        cells = {col: {row: text for row in rows if (text := self.rows[row].get(col))} for col in columns}
+        names = {col: next(iter(texts.values()), "") for col, texts in cells.items()}
+        values = {col: [*texts.values()][1 : SAMPLED_ROWS + 1] for col, texts in cells.items()}
+        amounts = {col for col, texts in values.items() if 2 * sum(map(_is_amount, texts)) > len(texts)}
+        first = columns[0]
+        for before, column in pairwise(columns):
+            if not values[column] or names[before].endswith(":") or names[column].endswith(":"):
+                continue  # A single note is no table, and labels that end in a colon belong to a form.
+            is_label, is_last = column not in amounts, column == columns[-1]
+            if column > before + 1:
+                # Statements have empty columns between their amounts, but each of those amounts has a label in its row.
+                is_seam = is_label or first in amounts or len(cells[column].keys() - cells[first].keys()) > 2
+            elif names[column] == names[first]:
+                is_seam = not is_last and names[before] != names[first] and not _is_amount(names[first])
+            else:
+                # One table also has text between amounts, as in Item, Quantity, Unit, Price. But units repeat.
+                is_own = len(set(values[column])) == len(values[column]) > 1
+                is_seam = is_label and is_own and first not in amounts and {before, column + 1} <= amounts
+            if is_seam:
+                yield " ".join(names[column].split())[:NAME_CHARS_MAX]
 
     def _is_title(
         self, row: int, below: int, lone: set[int], spans: dict[int, set[int]], is_sheet: bool
@@ -180,7 +211,7 @@ class Grid:
                         self._doubts.append(f"Row {row + 1} is taken for the header of another table")
                     yield rows[start : gap or at]
                     start, header, used, of_amounts = gap or at, {}, set(), set()
-                elif is_whole and len(names) > 1 and of_amounts and cells != header:
+                elif is_whole and cells != header and (gap or (len(names) > 1 and of_amounts)):
                     self._doubts.append(f"Row {row + 1} may be the header of another table")
             header, gap = header or cells, 0
             used.update(self.rows[row])

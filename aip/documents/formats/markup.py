@@ -18,6 +18,9 @@ CHECKED, UNCHECKED = "☒", "☐"
 UNKNOWN = "\ufffd"
 DELETED = "tracked deletion", "left out: the text is read with all changes accepted"
 INSERTED = "tracked insertion", "read as if accepted"
+SIDE_BY_SIDE = (
+    'Two tables may stand side by side, so the columns from "{}" on may not belong to the rows at their left.'
+)
 UNSIGNED = re.compile(r"(?:[$€£¥]|[A-Z]{3}\b)?\s?\d[\d.,'’ \xa0]*(?:[%$€£¥]|[A-Z]{3})?")
 
 # Symbol fonts draw different glyphs than their characters suggest: `m` in the Symbol font is the µ of 50 µg.

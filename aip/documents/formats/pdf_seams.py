@@ -2,7 +2,8 @@
 
 Two tables, one above the other, are split at a line of column names that is both set off by space and styled like a header. If
 only one of these two signs is present, the result is just a warning (a "doubt"). A bold row within one table can show both
-signs, so a split also produces a warning, unless a caption or ruling lines confirm it.
+signs, so a split also produces a warning, unless a caption or ruling lines confirm it. A table of text whose header looks like its
+rows could hide a second header anywhere, so it gets a warning too.
 
 Side-by-side tables are never split, since a wrong split would separate values from their rows. Any sign of them produces a
 warning.
@@ -17,6 +18,7 @@ from itertools import pairwise
 from statistics import median
 from typing import NamedTuple
 
+from aip.documents.formats.markup import SIDE_BY_SIDE
 from aip.documents.formats.pdf_lines import SNAP_POINTS, Cell, Line, Rules, is_amount
 from aip.documents.formats.pdf_tables import NAME_CHARS_MAX, Table, amount_columns, fits, is_value
 
@@ -26,6 +28,7 @@ LABEL_LINES_MAX = 2  # The maximum number of lines in a row group's label. Longe
 HEADING_SIZE_MIN = 1.15  # A heading's font is at least this many times the body's size.
 # A table's header has at most this many lines with text in every column. Any further lines count as data rows.
 FULL_HEADER_LINES_MAX = 3
+UNMARKED_LINES_MIN = 3  # A table that another follows without any sign has at least this many lines.
 ALIGNED_POINTS = 2
 DOUBTS_MAX = 5  # The maximum number of rows of one table that warnings name.
 MAY_BE_HEADER = 'The row "{}" may be the header of another table, so the values below it may have the wrong names of columns.'
@@ -35,9 +38,7 @@ MAY_BE_SPLIT = (
 )
 MAY_BE_JOINED = 'The rows from "{}" on have the header of an earlier table, but may be another table.'
 MORE_HEADERS = "Later rows of that table may be headers too."
-SIDE_BY_SIDE = (
-    'Two tables may stand side by side, so the columns from "{}" on may not belong to the rows at their left.'
-)
+UNMARKED = 'Nothing marks "{}" as a header, so later rows of that table may be the headers of other tables.'
 
 _NO_NAME = re.compile(r":$|^\W*\d+[.,]\d+(?![\d.])")
 _NO_VALUE = re.compile(r"(?i)\W+|.|n[./]?[am]\.?|tb[adc]|nil|none|free|incl(?:\.|uded)")
@@ -72,6 +73,8 @@ def doubts_of(table: Table, lines: list[Line], rules: Rules, above: Line | None)
         yield from map(MAY_BE_HEADER.format, names[:DOUBTS_MAX])
         if names[DOUBTS_MAX:]:
             yield MORE_HEADERS
+        if not names and _is_unmarked(table, lines, rules):
+            yield UNMARKED.format(_name(table.header))
     if seam := _seam(table, lines, rules, above):
         yield SIDE_BY_SIDE.format(
             _name([next((row[seam] for row in (table.header, *table.rows) if row[seam]), "")])
@@ -210,6 +213,19 @@ def _plain_headers(lines: list[Line]) -> Iterator[int]:
             yield full[place]
 
 
+def _is_unmarked(table: Table, lines: list[Line], rules: Rules) -> bool:
+    """Return whether a table of text has a later row that looks exactly like its header, with no amounts to tell them apart."""
+    if amount_columns(table.rows) or lines[0].is_ruled or _is_underlined(lines, 0, rules):
+        return False
+    return any(
+        len(line.cells) == len(table.columns)
+        and _has_names(line)
+        and _is_terse(line)
+        and _font(line.cells) == _font(lines[0].cells)
+        for line in lines[UNMARKED_LINES_MIN:-1]
+    )
+
+
 def _is_terse(line: Line) -> bool:
     """Return whether a line has no long text, no date and no bullet."""
     return all(len(text) <= NAME_CHARS_MAX and not _DATE_OR_BULLET.match(text) for text in _texts(line))
@@ -343,7 +359,8 @@ def _seam(table: Table, lines: list[Line], rules: Rules, above: Line | None) -> 
         if is_text and at - 1 in amounts and max(amounts) > at and not amounts.issuperset(range(at)):
             is_wide = gaps[at - 1] > WIDE_GAP_MIN * max(gaps[: at - 1] + gaps[at:])
             totals = [text.partition(" ")[0] for text in (rows[-1][0], rows[-1][at])]
-            if is_wide or (totals[0] and totals[0] == totals[1]) or _has_other_rows(left, right):
+            is_own = len(set(labels)) == len(labels) and at + 1 in amounts  # Units repeat, but labels do not.
+            if is_wide or is_own or (totals[0] and totals[0] == totals[1]) or _has_other_rows(left, right):
                 return at
     return 0
 
