@@ -123,6 +123,8 @@ def csv_records(text: str | Iterable[str], known: Callable[[Sequence[str]], int]
     """
     lines = _lines([text] if isinstance(text, str) else text)
     above, delimiter, header = _header(first := list(islice(lines, TITLE_LINES_MAX + 1)), known)
+    if first[0].startswith("```") and (fence := stray(first[0])):  # The closing fence would become a row.
+        raise at_line(1, fence.message, fence.hint)
     if len(named := [name for name in header if name]) > len(set(named)):
         raise at_line(above, "two columns have the same name", "rename or delete one")
     is_export = set(COLUMNS) <= set(header)

@@ -13,6 +13,7 @@ import codecs
 import io
 import json
 import re
+import unicodedata
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -281,7 +282,7 @@ def _texts(name: str, value: object) -> list[str]:
 
 
 def _number(value: object) -> float:
-    text = str(value).strip().replace(",", ".")
+    text = unicodedata.normalize("NFKC", str(value)).strip().replace(",", ".")
     try:
         return float(text[:-1]) / 100 if text.endswith("%") else float(text)
     except ValueError:

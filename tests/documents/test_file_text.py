@@ -9,9 +9,12 @@ import aip.testing
 from aip.documents import Unreadable
 from aip.errors import UsageError
 from aip.file import from_base64, in_utf8, sent_as
+from aip.protocols.front_ends.attachments import texts_with_files
+from aip.protocols.front_ends.host import Part
 from tests.document_files import pdf
 
 KEY = "ključ;5\r\n".encode("cp1250")
+ENCODED, MEDIA_TYPE = base64.b64encode(KEY).decode(), "text/csv;charset=windows-1250"
 
 
 def test_an_undeclared_code_page_is_refused_with_cause_and_cure():
@@ -49,3 +52,19 @@ def test_a_named_encoding_is_obeyed_or_refused():
         russian.text("base64")
     with pytest.raises(UsageError, match="only for plain text"):
         aip.File("a.html", "<p>a").text("cp1250")
+
+
+@pytest.mark.parametrize(
+    "part",
+    [
+        {"type": "document", "source": {"value": ENCODED, "mimeType": MEDIA_TYPE}},
+        {"type": "file", "url": ENCODED, "mediaType": MEDIA_TYPE},
+        {"type": "file", "file": {"file_data": f"data:{MEDIA_TYPE};base64,{ENCODED}"}},
+    ],
+)
+async def test_a_front_ends_attachment_is_uploaded_in_utf_8(part):
+    class Host:
+        async def upload(self, file):
+            return file.data.decode("utf-8-sig").strip()
+
+    assert await texts_with_files(Host(), [[Part.model_validate(part)]], True) == ["ključ;5"]

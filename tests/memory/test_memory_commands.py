@@ -212,6 +212,7 @@ def test_a_memory_of_3b230011_opens_unchanged_and_takes_more(user: User, tmp_pat
             b"Notes\r\n\r\nSpeaker;Date;Time;Message\r\nKim;08.05.2025;14:00; Caf\xe9 \r\n;;;\r\n",
             "--encoding cp1252",
         ),
+        ("person,at,text,importance\nKim,1746712800,Café,０．５", ""),
         ("sep=\t\nauthor\tts\tcontent\nKim\t1746712800000\tCafé".encode("utf-16"), ""),
         (
             "Said,at\nCafé,5/8/25 4:00 PM",
@@ -246,6 +247,7 @@ def test_times_are_read_as_people_write_them(text: str) -> None:
         ("text,at\na,\nb,01/02/2025", "line 3: the order of day and month"),
         ("person,text\nKim,a\nKim,b, and c", "line 3: too many cells"),
         ("person,text\nKim,a\nKim,", "line 3: the row has no text"),
+        ("```csv\ntext,person\na,Kim\n```", "line 1: a Markdown fence"),
         ('text\na\n"b\nc', "line 3: invalid CSV"),
         ("text,importance\na,1\nb,nan", "line 3: importance nan"),
         ("a,b\n1,2", "line 1: no column is named text"),
