@@ -2,8 +2,8 @@
 
 Two tables, one above the other, are split at a line of column names that is both set off by space and styled like a header. If
 only one of these two signs is present, the result is just a warning (a "doubt"). A bold row within one table can show both
-signs, so a split also produces a warning, unless a caption or ruling lines confirm it. A table of text whose header looks like its
-rows could hide a second header anywhere, so it gets a warning too.
+signs, so a split also produces a warning, unless a caption or ruling lines confirm it. A table of text whose header looks like
+its rows could hide a second header anywhere, so it gets a warning too.
 
 Side-by-side tables are never split, since a wrong split would separate values from their rows. Any sign of them produces a
 warning.

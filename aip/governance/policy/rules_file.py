@@ -12,7 +12,7 @@ import msgspec
 import yaml
 
 from ...base.formats.amounts import duration_s
-from ...base.formats.text_file import NotText, decoded, nearest
+from ...base.formats.text_file import NotText, decoded, nearest, stray_in
 from .config_faults import FREE
 from .data_file import parse
 from .decision import BundleRejected
@@ -71,6 +71,12 @@ class RulesFile:
             raise BundleRejected(f"{name} cannot be read: {error}", hint="save it as UTF-8") from None
         except BundleRejected as error:
             error.hint = "indent with spaces, and quote a value that begins with ! * or ', or contains `: `"
+            mark = getattr(error.__cause__, "problem_mark", None)
+            if mark and (stray := stray_in(self._text.split("\n"), mark.line + 1)):
+                raise BundleRejected(
+                    f"{name}:{mark.line + 1}:{stray.column}: not YAML: here is {stray.message}",
+                    hint=stray.hint,
+                ) from None
             raise
         if is_of_plan:
             return
