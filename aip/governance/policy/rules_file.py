@@ -72,11 +72,12 @@ class RulesFile:
         except BundleRejected as error:
             error.hint = "indent with spaces, and quote a value that begins with ! * or ', or contains `: `"
             mark = getattr(error.__cause__, "problem_mark", None)
-            if mark and (stray := stray_in(self._text.split("\n"), mark.line + 1)):
-                raise BundleRejected(
-                    f"{name}:{mark.line + 1}:{stray.column}: not YAML: here is {stray.message}",
-                    hint=stray.hint,
-                ) from None
+            # A no-break space after a key makes the parser stumble only in the next line.
+            for line in (mark.line + 1, mark.line) if mark else ():
+                if stray := stray_in(self._text.split("\n"), line):
+                    raise BundleRejected(
+                        f"{name}:{line}:{stray.column}: not YAML: here is {stray.message}", hint=stray.hint
+                    ) from None
             raise
         if is_of_plan:
             return

@@ -11,6 +11,7 @@ from aip.governance.policy.rules_file import RulesFile
     [
         ("```yaml\nbase: strict\n```", ":1:1: .*a Markdown fence"),
         ("base: strict\nuntrusted:\xa0{approvers: [role:admin]}", ":2:11: .*a no-break space"),
+        ("base:\xa0strict\nrules: []", ":1:6: .*a no-break space"),
         ("rules:\n\t- name: a", ":2:1: .*a tab"),
     ],
 )
