@@ -15,6 +15,7 @@ import pytest
 
 from aip.documents import Document, Reader, Unreadable, mime_of
 from aip.documents.formats.cell_values import cell_text
+from aip.documents.formats.markup import SIDE_BY_SIDE
 from tests import office_files as office
 from tests.document_files import docx, pdf, xlsx
 from tests.office_files import Cell, excel, word
@@ -252,7 +253,6 @@ def headers_of(document: Document) -> list[str]:
             [("Item", "A", "B"), ("x", 1, 2), (), ("Who", "Role", "Town"), ("Ann", "a", "b")],
             ["Item | A | B", "Who | Role | Town"],
         ),
-        ([("Who", "Role"), ("Ann", "a"), (), ("Bob", "b"), ("Eva", "c")], ["Who | Role"]),
     ],
 )
 def test_only_names_head_the_columns_of_a_sheet(
@@ -273,6 +273,33 @@ def test_possible_header_row_gets_a_warning(read: Read) -> None:
     assert lacks(close).startswith("Sheet Sums: Row 3 may be the header of another table.")
     apart = sheet(read, ("Town", "Sales"), ("Ulm", 1), (), ("Bonn", "Closed"), ("Kiel", 3))
     assert lacks(apart).startswith("Sheet Sums: Row 4 is taken for the header of another table.")
+
+
+def test_a_row_of_text_after_a_gap_may_be_a_header(read: Read) -> None:
+    document = sheet(read, ("Who", "Role"), ("Ann", "a"), (), ("Room", "Deputy"), ("North", "Eva"))
+    assert headers_of(document) == ["Who | Role"]
+    assert lacks(document).startswith("Sheet Sums: Row 4 may be the header of another table.")
+
+
+@pytest.mark.parametrize(
+    ("rows", "second"),
+    [
+        ([("Source", "In", None, "Purpose", "Out"), ("Sales", 9, None, "Rent", 8)], "Purpose"),
+        ([("Source", "In", "Purpose", "Out"), ("Sales", 9, "Rent", 8), ("Grants", 5, "Post", 6)], "Purpose"),
+        ([("Who", "Role", "Who", "Town"), ("Ann", "a", "Bob", "Ulm")], "Who"),
+        ([("Guests", None, "Rooms"), ("Ann", None, "North")], "Rooms"),
+        ([("Kg", "Fee", None, "Km", "Toll"), (1, 5, None, 10, 7)], "Km"),
+        ([("Item", "Sum"), ("a", 1, None, "Code", "Rate"), ("b", 2, None, "A", 7), ("c", 3)], "Code"),
+        ([("Item", "Qty", "Unit", "Price"), ("Pens", 2, "box", 4), ("Ink", 1, "box", 6)], ""),
+        ([("Item", None, "Plan", None, "Actual"), ("Rent", None, 8, None, 9), (None, None, 8, None, 9)], ""),
+        ([("Name:", None, "Ann"), ("Town:", None, "Ulm")], ""),
+        ([("Item", "Sum", None, "in EUR"), ("Rent", 8)], ""),
+    ],
+)
+def test_tables_that_may_stand_side_by_side_in_a_sheet_get_a_warning(
+    rows: list[tuple[str | float | None, ...]], second: str, read: Read
+) -> None:
+    assert lacks(sheet(read, *rows)) == (second and f"Sheet Sums: {SIDE_BY_SIDE.format(second)}")
 
 
 def test_a_merged_amount_that_looks_like_a_year_is_given_once(read: Read) -> None:
@@ -554,80 +581,38 @@ def test_an_open_document_text_has_its_superscripts_and_list_numbers(read: Read)
 
 
 @pytest.mark.parametrize(
-    "text",
-    [
-        "Größe;12 m³;£5m;20°C",
-        "Hélène;Besançon;cœur;août;n° 1",
-        "¿Cuánto?;Muñoz;1ª;nº 2",
-        "São João;informações",
-        "Søren;Æbeltoft;Malmö",
-        "Þórður;Città;it’s “so” – 50 µg",
-        "Hurðin;með",
-        "Skýring",
-        "aparèixer;homogènies",
-        "definiçãp",
-        "ÅÅÅÅ-MM-DD",
-    ],
-)
-def test_western_text_is_read_as_windows_1252_with_a_warning(text: str, read: Read) -> None:
-    document = read(text.encode("cp1252"), "a.csv")
-    assert document.text == text
-    assert "Windows-1252 is assumed" in lacks(document)
-    assert not read(text.encode(), "a.csv").left_out
-
-
-def test_no_guess_of_an_encoding_is_silent(read: Read) -> None:
-    assert "as perhaps in kljuè, save it as UTF-8" in lacks(read("ključ;5".encode("cp1250"), "a.csv"))
-    assert "not valid UTF-8" in lacks(read("Köln".encode() + b"\xc3", "a.txt"))
-    assert not read(b"plain;5", "a.csv").left_out
-    attached = b"Subject: a\nFrom: b\nContent-Type: text/csv; charset=us-ascii; name=a.csv\n\nK\xf6ln"
-    for name, data in (
-        ("a.html", b"<p>K\xf6ln"),
-        ("a.eml", b"Subject: a\nFrom: b\n\nK\xf6ln"),
-        ("a.eml", b"Subject: K\xf6ln\nFrom: b\n\na"),
-        ("a.eml", attached),
-    ):
-        assert re.search("(?s)Köln.*Windows-1252 is assumed", read(data, name).text), data
-    assert not read(b"<meta charset=latin1><p>K\xf6ln", "a.html").left_out
-
-
-@pytest.mark.parametrize(
-    ("text", "encoding", "rival"),
-    [
-        *(
-            (one, "cp1250", "Windows-1250")
-            for one in ("Łódź", "120 zł", "Gdańsk", "Dvořák", "120 Kč;Plzeň", "Győr", "Petrović", "Bucureşti")
-        ),
-        ("Işık;Doğan", "cp1254", "Windows-1254"),
-        ("Kėdainiai;Šiauliai", "cp1257", "Windows-1257"),
-        ("Köln", "cp850", "code page 850"),
-        ("Köln;Müller", "mac_roman", "Mac Roman"),
-        ("12 €", "iso8859-15", "ISO 8859-15"),
-    ],
-)
-def test_one_or_two_odd_words_are_read_and_their_code_page_is_named(
-    text: str, encoding: str, rival: str, read: Read
-) -> None:
-    document = read(data := f"name;sum\n{text};120".encode(encoding), "a.csv")
-    assert document.text == data.decode("cp1252", "replace")
-    word = next(one for one in re.split("[ ;]", text) if not one.isascii())
-    assert re.search(f"It may well be .*{rival}.*, which gives .*{word}", lacks(document))
-
-
-@pytest.mark.parametrize(
     ("text", "encoding"),
+    [("Köln;£4", "cp1252"), ("Łódź", "cp1250"), ("Иван", "cp1251"), ("東京", "cp932"), ("Köln", "utf-16-le")],
+)
+def test_text_in_an_undeclared_encoding_is_refused(text: str, encoding: str, read: Read) -> None:
+    assert cause_of(read, f"name;sum\n{text};120".encode(encoding), "a.csv") == "encoding"
+    assert cause_of(read, f"<html><p>{text}".encode(encoding), "a.html") == "encoding"
+
+
+@pytest.mark.parametrize(
+    ("name", "data"),
     [
-        ("Łódź;120 zł;Białystok", "cp1250"),
-        ("Иван", "cp1251"),
-        ("Αθήνα", "cp1253"),
-        ("שלום", "cp1255"),
-        ("コーヒー;ケーキ;サービス", "cp932"),
-        ("北京", "gbk"),
-        ("서울", "cp949"),
+        ("a.html", b"<meta charset=latin1><p>K\xf6ln \x80"),
+        ("a.html", "<meta charset=utf-16><p>Köln €".encode()),
+        ("a.html", "<meta charset=latin1><p>Köln €".encode("utf-8-sig")),
+        ("a.xml", b'<?xml version="1.0" encoding="ISO-8859-15"?><a>K\xf6ln \xa4</a>'),
+        ("a.eml", b"From: b\nContent-Type: text/plain; charset=iso-8859-1\n\nK\xf6ln \x80"),
+        ("a.eml", "From: b\nContent-Type: text/plain; charset=us-ascii\n\nKöln €".encode()),
+        ("a.eml", "From: b\nContent-Type: text/plain; charset=unknown-8bit\n\nKöln €".encode()),
+        ("a.eml", "From: b\nContent-Type: text/plain; charset=unicode_escape\n\nKöln €".encode()),
+        ("a.eml", "From: b\nSubject: Köln €\n\na".encode("utf-16")),
     ],
 )
-def test_text_in_another_code_page_is_refused(text: str, encoding: str, read: Read) -> None:
-    assert cause_of(read, f"name;sum\n{text};120".encode(encoding), "a.csv") == "encoding"
+def test_a_file_is_read_as_it_declares(name: str, data: bytes, read: Read) -> None:
+    document = read(data, name)
+    assert ("Köln €" in document.text, document.left_out) == (True, ())
+
+
+def test_a_mail_in_an_undeclared_encoding_is_refused_and_such_an_attachment_is_named(read: Read) -> None:
+    for data in (b"Subject: a\nFrom: b\n\nK\xf6ln", b"Subject: K\xf6ln\nFrom: b\n\na"):
+        assert cause_of(read, data, "a.eml") == "encoding"
+    attached = b"Subject: a\nFrom: b\nContent-Type: text/csv; charset=us-ascii; name=a.csv\n\nK\xf6ln"
+    assert lacks(read(attached, "a.eml")) == "Cannot read a.csv: line 1: this is not UTF-8 (byte 0xf6)."
 
 
 def test_html_is_read_as_a_browser_shows_it(read: Read) -> None:
