@@ -118,7 +118,7 @@ class Desk:
     def write_rules(self, text):
         """Write the platform's rules beside the plan, which has none of its own."""
         if "rules: []" not in self.plan.read_text():
-            self.edit("models:", "rules: []\nmodels:", "plan.yaml")
+            self.edit("\nmodels:", "\nrules: []\nmodels:", "plan.yaml")
         (file := self.plan.with_name("rules.yaml")).write_text(text)
         return file
 
@@ -421,6 +421,7 @@ def test_rehearsal_covers_teams_knowledge_and_attachments(desk):
         'Clerk", config: {team: [helper], knowledge: docs}}\n  helper: {use: "clerks:Clerk"}',
         "plan.yaml",
     )
+    desk.edit("\nmodels:", "\nuntrusted: allow\nmodels:", "plan.yaml")
     desk.say("5", files=[File("note.txt", "a broken shade")])
     desk.platform.call(
         f"{desk.name}.clerk/any", "ask", {"prompt": "6", "files": [File("note.txt", "a broken foot")]}
