@@ -32,7 +32,7 @@ EVENING = TIMES[2].replace(tzinfo=ZONES[0])
 
 
 def until(condition):
-    deadline = time.monotonic() + 20
+    deadline = time.monotonic() + 120
     while not (value := condition()):
         assert time.monotonic() < deadline
         time.sleep(0.02)

@@ -448,6 +448,7 @@ def test_agents_of_other_frameworks_can_be_rehearsed(desk, name):
         CLERK,
         f"from aip.adapters.{name} import agent_of\n{FRAMEWORKS[name]}\nClerk = agent_of(own, model='writer')",
     )
+    desk.edit("\nmodels:", "\nuntrusted: allow\nmodels:", "plan.yaml")
     desk.say("6", desk.say("5"))
     desk.edit("Help", "Double")
     cases = desk.rehearse(noise=2)
