@@ -19,7 +19,6 @@ import httpx2
 
 from ..base.shield import shield
 from ..errors import InputNeeded, PlatformUnavailable, UsageError
-from ..runtime import codec
 from ..storage.settings import Home
 from . import remote, retrying_http
 from .chat import ChatAPI
@@ -372,19 +371,21 @@ class Remote(remote.RemotePlatform):
 
     async def answer(self, call: CallRequest) -> Any:
         with self._reaching():
-            return remote.value_of(await self.http.request(**self._call_request(call)), codec.decode_exact)
+            return remote.value_of(
+                await self.http.request(**self._call_request(call)), remote.decoder_for(call)
+            )
 
     async def _parts(self, call: CallRequest) -> Any:
         with self._reaching():
             async with self.http.stream(**self._call_request(call, streams=True)) as answer:
                 if not remote.has_events(answer):
                     await answer.aread()
-                    yield remote.value_of(answer, codec.decode_exact)
+                    yield remote.value_of(answer, remote.decoder_for(call))
                     return
                 async for event in httpx2.EventSource(answer, remote.PART_BYTES_MAX):
                     if event.event == "end":
                         return
-                    yield remote.event_value(event, codec.decode_exact)
+                    yield remote.event_value(event, remote.decoder_for(call))
             raise httpx2.ReadError(remote.CUT_OFF)
 
     async def _follow(

@@ -163,7 +163,14 @@ class Caller:
 
 def _start(method: Callable[..., Any], call: CallRequest) -> Any:
     fields = {"idempotency_key": call.idempotency_key, "answers": call.answers, **_as_owner(call.target)}
-    return method(call.target, call.capability, call.arguments or {}, call.timeout_s, is_exact=True, **fields)
+    return method(
+        call.target,
+        call.capability,
+        call.arguments or {},
+        call.timeout_s,
+        is_exact=call.result_type is not None,
+        **fields,
+    )
 
 
 def _as_owner(address: str) -> Rights:

@@ -354,18 +354,18 @@ class RemotePlatform(PlatformAPI):
 
     def _answer(self, call: CallRequest) -> Any:
         with self._reaching():
-            return value_of(self._http.request(**self._call_request(call)), codec.decode_exact)
+            return value_of(self._http.request(**self._call_request(call)), decoder_for(call))
 
     def _parts(self, call: CallRequest) -> Generator[Any]:
         with self._reaching(), self._http.stream(**self._call_request(call, streams=True)) as answer:
             if not has_events(answer):
                 answer.read()
-                yield value_of(answer, codec.decode_exact)
+                yield value_of(answer, decoder_for(call))
                 return
             for event in httpx2.EventSource(answer, PART_BYTES_MAX):
                 if event.event == "end":
                     return
-                yield event_value(event, codec.decode_exact)
+                yield event_value(event, decoder_for(call))
             raise httpx2.ReadError(CUT_OFF)
 
     # Messages -------------------------------------------------------------------------------------------------------
@@ -700,6 +700,10 @@ def _part(name: str) -> str:
 
 def _path(address: str) -> str:
     return "/".join(quote(part, safe="@") for part in address.split("/", 1))
+
+
+def decoder_for(call: CallRequest) -> Callable[[bytes], Any]:
+    return codec.decode if call.result_type is None else codec.decode_exact
 
 
 def value_of(answer: httpx2.Response, decode: Callable[[bytes], Any] = codec.decode) -> Any:

@@ -17,7 +17,7 @@ def converter(kind: Any, source: str, *, is_json: bool = False) -> Callable[[Any
     `source` names the result's origin in error messages, such as "run 42".
     """
     if kind is None:
-        return codec.unmarked
+        return lambda value: value
     from pydantic import TypeAdapter, ValidationError
 
     from ..runtime.transcripts.message_values import Receiver, Refuses

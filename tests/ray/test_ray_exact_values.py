@@ -6,9 +6,13 @@ from pathlib import Path
 
 import pytest
 
-sys.path += [str(CLIENT := Path(__file__).parents[1] / "client")]
+sys.path += [
+    str(CLIENT := Path(__file__).parents[1] / "client"),
+    str(Path(__file__).parents[1] / "compute" / "sandbox"),
+]
 from exact_values import Change, described, generated
 from ray_kit import until
+from sandbox_kit import needs_container
 
 pytestmark = [pytest.mark.ray]
 
@@ -25,6 +29,7 @@ agents:
 
 
 def test_values_are_exact_in_a_service_with_sandboxes(platform, tmp_path):
+    needs_container()
     shutil.copy(CLIENT / "exact_values.py", tmp_path)
     (tmp_path / "plan.yaml").write_text(PLAN)
     list(platform.watch(run := platform.submit(tmp_path / "plan.yaml", {})))
@@ -42,7 +47,9 @@ def test_values_are_exact_in_a_service_with_sandboxes(platform, tmp_path):
             arrived["message"] = answer_of(arrived["message"])
             platform.call("exact.giver/a", "keep", {"change": change})
             arrived["state"] = platform.call("exact.giver/a", "kept")
-            arrived["part"] = described(next(platform.stream("exact.giver/a", "give_parts", asked, result_type=Change)))
+            arrived["part"] = described(
+                next(platform.stream("exact.giver/a", "give_parts", asked, result_type=Change))
+            )
             for name in ("give", "give_once"):
                 arrived[name] = described(platform.call("exact.giver/a", name, asked, result_type=Change))
             assert arrived == dict.fromkeys(arrived, described(change))

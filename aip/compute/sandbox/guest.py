@@ -72,7 +72,14 @@ from .limits import (
 )
 
 Stream = Literal["stdout", "stderr"]
-SENDING = ("call", "call_own", "tell", "stream", "send", "checkpoint")  # The host calls whose values keep their marks.
+SENDING = (
+    "call",
+    "call_own",
+    "tell",
+    "stream",
+    "send",
+    "checkpoint",
+)  # The host calls whose values keep their marks.
 CONVERTED = ("event", "ask_caller")  # The host calls whose answers may be converted to a declared type.
 # The host calls during which the agent's own code runs and can make further host calls.
 NESTING = ("call_own", "step", "update")
