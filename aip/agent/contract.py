@@ -259,10 +259,10 @@ class Capability:
                 f"{self.owner.__name__}.{self.method}: {str(error).splitlines()[0]}",
                 hint="annotate with types that have a JSON form, or Any",
             ) from None
-        if re.search("'cls':|'type': '(date|decimal|time|uuid)", repr(self._takes.core_schema)):
+        if re.search("'cls':|'type': '(date|decimal|time|uuid)", schema := repr(self._takes.core_schema)):
             from ..runtime.transcripts.message_values import Receiver
 
-            self._receiver = Receiver(arguments)
+            self._receiver = Receiver(arguments, "'function" in schema)
         self._gives_files = _has_files(self._gives)
         if _has_files(self._takes):
             self.file_parameters = tuple(

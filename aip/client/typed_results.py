@@ -36,7 +36,7 @@ def converter(kind: Any, source: str, *, is_json: bool = False) -> Callable[[Any
             hint="declare the field as pydantic.Base64UrlBytes",
         )
 
-    receiver = Receiver(kind)
+    receiver = Receiver(kind, "'function" in repr(adapter.core_schema))
 
     def validate(value: Any) -> Any:
         # Be lenient: decimals and dates arrive as text, and fields are keyed by name instead of by alias.

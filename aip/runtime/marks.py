@@ -12,6 +12,7 @@ and the text. Everybody reads a time in its zone. The other marks are read only 
 
 from __future__ import annotations
 
+import functools
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -26,6 +27,7 @@ from zoneinfo import ZoneInfo
 import msgspec
 from msgspec.msgpack import Ext
 
+CLASSES_MAX = 4_096  # The maximum number of classes whose fields are cached.
 CODE = 1
 SIGN = b"\xc1aip"  # Each mark begins with these bytes, so a payload without them has no marks.
 UNSET, ZONED = "unset", "zoned"
@@ -64,6 +66,11 @@ class Mark:
         self.parts = parts
 
 
+_LEFT_ALONE = (Mark, bytes, bytearray, memoryview, *_TEXT_NAMES)
+_ENCODED_ALIKE = (Enum, UUID, Ext, msgspec.Raw, bytearray, memoryview)
+_SEQUENCES = (list, tuple, set, frozenset)
+
+
 def marked(value: Any, plain: Callable[[Any], Any]) -> Any:
     """Return a copy of `value` with marks. `plain` converts the types that MessagePack lacks, as for the encoder."""
     kind = type(value)
@@ -77,21 +84,26 @@ def marked(value: Any, plain: Callable[[Any], Any]) -> Any:
             for key, part in value.items()
         }
         return Mark(UNSET, fields, value.unset) if type(value) is Fields else fields
-    if isinstance(value, list | tuple | set | frozenset):
-        return [part if type(part) in SCALARS else marked(part, plain) for part in value]
-    if kind is datetime and value.utcoffset() is not None:
-        return _marked_key(value)
-    if kind is Text:
-        return marked(value.original, plain)
     if kind in _TEXT_NAMES:
-        return Mark(_TEXT_NAMES[kind], value, _zone_name(value), getattr(value, "fold", 0))
-    if kind is Mark:  # This stands for a value that `to_builtins` has left alone.
-        return marked(value.parts[0], plain)
-    if is_dataclass(kind) or isinstance(value, msgspec.Struct) or hasattr(kind, "__attrs_attrs__"):
-        kept = (Mark, bytes, bytearray, memoryview, *_TEXT_NAMES)
-        return marked(msgspec.to_builtins(value, builtin_types=kept, enc_hook=Mark), plain)
-    if isinstance(value, Enum | UUID | Ext | msgspec.Raw | bytearray | memoryview):
-        return value
+        if kind is not datetime and kind is not time:
+            return Mark(_TEXT_NAMES[kind], value, "", 0)
+        is_instant = kind is datetime and value.utcoffset() is not None
+        return (
+            _marked_key(value)
+            if is_instant
+            else Mark(_TEXT_NAMES[kind], value, _zone_name(value), value.fold)
+        )
+    if isinstance(value, _SEQUENCES):
+        return [part if type(part) in SCALARS else marked(part, plain) for part in value]
+    if not hasattr(kind, "__pydantic_fields_set__"):
+        if (
+            kind is Text or kind is Mark
+        ):  # Such a `Mark` stands for a value that `to_builtins` has left alone.
+            return marked(value.original if kind is Text else value.parts[0], plain)
+        if is_dataclass(kind) or isinstance(value, msgspec.Struct) or hasattr(kind, "__attrs_attrs__"):
+            return marked(msgspec.to_builtins(value, builtin_types=_LEFT_ALONE, enc_hook=Mark), plain)
+        if isinstance(value, _ENCODED_ALIKE):
+            return value
     return marked(_noting_unset(plain(value), value), plain)
 
 
@@ -108,27 +120,33 @@ def _zone_name(value: Any) -> str:
 
 def _noting_unset(dumped: Any, value: Any) -> Any:
     """Return the dump of `value`, with `Fields` in the place of each model that has unset fields."""
-    kind: Any = type(value)
-    if getattr(kind, "__pydantic_root_model__", False):
+    if type(dumped) in _TEXT_NAMES:
+        return dumped
+    names, is_root = _field_names(type(value))
+    if is_root:
         return _noting_unset(dumped, value.root)
-    if type(dumped) is dict and (hasattr(kind, "model_fields_set") or is_dataclass(kind)):
-        declared = getattr(kind, "__pydantic_fields__", {})
-        names = {field.serialization_alias: name for name, field in declared.items()} | {
-            name: name for name in declared
-        }
+    if type(dumped) is dict and names:
         fields = {
             key: part
             if type(part) in SCALARS
-            else _noting_unset(part, getattr(value, str(names.get(key, key)), None))
+            else _noting_unset(part, getattr(value, names.get(key, str(key)), None))
             for key, part in dumped.items()
         }
-        given = getattr(value, "model_fields_set", declared)
+        given = getattr(value, "__pydantic_fields_set__", names)
         return with_unset(fields, [key for key in dumped if key in names and names[key] not in given])
     if type(dumped) is dict and isinstance(value, dict) and dumped.keys() == value.keys():
         return {key: _noting_unset(part, value[key]) for key, part in dumped.items()}
     if isinstance(dumped, list | tuple | deque) and isinstance(value, Sequence) and len(dumped) == len(value):
         return list(map(_noting_unset, dumped, value, strict=True))
     return dumped
+
+
+@functools.lru_cache(CLASSES_MAX)
+def _field_names(kind: type) -> tuple[dict[Any, str], bool]:
+    """Return the names of a model's or dataclass's fields by the keys of its dump, and whether it is a root model."""
+    declared = getattr(kind, "__pydantic_fields__", None) or getattr(kind, "__dataclass_fields__", {})
+    aliases = {getattr(field, "serialization_alias", None) or name: name for name, field in declared.items()}
+    return aliases | {name: name for name in declared}, getattr(kind, "__pydantic_root_model__", False)
 
 
 def with_unset(fields: dict[Any, Any], unset: list[Any]) -> dict[Any, Any]:
@@ -142,7 +160,7 @@ def with_unset(fields: dict[Any, Any], unset: list[Any]) -> dict[Any, Any]:
 def read(parts: Any, is_exact: bool) -> Any:
     """Return the value that a mark's parts stand for. Raises `ValueError` if they are no mark."""
     match parts:
-        case ["unset", dict(fields), list(unset)]:
+        case ["unset", dict(fields), list(unset)] if all(type(name) is str for name in unset):
             return with_unset(fields, unset) if is_exact else fields
         case ["zoned", str(text), str(zone), 0 | 1 as fold]:
             return _in_zone(datetime.fromisoformat(text), zone, fold)

@@ -18,7 +18,6 @@ from __future__ import annotations
 
 import functools
 import logging
-from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from datetime import date, datetime
@@ -27,11 +26,9 @@ from enum import IntEnum
 from sys import float_info
 from typing import Any
 
-from typing_extensions import is_typeddict
-
 from ...errors import InvalidPayload
 from .. import codec
-from ..marks import Fields, Text, with_unset
+from ..marks import with_unset
 from . import record_fit
 from .differences import (
     Difference,
@@ -39,9 +36,9 @@ from .differences import (
     declared_classes,
     differences,
     has_fields,
-    is_same,
     parts_of,
 )
+from .marked_values import with_marks
 
 WARNINGS_MAX = 1_024  # A process remembers this many warnings, so as to give each once.
 # These words in a class's core schema show that it may not read its own plain data back.
@@ -83,7 +80,7 @@ def _changes_in_transit(value: Any) -> Iterator[tuple[str, str]]:
         # The encoder refuses what cannot be sent, and the receiver refuses what does not validate.
         with suppress(Exception):
             validate = functools.partial(adapter_of(kind).validate_python, by_name=True)
-            _, read = _with_marks(codec.decode_exact(codec.encode_exact(value)), validate, kind)
+            _, read = with_marks(codec.decode_exact(codec.encode_exact(value)), validate, kind)
             yield from _described(value, read)
 
 
@@ -139,11 +136,11 @@ def _described(written: Any, read: Any) -> Iterator[tuple[str, str]]:
 class Receiver:
     """Checks the objects that were validated from a message against its plain data.
 
-    `annotation` is their declared type.
+    `annotation` is their declared type. Reading is faster if it is known to have no validators.
     """
 
-    def __init__(self, annotation: Any) -> None:
-        self._annotation = annotation
+    def __init__(self, annotation: Any, has_validators: bool = True) -> None:
+        self._annotation, self._has_validators = annotation, has_validators
         classes = {
             kind: others
             for kind, others in declared_classes(annotation).items()
@@ -157,7 +154,7 @@ class Receiver:
         self, sent: Any, validate: Callable[[Any], Any], what: str, refuses: Refuses, *, by_name: bool = False
     ) -> Any:
         """Return the value that `validate` makes of a result of `codec.decode_exact`. Raises `InvalidPayload`."""
-        plain, value = _with_marks(sent, validate, self._annotation)
+        plain, value = with_marks(sent, validate, self._annotation, self._has_validators)
         self.check(plain, value, what, refuses, by_name=by_name)
         for change, cure in _changes_in_transit(value) if refuses >= Refuses.CHANGES else ():
             raise InvalidPayload(f"{what}: {change}", hint=cure)
@@ -187,7 +184,8 @@ class Receiver:
                         hint=f"{_BY_NAME}, or send the field under its alias",
                     )
         for key in parts.keys() & given.keys():
-            self.check(given[key], parts[key], what, refuses, by_name=by_name)
+            if type(part := given[key]) in (dict, list) or type(part) is not type(parts[key]):
+                self.check(given[key], parts[key], what, refuses, by_name=by_name)
 
     def _check_class(self, plain: Mapping[Any, Any], kind: type, what: str, refuses: Refuses) -> None:
         for other in self._others.get(kind, ()) if refuses >= Refuses.CLASSES else ():
@@ -202,66 +200,6 @@ class Receiver:
                 f"{what}: {kind.__name__} has no field `{dropped[0][:80]}`",
                 hint=f'its fields are {", ".join(record_fit.fields_of(kind))}; to drop others, give it extra="ignore"',
             )
-
-
-def _with_marks(sent: Any, validate: Callable[[Any], Any], annotation: Any) -> tuple[Any, Any]:
-    """Return the plain data of `sent`, and the value that `validate` makes of it, with what its marks say."""
-    value = validate(plain := codec.unmarked(sent))
-    if plain is not sent:
-        originals: list[Any] = []
-        exact = _apply_marks(sent, value, annotation, originals)
-        if originals:
-            _apply_marks(sent, value := validate(exact), annotation, [])
-    return plain, value
-
-
-def _apply_marks(sent: Any, value: Any, annotation: Any, originals: list[Any]) -> Any:
-    """Unset the fields of `value` that its sender had not set, and return the plain data of `sent`.
-
-    Where validation has made something else of a text than its original, whose type `annotation` declares, the result has the
-    original. These are also added to `originals`.
-    """
-    if type(sent) is Text:
-        if is_same(sent.original, value) or type(sent.original) not in declared_classes(annotation):
-            return str.__str__(sent)
-        originals.append(sent.original)
-        return sent.original
-    if not isinstance(sent, dict | list):
-        return sent
-    kind, parts = type(value), parts_of(value) or {}
-    fields = record_fit.fields_of(kind) if has_fields(kind) else {}
-    if getattr(kind, "__pydantic_root_model__", False):
-        return _apply_marks(sent, value.root, fields["root"].annotation, originals)
-    if isinstance(sent, list):
-        return [_apply_marks(*pair, annotation, originals) for pair in _paired(sent, parts)]
-    declared = {name: field.annotation for name, field in fields.items()}
-    if is_typeddict(annotation):
-        declared = annotation.__annotations__
-    names = {alias: name for name, field in fields.items() for alias in field.aliases if alias not in fields}
-    if type(sent) is Fields and hasattr(value, "model_fields_set"):
-        value.model_fields_set.difference_update(
-            names.get(key, key) for key in sent.unset if type(key) is str
-        )
-    # Validation may convert the keys of a dict, but keeps their order.
-    items = [*value.values()] if isinstance(value, dict) and len(value) == len(sent) else [None] * len(sent)
-    return {
-        key: _apply_marks(
-            part, parts.get(name := names.get(key, key), item), declared.get(name, annotation), originals
-        )
-        for (key, part), item in zip(sent.items(), items, strict=True)
-    }
-
-
-def _paired(sent: list[Any], parts: Mapping[int, Any]) -> Iterator[tuple[Any, Any]]:
-    """Yield each item with its validated form. A validator may have sorted or filtered a list of models."""
-    equal: dict[bytes, deque[Any]] = {}
-    if Fields in map(type, sent):
-        with suppress(InvalidPayload):
-            for part in parts.values():
-                equal.setdefault(codec.encode(part), deque()).append(part)
-    for at, item in enumerate(sent):
-        found = equal and equal.get(codec.encode(item))
-        yield item, found.popleft() if found else parts.get(at)
 
 
 def _check_scalar(plain: str | float, value: Any, what: str) -> None:
@@ -348,9 +286,7 @@ def answered(annotation: Any, reply: Any, with_defaults: Any) -> Any:
         unset = [*(with_defaults.keys() - reply.keys()), *getattr(reply, "unset", ())]
         with_defaults = with_unset(with_defaults | reply, unset)
     adapter = TypeAdapter(annotation)
-    return _with_marks(with_defaults, lambda data: codec.validated(adapter, data, "the answer"), annotation)[
-        1
-    ]
+    return with_marks(with_defaults, lambda data: codec.validated(adapter, data, "the answer"), annotation)[1]
 
 
 @functools.lru_cache(WARNINGS_MAX)
