@@ -15,7 +15,6 @@ REQUIRED = (
     "aip/gateway/static/index.html",
     "aip/gateway/static/main.js",
     "aip/gateway/static/style.css",
-    "policies/.certificate.json",
     "policies/.manifest",
     "policies/aip/decision.rego",
     "policies/data.json",
@@ -39,7 +38,6 @@ setup(
     package_data={
         "": ["py.typed", "*.json", "*.tmpl", "*.html", "*.rego"],
         "aip.gateway.static": ["*"],
-        "aip.policies": [".manifest", ".certificate.json"],  # `*` does not match hidden files.
-        "aip.policies.strict": [".certificate.json"],
+        "aip.policies": [".manifest"],  # `*` does not match hidden files.
     },
 )

@@ -35,7 +35,7 @@ PRELOADED = (
     "aip.compute.inspection",
     "pydantic.main",
     "pydantic.type_adapter",
-    "regorus",
+    "regopy",
     "uvloop",
 )
 OPTIONS = ("-B", "-P")

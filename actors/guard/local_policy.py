@@ -73,7 +73,7 @@ from aip.governance.policy.input import (
     Target,
     from_envelope,
 )
-from aip.governance.policy.load_gate import Prepared, Trial, by_reference_only, prepare
+from aip.governance.policy.load_gate import ready_engine
 from aip.governance.policy.own_calls import PolicyWithOwnCalls
 from aip.governance.policy.rules import Concern
 from aip.governance.policy.spellings import ask_for_person
@@ -111,7 +111,7 @@ if TYPE_CHECKING:
 
 LOOK_EVERY_S = 0.2  # The interval for polling the policy's version while the process decides.
 FIRST_LOOK_EVERY_S = 0.1
-# How long to wait for the first policy. In a new data directory, the policy is first tested on both policy engines.
+# How long to wait for the first policy. In a new data directory, the policy is first checked.
 FIRST_S = 60.0
 # The policy obligations that need no action here, since the platform always fulfils them.
 MET = frozenset({"isolation", "record_before", "notice"})
@@ -225,7 +225,6 @@ class LocalPolicy:
         self._ruled: dict[tuple[Any, ...], Ruling] = {}
         self._elsewhere: Elsewhere | None = None
         self.number = -1
-        self.is_reference_only = False
         self._serve_with(frozenset())
         self.rules = CallRules(self, known, note, PlanBooks(home))
         self.check = PolicyCheck(self._serving, self, self.oblige, self.rules)
@@ -306,13 +305,8 @@ class LocalPolicy:
         try:
             versions = await asyncio.to_thread(rollout.load_versions, rollout.folder(self._home))
             if versions.active is not None and versions.number > self.number:
-                # Use a throwaway thread: a pooled thread would keep its policy interpreter, which takes 6 MiB.
-                thread = ThreadPoolExecutor(1, "aip-policy")
-                preparing = thread.submit(self._prepared, versions.active, versions.is_reference_only)
-                thread.shutdown(wait=False)
-                ready = await asyncio.wrap_future(preparing)
-                self.activate(ready.engine)
-                self.number, self.is_reference_only = versions.number, versions.is_reference_only
+                self.activate(await asyncio.to_thread(self._prepared, versions.active))
+                self.number = versions.number
                 if self._follower is not None:
                     self._follower.loaded(self.number)
         except (AIPError, OSError) as error:
@@ -328,15 +322,10 @@ class LocalPolicy:
         self.check.forget()
         self._ruled = {}
 
-    def _prepared(self, version: rollout.Version, is_reference_only: bool) -> Prepared:
-        bundle, certificate = rollout.load_bundle(
-            rollout.folder(self._home), version, rollout.trusted_keys(self._home)
-        )
-        # Load the reference policy engine without a test run: a child process ran the tests when this version was activated.
-        if is_reference_only:
-            return by_reference_only(bundle)
-        # The certificate proves that this version passed its tests, and that both policy engines agreed, when it was activated.
-        return prepare(bundle, certificate, passed=True, try_out=lambda *_: Trial())
+    def _prepared(self, version: rollout.Version) -> PolicyEngine:
+        """Load a version without its tests, which ran when it was activated."""
+        place, trust = rollout.folder(self._home), rollout.trusted_keys(self._home)
+        return ready_engine(rollout.load_bundle(place, version, trust))
 
     # For the guard ---------------------------------------------------------------------------------------------------
 

@@ -54,7 +54,6 @@ ACTORS = (
     "nodes.agent",
     "shard.process",
 )
-# The Rego engine to preload. The other engine, regorus, is not preloaded, since `policy.engine` in aip.yaml may forbid it.
 POLICY_ENGINE = "regopy"
 INSPECTION = (
     "aip.compute.copy_guard",

@@ -39,7 +39,6 @@ from aip.errors import AIPError
 from aip.governance.kill.nodes import NodeReports
 from aip.governance.kill.site import headquarters_status
 from aip.governance.policy import rollout
-from aip.governance.policy.settings import NAME as POLICY_SECTION
 from aip.migrations.stored_code import needs_survey
 from aip.orchestration.stored_runs import is_asleep
 from aip.results.platform import PlatformStatus, ProcessTree
@@ -365,15 +364,11 @@ class Orchestrator(Process):
     async def _keep_policy_active(self) -> None:
         """Keep a policy active, and record each new policy in the audit log."""
         logged, home = 0, self.site.home
-        inputs = (
-            rollout.folder(home) / rollout.VERSIONS,
-            home.root / FILE,
-            home.root / f"{POLICY_SECTION}.yaml",
-        )
+        versions_path = rollout.folder(home) / rollout.VERSIONS
         seen, problem = None, ""
         while True:
             try:
-                if (stamps := [stamp(path) for path in inputs]) == seen:
+                if (stamps := [stamp(versions_path)]) == seen:
                     await next_tick(WATCH_EVERY_S)
                     continue
                 await asyncio.to_thread(rollout.ensure_active, self.site.home)

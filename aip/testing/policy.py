@@ -14,8 +14,8 @@ from aip.actors.guard.rule_conditions import check_conditions
 
 from ..governance.policy import rollout
 from ..governance.policy.bundle import Bundle
-from ..governance.policy.engine import RegorusEngine
-from ..governance.policy.load_gate import pass_gate
+from ..governance.policy.engine import PolicyEngine
+from ..governance.policy.load_gate import pass_gate, ready_engine
 from ..governance.policy.rule_memory import LocalMemory
 from ..runtime.delivery.placement import AgentFacts
 from ..runtime.guard.credential import Credentials
@@ -34,8 +34,7 @@ def enforced(
     approvals: Approvals,
 ) -> Iterator[LocalPolicy]:
     """Activate the policy at this path, with its labels in a temporary folder. Raises `BundleRejected`."""
-    engine = RegorusEngine()
-    engine.load(_shipped() if Path(path) == rollout.shipped() else _checked(rollout.read(Path(path))))
+    engine = _checked(_shipped() if Path(path) == rollout.shipped() else rollout.read(Path(path)))
     with tempfile.TemporaryDirectory(prefix="aip-policy-") as folder:
         home = Home(Path(folder))
         home.make()
@@ -57,12 +56,12 @@ def enforced(
 @cache
 def _shipped() -> Bundle:
     """Read AIP's own policy once, since every test platform without another enforces it."""
-    return _checked(rollout.read(rollout.shipped()))
+    return rollout.read(rollout.shipped())
 
 
 @lru_cache(BUNDLES_KEPT)
-def _checked(bundle: Bundle) -> Bundle:
-    """Run a bundle's load-time checks, except for the comparison of engines, which takes seconds."""
+def _checked(bundle: Bundle) -> PolicyEngine:
+    """Run a bundle's load-time checks, and compile it once for all tests."""
     check_conditions(bundle)
-    pass_gate(bundle, lambda: RegorusEngine(tests=True))
-    return bundle
+    pass_gate(bundle, _shipped())
+    return ready_engine(bundle)

@@ -5,7 +5,7 @@ It is unpacked, not installed, into AIP_ORACLE_HOME (default ~/.cache/aip-oracle
 Where that cannot be done, the rows say `not_run`, and why.
 
 A row per policy: {"suite", "cases", "differences", "not_run", ...}. A difference is an input on which the two do not decide alike
-(`certify.alike`); the first ones are shown with it. Exit code 1 where there is one, 0 otherwise, also for `not_run`.
+(`same_decision`); the first ones are shown with it. Exit code 1 where there is one, 0 otherwise, also for `not_run`.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ import os
 import subprocess
 import sys
 import zipfile
+from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -33,9 +34,9 @@ from aip.governance.policy.decision import (
     is_fault,
     same_decision,
 )
-from aip.governance.policy.engine import PolicyEngine, RegorusEngine, decide, path_of
+from aip.governance.policy.engine import PolicyEngine, RegoCppEngine, decide, path_of
 from aip.governance.policy.input_generator import generate
-from aip.governance.policy.load_gate import examples_of
+from aip.governance.policy.lexer import heads
 
 ROOT = Path(__file__).resolve().parents[2]
 VERSION = "0.4.4"
@@ -124,9 +125,20 @@ def policies(folders: tuple[Path, ...]) -> dict[str, Bundle]:
     return found
 
 
+def examples_of(engine: PolicyEngine, bundle: Bundle) -> list[dict[str, Any]]:
+    """Return the example documents of a bundle's tests, which are the objects that rules in its test modules define."""
+    values = []
+    for module in bundle.modules:
+        for name in sorted(heads(module.text)) if module.is_test else ():
+            if not name.startswith("test_") and f"\n{name}(" not in module.text:
+                with suppress(PolicyError):  # A rule that needs an input defines no example.
+                    values.append(engine.evaluate("/".join((*module.package, name)), {}))
+    return [value for value in values if isinstance(value, dict)]
+
+
 def compare(name: str, bundle: Bundle, package: Any, cases: int, seed: int) -> dict[str, Any]:
     """One row: AIP's engine and OPA's on the same inputs."""
-    ours, theirs, tested = RegorusEngine(), OpaEngine(package), RegorusEngine(tests=True)
+    ours, theirs, tested = RegoCppEngine(), OpaEngine(package), RegoCppEngine(tests=True)
     for engine in (ours, theirs, tested):
         _load(engine, bundle)
     differences = allowed = failed = 0

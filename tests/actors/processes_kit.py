@@ -47,7 +47,7 @@ from aip.gateway.app import application
 from aip.gateway.transport.listen import Endpoint
 from aip.governance.audit import Batch
 from aip.governance.policy import followers, rollout
-from aip.governance.policy.engine import RegorusEngine
+from aip.governance.policy.engine import RegoCppEngine
 from aip.governance.projects import DEFAULT, ProjectStore, Role
 from aip.governance.projects.project import mint
 from aip.runtime import codec
@@ -205,7 +205,7 @@ class Costs(Counter[str]):
 
     def __init__(self, patch: pytest.MonkeyPatch) -> None:
         super().__init__()
-        self._count(patch, RegorusEngine, "evaluate", lambda *_: "decisions")
+        self._count(patch, RegoCppEngine, "evaluate", lambda *_: "decisions")
         self._count(patch, os, "fsync", lambda *_: "fsyncs")
         self._count(patch, os, "fdatasync", lambda *_: "fsyncs")
         self._count(patch, peers, "by_name", lambda *_: "ray")

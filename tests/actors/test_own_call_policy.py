@@ -11,7 +11,7 @@ from aip.actors.guard.local_policy import LocalPolicy
 from aip.errors import ApprovalNeeded
 from aip.governance.policy import rollout
 from aip.governance.policy.enforcement import PolicyDenied
-from aip.governance.policy.engine import RegorusEngine
+from aip.governance.policy.engine import RegoCppEngine
 from aip.governance.policy.input import Input, Subject, Target
 from aip.governance.policy.own_calls import PolicyWithOwnCalls
 from aip.storage.settings import Home
@@ -73,7 +73,7 @@ def test_a_self_call_under_a_policy_without_reasons_is_decided_per_capability(
 ) -> None:
     rules = f'package aip\ndefault allow := false\nallow if {condition}\ndecision := {{"allow": allow}}\n'
     (tmp_path / "rules.rego").write_text(rules)
-    engine, policy = RegorusEngine(), PolicyWithOwnCalls()
+    engine, policy = RegoCppEngine(), PolicyWithOwnCalls()
     engine.load(rollout.read(tmp_path))
     policy.activate(engine)
     own = Input(

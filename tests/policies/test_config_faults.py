@@ -11,7 +11,7 @@ import pytest
 
 from aip.governance.policy.config_faults import EXAMPLE, config_faults
 from aip.governance.policy.decision import BundleRejected
-from aip.governance.policy.engine import RegorusEngine
+from aip.governance.policy.engine import RegoCppEngine
 from aip.governance.policy.load_gate import pass_gate
 from aip.governance.policy.rollout import configured, read, shipped
 
@@ -34,11 +34,11 @@ def strict() -> Any:
 def test_configuration_fault_is_named(damage: Callable[[Any], object], named: str) -> None:
     damage(config := strict())
     with pytest.raises(BundleRejected, match=re.escape(named)):
-        pass_gate(configured(read(shipped()), config), lambda: RegorusEngine(tests=True))
+        pass_gate(configured(read(shipped()), config), lambda: RegoCppEngine(tests=True))
 
 
 def test_shipped_configurations_have_no_faults() -> None:
-    engine = RegorusEngine(tests=True)
+    engine = RegoCppEngine(tests=True)
     engine.load(read(shipped()))
     for config in (strict(), engine.evaluate("aip/config", {})):
         assert list(config_faults(config, engine.evaluate(EXAMPLE, {}))) == []

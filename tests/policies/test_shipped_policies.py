@@ -15,7 +15,7 @@ from hypothesis import given, settings, strategies as st
 
 from aip.cli.policy.check import load, run_tests_of
 from aip.governance.policy.decision import BundleRejected
-from aip.governance.policy.engine import RegorusEngine
+from aip.governance.policy.engine import RegoCppEngine
 from aip.governance.policy.input import plain, read_input
 from aip.governance.policy.input_generator import generate
 from aip.governance.policy.load_gate import Trial, pass_gate, prepare
@@ -277,7 +277,7 @@ def test_misspelt_configuration_is_incomplete(path: tuple[Any, ...], wrong: Any)
         place = place[part]
     if type(wrong) is type(place) or (isinstance(wrong, int) and isinstance(place, float)):
         return  # That is another configuration, not a broken one.
-    engine = RegorusEngine()
+    engine = RegoCppEngine()
     if path[0] == "untrusted_text":
         with pytest.raises(BundleRejected):
             configured(BUNDLES["laptop"], damaged(STRICT, path, wrong))
@@ -289,7 +289,7 @@ def test_misspelt_configuration_is_incomplete(path: tuple[Any, ...], wrong: Any)
 def test_incomplete_configuration_fails_the_load_gate() -> None:
     misspelt = damaged(STRICT, ("limits", "rates_per_s_max", "call"), "1000")
     with pytest.raises(BundleRejected, match="test_the_configuration_of_this_bundle_is_whole"):
-        pass_gate(configured(BUNDLES["laptop"], misspelt), lambda: RegorusEngine(tests=True))
+        pass_gate(configured(BUNDLES["laptop"], misspelt), lambda: RegoCppEngine(tests=True))
 
 
 @pytest.mark.parametrize(

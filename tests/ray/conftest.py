@@ -33,24 +33,6 @@ def ends_its_platforms_when_told_to_end() -> None:
     signal.signal(signal.SIGTERM, signal.default_int_handler)
 
 
-@pytest.fixture(scope="module", autouse=True)
-def engines_are_not_compared() -> Iterator[None]:
-    """Let a policy that this process activates use the shipped policy's certificate.
-
-    The comparison of the engines takes ten seconds for each policy, and is the subject of `tests/governance/policy` and
-    `tests/cli/test_policy_command.py`. The policy's own tests and the other checks of the load gate still run.
-    """
-    run_child = load_gate._run_child
-
-    def certified(order: Any) -> load_gate.Trial:
-        if not order.inputs:
-            return run_child(order)
-        bundle, shipped = unpack(order.archive), rollout.certificate_of(rollout.shipped())
-        return load_gate.Trial(certificate=replace(shipped, digest=bundle.digest, revision=bundle.revision))
-
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(load_gate, "_run_child", certified)
-        yield
 
 
 @pytest.fixture(scope="session")

@@ -44,7 +44,7 @@ from aip.errors import AgentLost, AIPError, BudgetExceeded, Denied, Killed, NotF
 from aip.governance.kill.check import refusal
 from aip.governance.kill.orders import Level
 from aip.governance.policy import rollout
-from aip.governance.policy.engine import RegoCppEngine, RegorusEngine
+from aip.governance.policy.engine import RegoCppEngine
 from aip.governance.policy.input import DATA_LABEL
 from aip.governance.policy.plan_rules import rules_label
 from aip.migrations.plans import stored_plan
@@ -144,7 +144,7 @@ class Confinement:
         self.policy, self.has_own_policy = in_force, rehearsal.has_new_rules and side == "rehearsed"
         if self.has_own_policy and not rehearsal.keeps_policy:
             self.policy = LocalPolicy(home, process.feed.note, placement.isolation, known=placement.known)
-            engine = RegoCppEngine() if in_force.is_reference_only else RegorusEngine()
+            engine = RegoCppEngine()
             engine.load(rollout.configured(rollout.read(rollout.shipped()), rehearsal.config))
             self.policy.activate(engine)
         self.labels = {name: value for name, value in self.plan.labels.items() if name != PLAN_RULES}

@@ -1,8 +1,4 @@
-"""`aip policy test | check | explain`, and the helpers that read and evaluate a policy for them.
-
-These commands make decisions as a platform does, with one difference. A platform compares the fast Rego engine (regorus) with
-the reference engine (rego-cpp) whenever it activates a policy. Among these commands, only `aip policy check` does that.
-"""
+"""`aip policy test | check | explain`, and the helpers that read and evaluate a policy for them."""
 
 from __future__ import annotations
 
@@ -27,8 +23,7 @@ from ..framework.session import Session, current_session
 
 if TYPE_CHECKING:
     from ...governance.policy.bundle import Bundle
-    from ...governance.policy.engine import LocalEngine, PolicyEngine
-    from ...governance.policy.load_gate import Prepared, TestResult
+    from ...governance.policy.engine import PolicyEngine
 
 PATH = click.Path(path_type=Path)
 PROBLEMS_SHOWN_MAX = 20
@@ -206,70 +201,16 @@ class LoadedPolicy:
 
 
 def load(bundle: Bundle) -> LoadedPolicy:
-    """Load a policy into the fast engine, or into the reference engine if the fast one is missing or lacks a feature."""
-    return LoadedPolicy(bundle, _load_engine(bundle, tests=False))
-
-
-def run_tests_of(bundle: Bundle) -> tuple[str, list[TestResult]]:
-    """Run the tests of a policy. Returns the engine's name and the results."""
-    from ...governance.policy.load_gate import run_tests
-
-    if _is_reference_only():
-        ready = _prepare(current_session(), bundle, compare=False)
-        return f"{ready.engine.name}, {ready.why}", list(ready.tests)
-    engine = _load_engine(bundle, tests=True)
-    return engine.name, list(run_tests(engine, bundle))
-
-
-def _is_reference_only() -> bool:
-    """Return whether aip.yaml allows only the reference engine, not regorus. Outside of a command, return False."""
-    from ...governance.policy.rollout import is_reference_only
-
-    return click.get_current_context(silent=True) is not None and is_reference_only(current_session().home)
-
-
-def _load_engine(bundle: Bundle, *, tests: bool) -> LocalEngine:
+    """Load a policy into an engine, without running its tests."""
     from ...governance.policy.decision import BundleRejected
-    from ...governance.policy.engine import RegoCppEngine, RegorusEngine
+    from ...governance.policy.engine import RegoCppEngine
     from ...governance.policy.load_gate import missing_functions
 
-    problems: list[str] = []
-    for make in (RegoCppEngine,) if _is_reference_only() else (RegorusEngine, RegoCppEngine):
-        try:
-            engine: LocalEngine = make(tests=tests)
-            if missing := list(missing_functions(bundle, engine)):
-                raise BundleRejected(missing[0], problems=missing)
-            engine.load(bundle)
-        except (Unavailable, BundleRejected) as error:
-            problems += error.details.get("problems") or [error.message]
-        else:
-            return engine
-    raise BundleRejected(problems[0], problems=problems)
-
-
-def _prepare(session: Session, bundle: Bundle, *, compare: bool) -> Prepared:
-    """Run a policy through the checks that precede its activation, on the engines that aip.yaml selects.
-
-    One check compares the fast Rego engine with the reference engine, which takes long. Some policies only add rules to AIP's
-    default Rego, which is known to compile. For these the comparison is skipped, unless `compare` is set. `aip policy reload`
-    still makes the comparison later, to choose an engine.
-    """
-    from ...governance.policy import rollout
-    from ...governance.policy.engine import RegorusEngine
-    from ...governance.policy.load_gate import Prepared, pass_gate, prepare, prepare_alone
-    from ...governance.policy.rules import RuleBook
-
-    shipped = rollout.read(rollout.shipped())
-    if rollout.is_reference_only(session.home):
-        return prepare_alone(bundle, shipped)
-    if compare or bundle.modules != shipped.modules or RuleBook(bundle.data).is_empty:
-        return prepare(bundle)
-    engine = RegorusEngine(tests=True)
-    return Prepared(
-        engine,
-        pass_gate(bundle, lambda: engine),
-        why="not compared with the reference engine; a reload does that",
-    )
+    engine = RegoCppEngine()
+    if missing := list(missing_functions(bundle, engine)):
+        raise BundleRejected(missing[0], problems=missing)
+    engine.load(bundle)
+    return LoadedPolicy(bundle, engine)
 
 
 # Commands -------------------------------------------------------------------------------------------------------------
@@ -287,17 +228,23 @@ def _prepare(session: Session, bundle: Bundle, *, compare: bool) -> Prepared:
 @CONFIG
 def test(session: Session, path: Path | None, config: Path | None) -> None:
     """Run the tests of a policy. Exit code 3 if one fails."""
-    engine, results = run_tests_of(read_bundle(path, config))
+    from ...governance.policy.decision import BundleRejected
+    from ...governance.policy.engine import engine_name
+    from ...governance.policy.load_gate import try_out
+
+    trial = try_out(read_bundle(path, config))
+    if trial.problems and not trial.tests:
+        raise BundleRejected(trial.problems[0], problems=list(trial.problems))
     rows = [
         {"name": test.name, "file": test.file, "passed": test.passed, "problem": test.problem}
-        for test in results
+        for test in trial.tests
     ]
     failed = [row for row in rows if not row["passed"]]
     if session.machine or failed:
         show_rows(session, rows if session.machine else failed, TEST_COLUMNS, nothing="")
     if not session.machine:
         passed = len(rows) - len(failed)
-        session.write(f"{text.count(len(rows), 'test')}: {passed} passed, {len(failed)} failed ({engine})")
+        session.write(f"{text.count(len(rows), 'test')}: {passed} passed, {len(failed)} failed ({engine_name()})")
     click.get_current_context().exit(ExitCode.PLAN_INVALID if failed else ExitCode.OK)
 
 
@@ -317,48 +264,41 @@ def test(session: Session, path: Path | None, config: Path | None) -> None:
     "--trust", type=PATH, help="The public key that must have signed it; the file's name is the key's id."
 )
 @PLANS
-@click.option(
-    "--compare",
-    is_flag=True,
-    help="Compare the engines also if the policy has only rules, and no Rego of its own.",
-)
 def check(
     session: Session,
     path: Path | None,
     config: Path | None,
     trust: Path | None,
     plans: tuple[Path, ...],
-    compare: bool,
 ) -> None:
     """Check a policy as a platform does before activating it.
 
-    Checks the layout, limits, signature, syntax, functions and tests. For a policy with its own Rego, it also checks that the
-    fast engine decides like the reference engine. Exit code 3 if the policy is invalid, and 8 if its signature is invalid.
+    Checks the layout, limits, signature, syntax, functions and tests. Of the shipped Rego with other rules or another
+    configuration, only the configuration is tested. Exit code 3 if the policy is invalid, and 8 if its signature is invalid.
     """
+    from ...governance.policy import rollout
+    from ...governance.policy.engine import engine_name
+    from ...governance.policy.load_gate import pass_gate
+
     bundle = read_bundle(path, config)
     signed_by = _verify_signature(bundle, trust) if trust else ""
     with rejections_shown(session):
-        ready = _prepare(session, bundle, compare=compare)
+        passed = pass_gate(bundle, rollout.read(rollout.shipped()))
     refuse_unknown_names(warnings := warn_of_names(session, bundle, plans), plans)
-    certificate = ready.certificate
     result = {
         **describe(bundle),
         "signed_by": signed_by,
-        "tests": len(ready.tests),
-        "engine": ready.engine.name,
-        "compared_on": certificate.decided if certificate else 0,
-        "why": ready.why,
+        "tests": len(passed),
+        "engine": engine_name(),
         "warnings": warnings,
     }
 
     def render() -> None:
-        tests = text.count(len(ready.tests), "test")
+        tests = text.count(len(passed), "test")
         session.write(f"{text.line(bundle.revision)}: {tests} passed, no problem found")
-        session.write(text.line(f"engine  {ready.engine.name}{f' ({ready.why})' if ready.why else ''}"))
+        session.write(text.line(f"engine  {engine_name()}"))
         session.write(text.line(f"data    {', '.join(result['data_files']) or 'none'}"))
         show_rules(session, result)
-        if certificate:
-            session.write(f"agrees with {certificate.reference} on {certificate.decided:,} generated inputs")
         if signed_by:
             session.write(text.line(f"signed by {signed_by}"))
 

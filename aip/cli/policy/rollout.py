@@ -136,6 +136,7 @@ def reload(session: Session, path: Path | None, config: Path | None, plans: tupl
     from aip.actors.guard.rule_conditions import check_conditions
 
     from ...governance.policy import rollout
+    from ...governance.policy.engine import engine_name
 
     warnings: list[str] = []
 
@@ -145,16 +146,15 @@ def reload(session: Session, path: Path | None, config: Path | None, plans: tupl
         refuse_unknown_names(warnings, plans)
 
     with rejections_shown(session):
-        version, ready = rollout.activate(session.home, path or rollout.shipped(), config, check=check)
+        version = rollout.activate(session.home, path or rollout.shipped(), config, check=check)
     result = {
         "revision": version.revision,
         "digest": version.digest,
-        "engine": ready.engine.name,
-        "why": ready.why,
+        "engine": (engine := engine_name()),
         "warnings": warnings,
         "pending": (pending := _wait_for_processes(session)),
     }
-    line = f"{version.revision} is {'active' if pending else 'in force'} ({ready.engine.name})"
+    line = f"{version.revision} is {'active' if pending else 'in force'} ({engine})"
     show_value(session, result, lambda: session.say(text.line(line)))
     if not session.machine:
         session.say("to undo this: aip policy rollback")

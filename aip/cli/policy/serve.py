@@ -61,7 +61,7 @@ def serve(session: Session, host: str, port: int, secret_name: str, log_decision
     """Serve OPA's REST API with the active policy, until Ctrl-C.
 
     A new policy is served as soon as it is activated. Clients send a bearer token (see --token) unencrypted, so use a TLS proxy
-    unless you listen on loopback.
+    unless you listen on loopback. It needs the extra `opa-server`.
     """
     import asyncio
 

@@ -47,7 +47,7 @@ from .signature import SIGNATURES, Trust, verify
 
 MANIFEST = ".manifest"
 RULES_FILES = ("rules.yaml", "rules.yml")  # `rollout.read` converts these files into bundle data.
-# The limit on a policy bundle's unpacked size. Every cell holds the bundle in memory once per policy engine.
+# The limit on a policy bundle's unpacked size. Every cell holds the bundle in memory.
 BUNDLE_BYTES_MAX = 32 * 2**20
 ARCHIVE_BYTES_MAX = 16 * 2**20
 # The size limit of a Rego module. It is low, since a cell is blocked while it parses one.

@@ -14,6 +14,7 @@ from ...base.formats.json_schema import kind_of
 
 WHOLE_TEST = "test_the_configuration_of_this_bundle_is_whole"
 # The paths of the configuration and its example in `data`.
+WHOLE_FILE = "aip/shape_test.rego"  # The module of that test.
 CONFIG, EXAMPLE = "aip/config", "aip/fixture_test/config"
 IS_WHOLE = "aip/shape/config_whole"  # The Rego rule that is true if the configuration is complete.
 FAULTS_MAX = 5  # The maximum number of faults listed in one error message.

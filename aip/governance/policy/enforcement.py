@@ -86,7 +86,7 @@ class ActivePolicy:
         return b"".join(map(active.cache.of_person, spellings_of_person(active.bundle, person)))
 
     def activate(self, engine: PolicyEngine) -> None:
-        """Make this engine the active one. `load_gate.prepare` must have prepared it."""
+        """Make this engine the active one. Its bundle must have passed the load gate."""
         if engine.bundle is None:
             raise ValueError(f"{engine.name} has no bundle")
         self._active = _Active(engine, engine.bundle)

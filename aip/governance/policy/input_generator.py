@@ -8,8 +8,8 @@ A field usually gets its value from a data key with a similar name. For example,
 `types`.
 
 In most test inputs, most fields keep their default values. Otherwise a policy with a dozen deny rules would deny nearly every
-input. The policy engines would then never be compared on an allowed input. Some inputs have a missing or mistyped field, since
-the engines must agree on those too.
+input. Two policies or engines would then never be compared on an allowed input. Some inputs have a missing or mistyped field,
+since a comparison must cover those too.
 
 The same bundle and the same seed give the same inputs.
 """

@@ -1,6 +1,6 @@
 """A lexer for Rego, with helpers that find a module's references, function calls and rule names.
 
-It is not a parser: the policy engines decide whether a module is valid. Telling strings, comments and names apart is enough for
+It is not a parser: the policy engine decides whether a module is valid. Telling strings, comments and names apart is enough for
 three jobs. These are locating a rule's id, collecting literals for test inputs, and finding the input fields for the decision
 cache's key.
 
@@ -59,7 +59,7 @@ def tokens(text: str, file: str = "") -> Iterator[Token]:
             raise BundleRejected(f"{file}:{line}: not Rego: {text[at : at + 20]!r}")
         group, raw = str(match.lastgroup), match.group()
         if raw == "$" and text[match.end() : match.end() + 1] in ('"', "`"):
-            # Interpolation would hide references from the analysis of the rules, and neither policy engine supports it.
+            # Interpolation would hide references from the analysis of the rules.
             raise BundleRejected(f"{file}:{line}: string interpolation is not supported", hint="use sprintf")
         start, at = match.span()
         if group in _UNQUOTED:

@@ -7,27 +7,16 @@
                  so that they can be cached, replayed and compared between engines. The time is part of `input`
     tests        every `test_` rule is true (or an object with `true` for each case)
     rules.yaml   its rules really affect the decisions (`rules_probe.py`)
-    agreement    the fast engine (regorus) is used only if it decides as the reference engine does (`certify`)
 
-`pass_gate` finds all problems at once, each with its file and line if known. `prepare` does all slow or fallible steps before a
-bundle is activated. It runs the checks and tests, compares the engines, and warms up the chosen engine with one decision.
+`pass_gate` finds all problems at once, each with its file and line if known. A bundle passes it once, before it is
+activated. Each process then only needs `ready_engine`.
 
-The comparison runs the bundle's tests and `INPUTS` generated inputs (`input_generator.py`) on both engines. Many of these
-inputs are variations of the tests' example documents. The engines must agree on `allow`, reasons and obligations. If one engine
-fails, the other must deny.
+rego-cpp aborts its whole process (`std::terminate`) on some sources that it cannot compile, and exhausts the memory on others. To
+protect the cells, a child process tries each bundle first. The child reads the bundle from standard input, and writes one `Trial`
+as JSON. If the child dies, or exceeds its time or memory, the bundle is rejected.
 
-The result is a `Certificate`, valid only for that bundle's digest and those versions of the engines. The certificate records
-how many inputs were compared. It does not guarantee that the engines agree on every possible input.
-
-The reference engine, rego-cpp, aborts its whole process (`std::terminate`) on some sources that it cannot compile. To protect
-the cells, `try_out` first loads each bundle in a child process. The child reads the bundle from standard input, and writes one
-`Trial` as JSON. If the child dies or takes too long, the bundle is rejected.
-
-A test alone can cause the abort: in rego-cpp 1.5.2, applying `with` to an iterating rule is enough. So before a crash leads to
-rejection, the child is run once more without the tests. The tests then run only on the fast engine, and the certificate counts
-them as `unshared`. The engines are still compared on the tests' example documents and on generated inputs.
-
-`prepare_alone` replaces `prepare` on a platform that never loads the fast engine (`policy.engine` in aip.yaml).
+The Rego that ships with AIP is known to compile and to pass its tests. A bundle that changes only the configuration therefore
+needs no child, and only the test of its configuration runs.
 """
 
 from __future__ import annotations
@@ -36,22 +25,20 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
+import threading
+import time
+from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import islice
-from typing import Any
 
 import msgspec
 
-from ...errors import AIPError, Unavailable
-from .bundle import Bundle, Module, from_files, pack, unpack
-from .decision import BundleRejected, PolicyError, format_decision, is_fault, same_decision
-from .engine import LocalEngine, PolicyEngine, RegoCppEngine, RegorusEngine, decide, reference_name
-from .input_generator import generate
+from .bundle import Bundle, Module, pack, unpack
+from .decision import BundleRejected, PolicyError
+from .engine import PolicyEngine, RegoCppEngine, decide
 from .lexer import calls, heads
 
 TESTS_MAX = 10_000  # The maximum number of tests in a bundle, since all of them run at each activation.
-EXAMPLES_MAX = 100
 IMPURE = frozenset(
     {
         "http.send",
@@ -68,15 +55,9 @@ IMPURE = frozenset(
 NOT_CALLS = frozenset(
     {"if", "in", "not", "some", "every", "contains", "else", "with", "as", "import", "package", "set"}
 )
-# The number of generated inputs on which the engines are compared. The reference engine needs about two seconds for them.
-INPUTS = 1_000
-# The minimum number of inputs that both engines must evaluate without error, since engines that always fail agree trivially.
-DECIDED_MIN = INPUTS // 2
-SEED = 1
-# The comparison stops after this many differences, which are enough to show the problem.
-DIFFERENCES_MAX = 10
-# The time limit for the child process. A thousand inputs take two seconds, and a large bundle needs a few more to compile.
+# The limits of the child process. The shipped tests take two seconds and 150 MiB, and a table of 10,000 rows eight seconds.
 TRIAL_TIMEOUT_S = 120.0
+TRIAL_MEMORY_BYTES_MAX = 2**30
 OUTPUT_CHARS_MAX = 500
 
 
@@ -90,91 +71,57 @@ class TestResult:
     problem: str = ""
 
 
-class Difference(msgspec.Struct, frozen=True):
-    """An input on which two engines decide differently. For a test with different results, `input` is the test's name."""
-
-    input: Any
-    engine: str
-    reference: str
-
-
-class Certificate(msgspec.Struct, frozen=True):
-    """The outcome of comparing an engine with the reference engine on one bundle. It is stored beside the bundle."""
-
-    digest: str
-    revision: str
-    engine: str
-    reference: str
-    tests: int
-    # The number of inputs to compare. Fewer were compared if too many differences ended the comparison.
-    inputs: int
-    decided: int  # The number of inputs on which neither engine failed. Only these show agreement.
-    allowed: int
-    seed: int
-    differences: tuple[Difference, ...] = ()
-    unshared: int = 0  # The number of tests that only the fast engine could run.
-
-    def covers(self, bundle: Bundle, engine: str, reference: str) -> bool:
-        """Return whether this certificate permits `engine` to serve `bundle`."""
-        same = (self.digest, self.engine, self.reference) == (bundle.digest, engine, reference)
-        return same and not self.differences and self.decided >= DECIDED_MIN
-
-
-class NotCertified(PolicyError):
-    """The fast policy engine decided differently from the reference engine. `details["differences"]` shows the first inputs."""
-
-    code = "policy.not_certified"
-    default_hint = (
-        "the reference engine serves this bundle; report the difference to the engine's maintainers"
-    )
-
-
 class Trial(msgspec.Struct, frozen=True):
-    """The result of checking a bundle in the child process. If it has problems, the reference engine may not serve the bundle."""
+    """The result of checking a bundle. It has `problems` if the bundle was rejected before or after its tests."""
 
+    tests: tuple[TestResult, ...] = ()
     problems: tuple[str, ...] = ()
-    tests: int = 0
-    unshared: int = 0  # The number of tests that the reference engine could not run.
-    # This is None if the fast engine was not compared or may not serve the bundle.
-    certificate: Certificate | None = None
+    hint: str = ""
 
 
 class ChildDied(BundleRejected):
-    """The process of the reference policy engine ended while it tested a policy."""
+    """The process of the policy engine ended while it tested a policy."""
 
     code = "policy.engine_died"
 
 
-TryOut = Callable[[Bundle, int, int], Trial]
 
 
-# Gate ----------------------------------------------------------------------------------------------------------------------
 
 
-def pass_gate(
-    bundle: Bundle, make: Callable[[], LocalEngine], *, tests: bool = True
-) -> tuple[TestResult, ...]:
-    """Check a bundle on one engine and return its test results. Raises `BundleRejected`, with all problems in its details.
+def pass_gate(bundle: Bundle, shipped: Bundle) -> tuple[TestResult, ...]:
+    """Check a bundle and return its test results. Raises `BundleRejected`, with all problems in its details.
 
-    `make` creates the engine. That engine must load the bundle's test modules if `tests` is true; otherwise no tests are run.
+    `shipped` is the policy that ships with AIP.
     """
-    engine = make()
-    problems = [*impure_calls(bundle), *missing_functions(bundle, engine)]
-    results: tuple[TestResult, ...] = ()
-    if not problems:
-        engine.load(bundle)
-        results = tuple(run_tests(engine, bundle)) if tests else ()
-        problems = [f"{test.file}: {test.name}: {test.problem}" for test in results if not test.passed]
-    if problems:
+    trial = examine(bundle, tests=False) if bundle.modules == shipped.modules else try_out(bundle)
+    failed = (f"{test.file}: {test.name}: {test.problem}" for test in trial.tests if not test.passed)
+    if problems := [*failed, *trial.problems]:
         raise BundleRejected(
-            f"bundle {bundle.revision} does not pass the load gate of {engine.name}: {problems[0]}"
+            f"bundle {bundle.revision} does not pass the load gate: {problems[0]}"
             + (f" (and {len(problems) - 1} more)" if len(problems) > 1 else ""),
+            hint=trial.hint,
             problems=problems[:100],
         )
+    return trial.tests
+
+
+def examine(bundle: Bundle, *, tests: bool = True) -> Trial:
+    """Check a bundle in this process. Without `tests`, its Rego must be the shipped one, and only its configuration is tested."""
     from .rules_probe import refuse_ignored_rules  # This is imported late, since cells do not need it.
 
-    refuse_ignored_rules(bundle, engine)
-    return results
+    engine = RegoCppEngine(tests=tests)
+    results: tuple[TestResult, ...] = ()
+    if tests and (problems := (*impure_calls(bundle), *missing_functions(bundle, engine))):
+        return Trial(problems=problems)
+    try:
+        engine.load(bundle)
+        results = tuple(run_tests(engine, bundle)) if tests else (_configuration_test(engine, bundle),)
+        if all(test.passed for test in results):
+            refuse_ignored_rules(bundle, engine)
+    except (BundleRejected, PolicyError) as error:
+        return Trial(results, (error.message,), error.hint)
+    return Trial(results)
 
 
 def impure_calls(bundle: Bundle) -> Iterator[str]:
@@ -185,7 +132,7 @@ def impure_calls(bundle: Bundle) -> Iterator[str]:
                 yield f"{module.path}:{line}: {'.'.join(path)} is not served: facts that change come in `input`"
 
 
-def missing_functions(bundle: Bundle, engine: LocalEngine) -> Iterator[str]:
+def missing_functions(bundle: Bundle, engine: RegoCppEngine) -> Iterator[str]:
     """Yield a problem for each called function that neither the bundle nor the engine defines."""
     defined = {(*module.package, name) for module in bundle.modules for name in heads(module.text)}
     called: dict[str, str] = {}
@@ -203,12 +150,13 @@ def _is_own(path: tuple[str, ...], module: Module, own: set[tuple[str, ...]]) ->
     return len(path) == 1 and (path[0] in NOT_CALLS or (*module.package, path[0]) in own)
 
 
-def run_tests(engine: PolicyEngine, bundle: Bundle) -> Iterator[TestResult]:
+def run_tests(engine: RegoCppEngine, bundle: Bundle) -> Iterator[TestResult]:
     """Run every `test_` rule of the bundle, on an engine that has loaded its tests."""
-    for number, (module, name) in enumerate(tests_of(bundle)):
-        if number >= TESTS_MAX:
-            raise BundleRejected(f"more than {TESTS_MAX} tests in the bundle")
-        path = "/".join((*module.package, name))
+    tests = {"/".join((*module.package, name)): (module, name) for module, name in tests_of(bundle)}
+    if len(tests) > TESTS_MAX:
+        raise BundleRejected(f"more than {TESTS_MAX} tests in the bundle")
+    engine.compile_together(list(tests))
+    for path, (module, name) in tests.items():
         try:
             value = engine.evaluate(path, {})
         except PolicyError as error:
@@ -219,6 +167,18 @@ def run_tests(engine: PolicyEngine, bundle: Bundle) -> Iterator[TestResult]:
         )
         problem = "" if passed else _explained(engine, name) or f"is {value!r:.100}, not true"
         yield TestResult(name, module.path, passed, problem)
+
+
+def _configuration_test(engine: PolicyEngine, bundle: Bundle) -> TestResult:
+    """Run the shipped policy's test of its configuration, on an engine that has not loaded the tests."""
+    from .config_faults import IS_WHOLE, WHOLE_FILE, WHOLE_TEST
+
+    if engine.evaluate(IS_WHOLE, {}) is True:
+        return TestResult(WHOLE_TEST, WHOLE_FILE, True)
+    with_tests = RegoCppEngine(tests=True)
+    with_tests.load(bundle)
+    problem = _explained(with_tests, WHOLE_TEST) or "see aip/shape.rego"
+    return TestResult(WHOLE_TEST, WHOLE_FILE, False, problem)
 
 
 def _explained(engine: PolicyEngine, test: str) -> str:
@@ -245,219 +205,26 @@ def tests_of(bundle: Bundle) -> list[tuple[Module, str]]:
     ]
 
 
-def examples_of(engine: PolicyEngine, bundle: Bundle) -> list[dict[str, Any]]:
-    """Return the example documents of a bundle's tests, which are the objects that rules in its test modules define."""
-    examples = []
-    for module in bundle.modules:
-        for name in sorted(heads(module.text)) if module.is_test else ():
-            if not name.startswith("test_"):
-                try:
-                    value = engine.evaluate("/".join((*module.package, name)), {})
-                except PolicyError:
-                    continue  # This is a function or a rule that needs an input, so it defines no example document.
-                if isinstance(value, dict):
-                    examples.append(value)
-    return examples[:EXAMPLES_MAX]
-
-
-# Comparison ----------------------------------------------------------------------------------------------------------------
-
-
-def certify(
-    bundle: Bundle,
-    engine: LocalEngine,
-    reference: LocalEngine,
-    *,
-    inputs: int = INPUTS,
-    seed: int = SEED,
-    share_tests: bool = True,
-) -> Certificate:
-    """Compare two engines on the bundle's tests and on generated inputs, and return the certificate.
-
-    Both engines must have loaded the bundle with its tests. With `share_tests=False`, the reference engine has no tests.
-    """
-    differences = _test_differences(engine, reference, bundle) if share_tests else []
-    tests = len(tests_of(bundle))
-    examples = examples_of(engine, bundle)
-    decided = allowed = 0
-    for document in islice(generate(bundle, seed, examples), inputs):
-        actual = decide(engine, document, id="")
-        expected = decide(reference, document, id="")
-        decided += not is_fault(actual) and not is_fault(expected)
-        allowed += expected.allow
-        if not same_decision(actual, expected):
-            differences.append(Difference(document, format_decision(actual), format_decision(expected)))
-            if len(differences) >= DIFFERENCES_MAX:
-                break
-    return Certificate(
-        digest=bundle.digest,
-        revision=bundle.revision,
-        engine=engine.name,
-        reference=reference.name,
-        tests=tests if share_tests else 0,
-        unshared=0 if share_tests else tests,
-        inputs=inputs,
-        decided=decided,
-        allowed=allowed,
-        seed=seed,
-        differences=tuple(differences),
-    )
-
-
-def _test_differences(engine: PolicyEngine, reference: PolicyEngine, bundle: Bundle) -> list[Difference]:
-    def results(evaluator: PolicyEngine) -> dict[tuple[str, str], TestResult]:
-        return {(test.file, test.name): test for test in run_tests(evaluator, bundle)}
-
-    actual, expected = results(engine), results(reference)
-    return [
-        Difference(f"{file}: {name}", str(actual[file, name].passed), str(expected[file, name].passed))
-        for file, name in expected
-        if actual[file, name].passed != expected[file, name].passed
-    ][:DIFFERENCES_MAX]
-
-
-# Choice of the engine ------------------------------------------------------------------------------------------------------
-
-
-@dataclass(frozen=True, slots=True)
-class Prepared:
-    """An engine that has loaded a bundle and made its first decision."""
-
-    engine: PolicyEngine
-    tests: tuple[TestResult, ...]
-    certificate: Certificate | None = None
-    why: str = ""  # Why the fast engine is not used, for `aip policy show`.
-
-
-def try_out(bundle: Bundle, inputs: int, seed: int) -> Trial:
-    """Run the load gate and the engine comparison in a child process. Raises `BundleRejected` if the reference engine fails."""
-    try:
-        return _run_child(_Order(inputs, seed, pack(bundle)))
-    except ChildDied:
-        if not tests_of(bundle):
-            raise
-    return _run_child(_Order(inputs, seed, pack(bundle), share_tests=False))
-
-
-def prepare(
-    bundle: Bundle,
-    certificate: Certificate | None = None,
-    *,
-    passed: bool = False,
-    inputs: int = INPUTS,
-    seed: int = SEED,
-    try_out: TryOut = try_out,
-) -> Prepared:
-    """Check a bundle, and return a ready engine for it. Raises `BundleRejected`.
-
-    If `certificate` covers the bundle, the engines are not compared again.
-
-    `passed` means that the bundle passed these checks and got `certificate` when it was activated, so its tests are skipped.
-    """
-    try:
-        fast = RegorusEngine(tests=True)
-        if passed and certificate is not None and certificate.covers(bundle, fast.name, reference_name()):
-            return _warm(RegorusEngine(), bundle, (), certificate)
-        tests = pass_gate(bundle, lambda: fast)
-    except (Unavailable, BundleRejected) as error:
-        return _by_reference(bundle, error, try_out)
-    reference = reference_name()
-    if certificate is None or not certificate.covers(bundle, fast.name, reference):
-        certificate = try_out(bundle, inputs, seed).certificate
-    if certificate is None or not certificate.covers(bundle, fast.name, reference):
-        return _warm(RegoCppEngine(), bundle, tests, certificate, _why_not(fast.name, certificate))
-    return _warm(RegorusEngine(), bundle, tests, certificate)
-
-
-def prepare_alone(bundle: Bundle, shipped: Bundle) -> Prepared:
-    """Check a bundle and return a ready reference engine, without loading the fast engine. Raises `BundleRejected`.
-
-    `shipped` is the policy that ships with AIP. The reference engine cannot compile its test modules, so unchanged copies of
-    them in `bundle` are skipped. One skipped test checks that the configuration is complete; this function checks that
-    directly. All other tests must run and pass.
-    """
-    from .config_faults import IS_WHOLE, WHOLE_TEST
-
-    left_out = [(module, name) for module, name in tests_of(shipped) if module in bundle.modules]
-    paths = {module.path for module, _ in left_out}
-    tested = from_files({path: body for path, body in bundle.files.items() if path not in paths})
-    try:
-        _run_child(_Order(0, 0, pack(tested), is_alone=True))
-    except ChildDied as error:
-        hint = "rego-cpp cannot compile some tests that use `with`: remove those, or set `policy: {engine: both}` in aip.yaml"
-        raise ChildDied(error.message, hint=hint) from error
-    engine = RegoCppEngine(tests=True)
-    tests = pass_gate(tested, lambda: engine)
-    if any(name == WHOLE_TEST for _, name in left_out) and engine.evaluate(IS_WHOLE, {}) is not True:
-        faults = _explained(engine, WHOLE_TEST) or "see policies/aip/shape.rego"
-        raise BundleRejected(f"the configuration of bundle {bundle.revision} is incomplete: {faults}")
-    why = "as `policy.engine` in aip.yaml says"
-    why += f"; {len(left_out)} tests of the shipped policy were not run" if left_out else ""
-    return _warm(RegoCppEngine(), bundle, tests, None, why)
-
-
-def by_reference_only(bundle: Bundle) -> Prepared:
-    """Load a bundle that has already passed its checks into the reference engine (rego-cpp), and return the ready engine."""
-    return _warm(RegoCppEngine(), bundle, ())
-
-
-def _why_not(engine: str, certificate: Certificate | None) -> str:
-    if certificate is None:
-        return f"{engine} could not be compared with the reference engine"
-    if certificate.differences:
-        return f"{engine} decides otherwise: {certificate.differences[0]}"[:500]
-    return f"only {certificate.decided} of {certificate.inputs} generated inputs were decided: too few to compare {engine}"
-
-
-def _by_reference(bundle: Bundle, refusal: Unavailable | BundleRejected, try_out: TryOut) -> Prepared:
-    """Fall back to the reference engine for a bundle that the fast engine refused. If both refuse, report both problems."""
-    try:
-        if try_out(bundle, 0, 0).unshared:
-            raise BundleRejected("no engine can run both the rules and the tests of this bundle")
-        tests = pass_gate(bundle, lambda: RegoCppEngine(tests=True))
-    except (Unavailable, BundleRejected) as error:
-        problems = list(dict.fromkeys([*_problems(refusal), *_problems(error)]))
-        raise BundleRejected(
-            f"neither policy engine accepts this bundle: {problems[0]}", hint=refusal.hint, problems=problems
-        ) from refusal
-    return _warm(RegoCppEngine(), bundle, tests, None, refusal.message)
-
-
-def _problems(error: AIPError) -> list[str]:
-    return list(error.details.get("problems", [error.message]))
-
-
-def _warm(
-    engine: PolicyEngine,
-    bundle: Bundle,
-    tests: tuple[TestResult, ...],
-    certificate: Certificate | None = None,
-    why: str = "",
-) -> Prepared:
+def ready_engine(bundle: Bundle) -> RegoCppEngine:
+    """Return an engine that has loaded and compiled a bundle, which must have passed the gate."""
+    engine = RegoCppEngine()
     engine.load(bundle)
     decide(engine, {}, id="warm")  # The first decision compiles everything. Its result is ignored.
-    return Prepared(engine, tests, certificate, why)
+    return engine
 
 
 # Child process -------------------------------------------------------------------------------------------------------------
 
 
-class _Order(msgspec.Struct, frozen=True):
-    inputs: int
-    seed: int
-    archive: bytes
-    share_tests: bool = True
-    is_alone: bool = False
-
-
-def _run_child(order: _Order) -> Trial:
+def try_out(bundle: Bundle) -> Trial:
+    """Examine a bundle with all its tests in a child process. Raises `BundleRejected` if that process fails."""
     # `-P` keeps a file such as `types.py` in the current folder from shadowing the standard library.
     command = [sys.executable, "-P", "-m", __spec__.name]
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(part for part in sys.path if part)}
     try:
         child = subprocess.run(  # noqa: S603 - our own interpreter and module.
             command,
-            input=msgspec.msgpack.encode(order),
+            input=pack(bundle),
             capture_output=True,
             timeout=TRIAL_TIMEOUT_S,
             env=environment,
@@ -465,54 +232,34 @@ def _run_child(order: _Order) -> Trial:
         )
     except subprocess.TimeoutExpired as error:
         raise BundleRejected(
-            f"the reference engine did not finish with the bundle in {TRIAL_TIMEOUT_S:.0f} s"
+            f"the policy engine did not finish with the bundle in {TRIAL_TIMEOUT_S:.0f} s"
         ) from error
     if child.returncode != 0:
         words = child.stderr.decode(errors="replace").strip()[-OUTPUT_CHARS_MAX:]
         code = child.returncode
         how = f"by {signal.Signals(-code).name}" if code < 0 else f"with code {code}"
         raise ChildDied(
-            f"the reference engine's process ended {how}: {words}",
-            hint="find the module that it cannot compile: run `aip policy check` on half of the modules, and keep halving",
+            f"the policy engine's process ended {how}: {words}",
+            hint="call no function of your own in an expression that has `with`; "
+            "or find the module that rego-cpp cannot compile: run `aip policy check` on half of the modules, and keep halving",
         )
-    trial = msgspec.json.decode(child.stdout.splitlines()[-1], type=Trial)
-    if trial.problems:
-        raise BundleRejected(
-            f"the reference engine refuses the bundle: {trial.problems[0]}", problems=list(trial.problems)
-        )
-    return trial
+    return msgspec.json.decode(child.stdout.splitlines()[-1], type=Trial)
 
 
-def examine(
-    bundle: Bundle, inputs: int, seed: int, *, share_tests: bool = True, is_alone: bool = False
-) -> Trial:
-    """Check a bundle on the reference engine and compare the engines, in the child process. `is_alone` skips the fast engine."""
-    reference = RegoCppEngine(tests=share_tests)
-    try:
-        tests = pass_gate(bundle, lambda: reference, tests=share_tests)
-    except BundleRejected as error:
-        return Trial(tuple(_problems(error)))
-    if is_alone:
-        return Trial(tests=len(tests))
-    unshared = 0 if share_tests else len(tests_of(bundle))
-    try:
-        fast = RegorusEngine(tests=True)
-        pass_gate(bundle, lambda: fast)
-    except Unavailable, BundleRejected:
-        return Trial(tests=len(tests), unshared=unshared)
-    certificate = certify(bundle, fast, reference, inputs=inputs, seed=seed, share_tests=share_tests)
-    return Trial(tests=len(tests), unshared=unshared, certificate=certificate)
+def _watch_memory() -> None:
+    """End this process if it grows too large. rego-cpp's allocator cannot start under a limit on the address space."""
+    import psutil
+
+    process = psutil.Process()
+    while process.memory_info().rss < TRIAL_MEMORY_BYTES_MAX:
+        time.sleep(0.05)
+    print(f"it needed more than {TRIAL_MEMORY_BYTES_MAX >> 20} MiB", file=sys.stderr, flush=True)
+    os._exit(1)
 
 
 def main() -> None:
-    order = msgspec.msgpack.decode(sys.stdin.buffer.read(), type=_Order)
-    trial = examine(
-        unpack(order.archive),
-        order.inputs,
-        order.seed,
-        share_tests=order.share_tests,
-        is_alone=order.is_alone,
-    )
+    threading.Thread(target=_watch_memory, daemon=True).start()
+    trial = examine(unpack(sys.stdin.buffer.read()))
     sys.stdout.buffer.write(b"\n" + msgspec.json.encode(trial) + b"\n")
 
 

@@ -3,10 +3,8 @@
     file                              content
     AIP_HOME/policy/versions.json     `Versions`: the staged, active and earlier good bundles
     AIP_HOME/policy/<digest>.tar.gz   a bundle, written and fsynced before versions.json names it
-    AIP_HOME/policy/<digest>.json     the result of comparing the engines on it, if any (`load_gate.py`)
     AIP_HOME/policy/trust/*.pem       public keys; if this folder exists, one of them must have signed the policy
     AIP_HOME/policy/.lock             the lock that serialises changes of the versions
-    FOLDER/.certificate.json          the result of an earlier engine comparison for that folder (`scripts/generate/certificate`)
 
 `Versions` is immutable: each operation returns a new value.
 
@@ -15,8 +13,8 @@
     activate()   the staged version is active, and the previously active one is added to `good`
     rollback()   the newest version in `good` is active, and the previously active one is `failed`; this can be repeated
 
-Everything that can fail happens before the activation: the bundle is read, its signature is verified, its tests are run and the
-engines are compared. The old version stays in force until the new one is on disk. After a crash, versions.json has either its
+Everything that can fail happens before the activation: the bundle is read, its signature is verified, and its tests are run.
+The old version stays in force until the new one is on disk. After a crash, versions.json has either its
 old or its new content, and every bundle that it names exists. A bundle that does not match its digest raises `Corrupt`, and is
 never served.
 """
@@ -42,7 +40,7 @@ from . import bundle as bundles
 from .bundle import Bundle, pack, unpack
 from .decision import BundleRejected
 from .lexer import heads
-from .load_gate import Certificate, Prepared, prepare, prepare_alone
+from .load_gate import pass_gate
 from .rules import RULES, config_of
 from .signature import Trust
 
@@ -55,7 +53,6 @@ TRUST_KEYS_MAX = 64  # The maximum number of public keys trusted to sign a platf
 KEY_BYTES_MAX = 16 * 2**10
 GOOD_MAX = 8  # The maximum number of earlier versions kept for rollback.
 VERSIONS = "versions.json"
-CERTIFICATE = ".certificate.json"
 
 
 class Version(msgspec.Struct, frozen=True):
@@ -76,14 +73,6 @@ class Versions(msgspec.Struct, frozen=True):
     failed: Version | None = None  # The version that the last rollback deactivated.
     # The count of activations. A cell ignores versions whose count is not higher than the one it has loaded.
     number: int = 0
-    # Whether `policy.engine` in aip.yaml allows only rego-cpp. It is copied here, since other nodes do not have that file.
-    is_reference_only: bool = False
-
-    def served_by(self, *, reference_only: bool) -> Versions:
-        """Return a copy with `is_reference_only` set. A change raises `number`, so that every cell reloads the policy."""
-        if reference_only == self.is_reference_only:
-            return self
-        return msgspec.structs.replace(self, is_reference_only=reference_only, number=self.number + 1)
 
     def stage(self, version: Version) -> Versions:
         return msgspec.structs.replace(self, staged=version)
@@ -148,10 +137,10 @@ def activate(
     *,
     as_first: bool = False,
     check: Callable[[Bundle], None] = lambda bundle: None,
-) -> tuple[Version, Prepared]:
+) -> Version:
     """Check a bundle and activate it. If this raises `BundleRejected`, nothing has changed.
 
-    Returns the active version and the prepared bundle. With `as_first`, a policy that is already active stays active, even one
+    Returns the active version. With `as_first`, a policy that is already active stays active, even one
     activated during the checks. `check` is the caller's additional check, which may reject the bundle by raising.
     """
     trust = trusted_keys(home)
@@ -159,56 +148,28 @@ def activate(
     check(bundle)
     if config is None:
         refuse_unnamed_base(home, bundle_path, bundle)
-    if reference_only := is_reference_only(home):
-        ready = prepare_alone(bundle, bundles.read(shipped()))
-    else:
-        certificate = certificate_of(bundle_path if config is None else config.parent)
-        # The shipped policy passed its tests when it was certified, so each new home need not run them again.
-        ready = prepare(bundle, certificate, passed=as_first and bundle_path == shipped())
+    first = bundles.read(shipped())
+    pass_gate(bundle, first)
     place = folder(home)
     with _locked(place):
         versions = load_versions(place)
         if as_first and versions.active is not None:
-            return versions.active, ready
-        if (
-            versions.active is None
-            and trust is None
-            and (first := bundles.read(shipped())).digest != bundle.digest
-        ):
+            return versions.active
+        if versions.active is None and trust is None and first.digest != bundle.digest:
             # Activate the shipped policy first, so that there is a version to roll back to.
-            versions = versions.stage(save_bundle(place, first, certificate_of(shipped()))).activate()
+            versions = versions.stage(save_bundle(place, first)).activate()
         # Save the bundle even if it is already active, since it may have been signed in the meantime.
-        version = save_bundle(place, bundle, ready.certificate)
+        version = save_bundle(place, bundle)
         if versions.active != version:
             versions = versions.stage(version).activate()
-        save_versions(place, versions.served_by(reference_only=reference_only))
+        save_versions(place, versions)
         remove_unused(place, versions)
-    return version, ready
+    return version
 
 
 def ensure_active(home: Home) -> Version:
-    """Return the active policy version, activating the shipped bundle if there is none. Also applies aip.yaml's engine choice."""
-    versions = load_versions(place := folder(home))
-    if versions.active is None:
-        return activate(home, shipped(), as_first=True)[0]
-    if (reference_only := is_reference_only(home)) != versions.is_reference_only:
-        with _locked(place):
-            save_versions(place, load_versions(place).served_by(reference_only=reference_only))
-    return versions.active
-
-
-def is_reference_only(home: Home) -> bool:
-    """Return whether aip.yaml restricts policies to rego-cpp. If the file is invalid, the current choice is kept."""
-    from ...storage.settings.file import (  # Imported late: most commands need no pydantic.
-        SettingsInvalid,
-        section,
-    )
-    from .settings import NAME, PolicySettings
-
-    try:
-        return section(home, NAME, PolicySettings).engine == "rego-cpp"
-    except SettingsInvalid:
-        return load_versions(folder(home)).is_reference_only
+    """Return the active policy version, activating the shipped bundle if there is none."""
+    return load_versions(folder(home)).active or activate(home, shipped(), as_first=True)
 
 
 def roll_back(home: Home) -> Version:
@@ -232,15 +193,9 @@ def members_in(bundle: Bundle | None) -> Mapping[str, Sequence[str]]:
 def active_bundle(home: Home) -> Bundle | None:
     """Load the active policy bundle, or return None if no policy was ever activated."""
     active = load_versions(folder(home)).active
-    return load_bundle(folder(home), active, trusted_keys(home))[0] if active else None
+    return load_bundle(folder(home), active, trusted_keys(home)) if active else None
 
 
-def certificate_of(place: Path) -> Certificate | None:
-    """Read the stored result of comparing the policy engines (a `Certificate`) from the folder `place`, or return None.
-
-    `place` is the folder of a bundle or of its configuration. The certificate may be outdated; `prepare` checks that.
-    """
-    return _certificate(place / CERTIFICATE)
 
 
 @contextmanager
@@ -408,20 +363,17 @@ def save_versions(folder: Path, versions: Versions) -> None:
     write_private(folder / VERSIONS, msgspec.json.encode(versions), replace=True)
 
 
-def save_bundle(folder: Path, bundle: Bundle, certificate: Certificate | None = None) -> Version:
-    """Store a bundle and its certificate durably, and return its version."""
+def save_bundle(folder: Path, bundle: Bundle) -> Version:
+    """Store a bundle durably, and return its version."""
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     write_private(_bundle_path(folder, bundle.digest), pack(bundle), replace=True)
-    if certificate is not None:
-        path = _certificate_path(folder, bundle.digest)
-        write_private(path, msgspec.json.encode(certificate), replace=True)
     return Version.of(bundle)
 
 
 def load_bundle(
     folder: Path, version: Version, trust: Trust | None = None
-) -> tuple[Bundle, Certificate | None]:
-    """Load a version's bundle and certificate, verifying its digest and, with `trust`, its signature."""
+) -> Bundle:
+    """Load a version's bundle, verifying its digest and, with `trust`, its signature."""
     try:
         bundle = unpack(_bundle_path(folder, version.digest).read_bytes(), trust)
     except FileNotFoundError as error:
@@ -430,32 +382,21 @@ def load_bundle(
         raise Corrupt(f"bundle {version.digest} in {folder}: {error.message}") from error
     if bundle.digest != version.digest:
         raise Corrupt(f"the content of bundle {version.digest} in {folder} does not match its digest")
-    return bundle, _certificate(_certificate_path(folder, version.digest))
+    return bundle
 
 
 def remove_unused(folder: Path, versions: Versions) -> None:
-    """Delete the stored bundles, and their certificates, that no version refers to."""
+    """Delete the stored bundles that no version refers to."""
     used = {_bundle_path(folder, digest) for digest in versions.named()}
     for path in set(folder.glob("sha256-*.tar.gz")) - used:
         remove_path(path)
-        remove_path(path.with_name(path.name.removesuffix(".tar.gz") + ".json"))
 
 
-def _certificate(path: Path) -> Certificate | None:
-    """Read a stored certificate. Returns None if it is missing or unreadable, so that the engines are compared again."""
-    try:
-        return msgspec.json.decode(path.read_bytes(), type=Certificate)
-    except OSError, msgspec.DecodeError:
-        return None
 
 
-def _stem(digest: str) -> str:
-    return digest.replace(":", "-", 1)
 
 
 def _bundle_path(folder: Path, digest: str) -> Path:
-    return folder / f"{_stem(digest)}.tar.gz"
+    return folder / f"{digest.replace(':', '-', 1)}.tar.gz"
 
 
-def _certificate_path(folder: Path, digest: str) -> Path:
-    return folder / f"{_stem(digest)}.json"

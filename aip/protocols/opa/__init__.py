@@ -1,4 +1,4 @@
-"""OPA's REST API on top of AIP's policy engine, so that any OPA client can query AIP instead."""
+"""OPA's REST API for AIP's policy, so that any OPA client can query AIP instead."""
 
 from .app import app
 from .server import Server

@@ -23,9 +23,10 @@ from functools import partial
 from typing import Any, Protocol
 
 from ...governance.policy.decision import UNDEFINED
-from ...governance.policy.engine import UNDEFINED_TEXT, RegorusInterpreter, query_of
+from ...governance.policy.engine import query_of
 from .document import MISSING, get
 from .errors import COMPILING, EVALUATING, INTERNAL, PARSING, Problem, Rejected, invalid
+from .regorus import UNDEFINED_TEXT, RegorusInterpreter
 
 _PLACE = re.compile(r"--> (?P<file>[^\n]*):(?P<row>\d+):(?P<col>\d+)")
 _WORDS = re.compile(r"error: (?P<words>[^\n]*)")

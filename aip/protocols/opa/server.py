@@ -21,12 +21,12 @@ alive.
 `PolicyFollower` reads the active policy in AIP_HOME, or the shipped policy if none was ever activated. It polls once a second,
 with one `stat`. It reads and verifies a new policy in a thread, and then switches the server to that policy atomically.
 
-Like a cell, this server needs a certificate for each policy. The certificate records that regorus agreed with a reference
-engine on test inputs for that policy (`aip/governance/policy/load_gate.py`).
+Cells decide with rego-cpp, and this server with regorus. So it serves a policy only if both engines decide alike on `COMPARED`
+generated inputs. That does not guarantee that they agree on every input.
 
-A new policy cannot be served if it has no certificate or an invalid signature, or if clients wrote data at its paths. `follow`
-then raises the error, and the hosting process stops the server. So an outdated policy is served only until the next poll has
-read the new one.
+A new policy cannot be served if the engines disagree, if its signature is invalid, or if clients wrote data at its paths.
+`follow` then raises the error, and the hosting process stops the server. So an outdated policy is served only until the next poll
+has read and compared the new one.
 """
 
 from __future__ import annotations
@@ -38,13 +38,16 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from itertools import islice
 from typing import Any
 
 from ...base.shield import shield
 from ...governance.policy import bundle as bundles, rollout
 from ...governance.policy.bundle import BUNDLE_BYTES_MAX, MODULE_BYTES_MAX, Bundle
-from ...governance.policy.decision import BundleRejected
-from ...governance.policy.engine import RegorusEngine, reference_name
+from ...governance.policy.decision import DECISION_PATH, BundleRejected, denial, format_decision, read_decision, same_decision
+from ...governance.policy.engine import decide, path_of
+from ...governance.policy.input_generator import generate
+from ...governance.policy.load_gate import ready_engine
 from ...storage.settings import VERSION, Home
 from .compiler import Compile, Regorus, Rules, Syntax
 from .document import DEPTH_MAX, MISSING, DataPath, get, patch, put, remove, too_deep
@@ -62,6 +65,7 @@ PENDING_MAX = 256  # The maximum number of requests queued for the engine's thre
 # The interval between polls for a new policy. Cells poll ten times as often, since they enforce the policy on every message.
 # This API can afford the delay, since its clients can ask which policy revision produced an answer.
 LOOK_EVERY_S = 1.0
+COMPARED = 250  # The number of inputs on which the engines are compared. They take about a second.
 
 OnDecision = Callable[[dict[str, Any]], Awaitable[None]]
 
@@ -320,6 +324,24 @@ def to_rejected(error: BaseException) -> Rejected:
 # The policy in force -------------------------------------------------------------------------------------------------------
 
 
+def refuse_disagreement(bundle: Bundle) -> None:
+    """Raise `BundleRejected` if this server would decide a generated input differently from the cells."""
+    engine, rules = ready_engine(bundle), Regorus({one.path: one.text for one in bundle.served}, bundle.data)
+    for document in islice(generate(bundle, 1), COMPARED):
+        try:
+            value = rules.value(path_of(DECISION_PATH), document)
+            served = read_decision(value, bundle.revision, bundle.place_of, id="", engine="regorus")
+        except Rejected as error:
+            served = denial(error.message, id="", engine="regorus")
+        if not same_decision(served, enforced := decide(engine, document, id="")):
+            raise BundleRejected(
+                f"OPA's API cannot serve {bundle.revision}, since its engine (regorus) decides differently from the platform's: "
+                f"{format_decision(served)} instead of {format_decision(enforced)}",
+                hint="`aip policy explain` shows the platform's decision for the input in this error's details",
+                input=document,
+            )
+
+
 class PolicyFollower:
     """Keeps the API server on the data directory's active policy. Create the server with `server`, and run `follow` as a task."""
 
@@ -346,14 +368,10 @@ class PolicyFollower:
         place = rollout.folder(self._home)
         version = rollout.load_versions(place).active
         if version is None:
-            bundle, certificate = bundles.read(rollout.shipped()), rollout.certificate_of(rollout.shipped())
+            bundle = bundles.read(rollout.shipped())
         else:
-            bundle, certificate = rollout.load_bundle(place, version, rollout.trusted_keys(self._home))
-        if certificate is None or not certificate.covers(bundle, RegorusEngine().name, reference_name()):
-            raise BundleRejected(
-                f"{bundle.revision} is not certified for the fast engine (regorus), so OPA's API cannot serve it",
-                hint="`aip policy check` says why; `aip policy reload` tries to certify the policy again",
-            )
+            bundle = rollout.load_bundle(place, version, rollout.trusted_keys(self._home))
+        refuse_disagreement(bundle)
         return bundle
 
     def _stamped(self) -> tuple[int, int] | None:

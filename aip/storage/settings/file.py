@@ -48,7 +48,6 @@ SECTIONS: Mapping[str, str] = {
     "retention": "aip.storage.settings.retention:RetentionSettings",
     "backups": "aip.storage.settings.backups:BackupSettings",
     "site": "aip.governance.kill.site:SiteSettings",
-    "policy": "aip.governance.policy.settings:PolicySettings",
     "opa": "aip.governance.policy.opa_client:OpaSettings",
     "memory": "aip.memory.settings:MemorySettings",
     "at_rest": "aip.storage.at_rest.settings:AtRestSettings",

@@ -1,8 +1,7 @@
 """The cost of a policy decision.
 
-The policy has sixteen rules over a table of ten thousand agents in data, and is asked on behalf of agents all over that table.
-The floor is the same question put to the engine without anything of ours around it. CPU time, so that what else runs on the
-machine counts less; the reference engine and the shipped policy stand beside it without a goal.
+The shipped policy and a single rule have the guide's goal of 10 ms. A policy of sixteen rules over a table of ten thousand agents
+stands beside them without a goal. The figures are CPU time, so that what else runs on the machine counts less.
 """
 
 from __future__ import annotations
@@ -18,11 +17,10 @@ from pathlib import Path
 from aip.actors.guard.local_policy import LocalPolicy
 from aip.governance.policy import rollout
 from aip.governance.policy.bundle import Bundle, from_files, read
-from aip.governance.policy.decision import encode_input
 from aip.governance.policy.enforcement import ActivePolicy
-from aip.governance.policy.engine import PolicyEngine, RegoCppEngine, RegorusEngine, decide, regorus_binding
+from aip.governance.policy.engine import PolicyEngine, decide
 from aip.governance.policy.input import Input, Principal, Subject, Target
-from aip.governance.policy.load_gate import pass_gate
+from aip.governance.policy.load_gate import pass_gate, ready_engine
 from aip.storage.settings import Home
 
 from .row import Row, measured, quantile
@@ -30,12 +28,13 @@ from .row import Row, measured, quantile
 BENCH = "policy"
 AGENTS = 10_000
 RULES = 16
-ASKED = 2_000  # Decisions of one repetition: p99 is the twentieth worst.
-ASKED_OF_REFERENCE = 50  # Each takes milliseconds.
+ASKED = 200  # The decisions of one repetition. Each takes milliseconds.
+GOAL_US = 10_000.0
 REPEATS = 5
 ROLLBACK = "rollback, until a process of the platform decides by the policy before"
 SHIPPED = Path(__file__).resolve().parents[3] / "policies"
 
+SINGLE = b'package aip\n\ndecision := {"allow": input.capability == "read"}\n'
 HEAD = """package aip
 
 import data.aip.table.agents
@@ -92,42 +91,21 @@ def questions(count: int) -> list[Input]:
 
 
 def rows() -> list[Row]:
-    bundle, asked = sixteen_rules(), questions(ASKED)
-    fast = _loaded(RegorusEngine(), bundle)
-    floor = _times(_bare(bundle), asked)
-    ours = _times(lambda one: decide(fast, one, id="m-1"), asked)
-    named = {"reference": "the engine alone", "note": fast.name}
+    asked, shipped = questions(ASKED), ready_engine(read(SHIPPED))
     return [
-        _quantile(f"decision, {RULES} rules, {AGENTS} agents, uncached: p50", ours, floor, 0.5, 200.0, named),
-        _quantile(
-            f"decision, {RULES} rules, {AGENTS} agents, uncached: p99", ours, floor, 0.99, 1_000.0, named
-        ),
-        measured(BENCH, "decision from the cache", _cached(fast, asked[:100]), "µs", goal=3.0),
-        _beside("the same, reference engine: p50", RegoCppEngine(), bundle, asked[:ASKED_OF_REFERENCE]),
-        _beside("shipped policy, uncached: p50", RegorusEngine(), read(SHIPPED), asked[:200]),
-        measured(BENCH, "reload: gate, engine, first decision", _reload_ms(bundle), "ms", goal=250.0),
+        *_uncached("shipped policy", shipped, asked, GOAL_US),
+        *_uncached("a single rule", ready_engine(from_files({"rule.rego": SINGLE})), asked, GOAL_US),
+        *_uncached(f"decision, {RULES} rules, {AGENTS} agents", ready_engine(sixteen_rules()), asked, None),
+        measured(BENCH, "decision from the cache", _cached(shipped, asked[:100]), "µs", goal=3.0),
+        measured(BENCH, "reload: gate, engine, first decision", _reload_ms(), "ms", goal=250.0),
         measured(
             BENCH, ROLLBACK, asyncio.run(_rollback_ms()), "ms", goal=1_000.0, note="shipped policy, wall time"
         ),
     ]
 
 
-def _loaded(engine: PolicyEngine, bundle: Bundle) -> PolicyEngine:
-    engine.load(bundle)
-    return engine
 
 
-def _bare(bundle: Bundle) -> Callable[[Input], object]:
-    engine = regorus_binding().Engine()
-    for module in bundle.served:
-        engine.add_policy(module.path, module.text)
-    engine.add_data_json(json.dumps(bundle.data))
-
-    def ask(one: Input) -> object:
-        engine.set_input_json(encode_input(one).decode())
-        return engine.eval_rule_as_json("data.aip.decision")
-
-    return ask
 
 
 def _times(ask: Callable[[Input], object], asked: list[Input]) -> list[list[float]]:
@@ -143,23 +121,16 @@ def _one(ask: Callable[[Input], object], one: Input) -> float:
     return (time.thread_time_ns() - began) / 1_000
 
 
-def _quantile(
-    name: str,
-    ours: list[list[float]],
-    floor: list[list[float]],
-    share: float,
-    goal: float,
-    named: dict[str, str],
-) -> Row:
-    beside = sorted(quantile(times, share) for times in floor)[REPEATS // 2]
-    values = [quantile(times, share) for times in ours]
-    return measured(BENCH, name, values, "µs", reference_value=beside, goal=goal, **named)
 
 
-def _beside(name: str, engine: PolicyEngine, bundle: Bundle, asked: list[Input]) -> Row:
-    _loaded(engine, bundle)
+def _uncached(name: str, engine: PolicyEngine, asked: list[Input], goal: float | None) -> list[Row]:
     times = _times(lambda one: decide(engine, one, id="m-1"), asked)
-    return measured(BENCH, name, [quantile(one, 0.5) for one in times], "µs", note=engine.name)
+    return [
+        measured(
+            BENCH, f"{name}, uncached: p{percent}", [quantile(one, percent / 100) for one in times], "µs", goal=goal, note=engine.name
+        )
+        for percent in (50, 99)
+    ]
 
 
 def _cached(engine: PolicyEngine, asked: list[Input]) -> list[float]:
@@ -181,17 +152,14 @@ def _cached(engine: PolicyEngine, asked: list[Input]) -> list[float]:
     return values
 
 
-def _reload_ms(bundle: Bundle) -> list[float]:
-    """A bundle with its certificate, from its files to its first decision."""
-    values = []
-    for _ in range(REPEATS):
+def _reload_ms() -> list[float]:
+    """The shipped Rego with a new configuration, from its files to its first decision."""
+    values, shipped = [], read(SHIPPED)
+    for number in range(REPEATS):
         began = time.thread_time_ns()
-        again = from_files(bundle.files)
-        pass_gate(again, lambda: RegorusEngine(tests=True))
-        engine = _loaded(RegorusEngine(), again)
-        decide(engine, {}, id="warm")
-        serving = ActivePolicy()
-        serving.activate(engine)
+        bundle = rollout.configured(shipped, {**shipped.data["aip"]["config"], "mode": f"mode{number}"})
+        pass_gate(bundle, shipped)
+        ActivePolicy().activate(ready_engine(bundle))
         values.append((time.thread_time_ns() - began) / 1e6)
     return values
 
@@ -201,12 +169,12 @@ async def _rollback_ms() -> list[float]:
     values = []
     with tempfile.TemporaryDirectory() as root:
         home = Home(Path(root))
-        before, _ = await asyncio.to_thread(rollout.activate, home, SHIPPED)
+        before = await asyncio.to_thread(rollout.activate, home, SHIPPED)
         policy = LocalPolicy(home, lambda *_: None, lambda _: "cell")
         await policy.open()
         following = asyncio.create_task(policy.follow())
         for _ in range(REPEATS):
-            after, _ = await asyncio.to_thread(
+            after = await asyncio.to_thread(
                 rollout.activate, home, SHIPPED, SHIPPED / "strict" / "config.json"
             )
             await _decides_by(policy, after.revision)

@@ -11,7 +11,7 @@ import pytest
 
 from aip.governance.policy.bundle import from_files
 from aip.governance.policy.decision import UNDEFINED, BundleRejected, PolicyError
-from aip.governance.policy.engine import RegoCppEngine, RegorusEngine
+from aip.governance.policy.engine import RegoCppEngine
 
 Case = dict[str, Any]
 CASES: list[Case] = [
@@ -19,7 +19,7 @@ CASES: list[Case] = [
 ]
 STRICT = "functionerrors/undefined builtin result"  # By design: an error of a function is an error here.
 APART = {
-    RegorusEngine: {
+    RegoCppEngine: {
         STRICT,
         "refheads/general, set leaf, deep query",
     },  # It answers the set, not paths below it.

@@ -20,7 +20,7 @@ from aip.governance.policy import data_file
 from aip.governance.policy.bundle import from_files, pack, read, unpack
 from aip.governance.policy.data_file import json_of_yaml, parse
 from aip.governance.policy.decision import BundleRejected
-from aip.governance.policy.engine import RegorusEngine, decide
+from aip.governance.policy.engine import RegoCppEngine, decide
 
 BLOCKING = """package aip
 
@@ -38,7 +38,7 @@ def test_subject_on_a_block_list_is_denied(tmp_path: Path, name: str) -> None:
     (tmp_path / name).parent.mkdir(exist_ok=True)
     (tmp_path / name).write_text(listed if "/" in name else f"blocked: {listed}\n")
     (tmp_path / "rules.rego").write_text(BLOCKING)
-    engine = RegorusEngine()
+    engine = RegoCppEngine()
     engine.load(unpack(pack(read(tmp_path))))
     assert not decide(engine, {"subject": "mallory"}, id="1").allow
     assert decide(engine, {"subject": "ada"}, id="2").allow

@@ -14,7 +14,7 @@ from aip.governance.policy.bundle import Bundle, from_files
 from aip.governance.policy.decision import Decision
 from aip.governance.policy.decision_cache import EQUALS, FROM, DecisionCache, input_fields_read
 from aip.governance.policy.enforcement import ActivePolicy
-from aip.governance.policy.engine import RegorusEngine, decide
+from aip.governance.policy.engine import RegoCppEngine, decide
 from aip.governance.policy.input import CHANGING, Input, Kill, Principal, Session, Subject, Target
 
 CALM_RULES = RULES.replace("input.budget.usd", "input.subject.depth")
@@ -98,7 +98,7 @@ def test_every_changing_fact_is_an_input_field_with_its_default() -> None:
         assert value == rest
 
 
-class Counting(RegorusEngine):
+class Counting(RegoCppEngine):
     asked = 0
 
     def evaluate(self, path: str, input: Any) -> Any:
@@ -167,7 +167,7 @@ def test_a_failure_is_not_kept() -> None:
 def test_another_revision_starts_with_an_empty_cache() -> None:
     place, _ = serving(CALM)
     assert place.decide(message(), id="").allow
-    closed = RegorusEngine()
+    closed = RegoCppEngine()
     closed.load(bundle(data="{}", manifest='{"revision": "r2"}', rules=CALM_RULES, tests=None))
     place.activate(closed)
     after = place.decide(message(), id="")
@@ -321,7 +321,7 @@ def modules(draw: Any) -> str:
 def test_fields_that_are_not_read_change_no_decision(text: str, target: str, subject: str) -> None:
     served = bundle(rules=text, tests=None)
     read = input_fields_read(served)
-    engine = RegorusEngine()
+    engine = RegoCppEngine()
     engine.load(served)
     values = {"target": target, "subject": subject}
     first = {party: dict.fromkeys(LEAVES, value) for party, value in values.items()}
@@ -330,7 +330,7 @@ def test_fields_that_are_not_read_change_no_decision(text: str, target: str, sub
         assert decided(engine, other) == decided(engine, first), (party, leaf)
 
 
-def decided(engine: RegorusEngine, document: Any) -> Any:
+def decided(engine: RegoCppEngine, document: Any) -> Any:
     try:
         return engine.evaluate("aip/decision", document)
     except Exception as error:

@@ -15,7 +15,7 @@ from aip.errors import Denied, InvalidPayload, from_record, to_record
 from aip.governance.policy import enforcement as checks
 from aip.governance.policy.decision import Decision
 from aip.governance.policy.enforcement import ActivePolicy, PolicyCheck, PolicyDenied
-from aip.governance.policy.engine import RegorusEngine
+from aip.governance.policy.engine import RegoCppEngine
 from aip.governance.policy.input import (
     SCHEMA,
     Input,
@@ -36,7 +36,7 @@ CALL = Envelope(
 
 
 def serving() -> ActivePolicy:
-    engine, place = RegorusEngine(), ActivePolicy()
+    engine, place = RegoCppEngine(), ActivePolicy()
     engine.load(bundle(tests=None))
     place.activate(engine)
     return place
@@ -230,12 +230,12 @@ def test_input_schema_agrees_with_the_parser() -> None:
 ASKED = 300
 
 
-def engine(allow: bool) -> RegorusEngine:
+def engine(allow: bool) -> RegoCppEngine:
     """Revision `open` allows, revision `closed` does not, and each says so in its reasons."""
     name = "open" if allow else "closed"
     allowed, reasons = str(allow).lower(), f'[{{"rule": "{name}", "text": input.kind}}]'
     rules = f'package aip\n\ndecision := {{"allow": {allowed}, "reasons": {reasons}}}\n'
-    made = RegorusEngine()
+    made = RegoCppEngine()
     made.load(bundle(rules=rules, tests=None, manifest=f'{{"revision": "{name}"}}'))
     return made
 
@@ -275,7 +275,7 @@ def test_no_decision_mixes_two_revisions_while_they_are_swapped() -> None:
 def test_an_engine_without_a_bundle_is_not_activated() -> None:
     serving = ActivePolicy()
     with pytest.raises(ValueError, match="no bundle"):
-        serving.activate(RegorusEngine())
+        serving.activate(RegoCppEngine())
     assert not serving.decide(document(), id="").allow
 
 

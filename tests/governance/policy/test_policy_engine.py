@@ -23,7 +23,7 @@ from aip.governance.policy.decision import (
     PolicyError,
     encode_input,
 )
-from aip.governance.policy.engine import RegorusEngine, RegorusInterpreter, _unfreed, decide
+from aip.governance.policy.engine import RegoCppEngine, RegorusInterpreter, _unfreed, decide
 
 BUNDLE = bundle()
 
@@ -132,9 +132,9 @@ def test_an_input_that_is_no_document_is_an_error(input: Any) -> None:
 
 
 def test_engines_share_an_interpreter_only_for_the_same_rules_and_data() -> None:
-    def loaded(added: int, number: int) -> RegorusEngine:
+    def loaded(added: int, number: int) -> RegoCppEngine:
         rules = f"package sum\n\nvalue := data.number + {added}\n"
-        engine = RegorusEngine()
+        engine = RegoCppEngine()
         engine.load(from_files({"sum.rego": rules.encode(), "data.json": b'{"number": %d}' % number}))
         return engine
 
@@ -149,7 +149,7 @@ def test_a_thread_may_collect_the_interpreter_of_another_thread(monkeypatch: pyt
     errors: list[Any] = []
     monkeypatch.setattr(sys, "unraisablehook", errors.append)
     with pytest.raises(BundleRejected) as rejected:
-        RegorusEngine().load(from_files({"broken.rego": b"package broken\n\nvalue := (\n"}))
+        RegoCppEngine().load(from_files({"broken.rego": b"package broken\n\nvalue := (\n"}))
     cycle: list[Any] = [rejected]
     cycle.append(cycle)
     gc.disable()

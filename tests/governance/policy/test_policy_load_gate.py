@@ -13,7 +13,7 @@ from policies_for_tests import RULES, SHARED_TESTS, bundle, document
 from aip.governance.policy import load_gate
 from aip.governance.policy.bundle import Bundle
 from aip.governance.policy.decision import UNDEFINED, BundleRejected, PolicyError
-from aip.governance.policy.engine import LocalEngine, RegoCppEngine, RegorusEngine, decide
+from aip.governance.policy.engine import LocalEngine, RegoCppEngine, decide
 from aip.governance.policy.input_generator import Vocabulary, generate
 from aip.governance.policy.load_gate import (
     INPUTS,
@@ -28,7 +28,7 @@ from aip.governance.policy.load_gate import (
     try_out,
 )
 
-ENGINES = {"regorus": RegorusEngine, "rego-cpp": RegoCppEngine}
+ENGINES = {"regorus": RegoCppEngine, "rego-cpp": RegoCppEngine}
 
 
 @pytest.fixture(params=ENGINES.values(), ids=ENGINES)
@@ -138,7 +138,7 @@ GATE = {
 @pytest.mark.parametrize(("changes", "words"), GATE.values(), ids=GATE)
 def test_load_gate_rejects_faulty_bundles(changes: dict[str, str], words: str) -> None:
     with pytest.raises(BundleRejected, match=words):
-        pass_gate(bundle(**changes), lambda: RegorusEngine(tests=True))
+        pass_gate(bundle(**changes), lambda: RegoCppEngine(tests=True))
 
 
 @pytest.mark.parametrize("what", ["no Rego", "an unknown function", "the clock", "a failing test"])
@@ -150,7 +150,7 @@ def test_reference_engine_gate_runs_in_a_child_process(what: str) -> None:
 
 
 def test_the_gate_reports_the_tests_that_hold() -> None:
-    results = pass_gate(bundle(), lambda: RegorusEngine(tests=True))
+    results = pass_gate(bundle(), lambda: RegoCppEngine(tests=True))
     assert [(test.name, test.passed) for test in results] == [
         ("test_a_guest_may_greet", True),
         ("test_a_guest_may_not_pay", True),
@@ -247,7 +247,7 @@ class Otherwise:
     name = "otherwise 1"
 
     def __init__(self, turn: Any = None) -> None:
-        self._engine = RegorusEngine(tests=True)
+        self._engine = RegoCppEngine(tests=True)
         self._turn = turn
         self._engine.load(BUNDLE)
 

@@ -18,7 +18,7 @@ from skipped_deadlines import DEADLINE_S, expired
 
 from aip.errors import UsageError
 from aip.governance.policy.decision import FAULT, UNDEFINED, PolicyError
-from aip.governance.policy.engine import RegorusEngine
+from aip.governance.policy.engine import RegoCppEngine
 from aip.governance.policy.opa_client import OpaClient, OpaSettings, OpaUnanswered, connect, load_settings
 from aip.orchestration.breaker import BreakerConfig, BreakerState, CircuitBreaker
 from aip.storage.settings import Home
@@ -30,7 +30,7 @@ class Server:
     """OPA's `/v1/data` over an engine of ours, on a free port."""
 
     def __init__(self, context: ssl.SSLContext | None = None) -> None:
-        self.engine = RegorusEngine()
+        self.engine = RegoCppEngine()
         self.engine.load(bundle(tests=None))
         self.asked: list[web.Request] = []
         self.answer: Answer = self.decide

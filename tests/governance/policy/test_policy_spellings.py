@@ -12,7 +12,7 @@ from aip.governance.policy import rollout
 from aip.governance.policy.bundle import Bundle, from_files, read
 from aip.governance.policy.decision import Decision
 from aip.governance.policy.enforcement import ActivePolicy
-from aip.governance.policy.engine import RegorusEngine
+from aip.governance.policy.engine import RegoCppEngine
 from aip.governance.policy.input import Input, Principal, Subject, Target
 
 SPELLINGS = ("get-sum", "getSum", "get_sum")
@@ -30,7 +30,7 @@ decision := {"allow": allow, "reasons": reasons, "obligations": []}
 
 
 def serving(rules: Bundle) -> ActivePolicy:
-    engine, policy = RegorusEngine(), ActivePolicy()
+    engine, policy = RegoCppEngine(), ActivePolicy()
     engine.load(rules)
     policy.activate(engine)
     return policy

@@ -23,7 +23,7 @@ from aip.cli.main import aip
 from aip.governance.policy import rollout
 from aip.governance.policy.bundle import Bundle, from_files
 from aip.governance.policy.decision import BundleRejected
-from aip.governance.policy.engine import RegorusEngine, reference_name
+from aip.governance.policy.engine import RegoCppEngine, reference_name
 from aip.governance.policy.load_gate import INPUTS, Certificate
 from aip.protocols.opa import app, server as in_force
 from aip.protocols.opa.server import PolicyFollower
@@ -38,7 +38,7 @@ def bundle(revision: str, allow: str = "true") -> Bundle:
 
 def bring(home: Home, found: Bundle, *, certified: bool = True) -> None:
     """Into force, as `aip policy reload` does it after its comparison."""
-    names = {"engine": RegorusEngine().name, "reference": reference_name()}
+    names = {"engine": RegoCppEngine().name, "reference": reference_name()}
     counts = {"tests": 0, "inputs": INPUTS, "decided": INPUTS, "allowed": INPUTS, "seed": 1}
     certificate = Certificate(digest=found.digest, revision=found.revision, **names, **counts)
     place = rollout.folder(home)
