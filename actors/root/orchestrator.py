@@ -53,7 +53,6 @@ from aip.runtime.supervision.supervisor import ChildSpec, Strategy, SupervisorSp
 from aip.runtime.tick import next_tick
 from aip.storage import stores
 from aip.storage.settings.current import stamp
-from aip.storage.settings.file import FILE
 from aip.storage.stores.formats import refuse_later
 from aip.telemetry.metrics import Measure
 

@@ -52,7 +52,7 @@ def decision(value: str, revision: str = "r1") -> dict[str, bytes]:
 
 
 def bring(home: Home, files: dict[str, bytes]) -> None:
-    """Into force, as `aip policy reload` does it, but that no engines are compared."""
+    """Into force, as `aip policy reload` does it, but without the load gate."""
     place = rollout.folder(home)
     versions = rollout.load_versions(place).stage(rollout.save_bundle(place, from_files(files))).activate()
     rollout.save_versions(place, versions)

@@ -60,13 +60,13 @@ def pair(tmp_path: Path) -> Pair:
 
 async def test_the_active_policy_and_its_updates_sync_to_a_node(pair: Pair) -> None:
     """N3."""
-    first, _ = rollout.activate(pair.control, rollout.shipped())
+    first = rollout.activate(pair.control, rollout.shipped())
     await pair.client.sync()
     there = rollout.folder(pair.node)
     assert rollout.load_versions(there).active == first
-    assert rollout.load_bundle(there, first, rollout.trusted_keys(pair.node))[0].digest == first.digest
+    assert rollout.load_bundle(there, first, rollout.trusted_keys(pair.node)).digest == first.digest
     strict = rollout.shipped() / "strict" / "config.json"
-    second, _ = rollout.activate(pair.control, rollout.shipped(), strict)
+    second = rollout.activate(pair.control, rollout.shipped(), strict)
     await pair.client.sync()
     assert rollout.load_versions(there).active == second != first
 

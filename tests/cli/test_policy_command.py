@@ -38,9 +38,9 @@ decision := {"allow": true, "reasons": [{"rule": "open.door", "text": "everybody
 
 @pytest.fixture(scope="module", autouse=True)
 def trials() -> Iterator[None]:
-    """Tries out each policy once: a child process that compares the engines gives the same answer to the same order."""
+    """Tries out each policy once: a child process gives the same answer for the same bundle."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(load_gate, "_run_child", cache(load_gate._run_child))
+        patch.setattr(load_gate, "try_out", cache(load_gate.try_out))
         yield
 
 
@@ -400,13 +400,9 @@ def test_a_misspelt_capability_in_a_rule_is_a_warning(typed: Type, folder: Path)
     assert "did you mean `clerk.read`?" in typed("policy reload rules.yaml").stderr
 
 
-@pytest.mark.nightly
-def test_rules_alone_are_checked_without_a_comparison_of_the_engines(
+def test_rules_alone_are_checked_without_a_child_process(
     typed: Type, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (folder / "rules.yaml").write_text("rules: [{capability: refund, when: args.usd > 500, then: deny}]")
-    assert one_json(typed("policy check rules.yaml --compare -o json"))["compared_on"] == load_gate.INPUTS
-    monkeypatch.setattr(load_gate, "_run_child", lambda order: pytest.fail("the engines were compared"))
-    checked = one_json(typed("policy check rules.yaml -o json"))
-    assert (checked["compared_on"], checked["tests"] > 0) == (0, True)
-    assert "not compared" in checked["why"]
+    monkeypatch.setattr(load_gate, "try_out", lambda bundle: pytest.fail("a child was started"))
+    assert one_json(typed("policy check rules.yaml -o json"))["tests"] == 1

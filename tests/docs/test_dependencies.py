@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ast
-import json
 import re
 import runpy
 import sys
@@ -166,15 +165,6 @@ def test_each_hooked_framework_is_capped_at_a_minor_version() -> None:
 def test_each_module_of_an_extra_comes_with_that_extra() -> None:
     for module, extra in extras.BY_MODULE.items():
         assert providers()[module] & set(declared(extra)), module
-
-
-def test_the_policy_engines_are_pinned_to_the_versions_that_the_certificates_name() -> None:
-    """With another version each process would compare the engines again before its first decision."""
-    engine, reference = (version_of(declared()[name]) for name in ("gordon-to-regorus", "regopy"))
-    certificates = [json.loads(path.read_text()) for path in (ROOT / "policies").rglob(".certificate.json")]
-    assert {(one["engine"], one["reference"]) for one in certificates} == {
-        (f"regorus {engine}", f"rego-cpp {reference}")
-    }
 
 
 # The slim distribution -----------------------------------------------------------------------------------------------------

@@ -96,7 +96,7 @@ class Shop:
 def test_the_strict_policy_lets_a_granted_memory_consolidate_and_forget(tmp_path):
     """A process embeds one platform at a time, so this test precedes those of the fixture `shop`."""
     shipped, policy = Path(__file__).parents[2] / "policies", tmp_path / "policy"
-    shutil.copytree(shipped, policy, ignore=shutil.ignore_patterns("strict", ".certificate.json", "*.py*"))
+    shutil.copytree(shipped, policy, ignore=shutil.ignore_patterns("strict", "*.py*"))
     config = json.loads((shipped / "strict" / "config.json").read_text())
     config["roles"]["notes"] = [{"kinds": ["*"], "types": ["memory", "models.*"], "capabilities": ["*"]}]
     config["members"]["types"] = {"support": ["notes"], "memory": ["notes"]}

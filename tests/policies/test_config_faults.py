@@ -34,7 +34,7 @@ def strict() -> Any:
 def test_configuration_fault_is_named(damage: Callable[[Any], object], named: str) -> None:
     damage(config := strict())
     with pytest.raises(BundleRejected, match=re.escape(named)):
-        pass_gate(configured(read(shipped()), config), lambda: RegoCppEngine(tests=True))
+        pass_gate(configured(read(shipped()), config), read(shipped()))
 
 
 def test_shipped_configurations_have_no_faults() -> None:

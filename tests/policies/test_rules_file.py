@@ -15,8 +15,7 @@ from aip.actors.guard.rule_conditions import check_conditions
 from aip.errors import InvalidPayload
 from aip.governance.policy import rollout
 from aip.governance.policy.decision import BundleRejected
-from aip.governance.policy.engine import RegoCppEngine
-from aip.governance.policy.load_gate import pass_gate
+from aip.governance.policy.load_gate import examine
 from aip.governance.policy.rule_typos import KnownAgent, typos
 from aip.governance.policy.rules import Rule, RuleBook, UntrustedText, config_of
 from aip.governance.policy.rules_file import KEYS, RulesFile
@@ -86,8 +85,7 @@ def test_rego_that_would_ignore_a_rule_is_refused(tmp_path, part):
     decision = tmp_path / "aip" / "decision.rego"
     decision.write_text(decision.read_text().replace(part, "set()"))
     bundle = read(tmp_path, RULE + "  then: deny\nuntrusted: approval")
-    with pytest.raises(BundleRejected, match="would ignore"):
-        pass_gate(bundle, RegoCppEngine, tests=False)
+    assert "would ignore" in examine(bundle, tests=False).problems[0]
 
 
 def test_rules_without_a_base_do_not_replace_strict(tmp_path):

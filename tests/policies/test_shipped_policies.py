@@ -18,8 +18,8 @@ from aip.governance.policy.decision import BundleRejected
 from aip.governance.policy.engine import RegoCppEngine
 from aip.governance.policy.input import plain, read_input
 from aip.governance.policy.input_generator import generate
-from aip.governance.policy.load_gate import Trial, pass_gate, prepare
-from aip.governance.policy.rollout import certificate_of, configured, read, shipped
+from aip.governance.policy.load_gate import pass_gate, try_out
+from aip.governance.policy.rollout import configured, read, shipped
 
 ROOT = Path(__file__).parents[2] / "policies"
 STRICT = json.loads((ROOT / "strict" / "config.json").read_text())
@@ -76,12 +76,11 @@ def test_shipped_policy_is_this_bundle() -> None:
     assert shipped() == ROOT
 
 
-@pytest.mark.parametrize(("mode", "place"), [("laptop", ROOT), ("strict", ROOT / "strict")])
-def test_shipped_policy_activates_without_comparing_engines(mode: str, place: Path) -> None:
-    def compared(*_: object) -> Trial:
-        raise AssertionError("run scripts/generate/certificate")
-
-    assert not prepare(BUNDLES[mode], certificate_of(place), try_out=compared).why
+def test_the_shipped_rego_passes_the_whole_load_gate() -> None:
+    """A platform relies on this, and tests only the configuration of a bundle that has the shipped Rego."""
+    trial = try_out(BUNDLES["strict"])
+    assert (trial.problems, [test for test in trial.tests if not test.passed]) == ((), [])
+    assert len(trial.tests) > 100
 
 
 def test_every_module_has_tests() -> None:
@@ -289,7 +288,7 @@ def test_misspelt_configuration_is_incomplete(path: tuple[Any, ...], wrong: Any)
 def test_incomplete_configuration_fails_the_load_gate() -> None:
     misspelt = damaged(STRICT, ("limits", "rates_per_s_max", "call"), "1000")
     with pytest.raises(BundleRejected, match="test_the_configuration_of_this_bundle_is_whole"):
-        pass_gate(configured(BUNDLES["laptop"], misspelt), lambda: RegoCppEngine(tests=True))
+        pass_gate(configured(BUNDLES["laptop"], misspelt), BUNDLES["laptop"])
 
 
 @pytest.mark.parametrize(

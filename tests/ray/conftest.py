@@ -8,17 +8,13 @@ import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
 import pytest
-from msgspec.structs import replace
 from ray_kit import AGENTS, until
 
 from aip.actors.launch import launcher
 from aip.client import Platform, connect
 from aip.errors import NotFound, UsageError
-from aip.governance.policy import load_gate, rollout
-from aip.governance.policy.bundle import unpack
 from aip.storage.settings import Home
 from aip.storage.settings.file import FILE
 
@@ -31,8 +27,6 @@ _shared: list[Platform] = []  # The session's platform, once a test has needed i
 def ends_its_platforms_when_told_to_end() -> None:
     """Like Ctrl-C, which a run in the background does not hear."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-
-
 
 
 @pytest.fixture(scope="session")

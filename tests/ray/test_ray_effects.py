@@ -162,7 +162,7 @@ def strict(running, tmp_path_factory):
     config["effects"] = [{"connectors": ["http"], "actions": ["post"], "types": ["reporter"]}]
     place = tmp_path_factory.mktemp("strict")
     (place / "config.json").write_text(json.dumps(config))
-    version, _ = rollout.activate(running.home, rollout.shipped(), place / "config.json")
+    version = rollout.activate(running.home, rollout.shipped(), place / "config.json")
     active = {"kind": "policy.activated", "revision": version.revision}
     until(
         lambda: any(

@@ -44,9 +44,7 @@ def denials(platform, revision):
 
 def test_strict_refuses_what_laptop_allows_until_it_is_rolled_back(platform, asked):
     assert asked() == "done"
-    version, _ = rollout.activate(
-        platform.home, rollout.shipped(), rollout.shipped() / "strict" / "config.json"
-    )
+    version = rollout.activate(platform.home, rollout.shipped(), rollout.shipped() / "strict" / "config.json")
     try:
         until(lambda: asked() == "refused.policy")
         kinds = {"policy.activated": version.revision}

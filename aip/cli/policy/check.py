@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 import click
 import msgspec
 
-from ...errors import AIPError, Corrupt, NotFound, Unavailable, UsageError
+from ...errors import AIPError, Corrupt, NotFound, UsageError
 from ...storage import stores
 from ..framework import text
 from ..framework.command import Command
@@ -244,7 +244,9 @@ def test(session: Session, path: Path | None, config: Path | None) -> None:
         show_rows(session, rows if session.machine else failed, TEST_COLUMNS, nothing="")
     if not session.machine:
         passed = len(rows) - len(failed)
-        session.write(f"{text.count(len(rows), 'test')}: {passed} passed, {len(failed)} failed ({engine_name()})")
+        session.write(
+            f"{text.count(len(rows), 'test')}: {passed} passed, {len(failed)} failed ({engine_name()})"
+        )
     click.get_current_context().exit(ExitCode.PLAN_INVALID if failed else ExitCode.OK)
 
 

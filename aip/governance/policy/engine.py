@@ -117,7 +117,10 @@ class RegoCppEngine:
         """Create the engine. If `tests` is true, it will also load a bundle's test modules. Raises `Unavailable`."""
         try:
             self._regopy = importlib.import_module("regopy")
-        except (ImportError, OSError) as error:  # ctypes raises `OSError` if the native library fails to load.
+        except (
+            ImportError,
+            OSError,
+        ) as error:  # ctypes raises `OSError` if the native library fails to load.
             hint = "install AIP again with its dependencies, on a system that docs/operate/install.md names"
             if "libatomic" in str(error):
                 hint = "install the system's library: `apt install libatomic1`, or `dnf install libatomic`"
@@ -171,7 +174,9 @@ class RegoCppEngine:
         return {name for name in names if not interpreter.is_builtin(name)}
 
     def _parse(self, bundle: Bundle) -> _Program:
-        program = _Program(self._regopy.Interpreter(), rewritten(bundle.modules if self._tests else bundle.served))
+        program = _Program(
+            self._regopy.Interpreter(), rewritten(bundle.modules if self._tests else bundle.served)
+        )
         program.interpreter.strict_built_in_errors = True
         program.interpreter.log_level = self._regopy.LogLevel.NONE
         try:

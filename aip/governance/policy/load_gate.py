@@ -85,10 +85,6 @@ class ChildDied(BundleRejected):
     code = "policy.engine_died"
 
 
-
-
-
-
 def pass_gate(bundle: Bundle, shipped: Bundle) -> tuple[TestResult, ...]:
     """Check a bundle and return its test results. Raises `BundleRejected`, with all problems in its details.
 

@@ -24,7 +24,9 @@ from .lexer import CLOSING, OPENING, Kind, Token, beginnings, heads, imports, kn
 
 type _Edit = tuple[int, int, str]  # The start and end of a piece of the text, and its replacement.
 type _Path = tuple[str, ...]
-ALIASES = "aip_aliases"  # The package of the aliases. A computed name works only in a package that has no data.
+ALIASES = (
+    "aip_aliases"  # The package of the aliases. A computed name works only in a package that has no data.
+)
 UNION_DEPTH_MAX = 8  # Rego has no recursion, so each level of nested objects needs a function of its own.
 _UNION = """union{0}(old, new) := object.union(old, {{k: part{0}(object.get(old, k, null), v) | v := new[k]}})
 part{0}(old, new) := {1}(old, new) if {{ is_object(old); is_object(new) }} else := new"""

@@ -196,8 +196,6 @@ def active_bundle(home: Home) -> Bundle | None:
     return load_bundle(folder(home), active, trusted_keys(home)) if active else None
 
 
-
-
 @contextmanager
 def _locked(place: Path) -> Iterator[None]:
     place.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -370,9 +368,7 @@ def save_bundle(folder: Path, bundle: Bundle) -> Version:
     return Version.of(bundle)
 
 
-def load_bundle(
-    folder: Path, version: Version, trust: Trust | None = None
-) -> Bundle:
+def load_bundle(folder: Path, version: Version, trust: Trust | None = None) -> Bundle:
     """Load a version's bundle, verifying its digest and, with `trust`, its signature."""
     try:
         bundle = unpack(_bundle_path(folder, version.digest).read_bytes(), trust)
@@ -392,11 +388,5 @@ def remove_unused(folder: Path, versions: Versions) -> None:
         remove_path(path)
 
 
-
-
-
-
 def _bundle_path(folder: Path, digest: str) -> Path:
     return folder / f"{digest.replace(':', '-', 1)}.tar.gz"
-
-

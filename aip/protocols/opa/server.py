@@ -44,7 +44,14 @@ from typing import Any
 from ...base.shield import shield
 from ...governance.policy import bundle as bundles, rollout
 from ...governance.policy.bundle import BUNDLE_BYTES_MAX, MODULE_BYTES_MAX, Bundle
-from ...governance.policy.decision import DECISION_PATH, BundleRejected, denial, format_decision, read_decision, same_decision
+from ...governance.policy.decision import (
+    DECISION_PATH,
+    BundleRejected,
+    denial,
+    format_decision,
+    read_decision,
+    same_decision,
+)
 from ...governance.policy.engine import decide, path_of
 from ...governance.policy.input_generator import generate
 from ...governance.policy.load_gate import ready_engine

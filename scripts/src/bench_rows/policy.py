@@ -104,10 +104,6 @@ def rows() -> list[Row]:
     ]
 
 
-
-
-
-
 def _times(ask: Callable[[Input], object], asked: list[Input]) -> list[list[float]]:
     """Microseconds of CPU for each decision, by repetition."""
     for one in asked[:50]:
@@ -121,13 +117,16 @@ def _one(ask: Callable[[Input], object], one: Input) -> float:
     return (time.thread_time_ns() - began) / 1_000
 
 
-
-
 def _uncached(name: str, engine: PolicyEngine, asked: list[Input], goal: float | None) -> list[Row]:
     times = _times(lambda one: decide(engine, one, id="m-1"), asked)
     return [
         measured(
-            BENCH, f"{name}, uncached: p{percent}", [quantile(one, percent / 100) for one in times], "µs", goal=goal, note=engine.name
+            BENCH,
+            f"{name}, uncached: p{percent}",
+            [quantile(one, percent / 100) for one in times],
+            "µs",
+            goal=goal,
+            note=engine.name,
         )
         for percent in (50, 99)
     ]

@@ -32,7 +32,7 @@ obligations contains {"kind": "record"} if allow
 
 decision := {"allow": allow, "reasons": denials, "obligations": obligations}
 """
-# Tests as people write them. The reference engine dies of them (`trial.py`): it only ever meets them in a child.
+# Tests as people write them.
 TESTS = """package aip_test
 
 import data.aip
@@ -52,7 +52,7 @@ test_a_guest_may_not_pay if {
 	not aip.allow with input as object.union(message, {"capability": "pay"})
 }
 """
-# And a test that every engine runs.
+# A test without `with`.
 SHARED_TESTS = """package aip_test
 
 message := {"capability": "greet", "principal": {"roles": ["guest"]}, "subject": {"tenant": "a"}, "target": {"tenant": "a"}}

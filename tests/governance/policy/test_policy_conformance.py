@@ -1,4 +1,4 @@
-"""OPA's own cases of the core language (`cases/README.md`), asked of the engines in this process."""
+"""OPA's own cases of the core language (`cases/README.md`), asked of the engine in this process."""
 
 from __future__ import annotations
 
@@ -6,8 +6,6 @@ import json
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
-
-import pytest
 
 from aip.governance.policy.bundle import from_files
 from aip.governance.policy.decision import UNDEFINED, BundleRejected, PolicyError
@@ -18,26 +16,18 @@ CASES: list[Case] = [
     json.loads(line) for line in (Path(__file__).parent / "cases" / "core.jsonl").read_text().splitlines()
 ]
 STRICT = "functionerrors/undefined builtin result"  # By design: an error of a function is an error here.
-APART = {
-    RegoCppEngine: {
-        STRICT,
-        "refheads/general, set leaf, deep query",
-    },  # It answers the set, not paths below it.
-    RegoCppEngine: {STRICT},
-}
 
 
-@pytest.mark.parametrize("make", APART, ids=lambda make: make.__name__)
-def test_engines_match_opa_except_for_known_differences(make: Any, thorough: bool) -> None:
-    """The engines are installed packages, so most runs ask only a part of the cases."""
+def test_the_engine_matches_opa_except_for_known_differences(thorough: bool) -> None:
+    """The engine is an installed package, so most runs ask only a part of the cases."""
     cases = CASES if thorough else CASES[::5]
-    assert set(failures(make, cases)) == APART[make] & {case["note"] for case in cases}
+    assert set(failures(cases)) == {STRICT} & {case["note"] for case in cases}
 
 
-def failures(make: Any, cases: list[Case]) -> Iterator[str]:
+def failures(cases: list[Case]) -> Iterator[str]:
     for case in cases:
         try:
-            found = answer(make(), case)
+            found = answer(RegoCppEngine(), case)
         except PolicyError, BundleRejected:
             found = (
                 PolicyError if wants_value(case) else UNDEFINED

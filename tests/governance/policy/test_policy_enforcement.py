@@ -284,4 +284,4 @@ def test_active_policy_reports_its_bundle_and_engine() -> None:
     assert (serving.bundle, serving.engine) == (None, "")
     serving.activate(engine(True))
     assert serving.bundle is not None
-    assert (serving.bundle.revision, serving.engine.split()[0]) == ("open", "regorus")
+    assert (serving.bundle.revision, serving.engine.split()[0]) == ("open", "rego-cpp")

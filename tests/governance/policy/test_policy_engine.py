@@ -3,11 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import gc
 import itertools
-import sys
-import threading
-from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -19,17 +15,12 @@ from aip.governance.policy.decision import (
     FAULT,
     INPUT_BYTES_MAX,
     UNDEFINED,
-    BundleRejected,
     PolicyError,
     encode_input,
 )
-from aip.governance.policy.engine import RegoCppEngine, RegorusInterpreter, _unfreed, decide
+from aip.governance.policy.engine import RegoCppEngine, decide
 
 BUNDLE = bundle()
-
-
-class Panic(BaseException):
-    """As a Rust panic arrives."""
 
 
 class Answers:
@@ -63,7 +54,6 @@ WRONG: dict[str, Any] = {
     "too many obligations": {"allow": True, "obligations": [{"n": n} for n in range(100)]},
     "an error": PolicyError("divide by zero"),
     "a foreign error": RuntimeError("boom"),
-    "a panic": Panic("unsendable"),
     "a full memory": MemoryError(),
 }
 
@@ -142,24 +132,3 @@ def test_engines_share_an_interpreter_only_for_the_same_rules_and_data() -> None
     assert engines.pop(0)._program is engines[0]._program
     engines.append(loaded(20, 1))
     assert [engine.evaluate("sum/value", {}) for engine in engines] == [11, 12, 21]
-
-
-def test_a_thread_may_collect_the_interpreter_of_another_thread(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The traceback of a rejected bundle holds its interpreter, and the garbage collector runs in any thread."""
-    errors: list[Any] = []
-    monkeypatch.setattr(sys, "unraisablehook", errors.append)
-    with pytest.raises(BundleRejected) as rejected:
-        RegoCppEngine().load(from_files({"broken.rego": b"package broken\n\nvalue := (\n"}))
-    cycle: list[Any] = [rejected]
-    cycle.append(cycle)
-    gc.disable()
-    try:
-        del rejected, cycle
-        with ThreadPoolExecutor(1) as other:
-            other.submit(gc.collect).result()
-    finally:
-        gc.enable()
-    assert errors == []
-    assert _unfreed[threading.get_native_id()]
-    RegorusInterpreter()
-    assert not _unfreed[threading.get_native_id()]

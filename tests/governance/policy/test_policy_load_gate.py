@@ -1,7 +1,8 @@
-"""Both engines give the same answers, a bundle passes the load gate first, and the fast engine needs a certificate."""
+"""The engine answers as OPA does, and a bundle passes the load gate first."""
 
 from __future__ import annotations
 
+import json
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from itertools import islice
@@ -10,34 +11,19 @@ from typing import Any
 import pytest
 from policies_for_tests import RULES, SHARED_TESTS, bundle, document
 
-from aip.governance.policy import load_gate
-from aip.governance.policy.bundle import Bundle
+from aip.governance.policy import rollout
+from aip.governance.policy.bundle import from_files
 from aip.governance.policy.decision import UNDEFINED, BundleRejected, PolicyError
-from aip.governance.policy.engine import LocalEngine, RegoCppEngine, decide
+from aip.governance.policy.engine import RegoCppEngine, decide
 from aip.governance.policy.input_generator import Vocabulary, generate
-from aip.governance.policy.load_gate import (
-    INPUTS,
-    Certificate,
-    Prepared,
-    TestResult,
-    Trial,
-    certify,
-    examine,
-    pass_gate,
-    prepare,
-    try_out,
-)
+from aip.governance.policy.load_gate import ChildDied, examine, pass_gate, try_out
 
-ENGINES = {"regorus": RegoCppEngine, "rego-cpp": RegoCppEngine}
+INPUTS = 1_000
+SHIPPED = rollout.read(rollout.shipped())
 
 
-@pytest.fixture(params=ENGINES.values(), ids=ENGINES)
-def make(request: pytest.FixtureRequest) -> Any:
-    return request.param
-
-
-def loaded(make: Any, **changes: str | None) -> LocalEngine:
-    engine: LocalEngine = make()
+def loaded(**changes: str | None) -> RegoCppEngine:
+    engine = RegoCppEngine()
     engine.load(bundle(**changes))
     return engine
 
@@ -57,8 +43,8 @@ DECISIONS = {
 
 
 @pytest.mark.parametrize(("input", "allow", "rules"), DECISIONS.values(), ids=DECISIONS)
-def test_both_engines_decide(make: Any, input: dict[str, Any], allow: bool, rules: tuple[str, ...]) -> None:
-    decision = decide(loaded(make), input, id="d")
+def test_the_engine_decides(input: dict[str, Any], allow: bool, rules: tuple[str, ...]) -> None:
+    decision = decide(loaded(), input, id="d")
     assert decision.allow == allow
     assert tuple(reason.rule for reason in decision.reasons) == rules
     assert decision.obligations == (({"kind": "record"},) if allow else ())
@@ -78,36 +64,36 @@ VALUES = {
 
 
 @pytest.mark.parametrize(("path", "value"), VALUES.values(), ids=VALUES)
-def test_a_path_has_a_value_or_none(make: Any, path: str, value: Any) -> None:
+def test_a_path_has_a_value_or_none(path: str, value: Any) -> None:
     rules = RULES + '\nodd := "<undefined>"\n\nnone := set()\n\nnull_ := null\n'
-    assert loaded(make, rules=rules).evaluate(path, document()) == value
+    assert loaded(rules=rules).evaluate(path, document()) == value
 
 
-def test_an_error_of_a_builtin_function_is_an_error(make: Any) -> None:
-    engine = loaded(make, rules='package aip\n\ndecision := {"allow": true, "x": 1 / input.zero}\n')
-    with pytest.raises(PolicyError):
+def test_an_error_of_a_builtin_function_is_an_error() -> None:
+    engine = loaded(rules='package aip\n\ndecision := {"allow": true, "x": 1 / input.zero}\n')
+    with pytest.raises(PolicyError, match="divide by zero"):
         engine.evaluate("aip/decision", {"zero": 0})
     assert not decide(engine, {"zero": 0}, id="").allow
     assert decide(engine, {"zero": 1}, id="").allow
 
 
-def test_rules_that_contradict_each_other_deny(make: Any) -> None:
+def test_rules_that_contradict_each_other_deny() -> None:
     rules = (
         'package aip\n\ndecision := {"allow": true} if input.a\n\ndecision := {"allow": false} if input.b\n'
     )
-    engine = loaded(make, rules=rules)
+    engine = loaded(rules=rules)
     assert decide(engine, {"a": 1}, id="").allow
     assert not decide(engine, {"a": 1, "b": 1}, id="").allow
 
 
-def test_an_engine_serves_one_bundle_for_life(make: Any) -> None:
-    engine = loaded(make)
+def test_an_engine_serves_one_bundle_for_life() -> None:
+    engine = loaded()
     with pytest.raises(PolicyError, match="already"):
         engine.load(bundle())
 
 
-def test_engine_is_thread_safe(make: Any) -> None:
-    engine = loaded(make)
+def test_engine_is_thread_safe() -> None:
+    engine = loaded()
     barrier = threading.Barrier(4)
 
     def ask(_: int) -> list[bool]:
@@ -119,12 +105,13 @@ def test_engine_is_thread_safe(make: Any) -> None:
 
 
 GATE = {
-    "no Rego": ({"rules": "package aip\n\nx = = 1\n"}, "cannot parse|rego"),
+    "no Rego": ({"rules": "package aip\n\nx = = 1\n"}, "cannot parse aip/rules.rego:3: "),
     "an unknown function": (
         {"rules": 'package aip\n\nx if nosuch.function("a")\n'},
         r"aip/rules.rego:3: .*nosuch.function",
     ),
     "an unknown function of ours": ({"rules": "package aip\n\nx if data.aip.absent(1)\n"}, "data.aip.absent"),
+    "two defaults": ({"rules": "package aip\n\ndefault x := 1\n\ndefault x := 2\n"}, "cannot compile"),
     "the clock": ({"rules": "package aip\n\nx := time.now_ns()\n"}, "time.now_ns is not served"),
     "the network": (
         {"rules": 'package aip\n\nx := http.send({"url": "http://x"})\n'},
@@ -138,193 +125,80 @@ GATE = {
 @pytest.mark.parametrize(("changes", "words"), GATE.values(), ids=GATE)
 def test_load_gate_rejects_faulty_bundles(changes: dict[str, str], words: str) -> None:
     with pytest.raises(BundleRejected, match=words):
-        pass_gate(bundle(**changes), lambda: RegoCppEngine(tests=True))
-
-
-@pytest.mark.parametrize("what", ["no Rego", "an unknown function", "the clock", "a failing test"])
-def test_reference_engine_gate_runs_in_a_child_process(what: str) -> None:
-    """Some of these end its process: there is no asking it in ours."""
-    changes, _ = GATE[what]
-    with pytest.raises(BundleRejected, match="the reference engine"):
-        try_out(bundle(**{"tests": SHARED_TESTS, **changes}), 1, 1)
+        pass_gate(bundle(**changes), SHIPPED)
 
 
 def test_the_gate_reports_the_tests_that_hold() -> None:
-    results = pass_gate(bundle(), lambda: RegoCppEngine(tests=True))
+    results = pass_gate(bundle(), SHIPPED)
     assert [(test.name, test.passed) for test in results] == [
         ("test_a_guest_may_greet", True),
         ("test_a_guest_may_not_pay", True),
     ]
 
 
-SHARED = bundle(tests=SHARED_TESTS)
+def test_a_test_that_aborts_the_engine_ends_only_a_child() -> None:
+    tests = 'package aip_test\n\nbig(x) if x > input.n\n\ntest_it if { big(2) with input as {"n": 1} }\n'
+    with pytest.raises(ChildDied) as died:
+        try_out(bundle(tests=tests))
+    assert "`with`" in died.value.hint
 
 
-@pytest.fixture(scope="module")
-def prepared() -> Prepared:
-    return prepare(SHARED, try_out=examine)
+# Faults of rego-cpp that the engine works around -----------------------------------------------------------------------
+
+SHOP = """package shop
+
+large contains name if {
+	some name, usd in input.orders
+	usd > data.limits.usd
+}
+
+summary := {"count": count(large)}
+
+default allow := false
+
+allow if count(large) == 0
+"""
+HOLDING = {
+    "a rule of the same package": 'not allow with input as {"orders": {"a": 20}}',
+    "a full path": 'data.shop.large == {"a"} with input as {"orders": {"a": 20}}',
+    "a path in brackets": 'data["shop"]["large"]["a"] with input as {"orders": {"a": 20}}',
+    "a field of a rule": "summary.count == 1 with input as order",
+    "a part of the input": 'large == {"a"} with input.orders as {"a": 20}',
+    "data": "allow with input as order with data.limits.usd as 30",
+    "several lines": 'count(\nlarge\n) == 1 with input as {\n"orders": {"a": 20}}',
+    "two values": "not allow with input as order\nallow with input as {}\nallow",
+    "a variable that hides a rule": "large := 7\nlarge == 7 with input as order",
+    "a string like a keyword": '"with" != large with input as order',
+    "nested objects": 'object.union({"a": {"b": {"c": 1}}}, {"a": {"b": {"d": 2}}}) == {"a": {"b": {"c": 1, "d": 2}}}',
+    "a merged input": 'count(large) == 2 with input as object.union(order, {"orders": {"b": 30}})',
+}
 
 
-def test_fast_engine_serves_a_bundle_on_which_both_engines_agree(prepared: Prepared) -> None:
-    assert prepared.engine.name.startswith("regorus")
-    assert prepared.certificate is not None
-    assert (prepared.certificate.tests, prepared.certificate.unshared) == (1, 0)
-    assert 0 < prepared.certificate.allowed < prepared.certificate.decided
+@pytest.mark.parametrize("body", HOLDING.values(), ids=HOLDING)
+def test_tests_run_as_they_do_in_opa(body: str) -> None:
+    tests = f'package shop\n\norder := {{"orders": {{"a": 20}}}}\n\ntest_it if {{\n{body}\n}}\n'
+    tests += "\ntest_false if { allow with input as order }\n"
+    files = {"shop.rego": SHOP, "shop_test.rego": tests, "data.json": '{"limits": {"usd": 10}}'}
+    trial = examine(from_files({name: text.encode() for name, text in files.items()}))
+    assert [(test.name, test.passed) for test in trial.tests] == [("test_false", False), ("test_it", True)]
 
 
-def test_a_certificate_that_covers_the_bundle_is_not_made_again(prepared: Prepared) -> None:
-    certificate = prepared.certificate
-
-    def never(*_: object) -> Trial:
-        raise AssertionError("compared again")
-
-    assert prepare(SHARED, certificate, try_out=never).engine.name.startswith("regorus")
-    with pytest.raises(AssertionError):
-        prepare(bundle(tests=SHARED_TESTS + "\n"), certificate, try_out=never)
+@pytest.mark.parametrize("name", ["zoë", "日本", "😀", 'a"b', "a\\b", "a\nb", "a/b", "a\x7f", "\u2028"])
+def test_a_name_is_the_same_in_the_input_the_data_and_the_rules(name: str) -> None:
+    rules = (
+        f"package aip\n\nsame := [input.name == {json.dumps(name)}, data.aip.roles[input.name], input.name]\n"
+    )
+    engine = loaded(rules=rules, data=json.dumps({name: 1}))
+    assert engine.evaluate("aip/same", {"name": name}) == [True, 1, name]
 
 
-def test_previously_active_bundle_is_retested_only_if_its_certificate_differs(
-    prepared: Prepared, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A rollback costs each process one load and one decision."""
-    certificate = prepared.certificate
-    gated: list[Bundle] = []
-
-    def gate(found: Bundle, *rest: Any, **more: Any) -> tuple[TestResult, ...]:
-        gated.append(found)
-        return pass_gate(found, *rest, **more)
-
-    monkeypatch.setattr(load_gate, "pass_gate", gate)
-    served = prepare(SHARED, certificate, passed=True)
-    assert (served.engine.bundle, served.certificate, gated) == (SHARED, certificate, [])
-    other = bundle(tests=SHARED_TESTS + "\n")
-    prepare(other, certificate, passed=True, try_out=lambda *_: Trial())
-    assert gated == [other]
-
-
-def test_reference_engine_serves_a_bundle_with_too_few_comparisons() -> None:
-    prepared = prepare(SHARED, inputs=10, try_out=examine)
-    assert prepared.engine.name.startswith("rego-cpp")
-    assert "too few" in prepared.why
-
-
-def test_reference_engine_serves_builtins_that_the_fast_engine_lacks() -> None:
-    rules = RULES + '\ntoken := io.jwt.decode("a.b.c")\n'
-    prepared = prepare(bundle(rules=rules, tests=SHARED_TESTS), try_out=examine)
-    assert prepared.engine.name.startswith("rego-cpp")
-    assert "io.jwt.decode" in prepared.why
-
-
-def test_bundle_that_both_engines_reject_reports_both_reasons() -> None:
-    with pytest.raises(BundleRejected) as rejected:
-        prepare(bundle(rules="package aip\n\nx if nosuch.function(1)\n", tests=SHARED_TESTS))
-    assert [
-        engine for engine in ("regorus", "rego-cpp") if engine in str(rejected.value.details["problems"])
-    ] == [
-        "regorus",
-        "rego-cpp",
-    ]
-
-
-def test_tests_that_end_the_reference_engines_process_end_a_child() -> None:
-    """The reference engine is compared again without those tests, on their base message and on generated inputs."""
-    trial = try_out(bundle(), 100, 1)
-    assert trial.unshared == 2
-    assert trial.certificate is not None
-    assert trial.certificate.unshared == 2
-    assert trial.certificate.decided > 80
-    assert not trial.certificate.differences
-
-
-# Certificates ----------------------------------------------------------------------------------------------------------
+# Generated inputs ------------------------------------------------------------------------------------------------------
 
 BUNDLE = bundle(tests=SHARED_TESTS)
 
 
-class Otherwise:
-    """Regorus, but for one turn of its decisions."""
-
-    name = "otherwise 1"
-
-    def __init__(self, turn: Any = None) -> None:
-        self._engine = RegoCppEngine(tests=True)
-        self._turn = turn
-        self._engine.load(BUNDLE)
-
-    @property
-    def bundle(self) -> Bundle | None:
-        return self._engine.bundle
-
-    def load(self, bundle: Bundle) -> None:
-        raise AssertionError("loaded already")
-
-    def lacks(self, names: set[str]) -> set[str]:
-        return self._engine.lacks(names)
-
-    def evaluate(self, path: str, input: Any) -> Any:
-        value = self._engine.evaluate(path, input)
-        return self._turn(value, input) if self._turn and path == "aip/decision" else value
-
-
-def allow_the_foreign(value: dict[str, Any], _: Any) -> Any:
-    return {**value, "allow": value["allow"] or bool(value["reasons"])}
-
-
-def drop_obligations(value: dict[str, Any], _: Any) -> Any:
-    return {**value, "obligations": []}
-
-
-def drop_reasons(value: dict[str, Any], _: Any) -> Any:
-    return {**value, "reasons": []}
-
-
-def never_undefined(_: Any, __: Any) -> Any:
-    raise PolicyError("fails")
-
-
-def test_engines_that_decide_alike_are_certified_for_that_bundle_only() -> None:
-    certificate = certify(BUNDLE, Otherwise(), Otherwise())
-    assert certificate.differences == ()
-    assert certificate.covers(BUNDLE, "otherwise 1", "otherwise 1")
-    assert not certificate.covers(bundle(), "otherwise 1", "otherwise 1")
-    assert not certificate.covers(BUNDLE, "otherwise 2", "otherwise 1")
-    assert not certificate.covers(BUNDLE, "otherwise 1", "otherwise 2")
-
-
-@pytest.mark.parametrize("turn", [allow_the_foreign, drop_obligations, drop_reasons])
-def test_disagreeing_engine_is_not_certified_and_the_input_is_shown(turn: Any) -> None:
-    certificate = certify(BUNDLE, Otherwise(turn), Otherwise())
-    assert not certificate.covers(BUNDLE, "otherwise 1", "otherwise 1")
-    shown = certificate.differences[0]
-    assert shown.engine != shown.reference
-    assert isinstance(shown.input, dict)
-
-
-def test_engines_that_always_fail_are_not_certified() -> None:
-    certificate = certify(BUNDLE, Otherwise(never_undefined), Otherwise(never_undefined))
-    assert certificate.differences == ()
-    assert not certificate.covers(BUNDLE, "otherwise 1", "otherwise 1")
-
-
-def test_engine_failure_counts_as_a_denial_in_the_comparison() -> None:
-    """Where the faster engine fails and the other denies, nothing is lost; where the other allows, it is a difference."""
-    always_deny = Otherwise(lambda *_: {"allow": False})
-    assert certify(BUNDLE, Otherwise(never_undefined), always_deny).differences == ()
-    assert certify(BUNDLE, Otherwise(never_undefined), Otherwise()).differences
-
-
-def test_a_certificate_survives_the_disk() -> None:
-    import msgspec
-
-    certificate = certify(BUNDLE, Otherwise(drop_reasons), Otherwise())
-    assert (
-        msgspec.json.decode(msgspec.json.encode(certificate), type=Certificate).covers(BUNDLE, "x", "y")
-        is False
-    )
-
-
 def test_inputs_fall_on_both_sides_of_the_rules_and_repeat_with_their_seed() -> None:
-    engine = Otherwise()
+    engine = loaded()
     documents = list(islice(generate(BUNDLE, 7), INPUTS))
     assert documents == list(islice(generate(BUNDLE, 7), INPUTS))
     assert documents != list(islice(generate(BUNDLE, 8), INPUTS))

@@ -1,4 +1,4 @@
-"""A policy is activated whole, with its certificate; versions can be rolled back, and survive a crash."""
+"""A policy is activated whole; versions can be rolled back, and survive a crash."""
 
 from __future__ import annotations
 
@@ -14,7 +14,6 @@ from policies_for_tests import bundle
 from aip.errors import Corrupt, NotFound, UsageError
 from aip.governance.policy import bundle as bundles, rollout
 from aip.governance.policy.decision import BundleRejected
-from aip.governance.policy.load_gate import Certificate
 from aip.governance.policy.rollout import GOOD_MAX, Version, Versions
 from aip.governance.policy.signature import sign
 from aip.storage.settings import Home
@@ -24,13 +23,12 @@ KEY = Ed25519PrivateKey.from_private_bytes(bytes(32))
 
 @pytest.fixture
 def signed(tmp_path: Path) -> Path:
-    """The shipped policy, signed. Its certificate is for the same rules."""
+    """The shipped policy, signed."""
     folder = tmp_path / "signed"
     for name, body in sign(bundles.read(rollout.shipped()).files, KEY, "ops").items():
         path = folder / name
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_bytes(body)
-    (folder / rollout.CERTIFICATE).write_bytes((rollout.shipped() / rollout.CERTIFICATE).read_bytes())
     return folder
 
 
@@ -62,26 +60,18 @@ def test_default_policy_never_replaces_a_concurrently_activated_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The preparation of a policy takes seconds, during which `aip policy reload` may activate another one."""
-    home, prepare = Home(tmp_path), rollout.prepare
+    home, pass_gate = Home(tmp_path), rollout.pass_gate
 
     def overtaken(*arguments: Any, **options: Any) -> Any:
-        monkeypatch.setattr(rollout, "prepare", prepare)
+        monkeypatch.setattr(rollout, "pass_gate", pass_gate)
         rollout.activate(home, rollout.shipped(), rollout.shipped() / "strict" / "config.json")
-        return prepare(*arguments, **options)
+        return pass_gate(*arguments, **options)
 
-    monkeypatch.setattr(rollout, "prepare", overtaken)
+    monkeypatch.setattr(rollout, "pass_gate", overtaken)
     assert rollout.ensure_active(home) == rollout.load_versions(rollout.folder(home)).active
     found = rollout.active_bundle(home)
     assert found is not None
     assert found.data["aip"]["config"]["mode"] == "strict"
-
-
-def test_only_the_first_activation_of_the_shipped_policy_relies_on_its_certified_tests(
-    tmp_path: Path,
-) -> None:
-    home = Home(tmp_path)
-    assert rollout.activate(home, rollout.shipped(), as_first=True)[1].tests == ()
-    assert len(rollout.activate(home, rollout.shipped())[1].tests) > 10
 
 
 # Versions --------------------------------------------------------------------------------------------------------------
@@ -161,13 +151,12 @@ class AnyOrder(RuleBasedStateMachine):
 TestAnyOrder = AnyOrder.TestCase
 
 
-def test_saved_bundle_and_certificate_are_loaded_unchanged(tmp_path: Path) -> None:
-    certificate = Certificate("d", "r", "e", "x", 1, 2, 3, 4, 5)
-    kept = rollout.save_bundle(tmp_path, bundle(), certificate)
+def test_saved_bundle_is_loaded_unchanged(tmp_path: Path) -> None:
+    kept = rollout.save_bundle(tmp_path, bundle())
     rollout.save_versions(tmp_path, Versions().stage(kept).activate())
     versions = rollout.load_versions(tmp_path)
     assert versions.active is not None
-    assert rollout.load_bundle(tmp_path, versions.active) == (bundle(), certificate)
+    assert rollout.load_bundle(tmp_path, versions.active) == bundle()
 
 
 def test_an_empty_folder_has_no_versions(tmp_path: Path) -> None:
@@ -220,5 +209,5 @@ def test_cleanup_removes_only_unreferenced_bundles(tmp_path: Path) -> None:
     rollout.remove_unused(tmp_path, versions)
     with pytest.raises(NotFound):
         rollout.load_bundle(tmp_path, other)
-    assert rollout.load_bundle(tmp_path, kept)[0] == bundle()
+    assert rollout.load_bundle(tmp_path, kept) == bundle()
     assert (tmp_path / "sha256-mine.txt").exists()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import http.client
 import importlib
 import json
@@ -11,7 +12,9 @@ import re
 import signal
 import subprocess
 import sys
+import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -20,12 +23,14 @@ import pytest
 from opa_kit import ROOT, TOKEN, served, server
 
 from aip.cli.main import aip
+from aip.errors import ExtraMissing
 from aip.governance.policy import rollout
 from aip.governance.policy.bundle import Bundle, from_files
 from aip.governance.policy.decision import BundleRejected
-from aip.governance.policy.engine import RegoCppEngine, reference_name
-from aip.governance.policy.load_gate import INPUTS, Certificate
 from aip.protocols.opa import app, server as in_force
+from aip.protocols.opa.compiler import Regorus
+from aip.protocols.opa.errors import Rejected
+from aip.protocols.opa.regorus import RegorusInterpreter, _unfreed
 from aip.protocols.opa.server import PolicyFollower
 from aip.storage.settings import Home
 
@@ -36,13 +41,10 @@ def bundle(revision: str, allow: str = "true") -> Bundle:
     return from_files({"aip/rules.rego": rules, ".manifest": manifest})
 
 
-def bring(home: Home, found: Bundle, *, certified: bool = True) -> None:
-    """Into force, as `aip policy reload` does it after its comparison."""
-    names = {"engine": RegoCppEngine().name, "reference": reference_name()}
-    counts = {"tests": 0, "inputs": INPUTS, "decided": INPUTS, "allowed": INPUTS, "seed": 1}
-    certificate = Certificate(digest=found.digest, revision=found.revision, **names, **counts)
+def bring(home: Home, found: Bundle) -> None:
+    """Into force, as `aip policy reload` does it after the load gate."""
     place = rollout.folder(home)
-    version = rollout.save_bundle(place, found, certificate if certified else None)
+    version = rollout.save_bundle(place, found)
     rollout.save_versions(place, rollout.load_versions(place).stage(version).activate())
 
 
@@ -151,22 +153,47 @@ async def test_a_policy_that_comes_into_force_is_served_from_then_on(tmp_path: P
     await engine.close()
 
 
-async def test_uncertified_new_policy_ends_the_service(
-    tmp_path: Path,
-) -> None:
+async def test_a_new_policy_on_which_the_engines_disagree_ends_the_service(tmp_path: Path) -> None:
     home = Home(tmp_path)
     bring(home, bundle("r1"))
     found = PolicyFollower(home, {})
     engine = app(found.server, token=TOKEN).state.engine
     following = asyncio.ensure_future(found.follow(engine))
     await asyncio.sleep(0)
-    bring(home, bundle("r2"), certified=False)
+    bring(home, bundle("r2", 'count("a\\tb") == 3'))
     async with asyncio.timeout(60):
-        with pytest.raises(BundleRejected, match="r2 is not certified"):
+        with pytest.raises(BundleRejected, match="cannot serve r2"):
             await following
     await engine.close()
-    with pytest.raises(BundleRejected, match="not certified"):
+    with pytest.raises(BundleRejected, match="decides differently"):
         PolicyFollower(home, {})
+
+
+def test_a_thread_may_collect_the_interpreter_of_another_thread(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The traceback of a rejected module holds its interpreter, and the garbage collector runs in any thread."""
+    errors: list[Any] = []
+    monkeypatch.setattr(sys, "unraisablehook", errors.append)
+    with pytest.raises(Rejected) as rejected:
+        Regorus({"broken.rego": "package broken\n\nvalue := (\n"}, {})
+    cycle: list[Any] = [rejected]
+    cycle.append(cycle)
+    gc.disable()
+    try:
+        del rejected, cycle
+        with ThreadPoolExecutor(1) as other:
+            other.submit(gc.collect).result()
+    finally:
+        gc.enable()
+    assert errors == []
+    assert _unfreed[threading.get_native_id()]
+    RegorusInterpreter()
+    assert not _unfreed[threading.get_native_id()]
+
+
+def test_without_its_extra_the_server_names_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "regorus", None)
+    with pytest.raises(ExtraMissing, match="opa-server"):
+        PolicyFollower(Home(tmp_path), {})
 
 
 # Limits ---------------------------------------------------------------------------------------------------------------
