@@ -9,49 +9,54 @@ request's HTTP method, URL and body within the last `WINDOW_S`.
 The caller has two duties. It must check that the URL is its own, since another server could forward the request. To prevent
 replays, it must also refuse a repeated value of `signed.once`.
 
-Limits: one signature per request. Only the derived components in `_base` and header fields without parameters are supported.
+A request may have only one signature. http-message-signatures builds the signed text, and checks the signature and the digest.
 """
 
 from __future__ import annotations
 
 import base64
-import binascii
-import hashlib
-import hmac
-import re
 from collections.abc import Mapping
 from dataclasses import dataclass
-from urllib.parse import urlsplit
+from typing import Any
 
-from cryptography.exceptions import InvalidSignature
+import http_sf
+from http_message_signatures import (
+    HTTPMessageSignaturesException,
+    HTTPMessageVerifier,
+    MappingKeyResolver,
+    algorithms,
+)
 
 from .did import Keys, ProofRefused
 from .proof import LEEWAY_S
 
-INPUT, SIGNATURE, DIGEST = "signature-input", "signature", "content-digest"
+INPUT, SIGNATURE = "signature-input", "signature"
 # Every signature must cover these, plus the body's digest if there is a body.
 COVERED = ("@method", "@target-uri")
 WINDOW_S = 300.0  # The longest validity that ANP-02 recommends.
 COMPONENTS_MAX = 32
-_HASHES = {"sha-256": hashlib.sha256, "sha-512": hashlib.sha512}
 
-_TEXT = r'"[ !#-\[\]-~]*"'  # A string of RFC 8941 without escapes.
-_INPUT = re.compile(
-    rf"([a-z][a-z0-9_.*-]{{0,63}})=(\(((?: *{_TEXT})*) *\)((?:;[a-z]+=(?:[0-9]{{1,15}}|{_TEXT}))*))", re.ASCII
-)
-_PARAMETER = re.compile(rf";([a-z]+)=([0-9]+|{_TEXT})", re.ASCII)
-_BYTES = re.compile(r"([a-z0-9_.*-]{1,64})=:([A-Za-z0-9+/]{0,128}={0,2}):", re.ASCII)
-_NUMBERS, _TEXTS = frozenset({"created", "expires"}), frozenset({"nonce", "alg", "keyid", "tag"})
+
+@dataclass(frozen=True, slots=True)
+class Message:
+    """A request, in the form that http-message-signatures reads."""
+
+    method: str
+    url: str
+    headers: Mapping[str, str]
+
+
+class _Verifier(HTTPMessageVerifier):
+    def validate_created_and_expires(self, sig_input: Any, max_age: Any = None) -> None:
+        """Do nothing, since `read` has checked the age by the caller's clock."""
 
 
 @dataclass(frozen=True, slots=True)
 class SignedRequest:
     method: str  # The verification method, a DID with a fragment.
-    base: bytes  # The signed text.
-    signature: bytes
-    nonce: str
+    message: Message
+    nonce: str  # The signer's nonce or, without a nonce, the signature itself.
     created_s: int
-    digest: str | None  # The body's digest; None if the signature does not cover it.
 
     @property
     def did(self) -> str:
@@ -59,113 +64,60 @@ class SignedRequest:
 
     @property
     def once(self) -> str:
-        """The key for replay detection: the signer's nonce or, without a nonce, the signature itself."""
-        return f"{self.method} {self.nonce or base64.b64encode(self.signature).decode()}"
+        """The key for replay detection."""
+        return f"{self.method} {self.nonce}"
 
     def verify(self, keys: Keys, body: bytes) -> None:
-        """Raise `ProofRefused` unless the digest matches the body and the signature verifies with its key in `keys`."""
-        if self.digest is not None:
-            _check_digest(self.digest, body)
-        elif body:
-            raise ProofRefused(
-                "the signature does not cover the body", reason="digest", hint=f"sign the {DIGEST} header too"
-            )
+        """Raise `ProofRefused` unless the signature verifies with its key in `keys`, and covers a digest of the body."""
         if self.method not in keys:
             raise ProofRefused(f"{self.did} has no key {self.method[:300]} for authentication", reason="key")
+        resolver = MappingKeyResolver(public_keys=keys, private_keys={})
+        verifier = _Verifier(signature_algorithm=algorithms.ED25519, key_resolver=resolver)
+        reason = "signature"
         try:
-            keys[self.method].verify(self.signature, self.base)
-        except InvalidSignature:
-            raise ProofRefused("the signature of the request is invalid", reason="signature") from None
+            verified = verifier.verify(self.message, require_components=COVERED)
+            reason = "digest"
+            verifier.verify_body(self.message, verified, body)
+        except HTTPMessageSignaturesException as error:
+            message = f"the {reason} of the request is invalid: {str(error)[:300]}".removesuffix(": ")
+            raise ProofRefused(message, reason=reason) from None
 
 
 def read(fields: Mapping[str, str], verb: str, url: str, now: float) -> SignedRequest:
     """Parse a request's signature and check its age. `fields` holds the headers by lower-case name. Raises `ProofRefused`."""
-    inputs = _INPUT.fullmatch(fields.get(INPUT, "").strip())
-    value = _BYTES.fullmatch(fields.get(SIGNATURE, "").strip())
-    if inputs is None or value is None or value[1] != inputs[1]:
-        raise ProofRefused(
-            "the request must have exactly one signature with its input", reason="form", hint="see RFC 9421"
-        )
-    components = [quoted[1:-1] for quoted in re.findall(_TEXT, inputs[3])]
-    parameters = _parameters(inputs[4])
-    _check_time(parameters, now)
-    if not parameters.get("keyid", "").partition("#")[2]:
-        raise ProofRefused(
-            "the signature names no key", reason="form", hint="set `keyid` to a DID with a fragment"
-        )
+    match _members(fields.get(INPUT, "")), _members(fields.get(SIGNATURE, "")):
+        case [([*components], {"keyid": str(method), "created": int(created)} as parameters)], [
+            (bytes(signature), _)
+        ] if method.partition("#")[2] and len(components) <= COMPONENTS_MAX:
+            _check_time(created, parameters.get("expires"), now)
+        case _:
+            raise ProofRefused(
+                f"the request must have exactly one signature, of at most {COMPONENTS_MAX} components",
+                reason="form",
+                hint="see RFC 9421; set `created`, and set `keyid` to a DID with a fragment",
+            )
     if parameters.get("alg", "ed25519") != "ed25519":
         raise ProofRefused(
-            f"the request is signed by {parameters['alg'][:60]}, an unsupported algorithm",
+            f"the request is signed by {parameters['alg']!s:.60}, an unsupported algorithm",
             reason="key",
             hint="only ed25519 is supported",
         )
-    if missing := set(COVERED) - set(components):
-        raise ProofRefused(f"the signature does not cover {', '.join(sorted(missing))}", reason="signature")
-    if len(components) > COMPONENTS_MAX or len(set(components)) < len(components):
-        raise ProofRefused("the signature covers a component twice, or too many components", reason="form")
-    base = _base(components, inputs[2], fields, verb, url)
-    digest = fields.get(DIGEST, "") if DIGEST in components else None
-    signature, nonce = _from_base64(value[2]), parameters.get("nonce", "")
-    return SignedRequest(parameters["keyid"], base, signature, nonce, int(parameters["created"]), digest)
+    nonce = parameters.get("nonce") or base64.b64encode(signature).decode()
+    return SignedRequest(method, Message(verb.upper(), url, fields), nonce, created)
 
 
-def _parameters(text: str) -> dict[str, str]:
-    pairs = [(name, value.strip('"')) for name, value in _PARAMETER.findall(text)]
-    parameters = dict(pairs)
-    quoted = {name for name, value in _PARAMETER.findall(text) if value.startswith('"')}
-    if len(parameters) < len(pairs) or quoted - _TEXTS or (parameters.keys() - quoted) - _NUMBERS:
-        raise ProofRefused("the signature has parameters that are not known here", reason="form")
-    return parameters
+def _members(field: str) -> list[Any]:
+    """Return the values of a dictionary header (RFC 9651), each with its parameters, or none if it is malformed."""
+    try:
+        parsed: Any = http_sf.parse(field.encode(), tltype="dictionary")
+    except ValueError:
+        return []
+    return list(parsed.values())
 
 
-def _check_time(parameters: Mapping[str, str], now: float) -> None:
-    created = int(parameters.get("created", 0))
+def _check_time(created: int, expires: object, now: float) -> None:
     if not now - WINDOW_S - LEEWAY_S < created < now + LEEWAY_S:
         reason = "early" if created > now else "expired"
         raise ProofRefused(f"the request was not signed within the last {WINDOW_S:g} s", reason=reason)
-    if int(parameters.get("expires", created + WINDOW_S)) <= now - LEEWAY_S:
+    if isinstance(expires, int) and expires <= now - LEEWAY_S:  # The library refuses any other type.
         raise ProofRefused("the signature of the request has expired", reason="expired")
-
-
-def _check_digest(field: str, body: bytes) -> None:
-    digests = [_BYTES.fullmatch(part.strip()) for part in field.split(",")]
-    supported = [match for match in digests if match is not None and match[1] in _HASHES]
-    if not supported:
-        raise ProofRefused(
-            "the request has no digest with a supported algorithm",
-            reason="digest",
-            hint="send a sha-256 Content-Digest",
-        )
-    for match in supported:
-        if not hmac.compare_digest(_HASHES[match[1]](body).digest(), _from_base64(match[2])):
-            raise ProofRefused("the digest does not match the body", reason="digest")
-
-
-def _base(components: list[str], parameters: str, fields: Mapping[str, str], verb: str, url: str) -> bytes:
-    """Build the signature base, the text that is signed (RFC 9421, 2.5)."""
-    parts = urlsplit(url)
-    derived = {
-        "@method": verb.upper(),
-        "@target-uri": url,
-        "@authority": parts.netloc.lower(),
-        "@scheme": parts.scheme,
-        "@path": parts.path or "/",
-        "@query": f"?{parts.query}",
-    }
-    lines = []
-    for name in components:
-        value = derived.get(name) if name.startswith("@") else fields.get(name)
-        if value is None:
-            raise ProofRefused(
-                f"the signature covers {name[:60]!r}, which the request lacks", reason="signature"
-            )
-        lines.append(f'"{name}": {value.strip()}')
-    lines.append(f'"@signature-params": {parameters}')
-    return "\n".join(lines).encode()
-
-
-def _from_base64(text: str) -> bytes:
-    try:
-        return base64.b64decode(text, validate=True)
-    except binascii.Error:
-        raise ProofRefused(f"not base64: {text[:60]!r}", reason="form") from None

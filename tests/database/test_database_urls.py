@@ -54,7 +54,7 @@ SOCKET = {"host": "/cloudsql/p:r:i"}
         ("postgres://ada@server:pw@db/shop", {"user": "ada@server"}),
         ("postgis://ada:pw@db/shop", {}),
         ("host=db dbname = shop user=ada password='a \\'b'", {"password": "a 'b"}),
-        ("postgresql://ada:12/a b#?%:@c@db/shop", {"password": "12/a b#?%:@c"}),
+        ("postgresql://ada:12/a b#%:@c@db/shop", {"password": "12/a b#%:@c"}),
     ],
 )
 def test_the_url_of_another_library_is_translated(url, differences):
@@ -71,8 +71,7 @@ def test_the_url_of_another_library_is_translated(url, differences):
         "postgresql://ada@[::1]:5432,b,c:7/shop?target_session_attrs=read-write",
         "postgresql://ada:@a,b/",
         "postgresql://:5433/a/b#c",
-        "postgresql://ada:a?b#c:d@db:5432/shop@home",
-        "postgresql://db/shop@home",
+        "postgresql://ada:a?b#c:d@db:5432/shop%40home",
         "postgresql://db:5432/shop?user=ada@server&password=a@b/c&application_name=a+b@c",
         f"{ADA}?ssl=true",
         f"{ADA}?requiressl=1&host=a&host=b&port=&sslmode=",
@@ -86,25 +85,28 @@ def test_a_url_of_libpq_means_what_it_means_to_libpq(url):
 @pytest.mark.parametrize(
     ("url", "part"),
     [
-        ("mysql://ada:hunter2@db/shop", "scheme is mysql"),
-        ('"postgresql://ada:hunter2@db/shop"', "does not begin"),
-        ("postgresql://ada:hunter2", "port"),
-        (f"postgresql://{'%2Fa:1,' * 40}:hunter2", "port"),
-        ("postgresql://ada:hunter2%ff@db/shop", "its password has a %"),
+        ("mysql://ada:hunter2@db/shop", "scheme"),
+        ('"postgresql://ada:hunter2@db/shop"', "scheme"),
+        ("postgresql://ada:hunter2", "malformed"),
+        (f"postgresql://{'%2Fa:1,' * 40}:hunter2", "malformed"),
+        ("postgresql://ada:hunter2%ff@db/shop", "malformed"),
         ("postgresql://ada:a@hunter2/b@db", "where its password ends"),
-        ("postgresql://ada:a@b?hunter2=c@db/shop", "where its password ends"),
+        ("postgresql://ada:a@b?hunter2=c@db/shop", "malformed"),
+        ("postgresql://ada:hunter2@db/shop@home", "where its password ends"),
+        (f"{ADA}?application_name=hunter2%00&sslmode=verify-full", "malformed"),
+        (f"{ADA}?conninfo=hunter2", "malformed"),
         (f"{ADA}?pool=hunter2", "`pool` is unknown"),
         (f"{ADA}?ssl=hunter2", "`ssl` has an unknown value"),
-        (f"{ADA}?sslidentity=a.p12&sslpassword=hunter2", "`sslidentity`"),
-        (f"{ADA}?password=a&hunter2=b", "after the password"),
-        (f"{ADA}&password=hunter2", "`dbname`"),
-        ("host=db password=a hunter2", "after the password"),
-        ("host=db password='a hunter2", "NAME=VALUE"),
-        ("host=db user= password=hunter2", "`user`"),
-        ("host=db;Password=hunter2", "`host`"),
+        (f"{ADA}?sslidentity=a.p12", "`sslidentity` is unknown"),
+        (f"{ADA}?password=a&hunter2=b", "malformed"),
+        (f"{ADA}&password=hunter2", "malformed"),
+        ("host=db password=a hunter2", "malformed"),
+        ("host=db password='a hunter2", "malformed"),
+        ("host=db user= password=hunter2", "malformed"),
+        ("host=db;Password=hunter2", "malformed"),
     ],
 )
-def test_a_refusal_names_the_part_and_no_value(url, part):
+def test_a_refusal_names_the_fault_and_no_value(url, part):
     with pytest.raises(UsageError, match=part) as raised:
         Database.find(url, KEY)
     assert "hunter2" not in f"{raised.value} {raised.value.hint}"
@@ -161,10 +163,9 @@ def folder(monkeypatch):
 
 def test_an_ordinary_url_keeps_its_folder_whatever_its_password(folder):
     earlier = hashlib.sha256(b"db:5432/shop aip").hexdigest()[:16]
-    for start in "postgres://", "postgresql://ada:pw@", "postgresql+psycopg://shop_1:a/b@c?d@":
+    for start in "postgres://", "postgresql://ada:pw@", "postgresql+psycopg://shop_1:a/b@c@":
         for query in "", "?sslmode=require&application_name=web", "?password=a@b":
-            if "?d" not in start or "@" not in query:
-                assert folder(f"{start}db:5432/shop{query}") == earlier
+            assert folder(f"{start}db:5432/shop{query}") == earlier
     assert folder("host=db password=one") == folder("password=two host=db")
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import base64
 import json
 import random
 from pathlib import Path
@@ -10,11 +9,10 @@ from typing import Any
 
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-from cryptography.hazmat.primitives.serialization import load_der_public_key
 from hypothesis import given, strategies as st
 from signing_kit import sign
 
-from aip.identity import http_signature, proof
+from aip.identity import proof
 from aip.identity.did import ProofRefused, did_of, keys_of, method_of
 from aip.identity.did_wba import authentication_keys, document_url
 from aip.identity.http_signature import WINDOW_S, read
@@ -46,26 +44,6 @@ def test_requests_of_the_reference_sdk_are_read(sent: dict[str, Any]) -> None:
     assert signed.once.endswith(" 00112233445566778899aabbccddeeff")
 
 
-def test_the_published_example_of_the_standard_holds() -> None:
-    """RFC 9421, appendix B.2.6."""
-    names = ["date", "@method", "@path", "@authority", "content-type", "content-length"]
-    listed = " ".join(f'"{name}"' for name in names)
-    sent = {
-        "date": "Tue, 20 Apr 2021 02:07:55 GMT",
-        "content-type": "application/json",
-        "content-length": "18",
-    }
-    parameters = f'({listed});created=1618884473;keyid="test-key-ed25519"'
-    base = http_signature._base(
-        names, parameters, sent, "POST", "https://example.com/foo?param=Value&Pet=dog"
-    )
-    key: Any = load_der_public_key(
-        base64.b64decode("MCowBQYDK2VwAyEAJrQLj5P/89iXES9+vFgrIy29clF9CC/oPPsw3c5D0bs=")
-    )
-    signature = "wqcAqbmYJ2ji2glfAMaRy4gruYYnx2nEFN2HN6jrnDnQCK1u02Gb04v9EDgwUPiu4A0w6vuQv5lIp5WPpBKRCw=="
-    key.verify(base64.b64decode(signature), base)
-
-
 def test_a_signature_is_for_one_request_and_some_minutes() -> None:
     body = b'{"name": "Ada"}'
     sent = sign(KEY, METHOD, "POST", URL, body, NOW)
@@ -88,15 +66,15 @@ def test_a_signature_is_for_one_request_and_some_minutes() -> None:
 @pytest.mark.parametrize(
     ("old", "new", "why"),
     [
-        ('"content-digest"', '"@path"', "digest"),
+        ('"content-digest"', '"@path"', "signature"),
         ('"@method"', '"@scheme"', "signature"),
-        ('"@authority"', '"@method"', "form"),
+        ('"@authority"', '"@method"', "signature"),
         ('"@authority"', '"x-more"', "signature"),
-        ('"@authority"', '"@authority";sf', "form"),
-        ("sig1=(", "sig2=(", "form"),
+        ('"@authority"', '"@authority";sf', "signature"),
+        ("sig1=(", "sig2=(", "signature"),
         (";keyid=", ';alg="rsa-pss-sha512";keyid=', "key"),
-        (";keyid=", ";created=1;keyid=", "form"),
-        (";keyid=", ";more=1;keyid=", "form"),
+        (";keyid=", ";created=1;keyid=", "expired"),
+        (";keyid=", ";more=1;keyid=", "signature"),
         ("#", "%", "form"),
         (";created=", ";tag=", "form"),
     ],
@@ -108,6 +86,19 @@ def test_input_that_covers_too_little_or_says_more_than_is_known_is_refused(
     assert old in sent["signature-input"]
     sent["signature-input"] = sent["signature-input"].replace(old, new, 1)
     assert reason(lambda: read(sent, "POST", URL, NOW).verify(KEYS, b"{}")) == why
+
+
+@pytest.mark.parametrize("covered", [("@method",), ("@target-uri",)])
+def test_a_valid_signature_that_covers_too_little_is_refused(covered: tuple[str, ...]) -> None:
+    sent = sign(KEY, METHOD, "GET", URL, b"", NOW, covered)
+    assert reason(read(sent, "GET", URL, NOW).verify, KEYS, b"") == "signature"
+
+
+def test_a_signature_without_a_nonce_has_one_replay_key_however_it_is_spelt() -> None:
+    sent = sign(KEY, METHOD, "GET", URL, b"", NOW)
+    sent["signature-input"] = sent["signature-input"].replace(";nonce=", ";tag=")
+    respelt = {name: value.replace("sig1=", "other=") + " " for name, value in sent.items()}
+    assert read(sent, "GET", URL, NOW).once == read(respelt, "GET", URL, NOW).once
 
 
 @given(st.integers(0, 2**32))

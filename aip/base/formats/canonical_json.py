@@ -9,6 +9,9 @@
 Some values have no canonical form: NaN, infinities, integers too large for a double, unpaired surrogates, non-string keys, and
 nesting deeper than `DEPTH_MAX`. `canonical` raises `NotCanonical` for such values, and never rounds. `make_canonical` replaces
 them with strings, for callers that must always record something.
+
+rfc8785 writes only the numbers, since it has no limit on depth, refuses its own `100000000000000000000` once that is read back as
+an integer, and takes five times as long for an audit entry.
 """
 
 from __future__ import annotations
@@ -18,6 +21,8 @@ import math
 from collections.abc import Mapping
 from json.encoder import encode_basestring
 from typing import Any
+
+import rfc8785
 
 from ...errors import UserError
 
@@ -49,22 +54,7 @@ def number(value: float) -> str:
     """Format a double as ECMAScript's Number::toString does (ECMA-262 section 6.1.6.1.20)."""
     if not math.isfinite(value):
         raise NotCanonical(f"{value} is not a JSON number", hint="write null or a string")
-    if value == 0:
-        return "0"  # Negative zero is also written as 0.
-    # Python finds the same shortest digits as ECMAScript, but places the decimal point differently.
-    shortest = repr(value)
-    size = abs(value)
-    if 1e-4 <= size < 1e16:
-        return shortest.removesuffix(".0")
-    sign = "-" if value < 0 else ""
-    mantissa, _, exponent = shortest.lstrip("-").partition("e")
-    whole, _, fraction = mantissa.partition(".")
-    # The number of digits before the decimal point when the number is written without an exponent.
-    point = len(whole) + int(exponent or "0")
-    padded = whole + fraction.removesuffix("0")
-    digits = padded.lstrip("0")
-    point -= len(padded) - len(digits)
-    return sign + _placed(digits, point)
+    return rfc8785.dumps(value).decode()
 
 
 def _large(value: int) -> str:
@@ -73,17 +63,6 @@ def _large(value: int) -> str:
     if spelt != str(value):
         raise NotCanonical(f"a double cannot hold the integer {value}", hint="write it as a string")
     return spelt
-
-
-def _placed(digits: str, point: int) -> str:
-    if len(digits) <= point <= 21:
-        return digits + "0" * (point - len(digits))
-    if 0 < point <= 21:
-        return f"{digits[:point]}.{digits[point:]}"
-    if -6 < point <= 0:
-        return f"0.{'0' * -point}{digits}"
-    fraction = f".{digits[1:]}" if len(digits) > 1 else ""
-    return f"{digits[0]}{fraction}e{point - 1:+d}"
 
 
 def _text(value: Any, depth: int) -> str:

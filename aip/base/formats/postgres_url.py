@@ -5,24 +5,21 @@
     postgis://ada:secret@%2Fcloudsql%2Fp%3Ar%3Ai/shop            dj-database-url; django-environ has `@//cloudsql/p:r:i/shop`
     host=db dbname=shop user=ada password='a secret'             libpq's keywords
 
-A URL that libpq understands means what it means to libpq. The settings of another library's pool and caches are dropped. Those of
-TLS are translated or refused, and of two modes the stricter one counts.
+The settings of another library's pool and caches are dropped, and libpq parses the rest. Those of TLS are translated or refused,
+and of two modes the stricter one counts.
 
-A password that is not percent-encoded spills into other parts, which errors and logs would then show. So a URL counts only if its
-host, port and name are well-formed, no error has a value, and no error has the name of a parameter that follows a password.
+A password that is not percent-encoded can spill into other parts, which errors and logs would then show. So a URL is refused if a
+part looks like that, and no error quotes libpq's message or a value.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
 from contextlib import suppress
-from itertools import takewhile
 from urllib.parse import unquote
 
 from ...errors import UsageError
 
-_SCHEMES = ("postgresql", "postgres", "postgis", "pgsql", "psql", "timescale", "timescalegis")
 _PRISMA = (
     *("schema", "sslaccept", "pgbouncer", "connection_limit", "pool_timeout", "socket_timeout"),
     *("max_connection_lifetime", "max_idle_connection_lifetime"),
@@ -38,17 +35,14 @@ _ROUTING = ("host", "hostaddr", "port", "dbname", "user", "options", "service", 
 _MODES = ("", "disable", "allow", "prefer", "require", "verify-ca", "verify-full")  # The strictest is last.
 _OTHER_MODES = {"true": "require", "1": "require", "no-verify": "require", "false": "disable", "0": "disable"}
 
-# One host and its port. The folder of a socket may have colons, as that of Cloud SQL does.
-_HOST = r"(?>(?:\[([^]@/]+)\]|(%2[Ff][^@/?,]*?|[^@/?,:\[]*))(?::([\d ]*))?(?![^,/?]))"
-# An @ in any other parameter more likely ends a password.
-_MAY_HAVE_AT = (
-    r"user|pass\w+|host|dbname|options|service\w*|\w*application_name|ssl\w+|oauth\w+|krbsrvname|requirepeer"
+_RENAMED = {"database": "dbname", "unix_sock": "host"}
+# The credentials end at the first @, unless that is in the query. SQLAlchemy also allows a slash in a password, and Django an @.
+# Those credentials end at the last @ before the query, if a host and a name follow.
+_URL = re.compile(
+    r"(?:postgres(?:ql)?|postgis|pgsql|psql|timescale(?:gis)?)(?:\+\w+)?://"
+    r"(?:(?P<credentials>(?![^@]*[?&](?:user|password)=)[^@/]*|[^?]*(?=@[^@/?]*/[^@?]))@)?"
+    r"(?P<address>[^@?/]*(?:/(?P<name>[^@?]*))?)(?:\?(?P<query>.*))?"
 )
-_ADDRESS = re.compile(
-    rf"(?P<address>(?P<hosts>{_HOST}(?:,{_HOST})*)(?:/(?P<name>[^?]*))?)"
-    rf"(?:\?(?P<query>(?:(?:(?:{_MAY_HAVE_AT})=[^&]*+|[^&@]*+)(?:&|\Z))*+))?"
-)
-_KEYWORD = re.compile(r"(\w+)\s*=\s*(?:'((?:\\.|[^'\\])*)'|(?!')((?:\\.|[^\s\\])*))\s*|.+", re.DOTALL)
 _FORM = (
     "write postgresql://USER:PASSWORD@HOST:PORT/NAME, and percent-encode special characters, as in %40 for @"
 )
@@ -59,22 +53,11 @@ def libpq_options(url: str, *, needs_schema: bool = False) -> dict[str, str]:
 
     With `needs_schema`, a URL that names the application's schema is refused, since statements would miss its tables.
     """
-    from psycopg.pq import Conninfo
-
-    _, options, parameters = _split(url)
-    known = {*_DROPPED, "ssl", *(option.keyword.decode() for option in Conninfo.get_defaults())}
-    if unknown := [name for name in parameters if name not in known]:
-        raise _invalid(
-            f"{_named(unknown[0], parameters)} is unknown",
-            "give the client's certificate as `sslcert` and `sslkey`, and the server's as `sslrootcert`"
-            if "sslidentity" in unknown
-            else f"remove it, or use libpq's name for it; {_FORM}",
-        )
+    options = _parsed(url)
     for name in ("schema", "currentSchema") if needs_schema else ():
-        if parameters.get(name, "public") != "public":
+        if options.get(name, "public") != "public":
             raise _invalid(f"psycopg has no parameter `{name}`", "write options=-csearch_path%3DNAME instead")
-    options = _with_tls(options | parameters)
-    return {name: value for name, value in options.items() if name not in _DROPPED}
+    return {name: value for name, value in _with_tls(options).items() if name not in _DROPPED}
 
 
 def place_of(url: str) -> str:
@@ -82,107 +65,86 @@ def place_of(url: str) -> str:
 
     The name of a cache is made from this text, so a change to it takes running workers' folders from their successors.
     """
-    with suppress(UsageError):
-        address, options, parameters = _split(url)
-        # A pooler or a proxy may choose the server by a user such as `postgres.project` or `ada@server`. Without a name, the
-        # database is named after the user.
-        if re.search(r"[^\w-]", user := options.get("user", "")) or (user and "dbname" not in options):
-            parameters = {"user": user} | parameters
+    with suppress(UsageError, UnicodeError):
+        if (parts := _URL.fullmatch(url.strip())) is None:
+            address, parameters = "", _parsed(url)
+        else:  # A URL needs no psycopg here, which takes long to import.
+            address, parameters = parts["address"], _parameters(parts)
+            user = _credentials(parts).get("user", "")
+            # A pooler or a proxy may choose the server by a user such as `postgres.project` or `ada@server`. Without a name,
+            # the database is named after the user.
+            if re.search(r"[^\w-]", user) or (user and not parts["name"]):
+                parameters = {"user": user} | parameters
         return address + "".join(f" {name}={parameters[name]!r}" for name in _ROUTING if name in parameters)
     return ""
 
 
-def _split(url: str) -> tuple[str, dict[str, str], dict[str, str]]:
-    """Return the text of a URL's hosts and name, the options before its query, and its parameters."""
-    address, options, parameters = "", dict[str, str](), dict[str, str]()
-    if re.match(r"\w+\s*=", url := url.strip()):
-        pairs = [(name, re.sub(r"\\(.)", r"\1", a or b)) for name, a, b in _KEYWORD.findall(url)]
-    else:
-        credentials, found = _cut(url)
-        user, _, password = credentials.partition(":")
-        address, options = found["address"], _hosts(found["hosts"])
-        options |= {"user": user, "password": password, "dbname": found["name"] or ""}
-        if not options["host"] and (socket := re.fullmatch(r"(/.+)/(.+)", options["dbname"])):
-            options["host"], options["dbname"] = socket.groups()
-        options = {name: _decoded(value, f"its {name}") for name, value in options.items() if value}
-        pairs = _query(found["query"] or "")
-    for name, value in pairs:
-        if not name:
-            raise _invalid(
-                f"{_named(name, [*parameters, name])} is not of the form NAME=VALUE",
-                "percent-encode special characters in a URL; among keywords, put a value with spaces in single quotes",
+def _parsed(url: str) -> dict[str, str]:
+    """Return libpq's options in a URL, together with the parameters that only other libraries know."""
+    from psycopg import ProgrammingError
+    from psycopg.conninfo import conninfo_to_dict, make_conninfo
+
+    fault, text, given = "it is malformed", url.strip(), dict[str, str]()
+    try:
+        if parts := _URL.fullmatch(text):
+            # Django leaves the colons in the folder of Cloud SQL's socket unencoded, and django-environ its slashes too.
+            address = re.sub(
+                r"^(?:/(/.+)|(%2[Ff][^/]*?))(?=(?::\d+)?/[^/]*$)", _encoded_folder, parts["address"]
             )
-        if (name, value) == ("ssl", "true") or name == "requiressl":  # libpq translates these itself.
-            name, value = "sslmode", "require" if value.startswith(("true", "1")) else "prefer"
-        parameters[{"database": "dbname", "unix_sock": "host"}.get(name, name)] = value
-    # SQLAlchemy names several servers as `host=a:5432&host=b:5432`, and pg8000 names a socket instead of its folder.
-    if re.fullmatch(r"[\w.-]+:\d+", parameters.get("host", "")):
-        hosts = [value for name, value in pairs if name == "host"]
-        parameters |= _hosts(",".join(hosts))
-    elif socket := re.fullmatch(r"(.+)/\.s\.PGSQL\.(\d+)", parameters.get("host", "")):
-        parameters["host"], parameters["port"] = socket.groups()
-    for name, value in (options | parameters).items():
-        if not re.search("password|secret|options|_name|oauth", name) and re.search(
-            "(?i)password=|://", value
-        ):
-            raise _invalid(f"{_named(name, parameters)} has swallowed another part, so a separator is wrong")
-    return address, options, parameters
+            text, given = f"postgresql://{address}", _credentials(parts) | _parameters(parts)
+        elif not re.match(r"\w+\s*=", text):
+            raise _invalid("its scheme is not PostgreSQL's, or it is unclear where its password ends")
+        foreign = {name: given.pop(name) for name in (*_DROPPED, "ssl") if name in given}
+        options = {name: str(value) for name, value in conninfo_to_dict(make_conninfo(text, **given)).items()}
+        if not any(_is_spilt(name, value) for name, value in (options | given).items()):
+            return options | foreign
+    except (ProgrammingError, UnicodeError, TypeError) as error:
+        # The name of an unknown parameter may be the tail of a password, unless the query has neither a password nor an @.
+        unknown = re.search(r'invalid connection option "([\w.-]+)"', str(error))
+        if unknown and parts and not re.search("@|password|secret", parts["query"] or "@"):
+            fault = f"the parameter `{unknown[1]}` is unknown"
+    raise _invalid(fault)  # It is raised here, so that libpq's error does not become its context.
 
 
-def _cut(url: str) -> tuple[str, re.Match[str]]:
-    """Cut a URL at the @ that ends its credentials."""
-    scheme = re.match(r"(\w+)(?:\+\w+)?://", url)
-    if scheme is None or scheme[1] not in _SCHEMES:
-        raise _invalid(f"its scheme is {scheme[1]:.20}" if scheme else "it does not begin with postgresql://")
-    text = url[scheme.end() :]
-    # The credentials end at the first @, unless that is in the path or the query. A database's name may have an @ only where
-    # that can hardly end a password: without any password, or after a port.
-    credentials = re.match(r"(?![^@]*[?&](?:user|password)=)([^@/]*)@|", text)
-    assert credentials is not None
-    if (found := _ADDRESS.fullmatch(text, credentials.end())) and (
-        "@" not in (found["name"] or "")
-        or re.fullmatch(r"[^:]*|[^@/]*@[^@/]*:\d+/[^/:@]+@[^/:@]+", text[: found.end("address")])
-    ):
-        return credentials[1] or "", found
-    # SQLAlchemy allows a slash in a password, and Django an @. A guess must not send the password to a host in the query.
-    for at in re.finditer("@", text):
-        before, found = text[: at.start()], _ADDRESS.fullmatch(text, at.end())
-        if found and found["name"] and "@" not in found["name"] and not re.search(r"\?.*=", before):
-            return before, found
-    raise _invalid(
-        "it is unclear where its password ends, or its port is not a number"
-        if "@" in text[credentials.end() :]
-        else "its host or its port is malformed"
-    )
-
-
-def _hosts(text: str) -> dict[str, str]:
-    """Turn `a:1,b:2` into libpq's two lists."""
-    found = [re.fullmatch(_HOST, host) or ("", "", host, "") for host in text.split(",")]
+def _credentials(parts: re.Match[str]) -> dict[str, str]:
+    user, _, password = (parts["credentials"] or "").partition(":")
     return {
-        "host": ",".join(host[1] or host[2] for host in found),
-        "port": ",".join(host[3] or "" for host in found),
+        name: unquote(text, errors="strict")
+        for name, text in (("user", user), ("password", password))
+        if text
     }
 
 
-def _query(text: str) -> list[tuple[str, str]]:
-    """Return the names and values of a query. A part without `=` has no name."""
-    pairs: list[tuple[str, str]] = []
-    for part in filter(None, text.split("&")):
-        # SQLAlchemy writes a space as +, which libpq would pass on.
-        name, equals, value = (part.replace("+", " ") if part.startswith("options=-c+") else part).partition(
-            "="
-        )
-        name = unquote(name.strip(" ")) if equals else ""
-        pairs.append((name, _decoded(value, _named(name, [*dict(pairs), name]))))
-    return pairs
+def _encoded_folder(found: re.Match[str]) -> str:
+    return (found[1] or found[2]).replace("/", "%2F").replace(":", "%3A")
 
 
-def _decoded(text: str, part: str) -> str:
-    with suppress(UnicodeError):
-        if "\0" not in (value := unquote(text.strip(" "), errors="strict")):
-            return value
-    raise _invalid(f"{part} has a % that encodes no character", "write % as %25")
+def _is_spilt(name: str, value: str) -> bool:
+    """Return whether an option seems to hold a piece of the password, or another part after a wrong separator."""
+    if name == "port":
+        return not re.fullmatch(r"[\d,]*", value)
+    return "\0" in value or (
+        not re.search("password|secret|options|_name|oauth", name)
+        and bool(re.search("(?i)password=|://", value))
+    )
+
+
+def _parameters(parts: re.Match[str]) -> dict[str, str]:
+    """Return the parameters of a URL's query, under libpq's names."""
+    # SQLAlchemy writes a space as +, which libpq would pass on.
+    query = re.sub(r"options=-c\+[^&]*", lambda found: found[0].replace("+", " "), parts["query"] or "")
+    pairs = [
+        (unquote(name), unquote(value, errors="strict"))
+        for name, _, value in (part.partition("=") for part in query.split("&") if part)
+    ]
+    parameters = {_RENAMED.get(name, name): value for name, value in pairs}
+    # SQLAlchemy names several servers as `host=a:5432&host=b:5432`, and pg8000 names a socket instead of its folder.
+    if re.fullmatch(r"[\w.-]+:\d+", parameters.get("host", "")):
+        hosts, _, ports = zip(*(value.partition(":") for name, value in pairs if name == "host"), strict=True)
+        parameters |= {"host": ",".join(hosts), "port": ",".join(ports)}
+    elif socket := re.fullmatch(r"(.+)/\.s\.PGSQL\.(\d+)", parameters.get("host", "")):
+        parameters["host"], parameters["port"] = socket.groups()
+    return parameters
 
 
 def _with_tls(options: dict[str, str]) -> dict[str, str]:
@@ -203,13 +165,6 @@ def _with_tls(options: dict[str, str]) -> dict[str, str]:
             raise _invalid(f"`{name}` has an unknown value", f"use one of {', '.join(_MODES[1:])}")
         options["sslmode"] = max(mode, options.get("sslmode", ""), key=_MODES.index)
     return options
-
-
-def _named(name: str, names: Iterable[str]) -> str:
-    """Describe one of the parameters `names`. A name that follows a password may be its tail."""
-    if any(re.search("password|secret", earlier) for earlier in takewhile(name.__ne__, names)):
-        return "a parameter after the password"
-    return f"the parameter `{name}`" if re.fullmatch(r"[\w.-]{1,60}", name) else "a parameter"
 
 
 def _invalid(fault: str, hint: str = _FORM) -> UsageError:

@@ -1,38 +1,24 @@
 """A cache in memory that is limited in bytes, where `functools.lru_cache` can only count entries."""
 
-from __future__ import annotations
-
 import threading
-from collections import OrderedDict
-from typing import Generic, TypeVar
+from contextlib import suppress
+from operator import itemgetter
 
-K = TypeVar("K")
-V = TypeVar("V")
+from cachetools import LRUCache
 
 
-class SizedCache(Generic[K, V]):
-    """A thread-safe LRU cache whose capacity is measured in bytes."""
+class SizedCache[K, V]:
+    """cachetools' LRU cache behind a lock, for values whose size only the caller knows."""
 
     def __init__(self, size_bytes_max: int) -> None:
-        self._size_bytes_max = size_bytes_max
-        self._size_bytes = 0
-        self._entries: OrderedDict[K, tuple[V, int]] = OrderedDict()
+        self._entries: LRUCache[K, tuple[V, int]] = LRUCache(size_bytes_max, getsizeof=itemgetter(1))
         self._lock = threading.Lock()
 
     def get(self, key: K) -> V | None:
         with self._lock:
-            if (entry := self._entries.get(key)) is None:
-                return None
-            self._entries.move_to_end(key)
-            return entry[0]
+            return self._entries.get(key, (None, 0))[0]
 
     def put(self, key: K, value: V, size_bytes: int) -> None:
         """Cache the value, unless the key is already cached or the value is larger than the whole cache."""
-        with self._lock:
-            if key in self._entries or size_bytes > self._size_bytes_max:
-                return
-            self._entries[key] = value, size_bytes
-            self._size_bytes += size_bytes
-            while self._size_bytes > self._size_bytes_max:
-                _, (_, dropped_bytes) = self._entries.popitem(last=False)
-                self._size_bytes -= dropped_bytes
+        with self._lock, suppress(ValueError):  # cachetools raises it for a value that is too large.
+            self._entries.setdefault(key, (value, size_bytes))
