@@ -37,6 +37,7 @@ USERS = {
     "langgraph": ("aip/adapters/langgraph", "aip/adapters/langchain"),
     "openai": ("aip/adapters/vendors/chat_completions.py", "aip/adapters/vendors/vendor_embeddings.py"),
     "openai-agents": ("aip/adapters/openai_agents",),
+    "opa-server": ("aip/protocols/opa/regorus.py",),
     "otel": ("aip/telemetry/otel.py", "aip/adapters/calls/application_spans.py"),
     "postgres": ("aip/consensus/postgres/database.py", "aip/base/formats/postgres_url.py"),
     "pydantic-ai": ("aip/adapters/pydantic_ai",),
@@ -160,6 +161,20 @@ def test_each_hooked_framework_is_capped_at_a_minor_version() -> None:
     for extra in ("langgraph", "openai-agents", "pydantic-ai"):
         for name, wanted in declared(extra).items():
             assert re.search(r"<\d+\.\d+", str(wanted.specifier)), name
+
+
+def test_each_library_with_a_private_import_is_capped_at_a_minor_version() -> None:
+    """A minor release may move a private name. A type checker's imports count too."""
+    required = {name: one for extra in (*USERS, "") for name, one in declared(extra).items()}
+    private = {
+        provider_of(module)
+        for path in [*(ROOT / "aip").rglob("*.py"), *(ROOT / "actors").rglob("*.py")]
+        for module in imports_of(path.read_text())
+        if re.search(r"\._(?!_)", module)
+        and module.partition(".")[0] not in {"aip", "actors", *sys.stdlib_module_names}
+    }
+    assert "ray" in private
+    assert [name for name in private if not re.search(r"<\d+\.\d+|==", str(required[name].specifier))] == []
 
 
 def test_each_module_of_an_extra_comes_with_that_extra() -> None:

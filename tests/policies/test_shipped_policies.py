@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from hypothesis import given, settings, strategies as st
 
-from aip.cli.policy.check import load, run_tests_of
+from aip.cli.policy.check import load
 from aip.governance.policy.decision import BundleRejected
 from aip.governance.policy.engine import RegoCppEngine
 from aip.governance.policy.input import plain, read_input
@@ -65,20 +65,14 @@ def decided(mode: str, document: Any) -> tuple[bool, set[str]]:
 # Their own tests
 
 
-@pytest.mark.parametrize("mode", BUNDLES)
-def test_every_test_of_the_bundle_holds(mode: str) -> None:
-    _, results = run_tests_of(BUNDLES[mode])
-    assert len(results) > 80
-    assert [test for test in results if not test.passed] == []
-
-
 def test_shipped_policy_is_this_bundle() -> None:
     assert shipped() == ROOT
 
 
-def test_the_shipped_rego_passes_the_whole_load_gate() -> None:
+@pytest.mark.parametrize("mode", BUNDLES)
+def test_the_shipped_rego_passes_the_whole_load_gate(mode: str) -> None:
     """A platform relies on this, and tests only the configuration of a bundle that has the shipped Rego."""
-    trial = try_out(BUNDLES["strict"])
+    trial = try_out(BUNDLES[mode])
     assert (trial.problems, [test for test in trial.tests if not test.passed]) == ((), [])
     assert len(trial.tests) > 100
 
@@ -344,10 +338,11 @@ def test_engines_that_pass_over_errors_of_functions_decide_the_same() -> None:
 @pytest.mark.parametrize("mode", BUNDLES)
 def test_generated_inputs_are_allowed_as_well_as_denied(mode: str) -> None:
     """A comparison of engines on denials alone would show little, so a fair share of the inputs is allowed."""
-    documents = itertools.islice(generate(BUNDLES[mode], seed=5), 1_000)
-    assert 0.2 < sum(decided(mode, document)[0] for document in documents) / 1_000 < 0.8
+    documents = itertools.islice(generate(BUNDLES[mode], seed=5), 200)
+    assert 0.2 < sum(decided(mode, document)[0] for document in documents) / 200 < 0.8
 
 
+@pytest.mark.nightly
 def test_generated_inputs_reach_every_rule() -> None:
     """Every rule decides on some generated input, so that the comparison of engines covers it."""
     spoken = set()

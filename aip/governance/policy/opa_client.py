@@ -8,7 +8,8 @@ Many companies make authorisation decisions centrally. The `opa:` section of aip
       token: secret:OPA_TOKEN
 
 The server gets the same input as the local policy (`aip policy show --schema`), through `opa-python-client`. Without a URL no
-server is queried.
+server is queried. That library makes its own TLS context, which can trust no private authority. So for an https URL it speaks to
+a relay on loopback, and the relay opens the TLS connection with AIP's context.
 
     server's answer                 outcome for the effect
     true, or {"allow": true, ...}   allowed; obligations apply as those of the local policy do
@@ -29,7 +30,10 @@ from __future__ import annotations
 import asyncio
 import importlib
 import re
+import ssl
 from collections.abc import Callable
+from contextlib import AsyncExitStack, closing, suppress
+from functools import partial
 from typing import Annotated, Any, Protocol
 from urllib.parse import urlsplit
 
@@ -51,8 +55,9 @@ PACKAGE = "opa-python-client"
 ENGINE = "opa server"
 # The default deadline of a query, hundreds of times what a healthy nearby OPA server needs.
 DEADLINE_S = 0.5
-CONNECTIONS_MAX = 64  # The maximum concurrent queries. Others wait, which counts against their deadline.
+DEADLINE_S_MAX = 30
 QUERY = {"strict-builtin-errors": "true", "provenance": "true"}
+CHUNK_BYTES = 2**16
 PATH = re.compile(r"[A-Za-z_][A-Za-z0-9_]*(/[A-Za-z_][A-Za-z0-9_]*){0,31}\Z")
 
 
@@ -89,9 +94,9 @@ class OpaSettings(Section):
         Field(description="The bearer token.", examples=["secret:OPA_TOKEN"]),
     ] = None
     ca_file: Annotated[str, Field(description="Trusted instead of the system's authorities.")] = ""
-    deadline_s: Annotated[float, Field(gt=0, le=30, description="The time limit of one decision.")] = (
-        DEADLINE_S
-    )
+    deadline_s: Annotated[
+        float, Field(gt=0, le=DEADLINE_S_MAX, description="The time limit of one decision.")
+    ] = DEADLINE_S
 
     @model_validator(mode="after")
     def _is_whole(self) -> OpaSettings:
@@ -145,20 +150,35 @@ class OpaClient:
 
     def __init__(
         self,
-        client: Any,
+        make: Callable[..., Any],
+        resources: AsyncExitStack,
         settings: OpaSettings,
         breaker: Breaker,
         clock: Callable[[], float],
         secret: Callable[[str], str],
     ) -> None:
-        self._client = client
+        self._make = make  # It creates the library's client for a token.
+        self._resources = resources
+        self._clients: dict[str, Any] = {}  # By their tokens, oldest first.
+        resources.push_async_callback(self._close_clients, 0)
         self._settings = settings
         self._breaker = breaker
         self._clock = clock
         self._secret = secret
 
     async def close(self) -> None:
-        await self._client.close_connection()
+        await self._resources.aclose()
+
+    async def _client(self, token: str) -> Any:
+        """Return the library's client for a token, which may change. Queries in flight may still use the one before."""
+        if (client := self._clients.get(token)) is None:
+            client = self._clients[token] = await self._make(token=token).__aenter__()
+            await self._close_clients(2)
+        return client
+
+    async def _close_clients(self, kept: int) -> None:
+        while len(self._clients) > kept:
+            await self._clients.pop(next(iter(self._clients))).close_connection()
 
     async def decide(self, input: Any) -> Decision:
         """Query the OPA server for its decision. Raises `OpaUnanswered` on a timeout, an error or an open circuit."""
@@ -181,18 +201,19 @@ class OpaClient:
         return _read(answer, self._settings.path)
 
     async def _query(self, document: Any, token: str) -> _Answer:
-        if token:  # Set the token for each query, since secrets can change.
-            self._client._session.headers["Authorization"] = f"Bearer {token}"
         try:
             async with asyncio.timeout(self._settings.deadline_s):
-                answer = await self._client.query_rule(document, self._settings.path, query_params=QUERY)
+                client = await self._client(token)
+                answer = await client.query_rule(document, self._settings.path, query_params=QUERY)
             return msgspec.convert(answer, _Answer)
         except TimeoutError:
             raise OpaUnanswered(
                 f"the organisation's OPA server did not answer within {self._settings.deadline_s:g} s"
             ) from None
         except Exception as error:
-            reason = f"{type(error).__name__}: {error}"[:500]
+            # The text of an HTTP error would name the relay's address.
+            status = f"{error.status} {getattr(error, 'message', '')}" if hasattr(error, "status") else ""
+            reason = (status or f"{type(error).__name__}: {error}")[:500]
             raise OpaUnanswered(f"the organisation's OPA server failed: {reason}") from error
 
     def _record(self, began: float, *, ok: bool) -> None:
@@ -206,7 +227,6 @@ async def connect(
     """Create an OPA client without opening a connection. `secret` resolves `secret:NAME` references."""
     try:
         package: Any = importlib.import_module("opa_client")
-        web: Any = importlib.import_module("aiohttp")  # aiohttp is installed as a dependency of `opa_client`.
     except ImportError as error:
         require("opa", "the client of OPA")
         raise Unavailable("the client of OPA is not installed", hint=f"pip install {PACKAGE}") from error
@@ -216,14 +236,49 @@ async def connect(
         raise Unavailable(
             f"the CA file {settings.ca_file} cannot be trusted, since it failed to load: {error.strerror or error}"
         ) from error
-    client = package.AsyncOpaClient(retries=0)
-    client.root_url = f"{settings.url}/v1"
-    # Replace the library's session, which trusts only the system's certificate authorities.
-    client._session = web.ClientSession(
-        connector=web.TCPConnector(ssl=context, limit=CONNECTIONS_MAX),
-        timeout=web.ClientTimeout(total=None),  # `deadline_s` is the only timeout.
+    url, resources = urlsplit(settings.url), AsyncExitStack()
+    host, port = url.hostname or "", url.port or (443 if url.scheme == "https" else 80)
+    if url.scheme == "https":
+        relay = await asyncio.start_server(partial(_relay, host, port, context), "127.0.0.1", 0)
+        resources.callback(relay.abort_clients)
+        resources.callback(relay.close)
+        host, port = relay.sockets[0].getsockname()
+    make = partial(
+        package.AsyncOpaClient,
+        host=f"[{host}]" if ":" in host else host,
+        port=port,
+        version=f"{url.path}/v1".removeprefix("/"),
+        headers={"Host": url.netloc},
+        retries=0,
+        timeout=None,  # `deadline_s` is the only timeout.
     )
-    return owned_client(OpaClient(client, settings, breaker, clock, secret), OpaClient.close)
+    return owned_client(OpaClient(make, resources, settings, breaker, clock, secret), OpaClient.close)
+
+
+async def _relay(
+    host: str, port: int, context: ssl.SSLContext, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+) -> None:
+    """Carry one connection of the library to the server over TLS. If that cannot be reached, answer 502 with the cause."""
+    with closing(writer), suppress(OSError):  # The library reports a broken connection itself.
+        try:
+            async with asyncio.timeout(DEADLINE_S_MAX):
+                from_server, to_server = await asyncio.open_connection(host, port, ssl=context)
+        except OSError as error:
+            cause = " ".join(f"{type(error).__name__}: {error}".split())
+            writer.write(f"HTTP/1.1 502 {cause}\r\nConnection: close\r\nContent-Length: 0\r\n\r\n".encode())
+            while await reader.read(
+                CHUNK_BYTES
+            ):  # To close before the request is read would reset the connection.
+                pass
+        else:
+            await asyncio.gather(_copy(reader, to_server), _copy(from_server, writer))
+
+
+async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    with closing(writer), suppress(OSError):
+        while chunk := await reader.read(CHUNK_BYTES):
+            writer.write(chunk)
+            await writer.drain()
 
 
 def _read(answer: _Answer, path: str) -> Decision:

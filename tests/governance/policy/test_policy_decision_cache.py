@@ -322,7 +322,7 @@ def test_fields_that_are_not_read_change_no_decision(text: str, target: str, sub
     served = bundle(rules=text, tests=None)
     read = input_fields_read(served)
     engine = RegoCppEngine()
-    engine.load(served)
+    engine.load(bundle(rules=text.replace("} f", "}\nf"), tests=None))  # rego-cpp needs a line for each rule.
     values = {"target": target, "subject": subject}
     first = {party: dict.fromkeys(LEAVES, value) for party, value in values.items()}
     for party, leaf in ((party, leaf) for party in values for leaf in LEAVES if (party, leaf) not in read):

@@ -51,6 +51,7 @@ class Server:
     async def start(self) -> web.AppRunner:
         app = web.Application()
         app.router.add_post("/v1/data/{path:.*}", self._post)
+        app.router.add_post("/company/v1/data/{path:.*}", self._post)
         runner = web.AppRunner(app, shutdown_timeout=0.1)
         await runner.setup()
         await web.TCPSite(runner, "localhost", 0, ssl_context=self.context).start()
@@ -200,11 +201,22 @@ async def test_only_the_authority_that_is_named_is_trusted(tmp_path: Path) -> No
     one = Server(context)
     runner = await one.start()
     async with Asked(one, ca_file=str(certificate)) as opa:
+        assert all(
+            answer.allow for answer in await asyncio.gather(*(opa.decide(document()) for _ in range(5)))
+        )
         assert (await opa.decide(document())).allow
+    assert {f"https://{request.host}" for request in one.asked} == {one.url}
     async with Asked(one) as opa:
         with pytest.raises(OpaUnanswered, match="certificate"):
             await opa.decide(document())
     await runner.cleanup()
+
+
+async def test_a_url_may_have_a_path(server: Server) -> None:
+    server.url += "/company"
+    async with Asked(server) as opa:
+        assert (await opa.decide(document())).allow
+    assert server.asked[0].path == "/company/v1/data/aip/decision"
 
 
 # `opa:` of aip.yaml
