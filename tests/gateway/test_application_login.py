@@ -93,6 +93,20 @@ def test_the_applications_refusal_is_passed_on(browser):
     assert refused.headers["www-authenticate"] == "Bearer"
 
 
+def test_the_dependency_gets_the_parameters_of_the_mounts_path(platform):
+    seen = []
+
+    def user(tenant: str, request: Request):
+        seen.append((tenant, request.scope["route"].path))
+        return f"{tenant}-ada"
+
+    web = FastAPI()
+    web.mount("/t/{tenant}/aip", aip.routes(platform.home, app="shop", user=user, agents=[AGENT]))
+    with TestClient(web) as browser:
+        answer = browser.get(f"/t/acme{CONVERSATIONS}?tenant=other")
+    assert (answer.status_code, seen) == (200, [("acme", "/t/{tenant}/aip")])
+
+
 def test_the_dependency_runs_as_in_a_route_of_the_application(platform):
     class Expired(Exception):
         pass

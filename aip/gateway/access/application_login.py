@@ -2,8 +2,8 @@
 
 `user` is a FastAPI dependency. It runs as a small request of its own, which has ended before the gateway sees the real one. So
 a database session of the dependency is closed before a stream begins; on an ordinary route it would stay open until the end.
-The dependency sees the host application, its state, its `dependency_overrides` and its exception handlers, but no body. The
-user's name then reaches `AuthMiddleware` in the ASGI scope, which no client can write.
+The dependency sees the host application, its state, its `dependency_overrides`, its exception handlers and the parameters of
+the mount's path, but no body. The user's name then reaches `AuthMiddleware` in the ASGI scope, which no client can write.
 
 **Cross-site requests.** A browser adds its cookies to requests from any page. So a request with an unsafe method must not come
 from a page of another origin. The first row that fits decides:
@@ -32,6 +32,7 @@ from fastapi.routing import APIRoute
 from starlette.datastructures import Headers, MutableHeaders
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
+from starlette.routing import Mount
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from ...client.users import person_of
@@ -85,7 +86,7 @@ class ApplicationLogin:
         self._gateway, self._app, self._user = gateway, app, user
         self._uses = tuple(f"chat:{name}" for name in agents)
         self._origins = frozenset(map(origin_of, origins))
-        self._resolver: tuple[object, ASGIApp] = None, _resolver(user, None)
+        self._resolver: tuple[object, ASGIApp] = None, _resolver(user, None, None, ())
         self._slots: WeakKeyDictionary[object, asyncio.Semaphore] = WeakKeyDictionary()  # By event loop.
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -138,8 +139,9 @@ class ApplicationLogin:
         async def keep(message: Message) -> None:
             answer.append(message)
 
-        if self._resolver[0] is not (host := scope.get("app")):
-            self._resolver = host, _resolver(self._user, host)
+        place = scope.get("app"), scope.get("endpoint"), tuple(scope.get("path_params", ()))
+        if self._resolver[0] != place:
+            self._resolver = place, _resolver(self._user, *place)
         resolve = self._resolver[1]
         async with self._slots.setdefault(asyncio.get_running_loop(), asyncio.Semaphore(LOGINS_AT_ONCE)):
             try:
@@ -162,11 +164,22 @@ class ApplicationLogin:
             ) from None
 
 
-def _resolver(user: Callable[..., Any], host: object) -> ASGIApp:
-    """Return an ASGI app that appends the result of `user` to the list in its scope."""
+def _resolver(user: Callable[..., Any], host: object, mounted: object, parameters: Sequence[str]) -> ASGIApp:
+    """Return an ASGI app that appends the result of `user` to the list in its scope.
+
+    `host` has mounted the app `mounted` at a path with these `parameters`.
+    """
 
     async def note(request: Request, id: Any = Depends(user)) -> None:  # noqa: B008
         request.scope[_USER_ID].append(id)
 
     provider = host if hasattr(host, "dependency_overrides") else None
-    return AsyncExitStackMiddleware(APIRoute("/", note, dependency_overrides_provider=provider).app)
+    # FastAPI reads an argument from the path only if the route's own path names it, and otherwise from the client's query.
+    route = APIRoute(
+        "/" + "/".join(f"{{{name}}}" for name in parameters), note, dependency_overrides_provider=provider
+    )
+    mounts = (
+        mount for mount in getattr(host, "routes", ()) if isinstance(mount, Mount) and mount.app is mounted
+    )
+    shown, app = next(mounts, route), AsyncExitStackMiddleware(route.app)
+    return lambda scope, receive, send: app({"route": shown, **scope}, receive, send)
