@@ -125,10 +125,6 @@
 #  alone: 7d                              # How long effects continue without contact with headquarters.
 #  ca_file: ""                            # Trusted instead of the system's authorities.
 
-# The engines that evaluate the policy (SECURITY.md). A change takes effect at the next `aip policy reload` or `aip up`.
-#policy:
-#  engine: both                           # both: regorus decides once it agrees with rego-cpp. rego-cpp: regorus is never loaded. [one of both, rego-cpp]
-
 # Your organisation's OPA server, which must also allow each effect.
 #opa:
 #  url: "https://opa.example.com:8181"    # The server's URL.

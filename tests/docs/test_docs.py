@@ -320,7 +320,6 @@ def test_no_word_that_works_is_listed_as_reserved(section: str) -> None:
     [
         "check",
         "check-console",
-        "generate/certificate",
         "generate/dashboards",
         "generate/locks",
         "generate/reference",

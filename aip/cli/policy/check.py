@@ -202,15 +202,9 @@ class LoadedPolicy:
 
 def load(bundle: Bundle) -> LoadedPolicy:
     """Load a policy into an engine, without running its tests."""
-    from ...governance.policy.decision import BundleRejected
-    from ...governance.policy.engine import RegoCppEngine
-    from ...governance.policy.load_gate import missing_functions
+    from ...governance.policy.load_gate import ready_engine
 
-    engine = RegoCppEngine()
-    if missing := list(missing_functions(bundle, engine)):
-        raise BundleRejected(missing[0], problems=missing)
-    engine.load(bundle)
-    return LoadedPolicy(bundle, engine)
+    return LoadedPolicy(bundle, ready_engine(bundle))
 
 
 # Commands -------------------------------------------------------------------------------------------------------------

@@ -202,8 +202,10 @@ def tests_of(bundle: Bundle) -> list[tuple[Module, str]]:
 
 
 def ready_engine(bundle: Bundle) -> RegoCppEngine:
-    """Return an engine that has loaded and compiled a bundle, which must have passed the gate."""
+    """Return an engine that has loaded and compiled a bundle, without running its tests. Raises `BundleRejected`."""
     engine = RegoCppEngine()
+    if missing := list(missing_functions(bundle, engine)):
+        raise BundleRejected(missing[0], problems=missing)
     engine.load(bundle)
     decide(engine, {}, id="warm")  # The first decision compiles everything. Its result is ignored.
     return engine
@@ -255,7 +257,9 @@ def _watch_memory() -> None:
 
 def main() -> None:
     threading.Thread(target=_watch_memory, daemon=True).start()
-    trial = examine(unpack(sys.stdin.buffer.read()))
+    trial = examine(bundle := unpack(sys.stdin.buffer.read()))
+    if not trial.problems:
+        ready_engine(bundle)  # The cells will do this too, and must survive it.
     sys.stdout.buffer.write(b"\n" + msgspec.json.encode(trial) + b"\n")
 
 

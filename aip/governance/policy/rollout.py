@@ -149,7 +149,8 @@ def activate(
     if config is None:
         refuse_unnamed_base(home, bundle_path, bundle)
     first = bundles.read(shipped())
-    pass_gate(bundle, first)
+    if bundle.digest != first.digest:  # The shipped policy is known to pass, so a new home starts sooner.
+        pass_gate(bundle, first)
     place = folder(home)
     with _locked(place):
         versions = load_versions(place)

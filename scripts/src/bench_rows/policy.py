@@ -91,12 +91,12 @@ def questions(count: int) -> list[Input]:
 
 
 def rows() -> list[Row]:
-    asked, shipped = questions(ASKED), ready_engine(read(SHIPPED))
+    asked, table = questions(ASKED), ready_engine(sixteen_rules())
     return [
-        *_uncached("shipped policy", shipped, asked, GOAL_US),
+        *_uncached("shipped policy", ready_engine(read(SHIPPED)), asked, GOAL_US),
         *_uncached("a single rule", ready_engine(from_files({"rule.rego": SINGLE})), asked, GOAL_US),
-        *_uncached(f"decision, {RULES} rules, {AGENTS} agents", ready_engine(sixteen_rules()), asked, None),
-        measured(BENCH, "decision from the cache", _cached(shipped, asked[:100]), "µs", goal=3.0),
+        *_uncached(f"decision, {RULES} rules, {AGENTS} agents", table, asked, None),
+        measured(BENCH, "decision from the cache", _cached(table, asked[:100]), "µs", goal=3.0),
         measured(BENCH, "reload: gate, engine, first decision", _reload_ms(), "ms", goal=250.0),
         measured(
             BENCH, ROLLBACK, asyncio.run(_rollback_ms()), "ms", goal=1_000.0, note="shipped policy, wall time"

@@ -60,14 +60,14 @@ def test_default_policy_never_replaces_a_concurrently_activated_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The preparation of a policy takes seconds, during which `aip policy reload` may activate another one."""
-    home, pass_gate = Home(tmp_path), rollout.pass_gate
+    home, check = Home(tmp_path), rollout.refuse_unnamed_base
 
     def overtaken(*arguments: Any, **options: Any) -> Any:
-        monkeypatch.setattr(rollout, "pass_gate", pass_gate)
+        monkeypatch.setattr(rollout, "refuse_unnamed_base", check)
         rollout.activate(home, rollout.shipped(), rollout.shipped() / "strict" / "config.json")
-        return pass_gate(*arguments, **options)
+        return check(*arguments, **options)
 
-    monkeypatch.setattr(rollout, "pass_gate", overtaken)
+    monkeypatch.setattr(rollout, "refuse_unnamed_base", overtaken)
     assert rollout.ensure_active(home) == rollout.load_versions(rollout.folder(home)).active
     found = rollout.active_bundle(home)
     assert found is not None
