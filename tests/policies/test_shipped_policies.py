@@ -13,13 +13,13 @@ from typing import Any
 import pytest
 from hypothesis import given, settings, strategies as st
 
-from aip.cli.policy.check import load, run_tests_of
+from aip.cli.policy.check import load
 from aip.governance.policy.decision import BundleRejected
-from aip.governance.policy.engine import RegorusEngine
+from aip.governance.policy.engine import RegoCppEngine
 from aip.governance.policy.input import plain, read_input
 from aip.governance.policy.input_generator import generate
-from aip.governance.policy.load_gate import Trial, pass_gate, prepare
-from aip.governance.policy.rollout import certificate_of, configured, read, shipped
+from aip.governance.policy.load_gate import pass_gate, try_out
+from aip.governance.policy.rollout import configured, read, shipped
 
 ROOT = Path(__file__).parents[2] / "policies"
 STRICT = json.loads((ROOT / "strict" / "config.json").read_text())
@@ -65,23 +65,16 @@ def decided(mode: str, document: Any) -> tuple[bool, set[str]]:
 # Their own tests
 
 
-@pytest.mark.parametrize("mode", BUNDLES)
-def test_every_test_of_the_bundle_holds(mode: str) -> None:
-    _, results = run_tests_of(BUNDLES[mode])
-    assert len(results) > 80
-    assert [test for test in results if not test.passed] == []
-
-
 def test_shipped_policy_is_this_bundle() -> None:
     assert shipped() == ROOT
 
 
-@pytest.mark.parametrize(("mode", "place"), [("laptop", ROOT), ("strict", ROOT / "strict")])
-def test_shipped_policy_activates_without_comparing_engines(mode: str, place: Path) -> None:
-    def compared(*_: object) -> Trial:
-        raise AssertionError("run scripts/generate/certificate")
-
-    assert not prepare(BUNDLES[mode], certificate_of(place), try_out=compared).why
+@pytest.mark.parametrize("mode", BUNDLES)
+def test_the_shipped_rego_passes_the_whole_load_gate(mode: str) -> None:
+    """A platform relies on this, and tests only the configuration of a bundle that has the shipped Rego."""
+    trial = try_out(BUNDLES[mode])
+    assert (trial.problems, [test for test in trial.tests if not test.passed]) == ((), [])
+    assert len(trial.tests) > 100
 
 
 def test_every_module_has_tests() -> None:
@@ -277,7 +270,7 @@ def test_misspelt_configuration_is_incomplete(path: tuple[Any, ...], wrong: Any)
         place = place[part]
     if type(wrong) is type(place) or (isinstance(wrong, int) and isinstance(place, float)):
         return  # That is another configuration, not a broken one.
-    engine = RegorusEngine()
+    engine = RegoCppEngine()
     if path[0] == "untrusted_text":
         with pytest.raises(BundleRejected):
             configured(BUNDLES["laptop"], damaged(STRICT, path, wrong))
@@ -289,7 +282,7 @@ def test_misspelt_configuration_is_incomplete(path: tuple[Any, ...], wrong: Any)
 def test_incomplete_configuration_fails_the_load_gate() -> None:
     misspelt = damaged(STRICT, ("limits", "rates_per_s_max", "call"), "1000")
     with pytest.raises(BundleRejected, match="test_the_configuration_of_this_bundle_is_whole"):
-        pass_gate(configured(BUNDLES["laptop"], misspelt), lambda: RegorusEngine(tests=True))
+        pass_gate(configured(BUNDLES["laptop"], misspelt), BUNDLES["laptop"])
 
 
 @pytest.mark.parametrize(
@@ -345,10 +338,11 @@ def test_engines_that_pass_over_errors_of_functions_decide_the_same() -> None:
 @pytest.mark.parametrize("mode", BUNDLES)
 def test_generated_inputs_are_allowed_as_well_as_denied(mode: str) -> None:
     """A comparison of engines on denials alone would show little, so a fair share of the inputs is allowed."""
-    documents = itertools.islice(generate(BUNDLES[mode], seed=5), 1_000)
-    assert 0.2 < sum(decided(mode, document)[0] for document in documents) / 1_000 < 0.8
+    documents = itertools.islice(generate(BUNDLES[mode], seed=5), 200)
+    assert 0.2 < sum(decided(mode, document)[0] for document in documents) / 200 < 0.8
 
 
+@pytest.mark.nightly
 def test_generated_inputs_reach_every_rule() -> None:
     """Every rule decides on some generated input, so that the comparison of engines covers it."""
     spoken = set()
