@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from aip.base.ids import escaped, event_queue
+from aip.base.ids import event_queue, stored_key
 from aip.base.principals import trigger_id
 from aip.errors import AIPError, NotFound, PlatformUnavailable
 from aip.governance.projects import Role
@@ -61,7 +61,7 @@ class BrokerTriggers:
 
             to, capability, arguments = event_queue(name_of(trigger.delivers, event)), "", {"data": event}
         else:
-            to = escaped(f"{record.name}/{trigger.key or f'event-{id}'}")
+            to = f"{record.name}/{stored_key(record.name, trigger.key or f'event-{id}')}"
             capability, arguments = call_of(trigger, record.manifest, event)
         async with store.joined() as cell:
             claims = Claims(person, Role.named(trigger.role).included, (), tenant)

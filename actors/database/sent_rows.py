@@ -121,7 +121,7 @@ class SentRows:
             sent = msgspec.msgpack.decode(content, type=inbox.Sent)
             kind, _, key = sent.target.partition("/")
             is_whole = is_channel(sent.target) or "@" in kind or not key
-            address = escaped(sent.target if is_whole else resolve(sent.target, types))
+            address = escaped(sent.target) if is_whole else resolve(escaped(sent.target), types)
             tenant = project_of(address)
             if sent.key:
                 warn_of_other_account(sent.by, f"user:{user_name()}")

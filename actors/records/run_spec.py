@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from aip.base.ids import KEY, SERVED_BY, key_of, served_key
+from aip.base.ids import KEY, SERVED_BY, WELL_KNOWN, served_key, stored_key
 from aip.base.system.private_file import sync_folder
 from aip.errors import Corrupt, NotFound, UsageError
 from aip.governance.projects import Demand, Role
@@ -292,10 +292,12 @@ def keys_of(plan: Plan, inputs: Any) -> dict[str, str]:
             value = agent.key.evaluate({"inputs": inputs})
             is_name = isinstance(value, int | str) and not isinstance(value, bool)
             try:
-                keys[name] = key_of(str(value) if is_name else "")
+                keys[name] = stored_key(
+                    "memory" if agent.use == WELL_KNOWN["memory"] else "", str(value) if is_name else ""
+                )
             except UsageError as error:
                 raise UsageError(
-                    f"invalid key: agents.{name}.key is {error.message}", hint=error.hint
+                    f"invalid key: agents.{name}.key: {error.message}", hint=error.hint
                 ) from None
     return keys
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from aip.migrations.agent_keys import former_addresses
 from aip.migrations.stored_code import has_v1_code
 from aip.orchestration.machine.run_lifecycle import BY_KILL_ORDER
 from aip.orchestration.stored_runs import last_view
@@ -20,7 +21,8 @@ def service_of(spec: RunSpec) -> Service:
         from aip.migrations.plans import stored_plan  # Imported late: the import is slow and rarely needed.
 
         plan = stored_plan(spec.plan_source, spec.plan_file)
-        addresses = tuple(map(Addresses(spec, plan).of, keyed))
+        own = map(Addresses(spec, plan).of, keyed)
+        addresses = tuple(address for agent in own for address in (agent, *former_addresses(agent)))
     pool = service_pool_name(spec.project, spec.plan)
     return Service(
         spec.plan,

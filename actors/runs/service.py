@@ -37,6 +37,7 @@ from aip.errors import (
     Upgraded,
     UsageError,
 )
+from aip.migrations.agent_keys import former_addresses
 from aip.orchestration.machine.run_lifecycle import RunState
 from aip.orchestration.plan import Plan
 from aip.runtime import codec
@@ -235,7 +236,8 @@ class ServiceAgent(Agent):
         That error must not reach the caller, who would then call the new address directly and bypass the run.
         """
         address = moved.details["address"]
-        if moves >= MOVES_MAX or address.partition("/")[2] != envelope.recipient.partition("/")[2]:
+        has_same_key = address.partition("/")[2] == envelope.recipient.partition("/")[2]
+        if moves >= MOVES_MAX or not (has_same_key or address in former_addresses(envelope.recipient)):
             raise AgentLost(
                 "the service was updated too many times during this call", hint="call again"
             ) from None

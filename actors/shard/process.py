@@ -26,6 +26,7 @@ import msgspec
 
 from aip.base.ids import is_guarded, project_of, served_parts
 from aip.errors import AIPError, to_record
+from aip.migrations.agent_keys import former_agent
 from aip.runtime.delivery.frame_auth import SenderNotAllowed
 from aip.runtime.delivery.peer_identity import PEER, VISITOR
 from aip.runtime.delivery.placement import Membership
@@ -144,6 +145,9 @@ class CheckpointShard(Process):
         answers: list[Activated] = []
         for agent, cell, epoch, force in activations:
             _only(agent, cell)
+            if former := former_agent(self._table, agent):
+                answers.append(Activated(successor=former))
+                continue
             self._keep(decide_respelling(self._table, agent))
             if may_have_twins(self._table, agent) and (
                 hindrance := await self._twins.before_start(agent, cell, epoch, force)

@@ -56,17 +56,17 @@ class Context:
     @property
     def agent(self) -> str:
         """This agent's address, `type@digest/key`."""
-        return (self._turn.is_durable and self._turn.keys.twin) or self._turn.agent
+        return ids.as_written((self._turn.is_durable and self._turn.keys.twin) or self._turn.agent)
 
     @property
     def agent_key(self) -> str:
         """This agent's key as its callers write it: `A17` for `order/A17`. A replica, a sub-agent and `order/any` have ""."""
-        return "" if (key := ids.key_as_written(self.agent)) == ids.ANY else key
+        return "" if (key := ids.key_as_written(ids.escaped(self.agent))) == ids.ANY else key
 
     @property
     def sender(self) -> str:
         """The address of the sender of the message that this turn handles."""
-        return self._turn.sender
+        return ids.as_written(self._turn.sender)
 
     @property
     def run(self) -> str:
@@ -286,7 +286,7 @@ class Context:
                 f"cancel_timer: {key!r} is not a valid key",
                 hint="pass the `key` that you passed to `ctx.send`",
             )
-        await self._turn.send(self.agent, {}, "aip.cancel_timer", {"key": key, "cancels": True})
+        await self._turn.send(ids.escaped(self.agent), {}, "aip.cancel_timer", {"key": key, "cancels": True})
 
     def stream(
         self,
@@ -578,8 +578,9 @@ class Context:
         Raises:
             UsageError: This activation has reached its limit of spawned agents.
         """
-        key = ids.key_of(key) if key and "@" in key else key
-        return await self._turn.spawn(kind if isinstance(kind, str) else ids.type_name(kind), key)
+        name = kind if isinstance(kind, str) else ids.type_name(kind)
+        key = key and ids.escaped(f"{ids.base_type(name)}/{key}").partition("/")[2]
+        return ids.as_written(await self._turn.spawn(name, key))
 
     async def kill(self, target: str, reason: str = "") -> None:
         """Issue a kill order, which is in force and on disk when this returns. Only people can revoke it.
@@ -874,7 +875,7 @@ class Context:
             name: The memory's name. The default is this agent's key, so `guestbook/ada` uses the memory `ada`. Within a run,
                 the default is the agent's name in the plan, so different runs share that memory.
         """
-        return AgentRef(self, ids.memory_address(self._turn.agent, name))
+        return AgentRef(self, ids.as_written(ids.memory_address(self._turn.agent, name)))
 
     def tool(self, name: str) -> AgentRef:
         """Return a proxy for a tool server in the plan's `tools:`, as in `await ctx.tool("git").git_log(repo_path=".")`.

@@ -10,8 +10,17 @@ An agent of a run has the key `RUN.NAME.REPLICA`, where NAME is its name in the 
 `RUN.NAME:KEY`, where KEY is the key that its callers use. Agents of one class that are configured differently have different
 types: `reviewer.1a2b3c4d@…` and `reviewer.5e6f7a8b@…`.
 
-A caller may write an e-mail address as a key. Each entrance to the platform passes addresses through `escaped`, so that an `@`
-in an address always begins the name of a pool. `key_as_written` reverses that.
+A caller may write any text as a key. Each entrance to the platform passes an address through `escaped` once, which gives each
+key a stored spelling of its own. So an `@` in a stored address always begins the name of a pool.
+
+    key as written       stored as              because
+    A17, id=42           the same               it is plain
+    ada@example.org      ada=40example.org      it has an `@` (`key_of`); so is every name of a memory
+    Zoë K/7              Zo~C3~AB~20K~2F7       it has other characters; no plain key has a `~`
+    ada=40example.org    ada~3D40example.org    it reads like the stored spelling of another key
+
+A *complete* address, whose type has a code digest, comes from AIP and already holds the stored spelling. So do the keys that AIP
+makes for the agents of runs and conversations.
 
 Ids sort by time: 48 bits of milliseconds, then 40 random bits, in Crockford's base 32 (the alphabet of the ULID spec).
 
@@ -34,10 +43,15 @@ from ..errors import NotFound, UsageError
 COUNCIL = "council:"  # The prefix that marks a council's name among the approvers of an approval gate.
 PROJECT = re.compile(r"[a-z][a-z0-9-]{0,23}\Z")  # Project names appear in socket paths, which must be short.
 TYPE = re.compile(r"[a-z][a-z0-9_.-]{0,62}(@([a-z][a-z0-9-]{0,23}\.)?[0-9a-f]{12})?\Z")
-KEY = re.compile(r"[A-Za-z0-9=][A-Za-z0-9_.:+=-]{0,127}\Z")
+SPELLED_CHARS_MAX = 250  # The limit for a stored key with a `~`, which may still name a folder.
+KEY = re.compile(
+    r"[A-Za-z0-9=][A-Za-z0-9_.:+=-]{0,127}\Z"
+    rf"|(?=.*~)(?=[^_.:+-].{{0,{SPELLED_CHARS_MAX - 1}}}\Z)(?:[A-Za-z0-9_.:+=-]|~[0-9A-F]{{2}})+\Z"
+)
 CAPABILITY = re.compile(r"[a-z][a-z0-9_]{0,62}(\.[a-z][a-z0-9_]{0,62}){0,3}\Z")
 RUN = re.compile(r"r-[0-9a-hjkmnp-tv-z]{18}\Z")
 ANY = "any"  # The key in `type/any`: the address that callers use if any agent of the type will do.
+ANY_RUN = "r-" + "0" * 18  # Stands for the id of a run where only its length matters.
 LAST = "last"  # Selects the newest run on the command line.
 OWN_CODE = "aip."  # The prefix of built-in classes in the `use:` of a plan's agents.
 WELL_KNOWN = {"memory": "aip.memory:Memory"}  # Built-in agents with well-known addresses: type -> class.
@@ -81,8 +95,8 @@ _CONFIGURED = re.compile(r"\.[0-9a-f]{8}\Z")
 _VERSIONED = re.compile(r"([^/@]+@(?:[^/.]+\.)?)[0-9a-f]{12}(/.*)")
 _NO_VERSION = "0" * 12
 _UNSAFE = re.compile(r"[^A-Za-z0-9_.:+-]|\A[^A-Za-z0-9]|\Ar(?=-[0-9a-hjkmnp-tv-z]{18}\.)")
-_ILLEGAL = re.compile(r"[^A-Za-z0-9_.:+=-]")
-_ESCAPED = re.compile(r"(?:=[0-9A-F]{2})+")
+_SPELLED_OUT = re.compile(rf"{_UNSAFE.pattern}|(?<![^:])c(?=hild-[0-9]-[0-9a-f]{{16}}\Z)")
+_ESCAPED = re.compile(r"(?:[=~][0-9A-F]{2})+")
 ID_RANDOM_BITS = 40
 PERSONS_MAX = 10_000  # The size of the cache of persons' addresses.
 _BASE32 = "0123456789abcdefghjkmnpqrstvwxyz"
@@ -133,19 +147,21 @@ def key_of(name: str) -> str:
     hexadecimal digits. The keys of a run's agents begin with a run id. If `name` begins that way too, its first character is
     escaped. Raises `UsageError` if the name is empty or too long.
     """
-    try:
-        key = _UNSAFE.sub(
-            lambda match: "".join(f"={byte:02X}" for byte in match[0].encode()),
-            unicodedata.normalize("NFC", name),
-        )
-    except UnicodeEncodeError:
-        raise UsageError(f"not a name: {name!r}", hint="it contains an unpaired surrogate") from None
+    key = _spelled(unicodedata.normalize("NFC", name), _UNSAFE, "=")
     if not KEY.match(key):
         problem = f"a name of {len(name)} characters" if name else "an empty name"
         raise UsageError(
             problem, hint="write 1 to 128 letters and digits; any other character counts as three or more"
         )
     return key
+
+
+def _spelled(text: str, unsafe: re.Pattern[str], mark: str) -> str:
+    """Write each byte of the `unsafe` characters as `mark` and two hexadecimal digits."""
+    try:
+        return unsafe.sub(lambda match: "".join(f"{mark}{byte:02X}" for byte in match[0].encode()), text)
+    except UnicodeEncodeError:
+        raise UsageError(f"not a name: {text!r}", hint="it contains an unpaired surrogate") from None
 
 
 @lru_cache(PERSONS_MAX)
@@ -155,20 +171,76 @@ def sender_of(person: str) -> str:
 
 
 def name_of_key(key: str) -> str:
-    """Decode a key to its name; the inverse of `key_of`."""
+    """Decode all escapes in a key; the inverse of `key_of`."""
     return _ESCAPED.sub(
-        lambda match: bytes.fromhex(match[0].replace("=", "")).decode("utf-8", "replace"), key
+        lambda match: bytes.fromhex(re.sub("[=~]", "", match[0])).decode("utf-8", "replace"), key
     )
 
 
-def escaped(address: str) -> str:
-    """Encode a key that has an `@` with `key_of`: `customer/ada@example.org` becomes `customer/ada=40example.org`.
+def stored_key(kind: str, key: str) -> str:
+    """Return the spelling in which an address of the type `kind` holds `key`. No other key has that spelling.
 
-    Any other address, a queue, a topic or a URL is returned unchanged. An `=` in such a key is encoded too, so two e-mail
-    addresses never share an agent. Raises `UsageError` if the key is too long.
+    Raises `UsageError` if the key is empty or too long.
+    """
+    is_name = "@" in key or base_type(kind) in WELL_KNOWN
+    with suppress(UsageError):
+        if is_name and name_of_key(named := key_of(key)) == key:
+            return named
+    stored = _spelled(key, _SPELLED_OUT, "~")
+    # A service writes a dot as `=2E`, so a key that has those characters is not plain.
+    is_plain = stored.replace("~3D", "=") == key and "=2E" not in key and _written(kind, key) == key
+    if is_plain and not is_name and KEY.match(key):
+        return key
+    if not KEY.match(stored):
+        raise UsageError(
+            f"the key {key[:80]!r} is too long: {len(stored)} characters as it is stored"
+            if key
+            else "the key is empty",
+            hint=f"write 1 to 128 letters and digits, or up to {SPELLED_CHARS_MAX} bytes with each byte of another character "
+            "counted as three",
+        )
+    return stored
+
+
+def _written(kind: str, stored: str) -> str:
+    """Return the key that is spelled `stored`; the inverse of `stored_key`."""
+    name = name_of_key(stored)
+    if "~" in stored:
+        return name
+    with suppress(UsageError):
+        is_name = "@" in name or base_type(kind) in WELL_KNOWN
+        if is_name and key_of(name).replace("=2E", ".") == stored.replace("=2E", "."):
+            return name
+    return stored
+
+
+def escaped(address: str, *, may_be_stored: bool = False) -> str:
+    """Return an address with the stored spelling of its key: `customer/Ada L` becomes `customer/Ada~20L`.
+
+    A queue, a topic, a URL and an address that AIP has made are returned unchanged. With `may_be_stored`, so is any address that
+    could be the result of this function. Raises `UsageError` if the key is too long.
     """
     kind, _, key = address.partition("/")
-    return f"{kind}/{key_of(key)}" if "@" in key and not (is_channel(kind) or kind.endswith(":")) else address
+    is_kept = _has_no_key(address) or (KEY.match(key) and (may_be_stored or _is_made(address)))
+    return address if is_kept else f"{kind}/{stored_key(kind, key)}"
+
+
+def as_written(address: str) -> str:
+    """Return the address that a caller writes to reach a stored one; the inverse of `escaped`."""
+    kind, _, key = address.partition("/")
+    return address if _has_no_key(address) or _is_made(address) else f"{kind}/{_written(kind, key)}"
+
+
+def _has_no_key(address: str) -> bool:
+    kind, _, key = address.partition("/")
+    return not key or is_channel(kind) or kind.endswith(":")
+
+
+def _is_made(address: str) -> bool:
+    """Return whether the address has a form that only AIP makes, in which the key has its stored spelling."""
+    kind = type_of(address)
+    is_other_party = kind in ("client", "run") or is_guarded(kind)
+    return "@" in kind or is_other_party or not is_standing(address) or bool(_OF_CONVERSATION.search(address))
 
 
 def key_as_written(address: str) -> str:
@@ -176,15 +248,11 @@ def key_as_written(address: str) -> str:
 
     Return "" for an agent whose run has made up its key, such as a replica or a sub-agent.
     """
-    keys = (address.partition("/")[2],) if is_standing(address) else served_parts(address)[2]
-    if not keys or _CHILD.search(address):
+    if _CHILD.search(address):
         return ""
-    name = name_of_key(keys[0])
-    # A caller may have written other escapes by hand. They stay, because the decoded key would name another agent.
-    with suppress(UsageError):
-        if "@" in name and key_of(name).replace("=2E", ".") == keys[0].replace("=2E", "."):
-            return name
-    return keys[0]
+    if is_standing(address):
+        return _written(address, address.partition("/")[2])
+    return next((_written("", key) for key in served_parts(address)[2]), "")
 
 
 def well_known(name: str, project: str = "") -> str:
@@ -195,21 +263,16 @@ def well_known(name: str, project: str = "") -> str:
 def served_key(run: str, name: str, key: str) -> str:
     """Return the key `RUN.NAME:KEY` for the full address of a service's agent.
 
-    Clients call that agent by the short address `PLAN.NAME/KEY`. Raises `UsageError` if `key` is invalid or too long.
+    Clients call that agent by the short address `PLAN.NAME/KEY`. Raises `UsageError` if the stored `key` is too long.
     """
     # Escape the dots in `key`. `ctx.spawn` names a child agent by appending a dot and a suffix to the parent's key. So a key
     # with a plain dot would look like a child's key.
     served = f"{run}.{name}:{key.replace('.', '=2E')}"
     if KEY.match(served):
         return served
-    if illegal := _ILLEGAL.search(key):
-        raise UsageError(
-            f"the key {key[:80]!r} of the agent `{name}` has the character {illegal[0]!r}, which no key may have",
-            hint="use letters, digits and _ . : + = -, or an e-mail address",
-        )
     raise UsageError(
         f"the key {key[:80]!r} is too long for an address of the agent `{name}`",
-        hint=f"use up to {127 - len(run) - len(name) - 1} characters; a dot or an @ is escaped, and counts as three",
+        hint=f"use up to {127 - len(run) - len(name) - 1} letters and digits; a dot or an @ counts as three",
     )
 
 
@@ -256,7 +319,7 @@ def event_queue(name: str) -> str:
             hint=f"write 1 to {EVENT_CHARS_MAX} visible characters without spaces around them, such as paid:A17",
         )
     plain = unicodedata.normalize("NFC", name)
-    key = _UNSAFE.sub(lambda match: "".join(f"={byte:02X}" for byte in match[0].encode()), plain)
+    key = _spelled(plain, _UNSAFE, "=")
     if len(key) > 100:
         import hashlib
 
@@ -298,6 +361,8 @@ def memory_address(agent: str, name: str | None = None) -> str:
             key = agent.partition("/")[2]
         else:
             key = match[1] if _CHILD.search(agent) else (match[2] or match[1]).replace("=2E", ".")
+        if not _is_made(f"/{key}"):
+            key = stored_key("memory", _written(agent if match is None else "", key))
     else:
         key = key_of(name)
     # If `agent` has no `@DIGEST`, as in tests, the memory's address has none either.

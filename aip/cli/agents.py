@@ -310,7 +310,7 @@ def _show_parts(session: Session, parts: Iterator[Any]) -> None:
 @click.option("--project", metavar="NAME", default="", help="The service's project, if it is not your own.")
 def choose(session: Session, address: str, keep: str, project: str) -> None:
     """Choose the state of a service's agent whose twin has a state too. The agent keeps the effects of both."""
-    from ..base.ids import escaped, project_of
+    from ..base.ids import project_of
     from ..runtime import codec
     from ..runtime.durable.state_marks import state_in
     from .twins import stored_conflicts
@@ -319,7 +319,7 @@ def choose(session: Session, address: str, keep: str, project: str) -> None:
     conflicts = [
         conflict
         for conflict in stored_conflicts(session.home)
-        if not address or (conflict.name, project_of(conflict.agent)) == (escaped(address), project)
+        if not address or (conflict.name, project_of(conflict.agent)) == (address, project)
     ]
     if keep and not address:
         raise UsageError("--keep needs the agent's address", hint="list the agents with `aip agents choose`")

@@ -11,7 +11,7 @@ from typing import Any
 
 import click
 
-from ..base.ids import ANY, key_of
+from ..base.ids import ANY, well_known
 from ..errors import UsageError
 from .framework import text
 from .framework.command import CommandGroup
@@ -24,7 +24,7 @@ PAGE = 1_000  # The number of items requested per call: the maximum that one ans
 @contextmanager
 def _memory(name: str, key: str = "") -> Iterator[Callable[..., Any]]:
     """Yield a function that calls a memory's capabilities, leaving out empty arguments."""
-    address = f"memory/{key or key_of(name)}"
+    address = f"{well_known('memory')}/{key}" if key else f"memory/{name}"
     with current_session().started_platform() as platform:
 
         def call(capability: str, **arguments: Any) -> Any:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from ..base.ids import is_channel
+from ..base.ids import as_written, is_channel
 from ..errors import AIPError, UsageError
 from ..runtime.waits import how_to_resolve
 from .framework import text
@@ -44,9 +44,10 @@ STATES = (
 
 def _agent(row: Row) -> str:
     kind, _, key = str(row["recipient"]).partition("/")
+    address = as_written(f"{kind.partition('@')[0]}/{key}")
     capability = f".{row['capability']}" if row["capability"] else ""  # Queues and topics have no capability.
     cleans = f" (clean-up of {row['clean_up_of']})" if "clean_up_of" in row else ""
-    return f"{kind.partition('@')[0]}/{key}{capability}{cleans}"
+    return f"{address}{capability}{cleans}"
 
 
 COLUMNS = (

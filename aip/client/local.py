@@ -27,9 +27,10 @@ from aip.actors.ipc.request import TIMEOUT_S
 from aip.actors.records.platform import PlatformRecord, check_client_version
 from aip.actors.records.running import find
 
-from ..base.ids import escaped, is_channel
+from ..base.ids import escaped, is_channel, stored_key
 from ..base.system.database_health import problem_of, refuse_if_stalled
 from ..errors import AIPError, PlatformUnavailable, UsageError
+from ..messaging.addresses import is_url
 from ..runtime.failure_selection import Selection
 from ..runtime.new_message import MADE_UP
 from ..storage import stores
@@ -443,12 +444,12 @@ class Platform(LocalConnection, PlatformAPI):
         """Qualify a type or an address with the code digest of its newest version, unless it already has a digest."""
         from aip.actors.records.name_resolution import resolve
 
-        return escaped(name if "@" in name.partition("/")[0] else resolve(name, self.types()))
+        return escaped(name) if "@" in name.partition("/")[0] else resolve(escaped(name), self.types())
 
     def _full(self, address: str) -> str:
         """Turn the address `TYPE/KEY` into `TYPE@DIGEST/KEY`, using the code digest of the type's newest version.
 
-        An address keeps its TYPE if it has no KEY, or if the TYPE already has a digest. An e-mail address as KEY is escaped.
+        An address keeps its TYPE if it has no KEY, or if the TYPE already has a digest. KEY gets its stored spelling.
         """
         kind, _, key = (address := escaped(address)).partition("/")
         if "@" in kind or not key:
@@ -941,7 +942,7 @@ class Platform(LocalConnection, PlatformAPI):
         return self.get(self.broker.subscriptions(topic))
 
     def _subscriber(self, to: str) -> str:
-        return to if is_channel(to) or "://" in to else self._full(to)
+        return to if is_channel(to) or is_url(to) else self._full(to)
 
     # Money and councils ---------------------------------------------------------------------------------------------
 
@@ -1004,7 +1005,7 @@ class Platform(LocalConnection, PlatformAPI):
         kind = next(iter(spec.types))
         check_keys_of_deployment(self, TypeRecord(kind, spec.pool, manifests[kind], time.time()))
         self.get(self.orchestrator.declare_pool(spec, manifests))
-        return f"{kind}/{key or 'any'}"
+        return f"{kind}/{stored_key(kind, key or 'any')}"
 
     def upgrade(
         self,
@@ -1039,6 +1040,8 @@ class Platform(LocalConnection, PlatformAPI):
         from .deployment import upgrade
         from .deployment.releases.source import code_of
 
+        if state not in ("now", "before"):
+            raise UsageError(f"a rollback has no state {state!r:.40}", hint="use now or before")
         before, project = state == "before", "" if project == DEFAULT else project
         if back:
             return upgrade.take_back(

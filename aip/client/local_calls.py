@@ -149,7 +149,7 @@ class Caller:
         `types` remembers the full name of each type, since resolving one takes a request to the registry.
         """
         try:
-            kind, _, key = (target := escaped(target)).partition("/")
+            kind, _, key = escaped(target).partition("/")
             if key and kind in types:
                 address = f"{types[kind]}/{key}"
             else:

@@ -699,7 +699,9 @@ def _part(name: str) -> str:
 
 
 def _path(address: str) -> str:
-    return "/".join(quote(part, safe="@") for part in address.split("/", 1))
+    """Encode an address as two segments of a path. Dots are encoded too, since HTTP clients remove the segments `.` and `..`."""
+    kind, slash, key = address.partition("/")
+    return f"{quote(kind, safe='@')}{slash}{quote(key, safe='@') if key.strip('.') else '%2E' * len(key)}"
 
 
 def value_of(answer: httpx2.Response) -> Any:

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 from typing import Any
+from urllib.parse import quote, unquote
 
 from fastapi import FastAPI
 from starlette import routing
@@ -59,6 +60,7 @@ V1_ROUTES = [
     *LOGIN_ROUTES,
 ]
 OPENAPI, DOCUMENTATION = "/openapi.json", "/docs"
+AGENTS = "/v1/agents/"
 DOCUMENTS_PER_S = 1.0  # The rate limit per client address. These documents are read only occasionally.
 
 
@@ -79,6 +81,22 @@ class GatewayApp(FastAPI):
     def build_middleware_stack(self) -> ASGIApp:
         """Omit the middleware that only FastAPI's own routes need. A mounted FastAPI app brings its own."""
         return Starlette.build_middleware_stack(self)
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        # The server has decoded the path. An agent's key is encoded again, so that a slash in it divides no segments.
+        before, found, rest = scope.get("path", "").partition(AGENTS)
+        if found and before in ("", scope.get("root_path")):
+            raw = (
+                (scope.get("raw_path") or b"")
+                .partition(b"?")[0]
+                .partition(AGENTS.encode())[2]
+                .decode("latin-1")
+            )
+            parts = (raw or quote(rest)).split("/")
+            scope["path"] = (
+                before + AGENTS + "/".join([unquote(parts[0]), *parts[1:2], *map(unquote, parts[2:])])
+            )
+        await super().__call__(scope, receive, send)
 
 
 def application(

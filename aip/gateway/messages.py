@@ -13,6 +13,7 @@ from aip.actors.clients.client_cell import Rights
 
 from ..base.ids import is_channel, sender_of
 from ..errors import AIPError, NotFound
+from ..messaging.addresses import is_url
 from ..protocols.message_bodies import Draft, SettleBody, SubscribeBody, TakeBody
 from ..results.messages import (
     FailureRow,
@@ -183,7 +184,7 @@ class CallersMessages:
         await self._broker.unsubscribe(topic, await self._subscriber(to), self._tenant)
 
     async def _subscriber(self, to: str) -> str:
-        return to if is_channel(to) or "://" in to else await self._service.address(self._caller, to)
+        return to if is_channel(to) or is_url(to) else await self._service.address(self._caller, to)
 
 
 def _unknown(id: str) -> NotFound:

@@ -172,8 +172,16 @@ def work_parameters(request: Request) -> dict[str, Any]:
     return words | {name: float_parameter(request, name) or 0.0 for name in ("since_s", "until_s")}
 
 
-def bool_parameter(request: Request, name: str) -> bool:
-    return request.query_params.get(name, "") in ("true", "1")
+def choice_parameter(request: Request, name: str, choices: Sequence[str]) -> str:
+    """Return a query parameter that is one of `choices`, or "" if it is left out. Raises `UsageError` for any other."""
+    if (value := request.query_params.get(name, "")) and value not in choices:
+        raise UsageError(f"invalid `{name}`: {value!r:.40}", hint=f"use one of {', '.join(choices)}")
+    return value
+
+
+def bool_parameter(request: Request, name: str, default: bool = False) -> bool:
+    value = choice_parameter(request, name, ("true", "false", "1", "0"))
+    return value in ("true", "1") if value else default
 
 
 def event_stream(request: Request, found: Iterator[Mapping[str, Any] | None], key: str = "") -> Response:

@@ -21,7 +21,7 @@ import msgspec
 from typing_extensions import TypedDict
 
 from ..agent import Agent, Context, capability
-from ..base.ids import name_of_key, owner_of_memory, person_name, project_of, type_of
+from ..base.ids import as_written, escaped, name_of_key, owner_of_memory, person_name, project_of, type_of
 from ..base.system import release_free_memory, user_name
 from ..base.system.extras import require
 from ..errors import InvalidPayload, NotFound
@@ -145,8 +145,8 @@ class Memory(Agent):
 
     async def on_start(self, ctx: Context) -> None:
         require("memory", "a memory")  # The store would create its folder before it imports the index.
-        self._home, self._address = Home.find(self._home_of_test), ctx.agent
-        self._store = await asyncio.to_thread(MemoryStore, folder_of(self._home, ctx.agent), new_index)
+        self._home, self._address = Home.find(self._home_of_test), escaped(ctx.agent)
+        self._store = await asyncio.to_thread(MemoryStore, folder_of(self._home, self._address), new_index)
         self._has_news = True
         self._embedding = asyncio.ensure_future(self._embed())
 
@@ -294,7 +294,7 @@ class Memory(Agent):
         """
         # This capability is not durable, since its records would keep a copy of the message after its conversation is deleted.
         # A retry calls the model again only if no facts were stored.
-        memory, which = f"{type_of(ctx.agent)}/{key}", {"id": id, "session": session}
+        memory, which = as_written(f"{type_of(ctx.agent)}/{key}"), {"id": id, "session": session}
         if memory == ctx.agent:
             raise InvalidPayload(
                 "a memory cannot wait for itself", hint="send this to a memory with another name"

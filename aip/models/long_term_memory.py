@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from ..agent import Context
-from ..base.ids import CALLER, memory_address, name_in_plan, plain_type, type_of
+from ..base.ids import CALLER, escaped, memory_address, name_in_plan, plain_type, type_of
 from ..errors import AIPError, UsageError
 from ..file import LINK
 from ..runtime.guard.conversations import conversation_key, conversation_of
@@ -53,7 +53,7 @@ async def keep(memory: Memory, prompt: str, answer: str, ctx: Context) -> None:
             except AIPError as error:
                 ctx.log.warning("it could not remember this: %s", error.message)
     if memory.consolidate and "id" in ids:
-        address = memory_address(ctx.agent, name)
+        address = memory_address(escaped(ctx.agent), name)
         # Each person has one worker of the memory's type. It takes their exchanges in turn, and delays no recall.
         worker = f"{type_of(address)}/{conversation_key(person, 'consolidation')}"
         order = {"key": address.partition("/")[2], "session": session, "model": memory.consolidate, **ids}

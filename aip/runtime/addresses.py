@@ -31,6 +31,7 @@ from typing import Protocol
 import msgspec
 
 from ..base.ids import (
+    ANY_RUN,
     WELL_KNOWN,
     is_standing,
     is_well_known,
@@ -44,8 +45,6 @@ from ..base.ids import (
 )
 from ..errors import UsageError
 from .service_limits import MessageLimits
-
-_ANY_RUN = "r-" + "0" * 18
 
 
 class AmbiguousAddress(UsageError):
@@ -69,7 +68,7 @@ class Service(msgspec.Struct, frozen=True):
 
     def own_address(self, name: str, key: str) -> str:
         """Return the address under which the agent runs. Raises `UsageError` if `key` is too long."""
-        served = served_key(self.run or _ANY_RUN, name, key)
+        served = served_key(self.run or ANY_RUN, name, key)
         return f"{self.types[name]}/{served if self.run else key.replace('=2E', '.')}"
 
     def public_address(self, name: str, key: str) -> str:

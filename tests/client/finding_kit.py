@@ -98,12 +98,12 @@ def check_keys(platform: Any, shop: str) -> None:
     key, customer = f"{shop}.{ADA}", f"{shop}.customer/{shop}.{ADA}"
     assert platform.call(f"{shop}.order/keys", "reach", {"key": key}) == [key] * 3
     assert platform.call(customer, "greet") == key
-    assert platform.call(customer.replace("@", "=40"), "greet") == key
+    assert platform.call(customer.replace("@", "=40"), "greet") == key.replace("@", "=40")
     assert list(platform.stream(customer, "spell")) == [key]
     platform.send(customer, {}, "greet")
     platform.subscribe(f"topic/{shop}", customer, "greet")
     platform.send(f"topic/{shop}", {})
-    until(lambda: platform.call(customer, "count") >= 9)
+    until(lambda: platform.call(customer, "count") >= 8)
     platform.unsubscribe(f"topic/{shop}", customer)
-    assert platform.call(customer, "count") == 9
+    assert platform.call(customer, "count") == 8
     assert platform.call(f"{shop}.order/keys", "keyless") == ["", ""]

@@ -108,8 +108,8 @@ def test_an_email_address_is_a_key_wherever_an_address_is_written(shop, home):
             ).stdout
         )
     )
-    with pytest.raises(UsageError, match="has the character ' '"):
-        shop.call("shop.customer/two words", "greet")
+    with pytest.raises(UsageError, match="too long"):
+        shop.call(f"shop.customer/{'two words' * 30}", "greet")
 
 
 def test_the_audit_log_has_the_plain_calls_from_within_the_service(shop, home):

@@ -53,6 +53,7 @@ import msgspec
 from msgspec import Meta
 
 from ...agent import Context, Reservation, turn_of
+from ...base.ids import as_written, base_type
 from ...errors import (
     TEXT_CHARS_MAX,
     AgentFailed,
@@ -396,7 +397,7 @@ class HostCalls:
         args = _read(call, _CallArguments)
         with _as_called(ctx, args):
             return await ctx.call(
-                args.target,
+                args.target and as_written(args.target),
                 args.capability,
                 args.arguments,
                 timeout_s=args.timeout_s,
@@ -414,12 +415,13 @@ class HostCalls:
 
     async def _tell(self, ctx: Context, call: wire.HostCall) -> None:
         args = _read(call, _Tell)
-        await ctx.tell(args.target, args.capability, args.arguments)
+        await ctx.tell(as_written(args.target), args.capability, args.arguments)
 
     async def _stream(self, ctx: Context, call: wire.HostCall) -> None:
         args = _read(call, _CallArguments)
         wanted = self._nexts[call.number] = asyncio.Event()
-        parts: Any = ctx.stream(args.target, args.capability, args.arguments, timeout_s=args.timeout_s)
+        target = args.target and as_written(args.target)
+        parts: Any = ctx.stream(target, args.capability, args.arguments, timeout_s=args.timeout_s)
         async with aclosing(parts):
             async for part in parts:
                 wanted.clear()
@@ -476,11 +478,12 @@ class HostCalls:
 
     async def _spawn(self, ctx: Context, call: wire.HostCall) -> str:
         args = _read(call, _Spawn)
-        return await ctx.spawn(args.kind, args.key)
+        key = args.key and as_written(f"{base_type(args.kind)}/{args.key}").partition("/")[2]
+        return await ctx.spawn(args.kind, key)
 
     async def _kill(self, ctx: Context, call: wire.HostCall) -> None:
         args = _read(call, _Kill)
-        await ctx.kill(args.target, args.reason)
+        await ctx.kill(as_written(args.target), args.reason)
 
     async def _checkpoint(self, ctx: Context, call: wire.HostCall) -> None:
         state = _read(call, _Checkpoint).state
@@ -557,7 +560,7 @@ class HostCalls:
             await ctx.cancel_timer(timer.key)
             return ""
         return await ctx.send(
-            args.target,
+            as_written(args.target),
             args.message,
             args.capability,
             at=timer.at,

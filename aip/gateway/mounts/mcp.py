@@ -35,7 +35,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from aip.actors.ipc.platform_keys import request_state_key
 from aip.actors.records.name_resolution import unknown
 
-from ...base.ids import ANY
+from ...base.ids import ANY, escaped
 from ...errors import UsageError, to_record
 from ...governance.projects import Role
 from ...runtime.turns.caller_log import LogReader
@@ -95,7 +95,7 @@ class CallersAgents:
         answers: Answers,
         log: LogReader | None,
     ) -> Any:
-        name, _, key = address.partition("/")
+        name, _, key = escaped(address).partition("/")
         record = (await self._service.offered(self.caller, self._kind)).get(name)
         if record is None:
             raise unknown(name)  # The type was removed after the tools were listed.

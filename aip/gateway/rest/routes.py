@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
+from urllib.parse import unquote
 
 from pydantic import Field
 from starlette.requests import Request
@@ -38,6 +39,7 @@ from ..requests import (
     accepts,
     bool_parameter,
     caller_of,
+    choice_parameter,
     float_parameter,
     idempotency_key,
     int_parameter,
@@ -89,7 +91,7 @@ async def status(request: Request) -> Response:
 
 async def project(request: Request) -> Response:
     caller = caller_of(request, "status", Role.VIEWER)
-    with_stored = request.query_params.get("stored", "") != "false"
+    with_stored = bool_parameter(request, "stored", True)
     return json_response(await service_of(request).project(caller, with_stored=with_stored))
 
 
@@ -122,7 +124,7 @@ async def statement(request: Request) -> Response:
         raise NotFound("this key cannot read the bank statement of another project")
     since, until = float_parameter(request, "since") or 0.0, float_parameter(request, "until") or 0.0
     report = await service_of(request).statement(caller, since, until)
-    if query.get("format") != "csv":
+    if choice_parameter(request, "format", ("json", "csv")) != "csv":
         return json_response(report)
     columns: Final = ("day", "account", "purpose", "count", "usd_micro")
     rows = [columns, *([line[name] for name in columns] for line in report["lines"])]
@@ -139,8 +141,13 @@ async def agents(request: Request) -> Response:
     return json_response(await service_of(request).agents(caller, request.query_params.get("run")))
 
 
+def _target(request: Request) -> str:
+    """Return the address in the path. `GatewayApp` has left its key percent-encoded."""
+    return f"{request.path_params['type']}/{unquote(request.path_params['key'], errors='surrogateescape')}"
+
+
 async def _of_agent(request: Request, read: Callable[[str], object]) -> Response:
-    caller, target = caller_of(request, "agents", Role.VIEWER), "{type}/{key}".format(**request.path_params)
+    caller, target = caller_of(request, "agents", Role.VIEWER), _target(request)
     return json_response(await service_of(request).with_agent(caller, target, read))
 
 
@@ -231,7 +238,7 @@ async def _call(request: Request, arguments: dict[str, Any], answers: dict[str, 
     service, caller, path = service_of(request), request.state.caller, request.path_params
     timeout_s = min(int_parameter(request, "timeout_s", 60), service.limits.call_s)
     key = idempotency_key(request)
-    target, capability = f"{path['type']}/{path['key']}", path["capability"]
+    target, capability = _target(request), path["capability"]
     if accepts(request, EVENTS) and await service.streams(caller, target, capability):
         return PartStream(service.parts(caller, target, capability, arguments, timeout_s, key, answers))
     work = service.call(caller, target, capability, arguments, timeout_s, key, answers=answers)

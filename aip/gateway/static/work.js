@@ -13,10 +13,20 @@ const STATES = {
 }
 const ICONS = {done: 'succeeded', working: 'running', asking: 'waiting', scheduled: 'waiting', refused: 'failed', expired: 'failed'}
 
+/** Return a key as its callers write it (`aip/base/ids.py`). */
+function written(key) {
+  const mark = key.includes('~') ? '~' : key.includes('=40') ? '=' : ''
+  try {
+    return mark ? decodeURIComponent(key.replaceAll(mark, '%')) : key
+  } catch {
+    return key
+  }
+}
+
 /** Return an address as people write it, without the version of the code or the run. */
 function short(whole) {
   const [, kind, name, key] = whole.match(/^([^@/]*)[^/]*\/(?:r-\w{18}\.([^:]+):)?(.*)$/s) ?? []
-  return kind ? `${name ?? kind}/${key.replaceAll('=2E', '.').replaceAll('=40', '@')}` : whole
+  return kind ? `${name ?? kind}/${written(key.replaceAll('=2E', '.'))}` : whole
 }
 
 /** Return a short address as it is shown. An application's user is named, as a sender and as the owner of a conversation. */

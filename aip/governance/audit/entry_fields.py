@@ -10,10 +10,20 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import asdict, dataclass
 from typing import Any
 
+from ...base.ids import escaped
 from ...runtime.turns.audit_note import PREFIX
 from ...runtime.work_filter import AgentPattern
 
 Entry = Mapping[str, Any]
+# An entry's kind is one of these words, a dot and an event, such as `effect.done`.
+FAMILIES = (
+    "agent", "approval", "artifacts", "audit", "backup", "bank", "border", "budget", "cell", "clean_up", "code", "consensus",
+    "conversation", "conversations", "council", "credential", "disk", "effect", "event", "files", "gate", "gateway", "guard",
+    "home", "keys", "kill", "lease", "login", "mail", "message", "messages", "node", "note", "notify", "once", "person",
+    "platform", "policy", "process", "project", "question", "registry", "restored", "retention", "role", "rule", "rules",
+    "run", "schedule", "secret", "settings", "site", "slots", "speaker", "stranded", "supervisor", "team", "tell", "tool",
+    "transcript", "transcripts", "ungoverned", "upgrade", "webhook",
+)  # fmt: skip
 
 # Entries with these kind prefixes have a run's id as their subject. A `run` field in the detail takes precedence.
 RUN_KINDS = ("run.", "gate.", "messages")
@@ -67,7 +77,7 @@ def agents_of(entry: Entry) -> Iterator[str]:
 def names_agent(address: str, wanted: str) -> bool:
     """Return whether `address` matches an agent (`greeter/ada`) or a type (`greeter`). `wanted` may omit the code digest."""
     kind, _, key = address.partition("/")
-    wanted_kind, slash, wanted_key = wanted.partition("/")
+    wanted_kind, slash, wanted_key = escaped(wanted).partition("/")
     same_kind = kind == wanted_kind or kind.partition("@")[0] == wanted_kind
     if same_kind and (not slash or key == wanted_key):
         return True

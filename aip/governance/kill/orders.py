@@ -56,6 +56,7 @@ from ...base.ids import (
     base_type,
     check_address,
     escaped,
+    key_as_written,
     name_in_plan,
     plain_type,
     served_parts,
@@ -181,7 +182,7 @@ def check_target(target: str) -> str:
     if slash and kind == "run" and KEY.match(key):
         return target
     if slash:
-        return check_address(escaped(target))
+        return check_address(escaped(target, may_be_stored=True))
     raise UsageError(f"not a kill target: {target!r}", hint=TARGET_HINT)
 
 
@@ -197,6 +198,9 @@ def names_of(address: str) -> tuple[str, ...]:
         address
     )  # A service's agent also has the short addresses that its peers write.
     targets += (f"{variant}/{short}" for short in keys for variant in (*kinds, name))
+    # An order may hold a key as it was written, if that reads like a stored key (`check_target`).
+    if (written := key_as_written(address)) and written != key:
+        targets += (f"{variant}/{written}" for variant in (*kinds, name) if variant)
     return tuple(dict.fromkeys(filter(None, targets)))
 
 

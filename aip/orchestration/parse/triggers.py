@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 from ...base.formats.amounts import OF_TRIGGER
-from ...base.ids import event_queue
+from ...base.ids import ANY, ANY_RUN, event_queue, served_key, stored_key
 from ...errors import AIPError, UsageError
 from ..event_names import parts_of
 from ..plan import Plan, Retry
@@ -32,7 +32,6 @@ from .reader import (
     integer,
     map_of,
     named,
-    text,
 )
 from .signature_scheme import SCHEME
 
@@ -198,6 +197,10 @@ def _triggers(plan: Section, agents: Collection[str], base: Retry) -> Iterator[t
                 checked(times)
         except UsageError as error:
             reader.problem("plan.value", node, f"triggers.{name}.{error.message}", error.hint)
+        try:
+            served_key(ANY_RUN, trigger.agent, stored_key("", trigger.key or ANY))
+        except UsageError as error:
+            section.problem("key", "plan.value", f"{section.path('key')}: {error.message}", error.hint)
         yield trigger, section
 
 
@@ -244,9 +247,9 @@ TRIGGER = map_of(
         ),
         "with": Key(CONSTANTS, "The capability gets these further arguments with each event."),
         "key": Key(
-            text(v.KEY_FORM, "use letters, digits and _ . + -, or an e-mail address"),
-            "All events go in order to the one instance of the agent that has this key, which may be an e-mail "
-            "address. Without a key, each event gets a new instance.",
+            TEXT,
+            "All events go in order to the one instance of the agent that has this key, which may be any "
+            "text. Without a key, each event gets a new instance.",
         ),
         "cron": Key(
             TEXT,

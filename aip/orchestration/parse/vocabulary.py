@@ -53,7 +53,6 @@ UNTRUSTED_CHARS_MAX = 180
 UNIT_FORM = r"^[a-z][a-z0-9_]{0,62}$"
 BESIDE_FORM = r"^\w[\w.-]{0,100}\.ya?ml$"
 # The form of model and tool server names. Dots are excluded, so `tools.git.log` can only mean the tool `log` of `git`.
-KEY_FORM = r"^[A-Za-z0-9][A-Za-z0-9_.+@-]{0,54}$"  # The key of an agent, as a caller writes it.
 PART_FORM = r"^[a-z][a-z0-9_-]{0,54}$"
 PERSONAL = "personal"  # The `login` value that gives each person their own login to a tool server.
 REFERENCE_FORM = r"^secret:[A-Za-z_][A-Za-z0-9_]{0,127}$"  # The names are those that aip.secret accepts.

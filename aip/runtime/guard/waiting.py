@@ -44,7 +44,7 @@ from urllib.parse import quote, unquote
 
 import msgspec
 
-from ...base.ids import levels_below, name_in_plan, plain_type, served_parts
+from ...base.ids import as_written, levels_below, name_in_plan, plain_type, served_parts
 from ...base.principals import is_same
 from ...errors import ErrorRecord, InputNeeded, UsageError, from_record
 from ..failure_selection import failure_id
@@ -323,7 +323,8 @@ def of_doubt(doubt: Any, work: Mapping[str, Any], is_mine: bool) -> DoubtRow:
     known = {
         **work,
         "question": f"Did {doubt.effect} happen? Its outcome is not known: {doubt.why}",
-        "agent": name_in_plan(doubt.agent) or f"{plain_type(doubt.agent)}/{doubt.agent.partition('/')[2]}",
+        "agent": name_in_plan(doubt.agent)
+        or as_written(f"{plain_type(doubt.agent)}/{doubt.agent.partition('/')[2]}"),
         "capability": doubt.effect,
         "arguments": arguments,
         "schema": doubt.gives,

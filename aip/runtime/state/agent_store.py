@@ -46,6 +46,9 @@ class StoredAgent(msgspec.Struct, array_like=True):
     logging: tuple[str, ...] = ()  # The capabilities that have logs of acts among `effects` (`act_log.py`).
     twin: str = ""  # The agent that this one has taken over (`twins.py`).
     heir: str = ""  # The agent that has taken this one over, or that stands for it.
+    has_one_key: bool = (
+        False  # False if an earlier release has made the record (`aip/migrations/agent_keys.py`).
+    )
 
     @property
     def flags(self) -> int:

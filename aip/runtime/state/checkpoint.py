@@ -192,7 +192,7 @@ class CheckpointTable:
         answer = Activated(
             incarnation, state, written_by=written_by, logging=logging, twin=twin, renamed_from=former
         )
-        return answer, ActivationRecord(agent, incarnation, cell, epoch)
+        return answer, ActivationRecord(agent, incarnation, cell, epoch, stored is None or bool(stored.heir))
 
     def decide_save(
         self, agent: str, incarnation: int, state: bytes, logged: Logged | None = None
@@ -552,6 +552,7 @@ class CheckpointTable:
             case ActivationRecord():
                 stored.incarnation, stored.cell, stored.epoch = record.incarnation, record.cell, record.epoch
                 stored.forgets, stored.heir = False, ""
+                stored.has_one_key |= record.is_first
             case ReleaseRecord():
                 stored.cell, stored.forgets = "", False
                 self.store.released(stored)

@@ -17,6 +17,7 @@ class ActivationRecord(msgspec.Struct, frozen=True, array_like=True, tag="a"):
     incarnation: int
     cell: str
     epoch: int = 0
+    is_first: bool = False  # The agent had no record before.
 
 
 class StateRecord(msgspec.Struct, frozen=True, array_like=True, tag="s"):

@@ -19,15 +19,17 @@ goes to the twin of the newest version, and moves on to the twin of an older one
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 import msgspec
 
-from ...base.ids import base_type, is_standing, key_as_written, project_of, served_parts, type_of
+from ...base.ids import as_written, base_type, is_standing, key_as_written, project_of, served_parts, type_of
 from ...errors import NotFound, PlatformUnavailable, UsageError, to_record
 from ..addresses import AddressBook
 from ..ports import Activated
+from .agent_store import StoredAgent
 from .checkpoint import CheckpointTable
 from .checkpoint_records import DoubtRecord, HeirRecord, TakeOverRecord
 
@@ -51,7 +53,7 @@ class Conflict(NamedTuple):
     @property
     def command(self) -> str:
         project = project_of(self.agent)
-        return f"aip agents choose {self.name}{f' --project {project}' if project else ''}"
+        return f"aip agents choose {shlex.quote(self.name)}{f' --project {project}' if project else ''}"
 
     def __str__(self) -> str:
         twins = " and ".join(address for address in self.states if address != OWN)
@@ -123,7 +125,7 @@ def conflict_of(table: CheckpointTable, book: AddressBook, agent: str) -> Confli
     if not is_shared and sum(state is not None for state in states.values()) < 2:
         return None
     public = book.public(agent)
-    return Conflict(agent, f"{base_type(public)}/{public.partition('/')[2]}", states)
+    return Conflict(agent, as_written(f"{base_type(public)}/{public.partition('/')[2]}"), states)
 
 
 def conflicts(table: CheckpointTable, book: AddressBook) -> Iterator[Conflict]:
@@ -132,6 +134,13 @@ def conflicts(table: CheckpointTable, book: AddressBook) -> Iterator[Conflict]:
     for twin in sorted(table.store.of_lineages(book.owned_types())):
         agents |= dict.fromkeys(book.forwarded(twin, service.run) for service, _ in book.owners(twin))
     yield from filter(None, (conflict_of(table, book, agent) for agent in agents if agent))
+
+
+def records_for(table: CheckpointTable, agent: str) -> list[StoredAgent]:
+    """Return the records from which an agent may start: those of its versions and its twins, or of their heirs."""
+    addresses = (*table.upgrades.versions(agent), *_possible_twins(table, agent))
+    own = filter(None, map(table.store.get, addresses))
+    return [kept for stored in own if (kept := table.store.get(stored.heir) if stored.heir else stored)]
 
 
 def _possible_twins(table: CheckpointTable, agent: str) -> list[str]:

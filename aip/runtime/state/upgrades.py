@@ -192,6 +192,7 @@ class Upgrades:
         successor = StoredAgent(max(member.incarnation for member in family.values()), "", None, effects)
         successor.logging = tuple({name: None for member in family.values() for name in member.logging})
         successor.twin = next((member.twin for member in family.values() if member.twin), "")
+        successor.has_one_key = all(member.has_one_key or member.heir for member in family.values())
         if last := self._last(predecessors):
             left = self._agents[last]
             author = left.written_by or type_of(last)
