@@ -19,7 +19,18 @@ from ..framework.arguments import RUN
 from ..framework.command import Command
 from ..framework.output import show_value
 from ..framework.session import Session, person
-from .log import PATH, LogReader, disclosure, filters, log_of, selection_of, times, trust, verifiers_of
+from .log import (
+    PATH,
+    LogReader,
+    check_kinds,
+    disclosure,
+    filters,
+    log_of,
+    selection_of,
+    times,
+    trust,
+    verifiers_of,
+)
 from .query import message_fields
 from .verify import PROBLEMS_SHOWN_MAX, verify_log
 
@@ -78,7 +89,7 @@ def export(
     from ...governance.audit.signed_log import SignedLog
     from ...governance.audit_export.export import ExportRequest, proof_path, write_export
 
-    log_file = log_of(session, path)
+    check_kinds(log_file := log_of(session, path), options["kinds"])
     log = SignedLog(log_file, witnessed=witnessed)
     order = ExportRequest(selection_of(options), form, out.name, session.clock(), person())
     proof = proof_path(out)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import io
 import json
 import os
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
@@ -75,6 +75,23 @@ def selection_of(options: dict[str, Any]) -> Selection:
         session = current_session()
         options = {**options, "run": find_run(LAST, session.client.stored_runs(session.home))}
     return Selection(**{**options, "kinds": tuple(options.get("kinds", ()))})
+
+
+def check_kinds(log: Path, kinds: Iterable[str]) -> None:
+    """Raise `UsageError` for a kind of an unknown family, unless the log has it, as that of another release may."""
+    from ...governance.audit import select
+    from ...governance.audit.entry_fields import FAMILIES
+    from ...governance.audit.lookup import lines_of_kinds
+
+    for kind in kinds:
+        if any(kind.startswith(f"{family}.") or family.startswith(kind) for family in FAMILIES):
+            continue
+        lines = (line for line in lines_of_kinds(log, [kind]) if line.endswith(b"\n"))
+        if not any(select(map(LogReader(log).parse, lines), [kind])):
+            raise UsageError(
+                f"no entry of an audit log has the kind {kind!r:.40}",
+                hint=f"a kind begins with one of {', '.join(FAMILIES)}",
+            )
 
 
 # A command with this option passes its values to `verifiers_of`.

@@ -21,7 +21,7 @@ from ..framework.arguments import RUN, RunAddress
 from ..framework.command import Command
 from ..framework.output import Column, show_rows
 from ..framework.session import Json, Session
-from .log import PATH, LogReader, disclosure, filters, log_of, selection_of
+from .log import PATH, LogReader, check_kinds, disclosure, filters, log_of, selection_of
 
 if TYPE_CHECKING:
     from ...governance.audit.entry_fields import Selection
@@ -48,7 +48,7 @@ ENTRY_COLUMNS = (
     aip audit tail
     aip audit tail --kind approval --kind effect
     aip audit tail -f --kind process
-    aip audit tail -n 100 --kind refused -o ndjson
+    aip audit tail -n 100 --kind message.refused -o ndjson
     """,
 )
 @click.argument("path", metavar="[FILE]", type=PATH, required=False)
@@ -71,7 +71,7 @@ def tail(
     from ...governance.audit.lookup import lines_of_kinds
     from ...governance.audit.segments import last_index
 
-    log_file = log_of(session, path)
+    check_kinds(log_file := log_of(session, path), kinds)
     first = max(0, (last_index(log_file) or 0) + 1 - max(limit, TAIL_ENTRIES))
     log, disclosed = LogReader(log_file, first), disclosure(session, log_file)
     last = deque(select(log.new(), kinds, subject), limit)
@@ -126,6 +126,7 @@ def query(session: Session, path: Path | None, limit: int, messages: bool, **opt
     as erased.
     """
     log, selection = log_of(session, path), selection_of(options)
+    check_kinds(log, selection.kinds)
     if messages:
         rows = find_messages(session, log, selection, limit)
         show_rows(session, rows, ENTRY_COLUMNS, nothing="no such messages")

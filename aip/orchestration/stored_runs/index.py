@@ -17,10 +17,11 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from ...base.system.listing import run_ids
-from ...errors import AIPError, Corrupt
+from ...errors import AIPError, Corrupt, UsageError
 from ...storage import stores
 from ...storage.at_rest import read_file, write_file
 from ...storage.settings import Home
+from ..machine.run_lifecycle import RunState
 from . import SPEC_FILE, VIEW_FILE, ShortView, decode_short, stored_run
 
 if TYPE_CHECKING:
@@ -43,6 +44,11 @@ class RunFilter(msgspec.Struct, frozen=True):
     since_s: float | None = None  # Only runs accepted at this time or later.
     until_s: float | None = None  # Only runs accepted before this time.
     waits: bool = False  # Only runs that wait for a person: for a decision, an answer, or more budget.
+
+    def __post_init__(self) -> None:
+        known = (*RunState, "unreadable")
+        for state in sorted(self.states.difference(known)):
+            raise UsageError(f"no run has the state {state!r:.40}", hint=f"use one of {', '.join(known)}")
 
     def fits(self, row: Mapping[str, Any]) -> bool:
         at_s = row.get("accepted_at_s")
