@@ -77,7 +77,7 @@ class Envelope(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="E"):
 
 
 class Reply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="R"):
-    """The one answer of a call: a payload, or an error."""
+    """The one answer of a call: a payload, or an error. An empty one reports that a tell has ended."""
 
     id: str
     payload: bytes | None = None

@@ -17,7 +17,7 @@ import aip.testing
 from aip.errors import AgentLost, AIPError, Deadlock, Fenced, PlatformUnavailable
 from aip.runtime import codec
 from aip.runtime.delivery.placement import CellRecord, Membership, Placement
-from aip.runtime.envelope import decode_frame
+from aip.runtime.envelope import Kind, decode_frame
 from aip.runtime.hosting.cell import Cell
 from aip.runtime.hosting.claims import HAND_OVER_WAIT_S
 from aip.runtime.ports import Activated
@@ -25,6 +25,7 @@ from aip.runtime.state.checkpoint import CheckpointTable
 from aip.runtime.state.checkpoint_records import FORM, decode_record, encode_record
 
 STARTS: list[tuple[float, str]] = []
+LINES: list[int] = []
 
 
 class Slow(aip.Agent):
@@ -310,6 +311,46 @@ def test_the_caller_watches_the_last_cell_of_a_call_whichever_notice_comes_last(
             three.publish(OLD if gone == NEW else NEW, to=[CALLER], gone=[gone])
             assert await second == expected
 
+    virtual(story, monkeypatch)
+
+
+class Diary(aip.Agent):
+    @aip.capability
+    async def write(self, line: int, ctx: aip.Context) -> None:
+        LINES.append(line)
+
+
+@pytest.mark.parametrize("seed", range(60))
+def test_tells_keep_their_order_while_the_cells_learn_of_a_move(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rng = random.Random(seed)
+
+    async def learn(three: Three, cell: str) -> None:
+        await asyncio.sleep(rng.uniform(0, 0.6))
+        three.publish(NEW, to=[cell])
+
+    async def story() -> None:
+        async with aip.testing.platform(Diary) as p:
+            three = Three(p)
+            sender = three.cells[rng.choice([CALLER, MIDDLE, NEW, OLD])]
+            for source, destination in itertools.permutations(three.cells, 2):
+                three.delay(source, destination, rng.choice([0, 0.01, 0.2]))
+            # All cells get the same list under one epoch, each at its own time.
+            monkeypatch.setattr(Three, "_epoch", property(lambda _: 3, lambda *_: None), raising=False)
+            learning = asyncio.gather(*(learn(three, cell) for cell in three.cells))
+            for line in range(1, 31):
+                await sender.dispatch_tell(
+                    sender.request("client/a", line, "diary/a", "write", {"line": line}, kind=Kind.TELL)
+                )
+                await asyncio.sleep(rng.choice([0, 0.01, 0.1]))
+            await learning
+            await asyncio.sleep(30)
+            assert list(range(1, 31)) == LINES
+            assert "diary/a" in three.cells[NEW].host.agents or not three.cells[OLD].host.agents
+            assert not sender.router.tells
+
+    LINES.clear()
     virtual(story, monkeypatch)
 
 

@@ -12,8 +12,9 @@ A message whose receiver has no cell is not retried. It waits for the next membe
 share one request for a cell. So the cost of waiting does not grow with the number of receivers.
 
 The messages from one sender to one receiver stay in order (O1), because they use only one path at a time. That path is the
-local mailbox, the backlog, or the outbox for one other cell. So when an agent moves while calls to it are open, this cell's
-further messages make a *detour* through the old cell, until those calls have reached the new one.
+local mailbox, the backlog, or the outbox for one other cell. So when an agent moves while messages to it are open, this cell's
+further messages make a *detour* through the old cell, until those messages have reached the new one. A tell is open until its
+receiver's cell sends an empty reply, which no agent waits for.
 """
 
 from __future__ import annotations
@@ -83,8 +84,10 @@ class Router:
         self._unowned: dict[str, tuple[dict[str, None], asyncio.Task[None]]] = {}
         self._passed_on_at = float("-inf")  # When this cell last forwarded calls that came from another cell.
         self._paused: deque[Envelope] = deque()
-        # For each receiver that has moved: its old cell, and the ids of the calls that were sent there.
+        # For each receiver that has moved: its old cell, and the ids of the messages that were sent there.
         self._detours: dict[str, tuple[str, list[str]]] = {}
+        # For each open tell that has left this cell, oldest first: its receiver, the cell that has it, and its `hops`.
+        self.tells: dict[str, tuple[str, str, int]] = {}
         self.calls = OpenCalls(cell, locator, clock, limits.call_depth_max, self.send)
         self.frames = FrameSender(cell, generation, transport, locator, limits, tasks, self, handle)
         self.stalls = Stalls(limits.stalled_max)
@@ -134,17 +137,24 @@ class Router:
         """Return the cell to which messages for this agent go: that of a detour, or else the agent's owner."""
         owner = self._locator.locate(recipient)
         old, sent = self._detours.get(recipient, ("", []))
-        while sent and not ((call := self.calls.get(sent[-1])) and call.cell == old and not call.is_returned):
+        while sent and self._cell_of(sent[-1]) != old:
             sent.pop()
         if sent and owner is not None and self._locator.generation(old) is not None:
             return old
         self._detours.pop(recipient, None)
         return owner
 
+    def _cell_of(self, id: str) -> str:
+        """Return the cell that has an open message of this cell, or ""."""
+        if (call := self.calls.get(id)) is not None:
+            return "" if call.is_returned else call.cell
+        return self.tells[id][1] if id in self.tells else ""
+
     def _find_detours(self) -> None:
         self._detours = {}
-        for call in self.calls:
-            old, owner = call.cell, self._locator.locate(recipient := call.envelope.recipient)
+        calls = ((call.envelope.id, (call.envelope.recipient, call.cell, call.hops)) for call in self.calls)
+        for id, (recipient, old, _) in (*self.tells.items(), *calls):
+            owner = self._locator.locate(recipient)
             # An agent that has an instance on each node does not move, and its calls have no order.
             if (
                 owner
@@ -153,13 +163,22 @@ class Router:
             ):
                 if self._detours.get(recipient, ("",))[0] != old:
                     self._detours[recipient] = old, []
-                self._detours[recipient][1].append(call.envelope.id)
+                self._detours[recipient][1].append(id)
 
     def forward(self, owner: str, envelope: Envelope) -> None:
-        if self._detours and envelope.kind != Kind.TELL and (detour := self._detours.get(envelope.recipient)):
+        if self._detours and (detour := self._detours.get(envelope.recipient)):
             detour[1].append(envelope.id)
+        if envelope.kind == Kind.TELL and envelope.origin == self._cell:
+            self.tells[envelope.id] = envelope.recipient, owner, envelope.hops
+            if len(self.tells) > self._limits.pairs_max:  # Replies may be lost.
+                del self.tells[next(iter(self.tells))]
         self.calls.placed(envelope.id, owner)
         self.frames.send(owner, envelope)
+
+    def tell_taken(self, cell: str, taken: Taken) -> None:
+        """Note that `cell` has taken over one of this cell's tells, unless a later notice has arrived first."""
+        if (tell := self.tells.get(taken.id)) is not None and taken.hops >= tell[2]:
+            self.tells[taken.id] = tell[0], cell, taken.hops
 
     def _route_unowned(self, envelope: Envelope) -> AIPError | None:
         """Queue a message whose receiver's pool is temporarily without a cell. Fail it if the absence is permanent."""
@@ -190,12 +209,19 @@ class Router:
                 if person := person_of(envelope.credential):
                     detail["person"] = person
                 self._audit.note("tell.failed", envelope.recipient, detail)
+            self._close_tell(envelope)
             return
         if error is None and envelope.origin == self._cell and envelope.kind == Kind.CALL:
             self.calls.answer(envelope.id, payload)  # A shortcut for what `Cell.handle` does with a reply.
             return
         record = None if error is None else to_record(error)
         self.send(envelope.origin, Reply(envelope.id, payload, record))
+
+    def _close_tell(self, tell: Envelope) -> None:
+        if tell.origin == self._cell:
+            self.tells.pop(tell.id, None)
+        else:
+            self.frames.send(tell.origin, Reply(tell.id), True)
 
     def refuse_late(self, envelope: Envelope) -> None:
         late = Overtaken(f"a later message of {envelope.sender} was received first", message_id=envelope.id)
@@ -221,6 +247,7 @@ class Router:
 
     def cell_ended(self, cell: str) -> None:
         """Fail the calls that a lost cell may have received, and reroute the messages that it never received or started."""
+        self.tells = {id: tell for id, tell in self.tells.items() if tell[1] != cell}
         unsent = self._take_unsent(self.calls.take_returned(cell), self.frames.take_back(cell))
         # The calls in the frame that is still in flight stay open. If that frame turns out not to have arrived, they are
         # resent.
@@ -253,8 +280,7 @@ class Router:
             unsent += self.stalls.release(recipient)
         if returned:
             unsent.sort(key=lambda envelope: envelope.sequence)
-        for envelope in unsent:
-            self.calls.placed(envelope.id, "")
+        self._mark_unsent(unsent)
         return [*map(self._current, unsent)]
 
     def orphaned(self, cell: str, items: list[Item]) -> None:
@@ -271,6 +297,7 @@ class Router:
         if envelope.kind == Kind.TELL:
             detail = {"id": envelope.id, "cell": cell, "sender": envelope.sender}
             self._audit.note("tell.lost", envelope.recipient, detail)
+            self._close_tell(envelope)
         else:
             self.answer(envelope, error=agent_lost(envelope.recipient, cell))
 
@@ -346,7 +373,7 @@ class Router:
 
     def _is_passed_on(self, item: Item) -> bool:
         if type(item) is Envelope:
-            return item.origin != self._cell and item.kind != Kind.TELL
+            return item.origin != self._cell
         return type(item) is HandOver and any(map(self._is_passed_on, item.mail))
 
     def _stall(self, recipient: str, envelopes: list[Envelope]) -> None:
@@ -359,8 +386,12 @@ class Router:
             stall.back_off(self._clock(), self._offer_again, recipient)
         for envelope in self.stalls.overflow(recipient):
             self.answer(envelope, error=self._no_room(recipient))
+        self._mark_unsent(envelopes)
+
+    def _mark_unsent(self, envelopes: list[Envelope]) -> None:
         for envelope in envelopes:
             self.calls.placed(envelope.id, "")
+            self.tells.pop(envelope.id, None)
 
     def _await_cell(self, recipient: str) -> None:
         need = self._locator.need_of(recipient)
@@ -405,7 +436,7 @@ class Router:
             self._review(need)
 
     def retry_overdue(self, now: float) -> None:
-        if not len(self.calls):
+        if not (len(self.calls) or self.tells):
             self._detours.clear()
         for recipient, stall in self.stalls.overdue(now):
             if not (stall.offered and self.frames.is_unanswered(*stall.offered)):

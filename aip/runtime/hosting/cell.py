@@ -507,6 +507,8 @@ class Cell:
                     self.calls.apply_reply(call, item)
                     if call.is_returned:
                         self.router.resend_returned_soon()
+                else:
+                    self.router.tells.pop(item.id, None)
             case Part():
                 if (call := self._call_at(source, item.id)) is not None:
                     call.cell = source
@@ -518,6 +520,7 @@ class Cell:
             case Taken():
                 if (call := self._call_at(source, item.id)) is not None and item.hops >= call.hops:
                     call.cell, call.hops = source, item.hops
+                self.router.tell_taken(source, item)
             case ProgressUpdate():
                 call = self._call_at(source, item.id)
                 if call is not None and item.level:
@@ -568,9 +571,8 @@ class Cell:
         return True
 
     def _report_taken(self, envelope: Envelope) -> None:
-        """Tell the caller that this cell has its call now, so that the exit of the previous cell does not fail it (A4)."""
-        if envelope.kind != Kind.TELL:
-            self.router.send(envelope.origin, Taken(envelope.id, envelope.hops))
+        """Tell the sender that this cell has its message now, which ends a detour (O1) and outlasts the previous cell (A4)."""
+        self.router.send(envelope.origin, Taken(envelope.id, envelope.hops))
 
     def _serves(self, address: str) -> bool:
         return address in self.host.agents or self.locator.locate(address) == self.name
