@@ -88,6 +88,10 @@ class StrandedWork:
             )
         if is_unseen := (peer := PEER.get()) is not None and peer.name == ShardClient.process:
             PEER.set(None)  # No person has seen the call, and the broker sends it in its client's name.
+        elif work.is_tell and call.message.recipient == call.agent:
+            PEER.set(
+                None
+            )  # No client may send as an agent. The cell that wrote the record has named only its own recipient.
         credential = store.guard.policy.credentials.renewed(
             call.message.credential, end_after(now + ATTEMPT_S)
         )

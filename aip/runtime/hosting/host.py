@@ -356,6 +356,10 @@ class Host:
             from ..turns.client_call import report_end  # Imported lazily: a client's cell runs no turns.
 
             await report_end(turn, error)
+        elif envelope.kind == Kind.TELL and isinstance(error, ApprovalNeeded):
+            from ..turns.client_call import report_dropped
+
+            await report_dropped(turn, error)
         for account in turn.parts:
             if not self._paying[account]:
                 await cell.services.settle_account(account)

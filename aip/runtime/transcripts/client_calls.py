@@ -93,7 +93,8 @@ class ClientCall(msgspec.Struct, frozen=True, array_like=True, tag="c"):
             if len(says) <= SAYS_CHARS_MAX
             else f"{says[:SAYS_CHARS_MAX]}… ({len(says):,} characters)",
             key=message.work,
-            owners=tuple(filter(None, [conversation_owner(self.agent)])),
+            owners=tuple(filter(None, map(conversation_owner, (self.agent, message.sender)))),
+            is_tell=not message.sender.startswith("client/"),
         )
 
 

@@ -1,6 +1,8 @@
 """Records a client's call in the shard before it acts, and reports its end (`transcripts/client_calls.py`).
 
 A call that neither acts nor calls another agent records nothing. Nor does the call of an effect, whose doubt is listed instead.
+
+A tell cannot wait for an approval, so one that needs it is recorded in the same way, as a call that nobody will repeat.
 """
 
 from __future__ import annotations
@@ -13,11 +15,12 @@ import msgspec
 
 from ...base.ids import CALLER, call_root, pool_of, sender_of
 from ...base.shield import shield
-from ...errors import AIPError, InputNeeded
+from ...errors import AIPError, ApprovalNeeded, InputNeeded
 from ..durable.attempt_bounds import state_after
 from ..envelope import WAITED_S_MAX, Kind
 from ..guard.authority import Authority
 from ..guard.sessions import RELAYED
+from ..new_message import NewMessage
 from ..outages import outside_cause
 from ..transcripts.client_calls import (
     GRACE_S,
@@ -77,6 +80,26 @@ async def report_end(turn: CellTurn, error: AIPError | None) -> None:
         await shield(cast(CallRecorder, turn.cell.steps).record_call(ended))
 
 
+async def report_dropped(turn: CellTurn, needed: ApprovalNeeded) -> None:
+    """List the turn's tell for a person, who may continue it as a durable message, which waits for its approval."""
+    cell, tell = turn.cell, turn.envelope
+    if _can_record(turn):
+        message = Authority.of(tell).message(
+            tell.sender, turn.agent, turn.sent, tell.capability, "", work=turn.idempotency_key
+        )
+        # A tell keeps no log of its acts, so it can be continued only if its capability has not begun.
+        call = _call(turn, message, cell.services.acting_for(tell), not turn.has_entered)
+        listed = msgspec.structs.replace(
+            call, has_acted=True, cause=needed.code, lists_at_s=cell.clock(), continues=False
+        )
+        with suppress(AIPError):  # The audit log has the tell in any case.
+            await shield(cast(CallRecorder, cell.steps).record_call(listed))
+
+
+def _can_record(turn: CellTurn) -> bool:
+    return hasattr(turn.cell.steps, "record_call") and bool(pool_of(turn.cell.name))
+
+
 def _recorded(part: CellTurn, *, has_acted: bool) -> asyncio.Future[Any] | None:
     """Return the write of the turn's record, and begin it if necessary. Return None if the turn handles no client's call."""
     turn = part.whole
@@ -93,7 +116,7 @@ def _call_of(turn: CellTurn, has_acted: bool) -> ClientCall | None:
         not (is_direct or (envelope.sender.startswith("run/") and "task" in labels))
         or envelope.kind == Kind.TELL
         or not _OF_OTHERS.isdisjoint(labels)
-        or not (hasattr(cell.steps, "record_call") and pool_of(cell.name))
+        or not _can_record(turn)
     ):
         return None
     person, public = cell.services.acting_for(envelope), cell.locator.addresses.public(turn.agent)
@@ -104,13 +127,20 @@ def _call_of(turn: CellTurn, has_acted: bool) -> ClientCall | None:
     message = authority.message(
         sender_of(person), public, turn.sent, envelope.capability, "", work=turn.idempotency_key
     )
-    id, refusal = call_id(message, public), ""
+    is_logged = turn.recorder is not None or bool(envelope.idempotency_key and turn.is_authors)
+    return msgspec.structs.replace(_call(turn, message, person, is_logged), has_acted=has_acted)
+
+
+def _call(turn: CellTurn, message: NewMessage, person: str, is_repeatable: bool) -> ClientCall:
+    """Return the record of the turn's work, which `message` would continue."""
+    cell, envelope = turn.cell, turn.envelope
+    id, refusal = call_id(message, message.recipient), ""
     if len(turn.sent) > PAYLOAD_BYTES_MAX:
         message, refusal = (
             msgspec.structs.replace(message, payload=b""),
             "its arguments were too large to record",
         )
-    elif turn.recorder is None and not (envelope.idempotency_key and turn.is_authors):
+    elif not is_repeatable:
         refusal = "it has no record of what it has done, and would do that again"
     return ClientCall(
         id,
@@ -125,6 +155,5 @@ def _call_of(turn: CellTurn, has_acted: bool) -> ClientCall | None:
         envelope.answers,
         getattr(turn.recorder, "id", ""),
         refusal,
-        has_acted,
         continues=turn.recorder is not None,
     )

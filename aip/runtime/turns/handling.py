@@ -208,7 +208,7 @@ async def _begin(
     turn: CellTurn, instance: Agent, spec: Capability | None, terms: Terms, sent: bytes
 ) -> bytes:
     """Make one attempt at the capability, within the log of what earlier attempts have done (`acts.py`)."""
-    turn.running = terms
+    turn.running, turn.has_entered = terms, True
     if terms.acts_once and not terms.recorded_as:  # A purchase has no effect by which a claim could count it.
         if not (turn.review and turn.review.answer):
             await hold(turn, turn.envelope.capability)

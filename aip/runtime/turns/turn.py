@@ -173,6 +173,7 @@ class CellTurn:
         "client_call",
         "credited",
         "envelope",
+        "has_entered",
         "has_failed",
         "has_noted_kind",
         "may_record_call",
@@ -199,6 +200,9 @@ class CellTurn:
         self.cell = cell
         self.activation = activation
         self.envelope = envelope
+        self.has_entered = (
+            False  # Whether the capability has passed its rules and approvals, and so may have acted.
+        )
         self.sent = envelope.payload  # The arguments before any correction by an approver.
         self.agent = activation.address
         self.running: Terms | None = None  # The terms of the capability, while it runs.
