@@ -211,7 +211,10 @@ class Context:
         )
 
     async def tell(self, target: str, capability: str, arguments: Mapping[str, Any] | None = None) -> None:
-        """Send a message without waiting for an answer. It is delivered at most once (docs/reference/semantics.md, D2)."""
+        """Send a message without waiting for an answer. It is delivered at most once (docs/reference/semantics.md, D2).
+
+        If its receiver demands an approval, it is listed as stranded work. `send` waits for one instead.
+        """
         await _unbroken(self._turn).tell(ids.escaped(target), capability, sent(arguments or {}))
 
     async def send(

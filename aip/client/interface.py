@@ -424,7 +424,7 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         """List the work that has stopped unfinished and waits for a person, the oldest first (docs/guides/messages.md).
 
         Args:
-            kinds: Only rows of these kinds: `failed_run`, `abandoned` for calls, or `dropped` for planned times.
+            kinds: Only rows of these kinds: `failed_run`, `abandoned` for calls and tells, or `dropped` for planned times.
             agent: Only the rows of this agent or service, named as for `messages`: `shop.order/A17`, `order` or `shop`.
         """
         from ..runtime.stranded import kinds_of

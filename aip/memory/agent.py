@@ -21,7 +21,8 @@ import msgspec
 from typing_extensions import TypedDict
 
 from ..agent import Agent, Context, capability
-from ..base.ids import as_written, escaped, name_of_key, owner_of_memory, person_name, project_of, type_of
+from ..agent.context import turn_of
+from ..base.ids import as_written, name_of_key, owner_of_memory, person_name, project_of, type_of
 from ..base.system import release_free_memory, user_name
 from ..base.system.extras import require
 from ..errors import InvalidPayload, NotFound
@@ -145,7 +146,7 @@ class Memory(Agent):
 
     async def on_start(self, ctx: Context) -> None:
         require("memory", "a memory")  # The store would create its folder before it imports the index.
-        self._home, self._address = Home.find(self._home_of_test), escaped(ctx.agent)
+        self._home, self._address = Home.find(self._home_of_test), turn_of(ctx).agent
         self._store = await asyncio.to_thread(MemoryStore, folder_of(self._home, self._address), new_index)
         self._has_news = True
         self._embedding = asyncio.ensure_future(self._embed())

@@ -1,6 +1,6 @@
 """Finds the agent that an earlier release has stored under another spelling of a key.
 
-Up to data format 30, an address held a key with `=` as it came, and a plan's `key` or an e-mail address as `key_of` spells it.
+Up to data format 30, an address held its key as it came, and a plan's `key` or an e-mail address as `key_of` spells it.
 So `a=20b` and `a b` were one agent, and its record does not show which of the two its program writes. Such an agent stays where
 it is, with its timers, waiting work and effects, and both keys still lead to it. Any other agent has one key.
 """
@@ -10,7 +10,7 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from ..base.ids import KEY, key_as_written, key_of, served_key, served_parts, type_of
+from ..base.ids import KEY, is_well_known, key_as_written, key_of, served_key, served_parts, type_of
 from ..errors import UsageError
 
 if TYPE_CHECKING:
@@ -22,7 +22,8 @@ def former_addresses(agent: str) -> list[str]:
     if "~" not in agent and "=" not in agent:
         return []
     key, (run, name, _) = key_as_written(agent), served_parts(agent)
-    spellings = [key] if KEY.match(key) and "~" not in key else []
+    # Outside a service, an agent with any other key could call nobody. Its record moves instead (`decide_respelling`).
+    spellings = [key] if key and (run or KEY.match(key) or is_well_known(agent)) else []
     with suppress(UsageError):
         spellings.append(key_of(key))
     addresses = []

@@ -271,7 +271,7 @@ def as_earlier_release(*request, decide=CheckpointTable.decide_activate):
 
 def test_an_earlier_releases_agent_is_found_by_the_key_that_its_program_writes(tmp_path, monkeypatch):
     home, (inn, plan) = tmp_path / "home", write_inn(tmp_path / "app")
-    by_address, by_plan = ["id=42", "id=4012", "ada=40example.org", "a=2Eb", "x=20y"], ["Zoë K", "a=b"]
+    by_address, by_plan = ["id=42", "id=4012", "ada=40example.org", "a=2Eb", "+49"], ["Zoë K", "a=b"]
     with monkeypatch.context() as earlier:
         earlier.setattr(local, "escaped", str)
         earlier.setattr(run_spec, "stored_key", lambda kind, key: ids.key_of(key))
@@ -279,6 +279,7 @@ def test_an_earlier_releases_agent_is_found_by_the_key_that_its_program_writes(t
         with aip.embed(inn, home=home) as platform:
             for key in by_plan:
                 stay(platform, plan, key)
+            platform.call("lodger/two words", "visit", {"road": "earlier"})
             for key in by_address:
                 platform.call(f"inn.guest/{key}", "visit", {"road": "earlier"})
                 platform.call(f"memory/{key.replace('=2E', '.')}", "remember", {"text": key})
@@ -292,5 +293,6 @@ def test_an_earlier_releases_agent_is_found_by_the_key_that_its_program_writes(t
                 until(lambda id=id: platform.message(id)["answer"])
                 assert platform.call(f"inn.guest/{key}", "roads") == ["earlier", *["now"] * times]
                 assert platform.call(f"inn.guest/{key}", "note", {"text": ""}) == [key]
+            assert platform.call("lodger/two words", "roads") == ["earlier"]
             assert platform.call("inn.guest/bob@example.org", "visit", {"road": "now"})
             assert platform.call("inn.guest/bob=40example.org", "roads") == []

@@ -25,7 +25,16 @@ from typing import NamedTuple
 
 import msgspec
 
-from ...base.ids import as_written, base_type, is_standing, key_as_written, project_of, served_parts, type_of
+from ...base.ids import (
+    KEY,
+    as_written,
+    base_type,
+    is_standing,
+    key_as_written,
+    project_of,
+    served_parts,
+    type_of,
+)
 from ...errors import NotFound, PlatformUnavailable, UsageError, to_record
 from ..addresses import AddressBook
 from ..ports import Activated
@@ -65,15 +74,15 @@ class Conflict(NamedTuple):
 
 
 def decide_respelling(table: CheckpointTable, agent: str) -> TakeOverRecord | None:
-    """Return the record that moves what is stored under an unescaped e-mail address to a starting agent, or to its twin.
+    """Return the record that moves what is stored under an unescaped key to a starting agent, or to its twin.
 
-    Earlier releases let a program on the platform's machine call `customer/ada@example.org`, and stored the key as it came.
+    Earlier releases let a program on the platform's machine call `customer/Ada L`, and stored the key as it came.
     """
-    if "=40" not in agent:
+    if "=40" not in agent and "~" not in agent:
         return None
     for address in [agent] if is_standing(agent) else _possible_twins(table, agent):
-        written = f"{type_of(address)}/{key_as_written(address)}"
-        records = _records(table, written) if written != address else []
+        written = f"{type_of(address)}/{(key := key_as_written(address))}"
+        records = [] if KEY.match(key) or written == address else _records(table, written)
         if records and table.upgrades.starting_state(address) is None:
             kept = next((record for record in records if table.state(record) is not None), "")
             return TakeOverRecord(address, records, kept)

@@ -14,6 +14,8 @@ agent's cell records the call before its first act or call (`turns/client_call.p
     is not repeated by `lists_at_s`            is listed as abandoned (`stranded.py`) if the call has acted, and else deleted
     the same, after a crash                    becomes a durable message instead, if it is durable work
 
+A tell that needs an approval gets a record too, which is listed at once.
+
 The records lie in the journal of steps, which is synced before any effect begins, and which erasure and compaction cover.
 """
 
