@@ -58,7 +58,7 @@ async def test_remembered_items_survive_a_restart() -> None:
     """M1, M3."""
     async with platform() as p:
         old = await p.call("friend/any", "tell", whose="ada@example.org", text="Ada lives in Rome")
-        memory = "memory/ada=40example.org"
+        memory = "memory/ada@example.org"
         new = await p.call(memory, "remember", text="Ada moved to Oslo", replaces=old)
         again = {"text": ["Ada moved to Oslo", "Ada has a dog"], "person": "ada@example.org"}
         assert await p.call(memory, "remember", **again) == [new, new + 1]
@@ -191,15 +191,15 @@ async def test_an_erased_person_is_in_no_file(home: Path) -> None:
     """M4."""
     async with platform() as p:
         await p.call(
-            "memory/ada=40example.org", "remember", text="I collect stamps", person="ada@example.org"
+            "memory/ada@example.org", "remember", text="I collect stamps", person="ada@example.org"
         )
         await p.call("memory/team", "remember", text="Ada collects stamps", person="ada@example.org")
         await p.call("memory/team", "remember", text="We meet on Fridays")
-        assert await p.call("memory/ada=40example.org", "erase", person="ada@example.org") == 1
+        assert await p.call("memory/ada@example.org", "erase", person="ada@example.org") == 1
         assert await p.call("memory/team", "erase", person="ada@example.org") == 1
         files = [path for path in (home / "memory").rglob("*") if path.is_file()]
         assert not any(b"stamps" in path.read_bytes() or "ada" in str(path) for path in files)
-        assert await p.call("memory/ada=40example.org", "remember", text="hello again") == 1
+        assert await p.call("memory/ada@example.org", "remember", text="hello again") == 1
 
 
 async def test_many_texts_at_once_get_their_vectors_and_so_do_later_ones() -> None:

@@ -26,7 +26,7 @@ def plan(text: str) -> Plan:
     [
         ("lobby", "", "lobby"),
         ("${{ inputs.user }}", "ada@example.org", "ada=40example.org"),
-        ("notes of ${{ inputs.user }}", "Zoë", "notes=20of=20Zo=C3=AB"),
+        ("notes of ${{ inputs.user }}", "Zoë", "notes~20of~20Zo~C3~AB"),
     ],
 )
 def test_a_key_is_made_of_the_inputs(key: str, user: str, meant: str) -> None:
@@ -36,7 +36,7 @@ def test_a_key_is_made_of_the_inputs(key: str, user: str, meant: str) -> None:
 
 @pytest.mark.parametrize("user", ["", "x" * 200, True, None, ["ada"]])
 def test_invalid_key_value_is_refused_naming_the_agent(user: object) -> None:
-    with pytest.raises(UsageError, match=r"agents\.a\.key is"):
+    with pytest.raises(UsageError, match=r"agents\.a\.key: the key"):
         keys_of(plan("agents: {a: {use: 'm:A', key: '${{ inputs.user }}'}}"), {"user": user})
 
 

@@ -66,5 +66,5 @@ def test_memory_is_shared_between_runs_across_kill_9(platform, tmp_path):
     (tmp_path / "plan.yaml").write_text(PLAN)
     counts = [outputs(platform, tmp_path / "plan.yaml", user=ada)[1] for _ in range(2)]
     assert counts == [{"runs": [first], "count": 1}, {"runs": [first], "count": 2}]
-    assert platform.call("memory/ada=40example.org", "erase", {"person": ada}) == 1
+    assert platform.call("memory/ada@example.org", "erase", {"person": ada}) == 1
     assert not any((platform.home.root / "memory").rglob("*ada*"))
