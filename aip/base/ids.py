@@ -272,7 +272,7 @@ def served_key(run: str, name: str, key: str) -> str:
         return served
     raise UsageError(
         f"the key {key[:80]!r} is too long for an address of the agent `{name}`",
-        hint=f"use up to {127 - len(run) - len(name) - 1} letters and digits; a dot or an @ counts as three",
+        hint=f"use up to {127 - len(run) - len(name) - 1} characters; a dot or an @ counts as three",
     )
 
 

@@ -127,7 +127,7 @@ def test_a_query_reads_sealed_segments_too(home: Home, typed: Type) -> None:
 
 
 def test_a_query_without_results_succeeds(log: Log, typed: Type) -> None:
-    result = typed("audit query --kind nothing")
+    result = typed("audit query --kind council")
     assert (result.exit_code, result.stdout) == (0, "")
     assert "no such entries" in result.stderr
 
