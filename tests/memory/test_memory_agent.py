@@ -190,9 +190,7 @@ async def test_damaged_memory_raises_corrupt_and_others_keep_working(home: Path)
 async def test_an_erased_person_is_in_no_file(home: Path) -> None:
     """M4."""
     async with platform() as p:
-        await p.call(
-            "memory/ada@example.org", "remember", text="I collect stamps", person="ada@example.org"
-        )
+        await p.call("memory/ada@example.org", "remember", text="I collect stamps", person="ada@example.org")
         await p.call("memory/team", "remember", text="Ada collects stamps", person="ada@example.org")
         await p.call("memory/team", "remember", text="We meet on Fridays")
         assert await p.call("memory/ada@example.org", "erase", person="ada@example.org") == 1
