@@ -231,6 +231,14 @@ def as_written(address: str) -> str:
     return address if _has_no_key(address) or _is_made(address) else f"{kind}/{_written(kind, key)}"
 
 
+def url_path(address: str) -> str:
+    """Percent-encode an address as two segments of a URL's path. Clients would remove the segments `.` and `..`."""
+    from urllib.parse import quote
+
+    kind, slash, key = address.partition("/")
+    return f"{quote(kind, safe='@')}{slash}{quote(key, safe='@') if key.strip('.') else '%2E' * len(key)}"
+
+
 def _has_no_key(address: str) -> bool:
     kind, _, key = address.partition("/")
     return not key or is_channel(kind) or kind.endswith(":")

@@ -26,6 +26,7 @@ from urllib.parse import quote
 import httpx2
 import msgspec
 
+from ..base.ids import url_path
 from ..base.system.tls import trusting
 from ..compute.bundle import packed
 from ..errors import (
@@ -297,10 +298,10 @@ class RemotePlatform(PlatformAPI):
         return self._get("/agents", run=run)
 
     def agent(self, address: str) -> AgentView:
-        return self._get(f"/agents/{_path(address)}")
+        return self._get(f"/agents/{url_path(address)}")
 
     def card(self, address: str) -> SignedCard:
-        return self._get(f"/agents/{_path(address)}/card")
+        return self._get(f"/agents/{url_path(address)}/card")
 
     def exchange(self, presentation: Mapping[str, Any]) -> IssuedKey:
         """Exchange a `presentation` (a verifiable credential signed by its holder) for a short-lived access key.
@@ -346,7 +347,7 @@ class RemotePlatform(PlatformAPI):
             {"arguments": arguments, "answers": dict(call.answers)} if call.answers else arguments,
             headers,
             method="POST",
-            url=f"/agents/{_path(call.target)}/{call.capability}{'/answers' if call.answers else ''}",
+            url=f"/agents/{url_path(call.target)}/{call.capability}{'/answers' if call.answers else ''}",
             params={"timeout_s": max(1, round(call.timeout_s))},
             timeout=max(1, round(call.timeout_s)) + GRACE_S,
             extensions={retrying_http.WITHIN_S: call.timeout_s},
@@ -696,12 +697,6 @@ def _given(**values: Any) -> dict[str, Any]:
 
 def _part(name: str) -> str:
     return quote(name, safe="")
-
-
-def _path(address: str) -> str:
-    """Encode an address as two segments of a path. Dots are encoded too, since HTTP clients remove the segments `.` and `..`."""
-    kind, slash, key = address.partition("/")
-    return f"{quote(kind, safe='@')}{slash}{quote(key, safe='@') if key.strip('.') else '%2E' * len(key)}"
 
 
 def value_of(answer: httpx2.Response) -> Any:

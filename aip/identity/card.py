@@ -14,6 +14,7 @@ from typing import Any
 
 import msgspec
 
+from ..base.ids import as_written, url_path
 from . import proof
 from .credential import Issuers
 from .did import ProofRefused, did_of, method_of
@@ -62,7 +63,7 @@ def card(
             for name, spec in manifest["capabilities"].items()
         },
         {
-            "rest": f"{url}/v1/agents/{address}",
+            "rest": f"{url}/v1/agents/{url_path(as_written(address))}",
             "mcp": f"{url}/mcp/{kind}",
             "a2a": f"{url}/a2a/{kind}",
             "anp": f"{url}/anp/{kind}",

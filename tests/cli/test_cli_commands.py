@@ -784,7 +784,7 @@ def test_a_kill_order_records_the_person_and_the_reason(typed: Type, home: Home)
     assert order.by.startswith("user:")
 
 
-@pytest.mark.parametrize("target", ["Not A Type", "greeter/", "run/r-9", "a/b/c"])
+@pytest.mark.parametrize("target", ["Not A Type", "greeter/", "run/r-9", "a/"])
 def test_an_invalid_target_is_a_usage_error(target: str, typed: Type, home: Home) -> None:
     assert typed("kill", target).exit_code == 2
     assert not Fence(home.state / "kill").orders().standing

@@ -107,7 +107,7 @@ def test_a_torn_last_order_never_stood_and_a_damaged_one_is_refused(tmp_path):
         fence.orders()
 
 
-@pytest.mark.parametrize("target", ["", "Platform", "run/", "a b", "greeter/../x", "RUN/r-1"])
+@pytest.mark.parametrize("target", ["", "Platform", "run/", "a b", "../x", "RUN/r-1"])
 def test_a_wrong_target_is_refused(target):
     with pytest.raises(UsageError):
         check_target(target)

@@ -25,7 +25,7 @@ from typing import Any, ClassVar, Literal
 import msgspec
 from pydantic import Field, field_validator
 
-from ...base.ids import base_type, check_address, check_capability, escaped
+from ...base.ids import base_type, check_address, check_capability, escaped, url_path
 from ...errors import UsageError
 from ...runtime.backoff import retry_after_s
 from ...runtime.guard.credential import CAPABILITIES_FORM, is_named
@@ -71,14 +71,19 @@ class PlatformConfig(WebConfig):
         return value
 
 
+def _check_target(target: str) -> str:
+    """Return the target as it was written, since the other platform gives its key the stored spelling."""
+    check_address(escaped(target))
+    Url.of(f"https://platform/{url_path(target)}")  # A connector sends no path with an encoded slash or dot.
+    return target
+
+
 class PlatformRequest(Request):
     target: str
     capability: str
     arguments: dict[str, Any] = Field(default_factory=dict)
 
-    _target = field_validator("target")(
-        lambda value: _valid(lambda target: check_address(escaped(target)), value)
-    )
+    _target = field_validator("target")(lambda value: _valid(_check_target, value))
     _capability = field_validator("capability")(lambda value: _valid(check_capability, value))
 
     @property
@@ -128,7 +133,7 @@ class PlatformConnector:
             "Authorization": f"Bearer {self._vault.resolve(self.config.key)}",
             "Idempotency-Key": key,
         }
-        url = f"{self.config.url.rstrip('/')}/v1/agents/{wish.target}/{wish.capability}"
+        url = f"{self.config.url.rstrip('/')}/v1/agents/{url_path(wish.target)}/{wish.capability}"
         wanted = Url.of(f"{url}?timeout_s={max(1, int(self.config.timeout_s))}")
         return PlatformCall(await self._client.open(wanted, "POST", headers, wish.content()), wish)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 from test_effect_web import KEY, Server, serving
@@ -89,6 +90,18 @@ async def test_an_answer_that_is_too_long_ends_the_call_all_the_same() -> None:
 def test_only_allowed_capabilities_are_called(request_: Any, refused: type[Exception]) -> None:
     with pytest.raises(refused):
         connector(request_bytes_max=1_000).check(request_)
+
+
+@pytest.mark.parametrize(
+    ("key", "sent"), [("Zoë K?", "Zo%C3%AB%20K%3F"), ("ada@example.org", "ada@example.org")]
+)
+async def test_a_key_stays_one_segment_of_the_url(
+    key: str, sent: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    one = connector()
+    monkeypatch.setattr(one, "_client", client := AsyncMock())
+    await one.prepare(one.check({**SOLD, "target": f"stock/{key}"}), "k", 0.0)
+    assert f"/v1/agents/stock/{sent}/sold?" in repr(client.open.call_args.args[0])
 
 
 def test_a_type_may_be_allowed_with_all_its_capabilities() -> None:
