@@ -101,7 +101,7 @@ async def test_a_key_stays_one_segment_of_the_url(
     one = connector()
     monkeypatch.setattr(one, "_client", client := AsyncMock())
     await one.prepare(one.check({**SOLD, "target": f"stock/{key}"}), "k", 0.0)
-    assert f"/v1/agents/stock/{sent}/sold?" in repr(client.open.call_args.args[0])
+    assert client.open.call_args.args[0].path == f"/v1/agents/stock/{sent}/sold"
 
 
 def test_a_type_may_be_allowed_with_all_its_capabilities() -> None:
