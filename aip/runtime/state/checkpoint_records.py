@@ -17,6 +17,7 @@ class ActivationRecord(msgspec.Struct, frozen=True, array_like=True, tag="a"):
     incarnation: int
     cell: str
     epoch: int = 0
+    is_first: bool = False  # The agent had no record before.
 
 
 class StateRecord(msgspec.Struct, frozen=True, array_like=True, tag="s"):
@@ -173,5 +174,5 @@ def _with_successors(state: bytes) -> bytes:
 # it includes (`durable/state_marks.py`). Version 8 adds the effect status `made`. Version 9 adds logs of acts, effects that
 # replicas and runs share, and twins that were taken over. Version 10 adds the exact values of a `State`, and version 11
 # the `UpdateRecord`. Version 12 stores each effect with its request (`effect_record.py`), and version 13 adds business keys.
-# Version 14 adds marks in results (`marks.py`), and the unset fields of a `State`.
+# Version 14 adds marks in results (`marks.py`), the unset fields of a `State`, and agents that have one key only.
 FORM = Form((Lift(state=_with_successors), *(Lift(),) * 12))

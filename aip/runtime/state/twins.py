@@ -19,15 +19,26 @@ goes to the twin of the newest version, and moves on to the twin of an older one
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 import msgspec
 
-from ...base.ids import base_type, is_standing, key_as_written, project_of, served_parts, type_of
+from ...base.ids import (
+    KEY,
+    as_written,
+    base_type,
+    is_standing,
+    key_as_written,
+    project_of,
+    served_parts,
+    type_of,
+)
 from ...errors import NotFound, PlatformUnavailable, UsageError, to_record
 from ..addresses import AddressBook
 from ..ports import Activated
+from .agent_store import StoredAgent
 from .checkpoint import CheckpointTable
 from .checkpoint_records import DoubtRecord, HeirRecord, TakeOverRecord
 
@@ -51,7 +62,7 @@ class Conflict(NamedTuple):
     @property
     def command(self) -> str:
         project = project_of(self.agent)
-        return f"aip agents choose {self.name}{f' --project {project}' if project else ''}"
+        return f"aip agents choose {shlex.quote(self.name)}{f' --project {project}' if project else ''}"
 
     def __str__(self) -> str:
         twins = " and ".join(address for address in self.states if address != OWN)
@@ -63,15 +74,15 @@ class Conflict(NamedTuple):
 
 
 def decide_respelling(table: CheckpointTable, agent: str) -> TakeOverRecord | None:
-    """Return the record that moves what is stored under an unescaped e-mail address to a starting agent, or to its twin.
+    """Return the record that moves what is stored under an unescaped key to a starting agent, or to its twin.
 
-    Earlier releases let a program on the platform's machine call `customer/ada@example.org`, and stored the key as it came.
+    Earlier releases let a program on the platform's machine call `customer/Ada L`, and stored the key as it came.
     """
-    if "=40" not in agent:
+    if "=40" not in agent and "~" not in agent:
         return None
     for address in [agent] if is_standing(agent) else _possible_twins(table, agent):
-        written = f"{type_of(address)}/{key_as_written(address)}"
-        records = _records(table, written) if written != address else []
+        written = f"{type_of(address)}/{(key := key_as_written(address))}"
+        records = [] if KEY.match(key) or written == address else _records(table, written)
         if records and table.upgrades.starting_state(address) is None:
             kept = next((record for record in records if table.state(record) is not None), "")
             return TakeOverRecord(address, records, kept)
@@ -123,7 +134,7 @@ def conflict_of(table: CheckpointTable, book: AddressBook, agent: str) -> Confli
     if not is_shared and sum(state is not None for state in states.values()) < 2:
         return None
     public = book.public(agent)
-    return Conflict(agent, f"{base_type(public)}/{public.partition('/')[2]}", states)
+    return Conflict(agent, as_written(f"{base_type(public)}/{public.partition('/')[2]}"), states)
 
 
 def conflicts(table: CheckpointTable, book: AddressBook) -> Iterator[Conflict]:
@@ -132,6 +143,13 @@ def conflicts(table: CheckpointTable, book: AddressBook) -> Iterator[Conflict]:
     for twin in sorted(table.store.of_lineages(book.owned_types())):
         agents |= dict.fromkeys(book.forwarded(twin, service.run) for service, _ in book.owners(twin))
     yield from filter(None, (conflict_of(table, book, agent) for agent in agents if agent))
+
+
+def records_for(table: CheckpointTable, agent: str) -> list[StoredAgent]:
+    """Return the records from which an agent may start: those of its versions and its twins, or of their heirs."""
+    addresses = (*table.upgrades.versions(agent), *_possible_twins(table, agent))
+    own = filter(None, map(table.store.get, addresses))
+    return [kept for stored in own if (kept := table.store.get(stored.heir) if stored.heir else stored)]
 
 
 def _possible_twins(table: CheckpointTable, agent: str) -> list[str]:
