@@ -287,7 +287,6 @@ class Capability:
         """
         if self._takes is None:
             self._build()
-        bound: dict[str, Any]
         if self._receiver is None:
             bound = validated(self._takes, unmarked(arguments), self.name, "takes")
         else:
@@ -302,7 +301,7 @@ class Capability:
             for name, default in self._defaults.items():
                 if name not in bound and not isinstance(default, Hashable):
                     bound[name] = copy.deepcopy(default)
-        return bound
+        return typing.cast("dict[str, Any]", bound)
 
     def with_defaults(self, arguments: Any) -> dict[str, Any]:
         """Return the validated arguments with defaults filled in. Raises `InvalidPayload`."""

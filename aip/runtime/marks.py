@@ -122,7 +122,8 @@ def _noting_unset(dumped: Any, value: Any) -> Any:
     """Return the dump of `value`, with `Fields` in the place of each model that has unset fields."""
     if type(dumped) in _TEXT_NAMES:
         return dumped
-    names, is_root = _field_names(type(value))
+    kind: Any = type(value)
+    names, is_root = _field_names(kind)
     if is_root:
         return _noting_unset(dumped, value.root)
     if type(dumped) is dict and names:

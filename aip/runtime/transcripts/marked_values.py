@@ -47,7 +47,7 @@ class _Walk:
             original = sent.original
             # Only the original has the zone of a time of day, and the fold.
             is_read = type(value) is type(original) and not (
-                isinstance(value, time) or getattr(original, "fold", 0)
+                isinstance(value, time) or getattr(original, "fold", None)
             )
             if is_read or type(original) not in declared_classes(annotation):
                 return str.__str__(sent)
