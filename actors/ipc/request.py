@@ -251,7 +251,7 @@ class Client:
     # Maps a struct's name in a declaration to its module, for modules too slow to import for every command.
     late_types: ClassVar[Mapping[str, str]] = {}
     # Encodes named arguments, and results that are plain data.
-    encode_plain: ClassVar[Any] = staticmethod(_encode)
+    encode_plain: ClassVar[staticmethod[[Any], bytes]] = staticmethod(_encode)
 
     def __init__(self, peers: Peers, process: str = "", *, timeout_s: float = TIMEOUT_S) -> None:
         self.peers = peers
