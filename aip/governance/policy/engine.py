@@ -26,6 +26,7 @@ import re
 import threading
 import weakref
 from collections.abc import Sequence
+from functools import cache
 from typing import Any, Protocol
 
 import msgspec
@@ -42,7 +43,7 @@ from .decision import (
     encode_input,
     read_decision,
 )
-from .rewriting import rewritten
+from .rewriting import RAISE, rewritten
 from .spellings import with_all_spellings
 
 PATH_DEPTH_MAX = 32  # The same limit as for the folder depth of a bundle.
@@ -107,10 +108,9 @@ _programs: weakref.WeakValueDictionary[tuple[str, bool], _Program] = weakref.Wea
 class RegoCppEngine:
     """The policy engine. It slows down as a bundle's data grows, so keep tables small. Any thread may use it.
 
-    rego-cpp 1.5.2 differs from OPA in four ways, besides those that `rewriting.py` removes. First, it sorts values of mixed
-    types in another order, so rules must check types before comparing. Second, it sees a quote, backslash or control character
-    in a string as its JSON escape, so `count` and `substring` find two or more characters there. Third, it rounds the floats
-    that it returns. Fourth, a variable that nothing defines is undefined, and not an error.
+    rego-cpp 1.5.2 differs from OPA in three ways, besides those that `rewriting.py` and `safety.py` remove. First, it sorts
+    values of mixed types in another order, so rules must check types before comparing. Second, it sorts a quote or control
+    character in a string as its JSON escape. Third, it rounds the floats that it returns.
     """
 
     def __init__(self, *, tests: bool = False) -> None:
@@ -208,6 +208,24 @@ def engine_name() -> str:
     return f"rego-cpp {importlib.metadata.version('regopy')}"
 
 
+@cache
+def builtin_takes(name: str, count: int | None) -> bool:
+    """Return whether rego-cpp has this built-in function, with `count` parameters unless that is None."""
+    regopy = importlib.import_module("regopy")
+    interpreter = regopy.Interpreter()
+    interpreter.log_level, interpreter.strict_built_in_errors = regopy.LogLevel.NONE, True
+    if count is None or not interpreter.is_builtin(name):
+        return bool(interpreter.is_builtin(name))
+    if count == 0:  # A call that lacks all its arguments would crash the process.
+        return name in ("opa.runtime", "rego.metadata.chain", "rego.metadata.rule", "time.now_ns")
+    # rego-cpp reveals the number only by refusing a call. It counts the arguments before it looks at their types.
+    try:
+        output = interpreter.query(f"value := {name}({', '.join(['null'] * count)})")
+    except ValueError:  # regopy fails to decode some reports of a wrong type.
+        return True
+    return output.ok() or "wrong number of arguments" not in _first_error(output.node())
+
+
 def query_of(path: tuple[str, ...]) -> str:
     """Convert a path into a Rego query such as `data["aip"]["decision"]`, which is safe for any characters."""
     return "data" + "".join(f"[{json.dumps(part)}]" for part in path)
@@ -217,6 +235,8 @@ def _first_error(errors: Any) -> str:
     """Return the message of the first error in a `regopy.Node` that lists errors."""
     # `Node.value` refuses the node of a message, so this asks the C function behind it.
     message = importlib.import_module("regopy.rego_shared").rego_node_value(errors.at(0).at(0)._impl)
+    if message.startswith(f'{RAISE}: time: invalid duration "rego-cpp '):
+        return str(message.split('"')[1])  # A check of `rewriting.py` has failed.
     return " ".join(message.split())[:ERROR_CHARS_MAX]
 
 

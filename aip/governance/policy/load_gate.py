@@ -3,6 +3,7 @@
     check        requirement
     syntax       every module parses, tests included
     functions    every called function exists; an unknown one would go unnoticed until a rule reaches the call and denies
+    names        every variable is bound, and every call has the right number of arguments (`safety.py`)
     purity       decisions use only input and data, not the clock, randomness, network or machine (`IMPURE`),
                  so that they can be cached, replayed and compared between engines. The time is part of `input`
     tests        every `test_` rule is true (or an object with `true` for each case)
@@ -37,6 +38,7 @@ from .bundle import Bundle, Module, pack, unpack
 from .decision import BundleRejected, PolicyError
 from .engine import PolicyEngine, RegoCppEngine, decide
 from .lexer import calls, heads
+from .safety import unsafe_names
 
 TESTS_MAX = 10_000  # The maximum number of tests in a bundle, since all of them run at each activation.
 IMPURE = frozenset(
@@ -112,6 +114,8 @@ def examine(bundle: Bundle, *, tests: bool = True) -> Trial:
         return Trial(problems=problems)
     try:
         engine.load(bundle)
+        if tests and (problems := tuple(unsafe_names(bundle))):
+            return Trial(problems=problems)
         results = tuple(run_tests(engine, bundle)) if tests else (_configuration_test(engine, bundle),)
         if all(test.passed for test in results):
             refuse_ignored_rules(bundle, engine)
@@ -142,8 +146,8 @@ def missing_functions(bundle: Bundle, engine: RegoCppEngine) -> Iterator[str]:
 
 def _is_own(path: tuple[str, ...], module: Module, own: set[tuple[str, ...]]) -> bool:
     if path[0] == "data":
-        return path[1:] in own
-    return len(path) == 1 and (path[0] in NOT_CALLS or (*module.package, path[0]) in own)
+        return any(path[1:size] in own for size in range(2, len(path) + 1))
+    return (len(path) == 1 and path[0] in NOT_CALLS) or (*module.package, path[0]) in own
 
 
 def run_tests(engine: RegoCppEngine, bundle: Bundle) -> Iterator[TestResult]:

@@ -111,6 +111,14 @@ GATE = {
         r"aip/rules.rego:3: .*nosuch.function",
     ),
     "an unknown function of ours": ({"rules": "package aip\n\nx if data.aip.absent(1)\n"}, "data.aip.absent"),
+    "a misspelt variable": (
+        {"rules": "package aip\n\nx if inptu.a\n"},
+        "aip/rules.rego:3: `inptu` .* `input`",
+    ),
+    "a string function under with": (
+        {"rules": "package aip\n\nx if { count(input.a) == 1 with input.a as [1] }\n"},
+        "aip/rules.rego:3: `count` cannot be called",
+    ),
     "two defaults": ({"rules": "package aip\n\ndefault x := 1\n\ndefault x := 2\n"}, "cannot compile"),
     "the clock": ({"rules": "package aip\n\nx := time.now_ns()\n"}, "time.now_ns is not served"),
     "the network": (
@@ -190,6 +198,49 @@ def test_a_name_is_the_same_in_the_input_the_data_and_the_rules(name: str) -> No
     )
     engine = loaded(rules=rules, data=json.dumps({name: 1}))
     assert engine.evaluate("aip/same", {"name": name}) == [True, 1, name]
+
+
+@pytest.mark.parametrize("text", ["", "zoë😀", 'a"b', "a\\nb", "a\nb", "\\u0001\x01"])
+def test_count_finds_each_character_once(text: str) -> None:
+    engine = loaded(rules="package aip\n\nsizes := [count(input.text), count([input.text])]\n")
+    assert engine.evaluate("aip/sizes", {"text": text}) == [len(text), 1]
+
+
+# Each call has its value for "banana", and a string for which rego-cpp's own function is wrong.
+GUARDED = {
+    "substring(input.s, 1, 2)": ("an", 'a"b'),
+    'indexof(input.s, "n")': (2, "a\nb"),
+    'contains(input.s, "n")': (True, "a\nb"),
+    'endswith(input.s, "n")': (False, "a\n"),
+    'strings.any_suffix_match([input.s], "n")': (False, "a\n"),
+    'split(input.s, "n")': (["ba", "a", "a"], "a\nb"),
+    'trim(input.s, "ab")': ("nan", "a\\b"),
+    "upper(input.s)": ("BANANA", "zoë"),
+    "regex.match(`\\s`, input.s)": (False, "a\nb"),
+    'glob.match("a?", [], input.s)': (False, "aë"),
+    "base64.encode(input.s)": ("YmFuYW5h", 'a"b'),
+}
+
+
+@pytest.mark.parametrize("call", GUARDED)
+def test_a_string_function_is_right_or_denies(call: str) -> None:
+    value, text = GUARDED[call]
+    rules = (
+        f'package aip\n\nvalue := {call}\n\ndeny if value == 0\n\ndecision := {{"allow": true}} if not deny\n'
+    )
+    engine = loaded(rules=rules)
+    assert engine.evaluate("aip/value", {"s": "banana"}) == value
+    assert decide(engine, {"s": "banana"}, id="").allow
+    decision = decide(engine, {"s": text}, id="")
+    assert not decision.allow
+    assert (
+        f"evaluated: rego-cpp cannot apply {call.partition('(')[0]} to a string" in decision.reasons[0].text
+    )
+
+
+def test_a_function_of_the_policy_is_not_replaced() -> None:
+    rules = 'package aip\n\nsplit(a, _) := a\n\nall contains split(input.s, "n")\n'
+    assert loaded(rules=rules).evaluate("aip/all", {"s": "a\nb"}) == ["a\nb"]
 
 
 # Generated inputs ------------------------------------------------------------------------------------------------------

@@ -160,7 +160,7 @@ async def test_a_new_policy_on_which_the_engines_disagree_ends_the_service(tmp_p
     engine = app(found.server, token=TOKEN).state.engine
     following = asyncio.ensure_future(found.follow(engine))
     await asyncio.sleep(0)
-    bring(home, bundle("r2", 'count("a\\tb") == 3'))
+    bring(home, bundle("r2", 'count("😀") == 1'))  # regorus counts two UTF-16 units.
     async with asyncio.timeout(60):
         with pytest.raises(BundleRejected, match="cannot serve r2"):
             await following
