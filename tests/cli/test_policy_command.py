@@ -109,6 +109,17 @@ def test_an_invalid_policy_exits_with_3_and_its_position(typed: Type, folder: Pa
 # explain
 
 
+@pytest.mark.parametrize("words", ["explain call.json --policy open", "diff mine open"])
+def test_rego_that_aborts_the_engine_is_refused_by_explain_and_diff(
+    typed: Type, folder: Path, words: str
+) -> None:
+    aborting = 'big(x) if x > input.n\n\nit if { big(2) with input as {"n": 1} }\n'
+    (folder / "open" / "open.rego").write_text(f"{OPEN}\n{aborting}")
+    result = typed(f"policy {words}")
+    assert result.exit_code == 3
+    assert "the policy engine's process ended" in result.stderr
+
+
 def test_explain_shows_the_rule_and_its_position(typed: Type, folder: Path) -> None:
     result = typed("policy explain call.json")
     assert result.exit_code == 0, result.output

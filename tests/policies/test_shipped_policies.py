@@ -13,12 +13,12 @@ from typing import Any
 import pytest
 from hypothesis import given, settings, strategies as st
 
-from aip.cli.policy.check import load
+from aip.cli.policy.check import LoadedPolicy, load
 from aip.governance.policy.decision import BundleRejected
 from aip.governance.policy.engine import RegoCppEngine
 from aip.governance.policy.input import plain, read_input
 from aip.governance.policy.input_generator import generate
-from aip.governance.policy.load_gate import pass_gate, try_out
+from aip.governance.policy.load_gate import pass_gate, ready_engine, try_out
 from aip.governance.policy.rollout import configured, read, shipped
 
 ROOT = Path(__file__).parents[2] / "policies"
@@ -312,7 +312,8 @@ def test_a_table_that_is_gone_refuses_everything_even_where_no_gate_was_passed(
     for part in table[:-1]:
         place = place[part]
     del place[table[-1]]
-    decision = load(configured(BUNDLES["laptop"], changed)).decide(message())
+    bundle = configured(BUNDLES["laptop"], changed)
+    decision = LoadedPolicy(bundle, ready_engine(bundle)).decide(message())
     assert decision["allow"] is False
     assert {reason["rule"] for reason in decision["reasons"]} == {"shape.config"}
 

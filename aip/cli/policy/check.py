@@ -201,9 +201,11 @@ class LoadedPolicy:
 
 
 def load(bundle: Bundle) -> LoadedPolicy:
-    """Load a policy into an engine, without running its tests."""
-    from ...governance.policy.load_gate import ready_engine
+    """Load a policy into an engine. It passes the load gate first, since bad Rego can abort the process that compiles it."""
+    from ...governance.policy import rollout
+    from ...governance.policy.load_gate import pass_gate, ready_engine
 
+    pass_gate(bundle, rollout.read(rollout.shipped()))
     return LoadedPolicy(bundle, ready_engine(bundle))
 
 
