@@ -3,7 +3,7 @@
     kind         the work                                                 is recorded by     continuing it
     failed_run   a run without a parent has failed, or a compensation           the orchestrator   retries the run
     abandoned    a client's call has acted, and was then cut off,         the shard          makes it a durable message
-                 or a tell needs an approval
+                 or a tell is dropped
     dropped      planned times have not run (`planned_times.py`), of a
                  - schedule or cron trigger                               the orchestrator   runs each of those times
                  - timer                                                  the broker         runs each of those times
@@ -64,7 +64,7 @@ class Stranded(msgspec.Struct, frozen=True, omit_defaults=True):
     dropped: Dropped | None = None
     tasks: tuple[str, ...] = ()  # The tasks from which the run would go on.
     not_undone: tuple[str, ...] = ()  # The tasks whose compensations or clean-ups have failed.
-    is_tell: bool = False  # The abandoned work is a tell that needs an approval.
+    is_tell: bool = False  # The abandoned work is a tell that needs an approval, or was overtaken.
 
     @property
     def occasion(self) -> float:
@@ -78,7 +78,7 @@ class Stranded(msgspec.Struct, frozen=True, omit_defaults=True):
             tasks = ", ".join(self.not_undone)
             return f"A run of {self.about} has stopped ({self.cause}), and could not undo {tasks}: undo that by hand."
         if self.is_tell:
-            return f"A tell to {self.about} was dropped, since it needs an approval."
+            return f"A tell to {self.about} was dropped ({self.cause})."
         if self.dropped is None:
             return f"A call of {self.about} has acted, and was then cut off ({self.cause})."
         count, times = self.dropped.count, self.dropped.times

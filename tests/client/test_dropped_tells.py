@@ -6,6 +6,9 @@ import pytest
 from address_kit import until
 
 import aip
+from aip.runtime.delivery.router import Overtaken
+from aip.runtime.turns.activation import Activation
+from aip.testing import application
 
 AGENTS = """
 import aip
@@ -80,3 +83,36 @@ def test_it_is_listed_and_acts_once_after_its_approval(tmp_path, capability):
             assert platform.stranded_work() == []
     finally:
         sys.modules.pop("counter_agents", None)
+
+
+class Sender(aip.Agent):
+    @aip.capability
+    async def both(self, ctx: aip.Context) -> None:
+        for number in (1, 2):
+            await ctx.tell("notes/a", "note", {"number": number})
+
+
+class Notes(aip.Agent):
+    noted = ()
+
+    @aip.capability
+    async def note(self, number: int = 0) -> list[int]:
+        self.noted += (number,) if number else ()
+        return list(self.noted)
+
+
+def test_an_overtaken_tell_is_listed_and_can_be_continued(monkeypatch):
+    sequences = iter([2, 1])
+    monkeypatch.setattr(Activation, "next_sequence", lambda self: next(sequences))
+    plan = {
+        "apiVersion": "aip/v3",
+        "metadata": {"name": "late"},
+        "agents": {"sender": Sender, "notes": Notes},
+    }
+    with application(plan=plan) as app:
+        app.platform.call("late.sender/a", "both")
+        (row,) = until(app.platform.stranded_work)
+        assert f"was dropped ({Overtaken.code})" in row["question"]
+        assert app.platform.call("late.notes/a", "note") == [1]
+        (id,) = app.platform.continue_work(row["id"])["continues"]
+        assert app.wait_for(id)["answer"] == [1, 2]

@@ -45,6 +45,7 @@ from ..delivery.calls import Durations, agent_lost, deadlock
 from ..delivery.frame_auth import BROKER, CLIENT
 from ..delivery.mailbox import PASSED_ON, Delivery, Mailbox, is_late
 from ..delivery.placement import EpochWaiter
+from ..delivery.router import Overtaken
 from ..envelope import Busy, Cancel, Claim, Envelope, HandOver, Kind, redirected
 from ..outages import PROBED
 from ..ports import AgentQuota
@@ -165,8 +166,15 @@ class Host:
                 self.queue_time.queued(envelope)
                 self.claims.has_mail(recipient)
         elif delivery is Delivery.LATE:
-            self._router.refuse_late(envelope)
+            self._refuse_late(envelope)
         return delivery is not Delivery.FULL
+
+    def _refuse_late(self, envelope: Envelope) -> None:
+        self._router.refuse_late(envelope)
+        if envelope.kind == Kind.TELL:
+            from ..turns.client_call import report_dropped
+
+            self._cell.tasks.start(report_dropped(self._cell, envelope, Overtaken.code))
 
     def _cycle(self, envelope: Envelope) -> list[str]:
         """Return the agents in the call cycle that `envelope` would close; [] if a reentrant recipient cannot deadlock (O4)."""
@@ -359,7 +367,8 @@ class Host:
         elif envelope.kind == Kind.TELL and isinstance(error, ApprovalNeeded):
             from ..turns.client_call import report_dropped
 
-            await report_dropped(turn, error)
+            # A tell keeps no log of its acts, so it can be continued only if its capability has not begun.
+            await report_dropped(cell, envelope, error.code, not turn.has_entered)
         for account in turn.parts:
             if not self._paying[account]:
                 await cell.services.settle_account(account)
@@ -597,7 +606,7 @@ class Host:
         if heard := self._heard.get(given.agent):
             for envelope in given.mail:
                 if is_late(envelope, heard):
-                    self._router.refuse_late(envelope)
+                    self._refuse_late(envelope)
             given = msgspec.structs.replace(
                 given, mail=tuple(mail for mail in given.mail if not is_late(mail, heard))
             )
@@ -609,7 +618,7 @@ class Host:
             # The other cell was still waiting for the agent, so its mail is newer than the mail here.
             for envelope in given.mail:
                 if activation.mailbox.put(envelope, is_forced=True) is Delivery.LATE:
-                    self._router.refuse_late(envelope)
+                    self._refuse_late(envelope)
             self.queue_time.watch(given.agent)
             self._serve_soon(activation)
             return
@@ -628,7 +637,7 @@ class Host:
         self._behind.add(activation.address)
         self.queue_time.watch(activation.address)
         for envelope in activation.mailbox.restore(given.mail, given.seen):
-            self._router.refuse_late(envelope)
+            self._refuse_late(envelope)
 
     # End ------------------------------------------------------------------------------------------------------------
 

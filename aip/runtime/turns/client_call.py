@@ -15,9 +15,9 @@ import msgspec
 
 from ...base.ids import CALLER, call_root, pool_of, sender_of
 from ...base.shield import shield
-from ...errors import AIPError, ApprovalNeeded, InputNeeded
+from ...errors import AIPError, InputNeeded
 from ..durable.attempt_bounds import state_after
-from ..envelope import WAITED_S_MAX, Kind
+from ..envelope import WAITED_S_MAX, Envelope, Kind
 from ..guard.authority import Authority
 from ..guard.sessions import RELAYED
 from ..new_message import NewMessage
@@ -34,7 +34,7 @@ from ..transcripts.client_calls import (
 )
 from ..transcripts.transcript import REHEARSAL
 from ..waits import DIVERGED
-from .turn import CellTurn
+from .turn import CellPort, CellTurn
 
 LABEL = "aip:call"  # Names the attempt at a client's call and its `call_root`, in the calls that it makes.
 # Work with one of these labels has a message, a task, another agent, a purchase or a rehearsal behind it.
@@ -80,24 +80,25 @@ async def report_end(turn: CellTurn, error: AIPError | None) -> None:
         await shield(cast(CallRecorder, turn.cell.steps).record_call(ended))
 
 
-async def report_dropped(turn: CellTurn, needed: ApprovalNeeded) -> None:
-    """List the turn's tell for a person, who may continue it as a durable message, which waits for its approval."""
-    cell, tell = turn.cell, turn.envelope
-    if _can_record(turn):
+async def report_dropped(cell: CellPort, tell: Envelope, cause: str, is_repeatable: bool = True) -> None:
+    """List a tell that has needed an approval or was overtaken. A person may continue it as a durable message."""
+    if _can_record(cell):
         message = Authority.of(tell).message(
-            tell.sender, turn.agent, turn.sent, tell.capability, "", work=turn.idempotency_key
+            tell.sender,
+            tell.recipient,
+            tell.payload,
+            tell.capability,
+            "",
+            work=tell.idempotency_key or tell.id,
         )
-        # A tell keeps no log of its acts, so it can be continued only if its capability has not begun.
-        call = _call(turn, message, cell.services.acting_for(tell), not turn.has_entered)
-        listed = msgspec.structs.replace(
-            call, has_acted=True, cause=needed.code, lists_at_s=cell.clock(), continues=False
-        )
+        call = _call(cell, tell, message, cell.services.acting_for(tell), is_repeatable, cell.clock())
+        listed = msgspec.structs.replace(call, has_acted=True, cause=cause, lists_at_s=cell.clock())
         with suppress(AIPError):  # The audit log has the tell in any case.
             await shield(cast(CallRecorder, cell.steps).record_call(listed))
 
 
-def _can_record(turn: CellTurn) -> bool:
-    return hasattr(turn.cell.steps, "record_call") and bool(pool_of(turn.cell.name))
+def _can_record(cell: CellPort) -> bool:
+    return hasattr(cell.steps, "record_call") and bool(pool_of(cell.name))
 
 
 def _recorded(part: CellTurn, *, has_acted: bool) -> asyncio.Future[Any] | None:
@@ -116,7 +117,7 @@ def _call_of(turn: CellTurn, has_acted: bool) -> ClientCall | None:
         not (is_direct or (envelope.sender.startswith("run/") and "task" in labels))
         or envelope.kind == Kind.TELL
         or not _OF_OTHERS.isdisjoint(labels)
-        or not _can_record(turn)
+        or not _can_record(cell)
     ):
         return None
     person, public = cell.services.acting_for(envelope), cell.locator.addresses.public(turn.agent)
@@ -128,14 +129,27 @@ def _call_of(turn: CellTurn, has_acted: bool) -> ClientCall | None:
         sender_of(person), public, turn.sent, envelope.capability, "", work=turn.idempotency_key
     )
     is_logged = turn.recorder is not None or bool(envelope.idempotency_key and turn.is_authors)
-    return msgspec.structs.replace(_call(turn, message, person, is_logged), has_acted=has_acted)
+    return msgspec.structs.replace(
+        _call(cell, envelope, message, person, is_logged, turn.started),
+        agent=turn.agent,
+        run=turn.run,
+        transcript=getattr(turn.recorder, "id", ""),
+        continues=turn.recorder is not None,
+        has_acted=has_acted,
+    )
 
 
-def _call(turn: CellTurn, message: NewMessage, person: str, is_repeatable: bool) -> ClientCall:
-    """Return the record of the turn's work, which `message` would continue."""
-    cell, envelope = turn.cell, turn.envelope
+def _call(
+    cell: CellPort,
+    envelope: Envelope,
+    message: NewMessage,
+    person: str,
+    is_repeatable: bool,
+    started_s: float,
+) -> ClientCall:
+    """Return the record of the work for `envelope`, which `message` would continue."""
     id, refusal = call_id(message, message.recipient), ""
-    if len(turn.sent) > PAYLOAD_BYTES_MAX:
+    if len(message.payload) > PAYLOAD_BYTES_MAX:
         message, refusal = (
             msgspec.structs.replace(message, payload=b""),
             "its arguments were too large to record",
@@ -146,14 +160,12 @@ def _call(turn: CellTurn, message: NewMessage, person: str, is_repeatable: bool)
         id,
         envelope.id,
         message,
-        turn.agent,
+        envelope.recipient,
         person,
-        turn.run,
+        envelope.run,
         f"{cell.name}#{cell.locator.generation(cell.name)}",
-        turn.started,
-        max(envelope.deadline, envelope.deadline_max) or turn.started + WAITED_S_MAX,
+        started_s,
+        max(envelope.deadline, envelope.deadline_max) or started_s + WAITED_S_MAX,
         envelope.answers,
-        getattr(turn.recorder, "id", ""),
-        refusal,
-        continues=turn.recorder is not None,
+        refusal=refusal,
     )
