@@ -21,6 +21,7 @@ from urllib.parse import quote, unquote
 
 from . import documents
 from .base.formats.text_file import NotText, decoded, encoding_named
+from .documents.reader import declared_in
 from .errors import InvalidPayload, UsageError
 
 SCHEME = "aip-file:"
@@ -50,6 +51,13 @@ class File:
         self.name = _plain_name(name)
         self.data = data.encode() if isinstance(data, str) else bytes(data)
         self._text = ""
+        # A page may declare an encoding that its text no longer has. A byte order mark overrides that.
+        if (
+            isinstance(data, str)
+            and data.startswith("<")
+            and declared_in(self.data, True) not in ("", "utf-8")
+        ):
+            self.data = data.encode("utf-8-sig")
         if len(self.data) > documents.FILE_BYTES_MAX:
             raise InvalidPayload(
                 f"{self.name} is too large: the limit is {documents.FILE_BYTES_MAX >> 20} MiB",

@@ -182,6 +182,13 @@ class BrokerGuard:
         principal = PrincipalCheck(self.policy.credentials, kill_check.credential)
         self._guard = Guard(kill_check, again=(principal, self.policy.check))
 
+    def own_address(self, recipient: str) -> str:
+        """Return the address of the agent to which a service forwards the messages for `recipient`, or else `recipient`."""
+        addresses = self.placement.addresses
+        public = addresses.public(recipient)
+        service, name = addresses.served(public, recipient)
+        return service.own_address(name, public.partition("/")[2]) if service else recipient
+
     def admit(self, given: Sequence[NewMessage]) -> list[Message | AIPError]:
         """Check messages from the current peer. Return each as a normalised `Message`, or the error that refuses it."""
         checked: list[Message | AIPError] = []
@@ -191,6 +198,7 @@ class BrokerGuard:
             try:
                 self._check_sender(first.sender, first.run, first.budget, first.tenant)
                 _known_address(first.recipient)
+                self.own_address(first.recipient)  # This refuses a key that is too long for its service.
                 checked += self.checked(alike)
             except Exception as error:  # noqa: BLE001 - any error fails only these messages
                 if isinstance(error, SenderNotAllowed):

@@ -232,19 +232,12 @@ class MessageStore:
     def lacks_process(self, recipient: str) -> bool:
         """Return whether an agent has no cell, or its service has no process."""
         placement = self.guard.placement
-        return None in (placement.locate(recipient), placement.locate(self._own_address(recipient)))
+        return None in (placement.locate(recipient), placement.locate(self.guard.own_address(recipient)))
 
     def _remote_cells(self, recipient: str) -> int:
         membership = self.guard.placement.membership
-        pool = membership.types.get(type_of(self._own_address(recipient)), "")
+        pool = membership.types.get(type_of(self.guard.own_address(recipient)), "")
         return sum(cell.node != CONTROL for cell in membership.pools.get(pool, ()))
-
-    def _own_address(self, recipient: str) -> str:
-        """Return the address of the agent to which a service forwards the messages for `recipient`, or else `recipient`."""
-        addresses = self.guard.placement.addresses
-        public = addresses.public(recipient)
-        service, name = addresses.served(public, recipient)
-        return service.own_address(name, public.partition("/")[2]) if service else recipient
 
     def _client(self) -> ClientCell:
         name = f"{CLIENT}{os.getpid()}-{self._broker.rng.getrandbits(24):06x}"

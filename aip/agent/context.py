@@ -173,6 +173,7 @@ class Context:
         *,
         timeout_s: float | None = None,
         idempotency_key: str = "",
+        result_type: Any = None,
     ) -> Any:
         """Ask an agent and wait for its answer.
 
@@ -181,6 +182,7 @@ class Context:
             timeout_s: Seconds; by default `limits.call_timeout_s` (60). Never longer than this turn has left.
             idempotency_key: Becomes the receiver's `ctx.idempotency_key`. Pass the same key in a retry; `ctx.key` builds one.
                 Repeating a call needs a key. Otherwise this message or task stops before the receiver's effect.
+            result_type: The type or pydantic model to which the answer is converted. Without it, a model arrives as a dict.
 
         Raises:
             AgentFailed: The receiver's code raised. An `AIPError` arrives as its own class.
@@ -188,6 +190,22 @@ class Context:
             Refused: A kill order, policy, budget or circuit breaker forbids the call.
             Undelivered: No answer came, as with `DeadlineExceeded` and `AgentLost`. The work may have happened.
         """
+        answer = await self._call(target, capability, arguments, timeout_s, idempotency_key)
+        if result_type is None:
+            return unmarked(answer)
+        from ..runtime.transcripts.message_values import Refuses, received
+
+        return received(result_type, answer, f"the answer of {capability}", Refuses.CHANGES)
+
+    async def _call(
+        self,
+        target: str | None,
+        capability: str,
+        arguments: Mapping[str, Any] | None,
+        timeout_s: float | None,
+        idempotency_key: str,
+    ) -> Any:
+        """Make a call, and return its answer with its marks."""
         turn, given, target = _unbroken(self._turn), sent(arguments or {}), target and ids.escaped(target)
         check_undoable(turn, idempotency_key)
         if idempotency_key or _has_no_effects(target, capability):

@@ -8,8 +8,9 @@ from typing import Any
 from ..base.formats.json_schema import SchemaUnusable, UntrustedSchema
 from ..errors import InvalidPayload, UsageError
 from ..message import MESSAGE_FIELD, Message, text_message
-from ..runtime.codec import unmarked, validated
+from ..runtime.codec import as_json, has_objects, unmarked, validated
 from ..runtime.guard.question import Question, form, with_defaults
+from ..runtime.marks import with_unset
 from ..runtime.transcripts.message_values import answered
 from .turn import Turn
 
@@ -34,8 +35,12 @@ async def ask_until_valid(turn: Turn, text: str, schema: Any, name: str) -> Any:
     prompt = text
     while True:
         reply = await turn.ask_caller(Question(text=prompt, schema=fields, name=name))
+        if unset := getattr(reply, "unset", None):  # A form has no null, so an unset field is left out.
+            reply = with_unset(
+                {key: part for key, part in reply.items() if part is not None or key not in unset}, unset
+            )
         answer = with_defaults(fields, unmarked(reply))
-        problems = "; ".join(check.problems(answer))
+        problems = "; ".join(check.problems(as_json(answer) if has_objects(answer) else answer))
         if not problems:
             try:
                 return answer if declared is None else answered(declared, reply, answer)

@@ -9,6 +9,7 @@ import os
 import re
 import signal
 import sys
+from html.parser import HTMLParser
 from typing import TYPE_CHECKING, Self
 
 from aip.base.formats.text_file import NotText, decoded, encoding_named
@@ -28,7 +29,8 @@ PARSE_S_MAX = 60.0
 PARSER_MEMORY_BYTES_MAX = 1 << 30  # macOS does not enforce this limit.
 
 _XML_DECLARATION = re.compile(rb"""<\?xml\s[^>]*encoding\s*=\s*["']([\w:.-]+)""")
-_HTML_DECLARATION = re.compile(rb"""(?i)<meta\s[^<>]*charset\s*=\s*["']?([\w:.-]+)""")
+_CHARSET = re.compile(r"""(?i)charset\s*=\s*["']?([\w:.-]+)""")
+_HEAD_BYTES = 1 << 16  # This much of an HTML page is searched for its declaration.
 _SPLIT = "split it into smaller files"
 _CAUSES = {
     "empty": ("it is empty", "check that it is the right file"),
@@ -87,10 +89,24 @@ def _is_plain(mime: str) -> bool:
     return mime.startswith("text/") and mime != HTML
 
 
+class _Declarations(HTMLParser):
+    """Collects the encodings that the `meta` elements of a page declare."""
+
+    names: tuple[str, ...] = ()
+
+    def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
+        given = {name: value or "" for name, value in attrs}
+        if tag == "meta" and "charset" in given:
+            self.names += (given["charset"].strip(),)
+        elif tag == "meta" and given.get("http-equiv", "").lower() == "content-type":
+            self.names += tuple(_CHARSET.findall(given.get("content", "")))
+
+
 def declared_in(data: bytes, is_html: bool) -> str:
     """Return the encoding that an XML file or an HTML page declares, or ""."""
-    match = (is_html and _HTML_DECLARATION.search(data, 0, 1 << 16)) or _XML_DECLARATION.match(data)
-    name = encoding_named(match[1].decode()) if match else ""
+    (page := _Declarations()).feed(data[:_HEAD_BYTES].decode("latin-1") if is_html else "")
+    match = _XML_DECLARATION.match(data)
+    name = encoding_named(page.names[0]) if page.names else encoding_named(match[1].decode()) if match else ""
     # A declaration that is legible as ASCII is not in UTF-16. The HTML standard then prescribes UTF-8.
     return "" if name.startswith(("utf-16", "utf-32")) else name
 

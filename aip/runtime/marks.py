@@ -22,7 +22,6 @@ from decimal import Decimal
 from enum import Enum
 from typing import Any
 from uuid import UUID
-from zoneinfo import ZoneInfo
 
 import msgspec
 from msgspec.msgpack import Ext
@@ -178,6 +177,8 @@ def read(parts: Any, is_exact: bool) -> Any:
 
 def _in_zone(value: Any, name: str, fold: int) -> Any:
     """Put a time into the named zone. If this machine lacks the zone or has other rules for it, the time keeps its offset."""
+    from zoneinfo import ZoneInfo  # Imported here, since short commands read no times.
+
     value = value.replace(fold=fold)
     with suppress(KeyError, OSError, ValueError):
         if name and (zoned := value.replace(tzinfo=ZoneInfo(name))).utcoffset() == value.utcoffset():

@@ -126,6 +126,18 @@ class Desk(aip.Agent):
         return self.seen
 
     @aip.capability
+    def same(self, change: Change) -> Change:
+        return change
+
+    @aip.capability
+    def text(self, text: str) -> str:
+        return text
+
+    @aip.capability
+    def evening(self) -> datetime:
+        return TIMES[2].replace(tzinfo=ZONES[0])
+
+    @aip.capability
     def last(self) -> str:
         return self.seen
 
@@ -200,6 +212,7 @@ class Desk(aip.Agent):
 class Size(BaseModel):
     width: int = 1
     height: int = 1
+    label: str | None = None
 
 
 class Relay(aip.Agent):
@@ -209,6 +222,7 @@ class Relay(aip.Agent):
         await ctx.tell(f"desk/told-{key}", "look", given)
         return {
             "call": await ctx.call("desk/a", "look", given),
+            "result": described(await ctx.call("desk/a", "same", given, result_type=Change)),
             "own": await ctx.call_own("look", given),
             "stream": "".join([part async for part in ctx.stream("desk/a", "look_parts", given)]),
             "tell": await ctx.call(f"desk/told-{key}", "last"),

@@ -14,7 +14,10 @@ tasks:
   each: {agent: desk, capability: look, for_each: "${{ tasks.all.output }}", with: {change: "${{ item }}"}}
   contacts: {agent: desk, capability: contacts}
   filtered: {agent: desk, capability: ordered, with: {contacts: "${{ tasks.contacts.output.filter(c, c.phone != null) }}"}}
+  evening: {agent: desk, capability: evening}
+  text: {agent: desk, capability: text, with: {text: "due at ${{ tasks.evening.output }}"}}
 outputs:
+  text: "${{ tasks.text.output }}"
   filtered: "${{ tasks.filtered.output }}"
   given: "${{ tasks.given.output }}"
   passed: "${{ tasks.passed.output }}"

@@ -4,6 +4,7 @@ import json
 import time
 from contextlib import contextmanager
 from datetime import UTC
+from decimal import Decimal
 from pathlib import Path
 
 import pytest
@@ -176,16 +177,23 @@ def test_an_answer_leaves_the_other_fields_unset(hosts, host, answer):
     assert answer_of(platform, id) == described(Size(width=2))
 
 
-def test_a_correction_changes_only_what_the_approver_has_changed(hosts):
-    platform = hosts["local"]
-    change = Change(at=EVENING, contact=Contact(phone="1"), others=(Contact(phone="3"), Contact(phone="4")))
-    id = platform.send("shop.desk/a", {"change": change}, "approved")
+@pytest.mark.parametrize("is_model", [True, False])
+def test_a_correction_changes_only_what_the_approver_has_changed(hosts, is_model):
+    platform, kept = hosts["local"], {"at": EVENING, "amount": Decimal(1)}
+    change = Change(**kept, contact=Contact(phone="1"), others=(Contact(phone="3"), Contact(phone="4")))
+    sent = change if is_model else change.model_dump(exclude_unset=True)
+    id = platform.send("shop.desk/a", {"change": sent}, "approved")
     shown = codec.as_json(change)
     shown["contact"]["phone"] = "2"
     del shown["others"][0]
     approve(platform, arguments={"change": shown, "note": ""})
-    corrected = Change(at=EVENING, contact=Contact(phone="2"), others=(Contact(phone="4"),))
+    corrected = Change(**kept, contact=Contact(phone="2"), others=(Contact(phone="4"),))
     assert answer_of(platform, id) == described(corrected)
+
+
+def test_a_message_for_a_key_that_is_too_long_is_refused(hosts):
+    with pytest.raises(AIPError, match="too long"):
+        hosts["local"].send("shop.desk/" + "x" * 110, {}, "last")
 
 
 def test_a_time_in_a_key_must_be_in_utc(hosts):
@@ -200,6 +208,7 @@ def test_a_plan_passes_exact_values_from_its_input_and_between_tasks(hosts, seed
     arrived = platform.result(
         platform.submit(Path(__file__).with_name("exact_values.yaml"), {"change": change, "seed": seed})
     )
+    assert arrived.pop("text") == f"due at {EVENING.isoformat()}"
     assert arrived.pop("filtered") == described([Contact(phone="1")])
     assert arrived == dict.fromkeys(arrived, described(change))
 

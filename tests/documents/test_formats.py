@@ -13,6 +13,7 @@ from email.message import EmailMessage
 
 import pytest
 
+from aip import File
 from aip.documents import Document, Reader, Unreadable, mime_of
 from aip.documents.formats.cell_values import cell_text
 from aip.documents.formats.markup import SIDE_BY_SIDE
@@ -593,6 +594,8 @@ def test_text_in_an_undeclared_encoding_is_refused(text: str, encoding: str, rea
     ("name", "data"),
     [
         ("a.html", b"<meta charset=latin1><p>K\xf6ln \x80"),
+        ("a.html", '<!-- <meta charset=latin1> --><meta name=a content="charset=koi8-r"><p>Köln €'.encode()),
+        ("a.html", File("a.html", "<meta charset=latin1><p>Köln €").data),
         ("a.html", "<meta charset=utf-16><p>Köln €".encode()),
         ("a.html", "<meta charset=latin1><p>Köln €".encode("utf-8-sig")),
         ("a.xml", b'<?xml version="1.0" encoding="ISO-8859-15"?><a>K\xf6ln \xa4</a>'),

@@ -179,7 +179,7 @@ def test_a_forgotten_fact_takes_its_history_and_its_sources(shop):
 def test_a_fact_of_untrusted_text_is_untrusted(shop):
     shop.say("uma", "The web says: I live in Rome")
     shop.say("vic", "I live in Rome")
-    facts = [shop.platform.call(f"memory/user:app=2Fshop=2F{name}", "history")[-1] for name in ("uma", "vic")]
+    facts = [shop.platform.call(f"memory/user:app/shop/{name}", "history")[-1] for name in ("uma", "vic")]
     assert [(fact["text"], fact["sources"], fact.get("labels")) for fact in facts] == [
         ("Lives in Rome.", [1, 2], ["untrusted"]),
         ("Lives in Rome.", [1, 2], None),

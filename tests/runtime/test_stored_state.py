@@ -12,7 +12,7 @@ import pytest
 from pydantic import AfterValidator, BaseModel, Field, PrivateAttr, SecretStr, create_model, model_validator
 
 import aip
-from aip.agent.stored_state import Draft, carried_over, loaded
+from aip.agent.stored_state import UNSET, Draft, carried_over, loaded
 from aip.errors import InvalidPayload, UsageError
 from aip.runtime import codec
 from aip.runtime.durable.state_marks import Stored, declare, memory_of, restored, state_in
@@ -96,9 +96,11 @@ class Put:
         vars(state).update(self.fields)
 
 
-async def test_a_state_that_reads_back_is_stored_as_earlier_releases_stored_it():
+async def test_a_state_that_reads_back_is_stored_as_plain_data_with_its_unset_fields():
     await (customer := Customer()).state(Put(credit=Decimal("0.10"), cards=[Card(number="1")]))
-    assert customer.saved == Profile(credit="0.10", cards=[{"number": "1"}]).model_dump() | {"credit": "0.10"}
+    plain = Profile(credit="0.10", cards=[{"number": "1"}]).model_dump() | {"credit": "0.10"}
+    assert customer.saved[b"state"] == plain
+    assert list(codec.decode(customer.saved[b"aip.exact"])) == [UNSET]
 
 
 async def test_a_validator_that_changes_its_own_result_applies_once():
@@ -117,7 +119,7 @@ async def test_conversions_and_validators_that_settle_still_apply():
     assert (state.credit, state.email, state.cards) == (Decimal(12), "ada@example.org", [Card(number="1")])
     assert (state.orders[7].total, state._numbers) == (30, ["1"])
     assert (await customer.state(lambda state: state.orders[7].prices.clear())).orders[7].total == 0
-    assert b"aip.exact" not in customer.saved
+    assert b"typed" not in customer.saved[b"aip.exact"]
 
 
 async def test_a_dataclass_computes_its_fields_again_and_an_object_may_know_its_parent():

@@ -80,7 +80,11 @@ SENDING = (
     "send",
     "checkpoint",
 )  # The host calls whose values keep their marks.
-CONVERTED = ("event", "ask_caller")  # The host calls whose answers may be converted to a declared type.
+CONVERTED = (
+    "call",
+    "event",
+    "ask_caller",
+)  # The host calls whose answers may be converted to a declared type.
 # The host calls during which the agent's own code runs and can make further host calls.
 NESTING = ("call_own", "step", "update")
 STEPS = (

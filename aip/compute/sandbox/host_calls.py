@@ -396,13 +396,8 @@ class HostCalls:
     async def _call(self, ctx: Context, call: wire.HostCall) -> Any:
         args = _read(call, _CallArguments)
         with _as_called(ctx, args):
-            return await ctx.call(
-                args.target and as_written(args.target),
-                args.capability,
-                args.arguments,
-                timeout_s=args.timeout_s,
-                idempotency_key=args.key,
-            )
+            target = args.target and as_written(args.target)
+            return await ctx._call(target, args.capability, args.arguments, args.timeout_s, args.key)
 
     async def _call_own(self, ctx: Context, call: wire.HostCall) -> Any:
         args = _read(call, _CallOwn)

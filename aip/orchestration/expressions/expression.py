@@ -541,7 +541,10 @@ def _evaluate(tree: Any, scope: Mapping[str, Any]) -> Any:
 
 
 def _as_text(value: Any) -> str:
-    return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False, separators=(",", ":"))
+    value = codec.as_json(value) if isinstance(value, datetime | bytes) else value
+    if isinstance(value, str):
+        return value
+    return json.dumps(value, ensure_ascii=False, separators=(",", ":"), default=codec.as_json)
 
 
 def _known(tree: Any, unknown: Any) -> Any:

@@ -25,7 +25,7 @@ import msgspec
 
 from ...errors import AIPError, InvalidPayload, UsageError
 from .. import codec
-from ..marks import Fields, with_unset
+from ..marks import with_unset
 from ..waits import ApprovalWait
 from .approval import COMMENT_CHARS_MAX, CORRECTED, DIGEST_CHARS, Grant, Grants
 
@@ -123,34 +123,41 @@ def correct(
     return Correction(*about, by, comment[:COMMENT_CHARS_MAX], changes, removed)
 
 
-def keeping_marks(sent: Any, corrected: Any) -> Any:
-    """Return corrected arguments, in which each value that the approver has left as it was shown is the one that was sent."""
-    if corrected is sent or (
-        type(sent) not in (dict, Fields, list, bytes) and _same(corrected, codec.as_json(sent))
+def keeping_marks(sent: Any, shown: Any, corrected: Any) -> Any:
+    """Return corrected arguments, in which each value that the approver has left as it was shown is the one that was sent.
+
+    So a time keeps its zone, and a field that was shown with its default stays unset.
+    """
+    if (
+        isinstance(sent, dict)
+        and isinstance(shown, dict)
+        and isinstance(corrected, dict)
+        and corrected is not sent
     ):
-        return sent
-    if isinstance(sent, dict) and isinstance(corrected, dict):
+        same = {key for key, part in corrected.items() if key in shown and _same(part, shown[key])}
         kept = {
-            key: keeping_marks(sent[key], part) if key in sent else part for key, part in corrected.items()
+            key: keeping_marks(sent[key], shown.get(key), part) if key in sent else part
+            for key, part in corrected.items()
+            if key in sent or key not in same
         }
-        unset = (key for key in getattr(sent, "unset", ()) if key in kept and key in sent)
-        return with_unset(
-            kept, [key for key in unset if _same(codec.as_json(kept[key]), codec.as_json(sent[key]))]
-        )
-    if isinstance(sent, list) and isinstance(corrected, list):
+        return with_unset(kept, [key for key in getattr(sent, "unset", ()) if key in same])
+    if (
+        type(sent) is type(shown) is type(corrected) is list
+        and len(sent) == len(shown)
+        and corrected is not sent
+    ):
         # An approver may remove or add items. An item that is shown alike is the same one; the others keep their places.
-        shown = {json.dumps(codec.as_json(item), sort_keys=True): item for item in reversed(sent)}
-        placed = sent if len(sent) == len(corrected) else [None] * len(corrected)
+        pairs = list(zip(sent, shown, strict=True))
+        alike = {json.dumps(pair[1], sort_keys=True): pair for pair in reversed(pairs)}
+        placed = pairs if len(pairs) == len(corrected) else [(None, None)] * len(corrected)
         return [
             keeping_marks(
-                item
-                if _same(part, codec.as_json(item))
-                else shown.get(json.dumps(part, sort_keys=True), item),
-                part,
+                *(pair if _same(part, pair[1]) else alike.get(json.dumps(part, sort_keys=True), pair)), part
             )
-            for item, part in zip(placed, corrected, strict=True)
+            for pair, part in zip(placed, corrected, strict=True)
         ]
-    return corrected
+    # Bytes are not shown exactly, so `Review` refuses their correction.
+    return sent if type(sent) is not bytes and _same(corrected, shown) else corrected
 
 
 def as_arguments(value: Any) -> dict[str, Any]:

@@ -172,9 +172,19 @@ class Host:
     def _refuse_late(self, envelope: Envelope) -> None:
         self._router.refuse_late(envelope)
         if envelope.kind == Kind.TELL:
-            from ..turns.client_call import report_dropped
+            self._cell.tasks.start(self._list_overtaken(envelope))
 
-            self._cell.tasks.start(report_dropped(self._cell, envelope, Overtaken.code))
+    async def _list_overtaken(self, tell: Envelope) -> None:
+        from ..turns.client_call import report_dropped
+
+        # The shard takes the record only from the cell that holds the agent.
+        if (activation := self.agents.get(tell.recipient)) and activation.state in (
+            State.NEW,
+            State.STARTING,
+        ):
+            activation.started = activation.started or asyncio.get_running_loop().create_future()
+            await asyncio.wait([activation.started])
+        await report_dropped(self._cell, tell, Overtaken.code)
 
     def _cycle(self, envelope: Envelope) -> list[str]:
         """Return the agents in the call cycle that `envelope` would close; [] if a reentrant recipient cannot deadlock (O4)."""

@@ -259,7 +259,7 @@ def _aliased_fields(kind: Any) -> dict[str, list[Any]]:
     return aliased
 
 
-def received(annotation: Any, plain: Any, what: str) -> Any:
+def received(annotation: Any, plain: Any, what: str, refuses: Refuses = Refuses.CLASSES) -> Any:
     """Validate plain data that no policy rule reads by its aliases, such as an event's. Raises `InvalidPayload`."""
     from pydantic import TypeAdapter
 
@@ -268,7 +268,7 @@ def received(annotation: Any, plain: Any, what: str) -> Any:
         plain,
         lambda data: codec.validated(adapter, data, what, by_name=True),
         what,
-        Refuses.CLASSES,
+        refuses,
         by_name=True,
     )
 

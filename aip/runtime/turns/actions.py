@@ -162,7 +162,7 @@ class Actions:
                 else follow(envelope)
             )
             payload = await noted(turn, answer, capability, key, target)
-            return codec.decode(payload or b"\xc0")
+            return codec.decode_exact(payload or codec.NIL)
         except AIPError as error:
             note_callee(error, target, capability)
             wakes_at_s = error.details.get("until_s") if isinstance(error, Sleeping) else None

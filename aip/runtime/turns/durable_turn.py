@@ -255,7 +255,9 @@ class DurableTurn:
                 await note_kind(turn)
             return await self._caller(asked).call(to, capability, _raw(asked), timeout_s, key)
 
-        return await noted(turn, self._step(asked, make), capability, key, asked.target)
+        return await noted(
+            turn, self._step(asked, make, decode=codec.decode_exact), capability, key, asked.target
+        )
 
     async def call_own(
         self,

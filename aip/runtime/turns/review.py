@@ -294,7 +294,10 @@ class Review:
         before = self._validated(given)
         shown = codec.as_json(before)
         for name in correction.changes.keys() & given.keys() & shown.keys():
-            if self._validated({**given, name: shown[name]})[name] != before[name]:
+            if (
+                self._validated({**given, name: keeping_marks(given[name], shown[name], shown[name])})[name]
+                != before[name]
+            ):
                 raise InvalidPayload(
                     f"argument `{name}` cannot be corrected: it contains bytes or secrets, which JSON cannot show exactly"
                 )
@@ -305,7 +308,7 @@ class Review:
                 raise InvalidPayload(
                     f"an argument that has the file {file.name} cannot be changed by an approver"
                 )
-        after = keeping_marks(given, correction.applied(given))
+        after = keeping_marks(given, shown, correction.applied(given))
         if (
             self._terms.once_per
             and len(
