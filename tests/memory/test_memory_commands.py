@@ -20,6 +20,7 @@ from hypothesis import HealthCheck, given, settings, strategies as st
 from memory_kit import PlainIndex
 
 import aip.testing
+from aip.base.ids import name_of_key
 from aip.cli.framework.session import Session
 from aip.cli.main import aip as command
 from aip.errors import InvalidPayload, PlatformUnavailable
@@ -47,6 +48,8 @@ class User:
 
     def call(self, target: str, capability: str, arguments: dict[str, Any]) -> Any:
         self.calls.append(capability)
+        if target.startswith("memory@"):  # The types of the testing platform have no digest.
+            target = f"memory/{name_of_key(target.partition('/')[2])}"
         answer = self._call(target, capability, arguments)
         if len(self.calls) == self.lost_answer:
             raise PlatformUnavailable("the connection was lost")
