@@ -248,7 +248,15 @@ def _is_made(address: str) -> bool:
     """Return whether the address has a form that only AIP makes, in which the key has its stored spelling."""
     kind = type_of(address)
     is_other_party = kind in ("client", "run") or is_guarded(kind)
-    return "@" in kind or is_other_party or not is_standing(address) or bool(_OF_CONVERSATION.search(address))
+    # The run of `aip.testing` has no real id, by which its sub-agents would be known.
+    is_child = address.startswith(f"{kind}/r-test.") and _CHILD.search(address) is not None
+    return (
+        "@" in kind
+        or is_other_party
+        or is_child
+        or not is_standing(address)
+        or bool(_OF_CONVERSATION.search(address))
+    )
 
 
 def key_as_written(address: str) -> str:

@@ -1,7 +1,7 @@
 """Arguments, results, errors and descriptions of tools arrive whole, or with a mark."""
 
 from collections.abc import Sequence
-from datetime import datetime, timedelta
+from datetime import datetime
 from enum import Enum
 from typing import Annotated, Any
 from uuid import uuid4
@@ -73,7 +73,7 @@ async def test_a_model_gets_another_agents_local_time_and_code_still_gets_a_date
 
     async def relay(ctx: aip.Context) -> bool:
         at = await ctx.call("calendar", "when", idempotency_key=ctx.idempotency_key)
-        return at.utcoffset() == timedelta(0)
+        return at.isoformat() == EVENING.isoformat()
 
     assert await read("calendar", tool_call("when"), others=[Calendar]) == [EVENING.isoformat()]
     assert await read(relay, tool_call("relay"), others=[Calendar]) == ["true"]
