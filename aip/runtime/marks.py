@@ -31,13 +31,12 @@ CODE = 1
 SIGN = b"\xc1aip"  # Each mark begins with these bytes, so a payload without them has no marks.
 UNSET, ZONED = "unset", "zoned"
 SCALARS = frozenset({type(None), bool, int, float, str, bytes})
+# During a test, freezegun replaces `date` and `datetime` in every module by its subclasses. So these types are told by name.
 _TEXT_TYPES: dict[str, type[Any]] = {
-    "Decimal": Decimal,
-    "UUID": UUID,
-    "date": date,
-    "datetime": datetime,
-    "time": time,
-    "timedelta": timedelta,
+    real.__name__: real
+    for kind in (Decimal, UUID, date, datetime, time, timedelta)
+    for real in kind.__mro__[:-1]
+    if real.__module__ in ("decimal", "uuid", "datetime")
 }
 _TEXT_NAMES = {kind: name for name, kind in _TEXT_TYPES.items()}
 
@@ -83,15 +82,11 @@ def marked(value: Any, plain: Callable[[Any], Any]) -> Any:
             for key, part in value.items()
         }
         return Mark(UNSET, fields, value.unset) if type(value) is Fields else fields
-    if kind in _TEXT_NAMES:
-        if kind is not datetime and kind is not time:
-            return Mark(_TEXT_NAMES[kind], value, "", 0)
-        is_instant = kind is datetime and value.utcoffset() is not None
-        return (
-            _marked_key(value)
-            if is_instant
-            else Mark(_TEXT_NAMES[kind], value, _zone_name(value), value.fold)
-        )
+    if name := _TEXT_NAMES.get(kind):
+        if name not in ("datetime", "time"):
+            return Mark(name, value, "", 0)
+        is_instant = name == "datetime" and value.utcoffset() is not None
+        return _marked_key(value) if is_instant else Mark(name, value, _zone_name(value), value.fold)
     if isinstance(value, _SEQUENCES):
         return [part if type(part) in SCALARS else marked(part, plain) for part in value]
     if not hasattr(kind, "__pydantic_fields_set__"):
@@ -107,7 +102,11 @@ def marked(value: Any, plain: Callable[[Any], Any]) -> Any:
 
 
 def _marked_key(key: Any) -> Any:
-    if type(key) is datetime and key.utcoffset() is not None and (key.utcoffset() or _zone_name(key)):
+    if (
+        _TEXT_NAMES.get(type(key)) == "datetime"
+        and key.utcoffset() is not None
+        and (key.utcoffset() or _zone_name(key))
+    ):
         return Mark(ZONED, key.isoformat(), _zone_name(key), key.fold)
     return key
 
@@ -163,7 +162,7 @@ def read(parts: Any, is_exact: bool) -> Any:
         case ["unset", dict(fields), list(unset)] if all(type(name) is str for name in unset):
             return with_unset(fields, unset) if is_exact else fields
         case ["zoned", str(text), str(zone), 0 | 1 as fold]:
-            return _in_zone(datetime.fromisoformat(text), zone, fold)
+            return _in_zone(_TEXT_TYPES["datetime"].fromisoformat(text), zone, fold)
         case [str(name), str(text), str(zone), 0 | 1 as fold] if name in _TEXT_TYPES:
             if not is_exact:
                 return text
