@@ -150,12 +150,11 @@ def keeping_marks(sent: Any, shown: Any, corrected: Any) -> Any:
         pairs = list(zip(sent, shown, strict=True))
         alike = {json.dumps(pair[1], sort_keys=True): pair for pair in reversed(pairs)}
         placed = pairs if len(pairs) == len(corrected) else [(None, None)] * len(corrected)
-        return [
-            keeping_marks(
-                *(pair if _same(part, pair[1]) else alike.get(json.dumps(part, sort_keys=True), pair)), part
-            )
-            for pair, part in zip(placed, corrected, strict=True)
-        ]
+        items = []
+        for pair, part in zip(placed, corrected, strict=True):
+            item, seen = pair if _same(part, pair[1]) else alike.get(json.dumps(part, sort_keys=True), pair)
+            items.append(keeping_marks(item, seen, part))
+        return items
     # Bytes are not shown exactly, so `Review` refuses their correction.
     return sent if type(sent) is not bytes and _same(corrected, shown) else corrected
 
