@@ -47,6 +47,8 @@ def plain(value: Any) -> Any:
     if isinstance(value, str):  # A `str` subclass, such as the `text` of LangChain's messages.
         return str.__str__(value)
     kind = type(value)
+    if kind is marks.Number:
+        return int(value)
     if kind.__module__ == "numpy" and hasattr(value, "tolist"):
         return _of_numpy(value)
     if kind.__module__ in WRITTEN_AS_TEXT:

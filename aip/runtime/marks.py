@@ -4,10 +4,12 @@
     a datetime with a time zone        the instant      the offset and the zone's name
     a model with unset fields          all its fields   the names of the unset ones
     a Decimal, UUID, date or time      text             its type, for a parameter that takes other types too
+    a member of an application's enum  its value        the name of its class, for the same reason
 
 A mark is a MessagePack extension in the value's place. It never changes what rules and approvers judge: the fields, the instant
-and the text. Everybody reads a time in its zone. The other marks are read only on the way to a declared type, as `Fields` and
-`Text`. These two classes pass through code that forwards values, and `unmarked` removes them before they reach an application.
+and the text. Everybody reads a time in its zone. The other marks are read only on the way to a declared type, as `Fields`,
+`Text` and `Number`. These classes pass through code that forwards values, and `unmarked` removes them before they reach an
+application.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ from dataclasses import is_dataclass
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
-from typing import Any
+from typing import Any, NamedTuple
 from uuid import UUID
 
 import msgspec
@@ -29,7 +31,7 @@ from msgspec.msgpack import Ext
 CLASSES_MAX = 4_096  # The maximum number of classes whose fields are cached.
 CODE = 1
 SIGN = b"\xc1aip"  # Each mark begins with these bytes, so a payload without them has no marks.
-UNSET, ZONED = "unset", "zoned"
+MEMBER, UNSET, ZONED = "member", "unset", "zoned"
 SCALARS = frozenset({type(None), bool, int, float, str, bytes})
 # During a test, freezegun replaces `date` and `datetime` in every module by its subclasses. So these types are told by name.
 _TEXT_TYPES: dict[str, type[Any]] = {
@@ -53,6 +55,19 @@ class Text(str):
 
     __slots__ = ("original",)
     original: Any
+
+
+class Number(int):
+    """The value of an enum's member."""
+
+    original: Any
+
+
+class Member(NamedTuple):
+    """Stands for an enum's member as an `original`, since only a receiver that declares the class can find it."""
+
+    kind: str
+    value: str | int
 
 
 class Mark:
@@ -81,24 +96,35 @@ def marked(value: Any, plain: Callable[[Any], Any]) -> Any:
             else marked(part, plain)
             for key, part in value.items()
         }
+        if not SCALARS.issuperset(map(type, value)):
+            _check_keys(value, plain)
         return Mark(UNSET, fields, value.unset) if type(value) is Fields else fields
     if name := _TEXT_NAMES.get(kind):
         if name not in ("datetime", "time"):
             return Mark(name, value, "", 0)
         is_instant = name == "datetime" and value.utcoffset() is not None
         return _marked_key(value) if is_instant else Mark(name, value, _zone_name(value), value.fold)
+    if kind is Member:
+        return Mark(MEMBER, *value)
+    if isinstance(value, Enum) and type(value.value) in (str, int) and not kind.__module__.startswith("aip."):
+        return Mark(MEMBER, kind.__name__, value.value)
     if isinstance(value, _SEQUENCES):
         return [part if type(part) in SCALARS else marked(part, plain) for part in value]
     if not hasattr(kind, "__pydantic_fields_set__"):
-        if (
-            kind is Text or kind is Mark
-        ):  # Such a `Mark` stands for a value that `to_builtins` has left alone.
-            return marked(value.original if kind is Text else value.parts[0], plain)
+        if kind in (Text, Number):
+            return marked(value.original, plain)
+        if kind is Mark:  # This stands for a value that `to_builtins` has left alone.
+            return marked(value.parts[0], plain)
         if is_dataclass(kind) or isinstance(value, msgspec.Struct) or hasattr(kind, "__attrs_attrs__"):
             return marked(msgspec.to_builtins(value, builtin_types=_LEFT_ALONE, enc_hook=Mark), plain)
         if isinstance(value, _ENCODED_ALIKE):
             return value
     return marked(_noting_unset(plain(value), value), plain)
+
+
+def _check_keys(fields: dict[Any, Any], plain: Callable[[Any], Any]) -> None:
+    if len({msgspec.msgpack.encode(key, enc_hook=plain) for key in fields}) < len(fields):
+        raise ValueError("two keys of a map have the same plain form")
 
 
 def _marked_key(key: Any) -> Any:
@@ -161,6 +187,10 @@ def read(parts: Any, is_exact: bool) -> Any:
     match parts:
         case ["unset", dict(fields), list(unset)] if all(type(name) is str for name in unset):
             return with_unset(fields, unset) if is_exact else fields
+        case ["member", str(kind), str(value) | int(value)]:
+            member = Text(value) if isinstance(value, str) else Number(value)
+            member.original = Member(kind, value)
+            return member if is_exact else value
         case ["zoned", str(text), str(zone), 0 | 1 as fold]:
             return _in_zone(_TEXT_TYPES["datetime"].fromisoformat(text), zone, fold)
         case [str(name), str(text), str(zone), 0 | 1 as fold] if name in _TEXT_TYPES:
@@ -186,10 +216,10 @@ def _in_zone(value: Any, name: str, fold: int) -> Any:
 
 
 def unmarked(value: Any) -> Any:
-    """Return plain data without `Fields` and `Text`."""
+    """Return plain data without `Fields`, `Text` and `Number`."""
     kind = type(value)
     if kind is dict or kind is Fields:
         return {key: part if type(part) in SCALARS else unmarked(part) for key, part in value.items()}
     if kind is list:
         return [part if type(part) in SCALARS else unmarked(part) for part in value]
-    return str.__str__(value) if kind is Text else value
+    return str.__str__(value) if kind is Text else int(value) if kind is Number else value

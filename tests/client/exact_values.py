@@ -5,6 +5,7 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass, is_dataclass
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
+from enum import Enum, IntEnum
 from typing import Annotated, Any
 from uuid import UUID
 from zoneinfo import ZoneInfo
@@ -22,6 +23,14 @@ ZONES = (
 # New York repeats the first of these times and skips the second.
 TIMES = (datetime(2027, 11, 7, 1, 30), datetime(2027, 3, 14, 2, 30), datetime(2027, 3, 31, 20, 30, 0, 17))
 ACTS: list[str] = []
+
+
+class Color(Enum):
+    RED = "red"
+
+
+class Level(IntEnum):
+    LOW = 1
 
 
 class Contact(BaseModel):
@@ -54,6 +63,8 @@ class Change(BaseModel):
     stop: Stop | None = None
     series: dict[datetime, int] = {}
     data: bytes = b""
+    color: Color | str = ""
+    level: int | Level = 0
 
 
 def generated(seed: int) -> Change:
@@ -86,6 +97,8 @@ def generated(seed: int) -> Change:
             stop=Stop(moment(), contact()),
             series={moment().replace(year=2028, month=7, tzinfo=draw.choice(ZONES[:5])): 1},
             data=draw.randbytes(3),
+            color=draw.choice([Color.RED, "red"]),
+            level=draw.choice([Level.LOW, 1]),
         )
     )
 

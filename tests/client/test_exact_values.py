@@ -96,6 +96,11 @@ def test_a_declared_type_reads_back_the_exact_value(seed):
     assert described(read) == described(generated(seed))
 
 
+def test_keys_that_would_become_one_are_refused():
+    with pytest.raises(InvalidPayload, match="two keys of a map"):
+        codec.encode_exact({"sums": {Decimal(1): 1, "1": 2}})
+
+
 def test_erasure_finds_a_person_inside_a_marked_value():
     assert "ada@example.org" in _texts(codec.encode_exact(Contact(email="ada@example.org")))
 

@@ -6,13 +6,14 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from datetime import time
+from enum import Enum
 from typing import Any
 
 from typing_extensions import is_typeddict
 
 from ...errors import InvalidPayload
 from .. import codec
-from ..marks import SCALARS, Fields, Text
+from ..marks import SCALARS, Fields, Member, Number, Text
 from . import record_fit
 from .differences import declared_classes, has_fields, parts_of
 
@@ -43,14 +44,16 @@ class _Walk:
         Where validation has made another type of a text than its original's, and `annotation` declares that one too, the result
         has the original.
         """
-        if type(sent) is Text:
-            original = sent.original
+        if type(sent) in (Text, Number):
+            if type(original := sent.original) is Member:
+                is_member = isinstance(value, Enum) and type(value).__name__ == original.kind
+                original = value if is_member else _found(original, annotation)
             # Only the original has the zone of a time of day, and the fold.
             is_read = type(value) is type(original) and not (
                 isinstance(value, time) or getattr(original, "fold", None)
             )
             if is_read or type(original) not in declared_classes(annotation):
-                return str.__str__(sent)
+                return codec.unmarked(sent)
             self.has_originals = True
             return original
         if type(sent) not in (dict, Fields, list):
@@ -84,6 +87,15 @@ class _Walk:
         for at, item in enumerate(sent):
             found = equal and equal.get(codec.encode(item))
             yield item, found.popleft() if found else parts.get(at)
+
+
+def _found(member: Member, annotation: Any) -> Any:
+    """Return the member of the declared enum with this name, or `member` itself if there is none."""
+    for kind in declared_classes(annotation):
+        if issubclass(kind, Enum) and kind.__name__ == member.kind:
+            with suppress(ValueError):
+                return kind(member.value)
+    return member
 
 
 @record_fit.cached_for_class
