@@ -239,7 +239,7 @@ class BrokerGuard:
                     credential,
                     budget,
                     run,
-                    decoded.get("conversation", "") if is_whole else new.conversation,
+                    codec.unmarked(decoded.get("conversation", "")) if is_whole else new.conversation,
                     (new.payload,) if is_whole else (),
                     timer=new.timer,
                     session=new.session,

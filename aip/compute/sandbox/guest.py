@@ -595,6 +595,8 @@ class GuestTurn:
     def host_call(
         self, number: int, verb: str, arguments: Any, scope: Scope, origin: Origin | None = None
     ) -> wire.HostCall:
+        if verb in SENDING:  # A name may be the member of an enum, and must arrive as text.
+            arguments = [str.__str__(part) if isinstance(part, str) else part for part in arguments]
         data = codec.encode(arguments, is_exact=verb in SENDING)
         return wire.HostCall(
             self.number, number, self.part, verb, data, self.narrowed, scope.name, scope.single, origin
