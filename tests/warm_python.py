@@ -128,8 +128,10 @@ def _server(environment: dict[str, str]) -> socket.socket:
 
 def _serve(connection: socket.socket) -> tuple[dict, list[int]]:
     """Fork for each request. Only the forks return, with their request and standard streams."""
+    sys.path.insert(0, str(ROOT))  # In a second worktree, the environment's own AIP is that of the first.
     for module in PRELOADED:
         importlib.import_module(module)
+    del sys.path[0]
     gc.freeze()
     while True:
         request, streams, _, _ = socket.recv_fds(connection, REQUEST_BYTES_MAX, 3)
