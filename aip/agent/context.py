@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import functools
 import logging
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Mapping, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, aclosing
 from datetime import UTC, date, datetime, timedelta
 from typing import (
     TYPE_CHECKING,
@@ -190,12 +191,8 @@ class Context:
             Refused: A kill order, policy, budget or circuit breaker forbids the call.
             Undelivered: No answer came, as with `DeadlineExceeded` and `AgentLost`. The work may have happened.
         """
-        answer = await self._call(target, capability, arguments, timeout_s, idempotency_key)
-        if result_type is None:
-            return unmarked(answer)
-        from ..runtime.transcripts.message_values import Refuses, received
-
-        return received(result_type, answer, f"the answer of {capability}", Refuses.CHANGES)
+        read = _reader(result_type, capability)
+        return read(await self._call(target, capability, arguments, timeout_s, idempotency_key))
 
     async def _call(
         self,
@@ -215,19 +212,27 @@ class Context:
         )
 
     async def call_own(
-        self, capability: str, arguments: Mapping[str, Any] | None = None, *, idempotency_key: str = ""
+        self,
+        capability: str,
+        arguments: Mapping[str, Any] | None = None,
+        *,
+        idempotency_key: str = "",
+        result_type: Any = None,
     ) -> Any:
         """Call one of this agent's own capabilities within this turn, in the way that an `LLMAgent` calls its tools.
 
         The call is checked by the guard, charged, limited in time and traced. Its time limit is the rest of this turn, or the
-        capability's `timeout_s`. `idempotency_key` is as for `call`.
+        capability's `timeout_s`. `idempotency_key` and `result_type` are as for `call`.
         """
-        turn, given = _unbroken(self._turn), sent(arguments or {})
+        turn, given, read = _unbroken(self._turn), sent(arguments or {}), _reader(result_type, capability)
         check_undoable(turn, idempotency_key)
-        if idempotency_key:
-            return await turn.call_own(capability, given, idempotency_key)
-        return await turn.keys.keyless.call(
-            "", capability, given, lambda key: turn.call_own(capability, given, key)
+        call = functools.partial(turn.call_own, capability, given)
+        return read(
+            await (
+                call(idempotency_key)
+                if idempotency_key
+                else turn.keys.keyless.call("", capability, given, call)
+            )
         )
 
     async def tell(self, target: str, capability: str, arguments: Mapping[str, Any] | None = None) -> None:
@@ -318,10 +323,13 @@ class Context:
         arguments: Mapping[str, Any] | None = None,
         *,
         timeout_s: float | None = None,
+        result_type: Any = None,
     ) -> AsyncIterator[Any]:
         """Like `call`, but iterate over the parts of the answer as they arrive. Close the iterator to cancel the call."""
-        target = target and ids.escaped(target)
-        return _unbroken(self._turn).stream(target, capability, sent(arguments or {}), timeout_s)
+        target, read = target and ids.escaped(target), _reader(result_type, capability)
+        return _each_read(
+            _unbroken(self._turn).stream(target, capability, sent(arguments or {}), timeout_s), read
+        )
 
     @overload
     async def step(
@@ -915,6 +923,20 @@ def sent(value: T) -> T:
 
         check_sent(value)
     return value
+
+
+def _reader(result_type: Any, capability: str) -> Callable[[Any], Any]:
+    if result_type is None:
+        return unmarked
+    from ..runtime.transcripts.result_types import reader
+
+    return reader(result_type, capability)
+
+
+async def _each_read(parts: Any, read: Callable[[Any], Any]) -> AsyncIterator[Any]:
+    async with aclosing(parts):
+        async for part in parts:
+            yield read(part)
 
 
 def _unbroken(turn: Turn) -> Turn:

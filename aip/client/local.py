@@ -30,6 +30,7 @@ from aip.actors.records.running import find
 from ..base.ids import escaped, is_channel, stored_key
 from ..base.system.database_health import problem_of, refuse_if_stalled
 from ..errors import AIPError, PlatformUnavailable, UsageError
+from ..messaging import causes
 from ..messaging.addresses import is_url
 from ..runtime.failure_selection import Selection
 from ..runtime.new_message import MADE_UP
@@ -866,7 +867,12 @@ class Platform(LocalConnection, PlatformAPI):
     def failed_messages(
         self, *, cause: str = "", agent: str = "", since_s: float = 0.0, until_s: float = 0.0
     ) -> list[FailureRow]:
-        return self._failures(Selection(cause, agent, since_s, until_s))
+        return self._failures(self._selection(cause, agent, since_s, until_s))
+
+    def _selection(self, cause: str, agent: str, since_s: float, until_s: float) -> Selection:
+        if not (causes.is_known(cause) or self._failures(Selection(cause))):
+            raise causes.unknown(cause)
+        return Selection(cause, agent, since_s, until_s)
 
     def _failures(self, chosen: Selection, project: str | None = None) -> list[FailureRow]:
         if not stores.has_messages(self.home):
@@ -876,13 +882,13 @@ class Platform(LocalConnection, PlatformAPI):
     def retry_messages(
         self, *, cause: str = "", agent: str = "", since_s: float = 0.0, until_s: float = 0.0
     ) -> Retried:
-        return self.get(self.broker.retry_failed(Selection(cause, agent, since_s, until_s), whoami()))
+        return self.get(self.broker.retry_failed(self._selection(cause, agent, since_s, until_s), whoami()))
 
     def dismiss_messages(
         self, id: str = "", *, cause: str = "", agent: str = "", since_s: float = 0.0, until_s: float = 0.0
     ) -> int:
         return self.get(
-            self.broker.dismiss_failed(Selection(cause, agent, since_s, until_s), whoami(), id=id)
+            self.broker.dismiss_failed(self._selection(cause, agent, since_s, until_s), whoami(), id=id)
         )
 
     def answer_message(self, id: str, answers: Mapping[str, Any]) -> MessageView:

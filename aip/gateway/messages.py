@@ -13,6 +13,7 @@ from aip.actors.clients.client_cell import Rights
 
 from ..base.ids import is_channel, sender_of
 from ..errors import AIPError, NotFound
+from ..messaging import causes
 from ..messaging.addresses import is_url
 from ..protocols.message_bodies import Draft, SettleBody, SubscribeBody, TakeBody
 from ..results.messages import (
@@ -90,17 +91,24 @@ class CallersMessages:
         return sorted(page["messages"], key=lambda view: (view["accepted_at"], view["message"]))
 
     async def failures(self, chosen: Selection) -> list[FailureRow]:
-        return await self._broker.failures(privacy.own_failures(self._caller, chosen), self._tenant)
+        return await self._broker.failures(await self._allowed(chosen), self._tenant)
+
+    async def _allowed(self, chosen: Selection) -> Selection:
+        """Narrow a selection to the caller's messages. Raises `UsageError` for an unknown cause."""
+        by_cause = privacy.own_failures(self._caller, Selection(chosen.cause))
+        if not (causes.is_known(chosen.cause) or await self._broker.failures(by_cause, self._tenant)):
+            raise causes.unknown(chosen.cause)
+        return privacy.own_failures(self._caller, chosen)
 
     async def retry_failed(self, chosen: Selection) -> Retried:
         await self._service.check_stored(self._caller)
-        allowed = privacy.own_failures(self._caller, chosen)
+        allowed = await self._allowed(chosen)
         return await self._broker.retry_failed(
             allowed, self._caller.person, self._tenant, self._caller.project.payer
         )
 
     async def dismiss_failed(self, chosen: Selection, id: str) -> int:
-        allowed = privacy.own_failures(self._caller, chosen)
+        allowed = await self._allowed(chosen)
         return await self._broker.dismiss_failed(
             allowed, self._caller.person, self._tenant, id and await self._readable(id)
         )

@@ -17,6 +17,7 @@ import msgspec
 
 from ..base.formats.json_schema import SchemaUnusable, UntrustedSchema
 from ..errors import InvalidPayload
+from ..runtime.marks import noting_unset
 from .chat import Request
 
 PROBLEM_CHARS_MAX = 300
@@ -46,7 +47,8 @@ class Output:
     def parsed(self, text: str) -> tuple[Any, list[str]]:
         """Parse and validate a model's answer `text`. Return `(value, [])`, or `(None, problems)` if it is invalid.
 
-        `value` is plain JSON data. If the output is a type, `value` includes that type's defaults and conversions.
+        `value` is plain JSON data. If the output is a type, `value` includes that type's defaults and conversions, and
+        marks the fields that the model has left out.
         """
         from pydantic import ValidationError
 
@@ -63,7 +65,7 @@ class Output:
                 f"{'.'.join(map(str, issue['loc'])) or 'the value'}: {issue['msg']}"[:PROBLEM_CHARS_MAX]
                 for issue in error.errors()[:PROBLEMS_MAX]
             ]
-        return self._plain(typed, value), []
+        return noting_unset(self._plain(typed, value), typed), []
 
     def _plain(self, typed: Any, said: Any) -> Any:
         """Return plain data that fits the schema, and that the type reads back as `typed`. `said` is the model's own value."""

@@ -184,9 +184,12 @@ class AddressBook:
             service, name = owners[0]
             return service.public_address(name, key) if len(owners) == 1 else ""
         except UsageError:
-            return (
-                ""  # The key is too long for an agent of the service, so this is the only agent that has it.
-            )
+            return ""  # The key is too long for the service. Only a twin with a stored state may start.
+
+    def check_key_fits(self, twin: str, has_state: bool) -> None:
+        """Raise `UsageError` if a new twin's key is too long for its service, outside which the agent would then run."""
+        for service, name in () if has_state else self.owners(twin):
+            service.own_address(name, twin.partition("/")[2])
 
     def check_may_start(self, twin: str) -> None:
         """Raise `AmbiguousAddress` if several services own the twin's type."""

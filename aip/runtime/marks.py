@@ -119,7 +119,7 @@ def marked(value: Any, plain: Callable[[Any], Any]) -> Any:
             return marked(msgspec.to_builtins(value, builtin_types=_LEFT_ALONE, enc_hook=Mark), plain)
         if isinstance(value, _ENCODED_ALIKE):
             return value
-    return marked(_noting_unset(plain(value), value), plain)
+    return marked(noting_unset(plain(value), value), plain)
 
 
 def _check_keys(fields: dict[Any, Any], plain: Callable[[Any], Any]) -> None:
@@ -142,27 +142,27 @@ def _zone_name(value: Any) -> str:
     return getattr(zone, "key", None) or getattr(zone, "zone", None) or ""  # pytz calls it `zone`.
 
 
-def _noting_unset(dumped: Any, value: Any) -> Any:
+def noting_unset(dumped: Any, value: Any) -> Any:
     """Return the dump of `value`, with `Fields` in the place of each model that has unset fields."""
     if type(dumped) in _TEXT_NAMES:
         return dumped
     kind: Any = type(value)
     names, is_root = _field_names(kind)
     if is_root:
-        return _noting_unset(dumped, value.root)
+        return noting_unset(dumped, value.root)
     if type(dumped) is dict and names:
         fields = {
             key: part
             if type(part) in SCALARS
-            else _noting_unset(part, getattr(value, names.get(key, str(key)), None))
+            else noting_unset(part, getattr(value, names.get(key, str(key)), None))
             for key, part in dumped.items()
         }
         given = getattr(value, "__pydantic_fields_set__", names)
         return with_unset(fields, [key for key in dumped if key in names and names[key] not in given])
     if type(dumped) is dict and isinstance(value, dict) and dumped.keys() == value.keys():
-        return {key: _noting_unset(part, value[key]) for key, part in dumped.items()}
+        return {key: noting_unset(part, value[key]) for key, part in dumped.items()}
     if isinstance(dumped, list | tuple | deque) and isinstance(value, Sequence) and len(dumped) == len(value):
-        return list(map(_noting_unset, dumped, value, strict=True))
+        return list(map(noting_unset, dumped, value, strict=True))
     return dumped
 
 

@@ -180,6 +180,10 @@ class Desk(aip.Agent):
         return generated(seed)
 
     @aip.capability
+    async def same_parts(self, change: Change) -> AsyncIterator[Change]:
+        yield change
+
+    @aip.capability
     async def give_parts(self, seed: int) -> AsyncIterator[Change]:
         yield generated(seed)
 
@@ -228,15 +232,23 @@ class Size(BaseModel):
     label: str | None = None
 
 
+def printed() -> aip.File:
+    ACTS.append("printed")
+    return aip.File("label.txt", "Zoë")
+
+
 class Relay(aip.Agent):
     @aip.capability
     async def plain(self, change: Change, key: str, ctx: aip.Context) -> dict[str, Any]:
         given = {"change": change}
         await ctx.tell(f"desk/told-{key}", "look", given)
+        parts = ctx.stream("desk/a", "same_parts", given, result_type=Change)
         return {
             "call": await ctx.call("desk/a", "look", given),
             "result": described(await ctx.call("desk/a", "same", given, result_type=Change)),
             "own": await ctx.call_own("look", given),
+            "own result": described(await ctx.call_own("same", given, result_type=Change)),
+            "parts": "".join([described(part) async for part in parts]),
             "stream": "".join([part async for part in ctx.stream("desk/a", "look_parts", given)]),
             "tell": await ctx.call(f"desk/told-{key}", "last"),
             "message": await ctx.send("desk/a", given, "look"),
@@ -255,6 +267,25 @@ class Relay(aip.Agent):
     @aip.capability
     def look(self, change: Change) -> str:
         return described(change)
+
+    @aip.capability
+    def same(self, change: Change) -> Change:
+        return change
+
+    @aip.capability
+    async def unusable(self, ctx: aip.Context) -> None:
+        await ctx.call("desk/b", "act", {"change": Change(), "road": "unusable"}, result_type=Relay)
+
+    @aip.capability
+    async def print(self, ctx: aip.Context) -> aip.File:
+        file = await ctx.effect("print", printed, key=ctx.key("print"))
+        return aip.File(file.name, file.data) if isinstance(file, aip.File) else file
+
+    @aip.capability(durable=True)
+    async def durable_print(self, ctx: aip.Context) -> aip.File:
+        file = await ctx.effect("print", printed)
+        await ctx.sleep(0.01)
+        return aip.File(file.name, file.data)
 
     @aip.capability
     async def acts(self, change: Change, ctx: aip.Context) -> None:

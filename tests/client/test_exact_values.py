@@ -2,7 +2,7 @@
 
 import json
 import time
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import UTC
 from decimal import Decimal
 from pathlib import Path
@@ -13,11 +13,13 @@ from fastapi.testclient import TestClient
 from hypothesis import given, strategies as st
 from test_doubts_for_people import typed
 
+from aip import File
 from aip.client.remote import Place, RemotePlatform
 from aip.client.typed_results import converter
 from aip.errors import AIPError, ApprovalNeeded, InvalidPayload, Sleeping
 from aip.gateway.app import application as gateway
 from aip.memory.persons import _texts
+from aip.models.structured_output import Output
 from aip.runtime import codec, marks
 from aip.runtime.transcripts import message_values
 from aip.testing import application
@@ -196,9 +198,40 @@ def test_a_correction_changes_only_what_the_approver_has_changed(hosts, is_model
     assert answer_of(platform, id) == described(corrected)
 
 
-def test_a_message_for_a_key_that_is_too_long_is_refused(hosts):
+def test_an_approver_is_told_which_fields_are_set_to_null(hosts):
+    platform = hosts["local"]
+    id = platform.send("shop.desk/a", {"change": Change(contact=Contact(phone=None))}, "approved")
+    assert "(Sets to null: change.contact.phone)" in until(platform.approvals)[0]["question"]
+    platform.cancel_message(id)
+
+
+def test_a_key_that_is_too_long_is_refused(hosts):
     with pytest.raises(AIPError, match="too long"):
         hosts["local"].send("shop.desk/" + "x" * 110, {}, "last")
+    with pytest.raises(AIPError, match="too long"):
+        hosts["local"].call("desk/" + "x" * 110, "kept")
+
+
+def test_an_unusable_result_type_is_refused_before_the_call(hosts):
+    with pytest.raises(AIPError, match="cannot be a result_type"):
+        hosts["local"].call("shop.relay/a", "unusable")
+    assert "unusable" not in ACTS
+
+
+@pytest.mark.parametrize("work", ["print", "durable_print"])
+def test_an_effect_returns_a_file(hosts, work):
+    ACTS.clear()
+    for _ in range(2):
+        with suppress(Sleeping):
+            hosts["local"].call("shop.relay/a", work, idempotency_key=work)
+    file = hosts["local"].call("shop.relay/a", work, idempotency_key=work, result_type=File)
+    assert (file, ACTS) == (File("label.txt", "Zoë"), ["printed"])
+
+
+def test_the_fields_that_a_model_leaves_out_of_its_output_stay_unset():
+    value, problems = Output(Contact).parsed('{"email": "a"}')
+    read = converter(Contact, "a test")(codec.decode_exact(codec.encode_exact(value)))
+    assert (described(read), problems) == (described(Contact(email="a")), [])
 
 
 def test_a_time_in_a_key_must_be_in_utc(hosts):

@@ -5,9 +5,11 @@ The filters are found in the SDK's signatures, in the routes' parameters and in 
 
 import asyncio
 import inspect
+import re
 import sys
 from annotationlib import Format
 from functools import partial
+from pathlib import Path
 
 import click
 import pytest
@@ -19,10 +21,12 @@ from aip.cli.main import aip as command_line
 from aip.client import Place, RemotePlatform
 from aip.errors import UsageError
 from aip.gateway.app import application
+from aip.governance.audit import kinds
+from aip.messaging import causes
 
-FILTERS = {"state", "states", "kind", "kinds", "rating"}
+FILTERS = {"state", "states", "kind", "kinds", "rating", "cause"}
 # Each list of states or kinds has one of these, and no other part of an error has.
-KNOWN = ("failed", "abandoned", "good", "effect", "tools", "before", "24h", "true", "csv", "answer")
+KNOWN = ("outage", "failed", "abandoned", "good", "effect", "tools", "before", "24h", "true", "csv", "answer")
 UNKNOWN = ["nonsense", "FAILED"]
 
 
@@ -108,6 +112,26 @@ def test_each_command_refuses_it(shop, home, unknown):
                 assert done.exit_code == 2, (words, done.output)
                 assert names_the_known_ones(done.stderr), (words, done.output)
     assert tried >= 5
+
+
+def test_a_misspelt_event_is_refused_with_those_of_its_family(shop, home):
+    done = typed(home, "audit", "query", "--kind", "effect.dnoe")
+    assert (done.exit_code, "effect.done" in done.stderr) == (2, True)
+
+
+def found_in_source(pattern):
+    package = Path(aip.__file__).parent
+    files = [*package.rglob("*.py"), *(package.parent / "actors").rglob("*.py")]
+    return {name for file in files for name in re.findall(pattern, file.read_text(encoding="utf-8"))}
+
+
+def test_the_lists_have_every_kind_and_every_code_of_the_source():
+    written = found_in_source(r'(?:(?<!ctx)\.|\b_)(?:note|record|audit)\(\s*(?:session, )?"(\w+\.[\w.]+)"')
+    codes = found_in_source(r'\n    code = "(\w+\.[\w.]+)"')
+    assert len(written) > 100
+    assert written - set(kinds.KINDS) == set()
+    assert len(codes) > 100
+    assert codes - set(causes.CAUSES) == set()
 
 
 def test_the_audit_log_takes_a_kind_that_has_not_occurred(shop, home):

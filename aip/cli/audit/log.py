@@ -78,19 +78,20 @@ def selection_of(options: dict[str, Any]) -> Selection:
 
 
 def check_kinds(log: Path, kinds: Iterable[str]) -> None:
-    """Raise `UsageError` for a kind of an unknown family, unless the log has it, as that of another release may."""
+    """Raise `UsageError` for an unknown kind, unless the log has it, as that of another release may."""
     from ...governance.audit import select
-    from ...governance.audit.entry_fields import FAMILIES
+    from ...governance.audit.kinds import EVENTS, KINDS, is_known
     from ...governance.audit.lookup import lines_of_kinds
 
     for kind in kinds:
-        if any(kind.startswith(f"{family}.") or family.startswith(kind) for family in FAMILIES):
+        if is_known(kind):
             continue
         lines = (line for line in lines_of_kinds(log, [kind]) if line.endswith(b"\n"))
         if not any(select(map(LogReader(log).parse, lines), [kind])):
+            related = [known for known in KINDS if known.startswith(f"{kind.partition('.')[0]}.")]
             raise UsageError(
                 f"no entry of an audit log has the kind {kind!r:.40}",
-                hint=f"a kind begins with one of {', '.join(FAMILIES)}",
+                hint=f"a kind begins with one of {', '.join(related or (*EVENTS, 'note'))}",
             )
 
 

@@ -80,11 +80,8 @@ SENDING = (
     "send",
     "checkpoint",
 )  # The host calls whose values keep their marks.
-CONVERTED = (
-    "call",
-    "event",
-    "ask_caller",
-)  # The host calls whose answers may be converted to a declared type.
+# The host calls whose answers may be converted to a declared type.
+CONVERTED = ("call", "call_own", "event", "ask_caller")
 # The host calls during which the agent's own code runs and can make further host calls.
 NESTING = ("call_own", "step", "update")
 STEPS = (
@@ -464,7 +461,7 @@ class Guest:
             self.send(turn.host_call(number, "stream", arguments, scope, origin))
             try:
                 while not (answer := await frame()).last:
-                    yield codec.decode(answer.value or b"\xc0")
+                    yield codec.decode_exact(answer.value or codec.NIL)
                     self.send(wire.Next(number))
             except GeneratorExit:
                 self.send(wire.Drop(number))

@@ -53,7 +53,7 @@ import msgspec
 from msgspec import Meta
 
 from ...agent import Context, Reservation, turn_of
-from ...base.ids import as_written, base_type
+from ...base.ids import as_written, base_type, escaped
 from ...errors import (
     TEXT_CHARS_MAX,
     AgentFailed,
@@ -416,7 +416,9 @@ class HostCalls:
         args = _read(call, _CallArguments)
         wanted = self._nexts[call.number] = asyncio.Event()
         target = args.target and as_written(args.target)
-        parts: Any = ctx.stream(target, args.capability, args.arguments, timeout_s=args.timeout_s)
+        parts: Any = turn_of(ctx).stream(
+            target and escaped(target), args.capability, args.arguments, args.timeout_s
+        )
         async with aclosing(parts):
             async for part in parts:
                 wanted.clear()

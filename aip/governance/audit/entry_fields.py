@@ -15,15 +15,6 @@ from ...runtime.turns.audit_note import PREFIX
 from ...runtime.work_filter import AgentPattern
 
 Entry = Mapping[str, Any]
-# An entry's kind is one of these words, a dot and an event, such as `effect.done`.
-FAMILIES = (
-    "agent", "approval", "artifacts", "audit", "backup", "bank", "border", "budget", "cell", "clean_up", "code", "consensus",
-    "conversation", "conversations", "council", "credential", "disk", "effect", "event", "files", "gate", "gateway", "guard",
-    "home", "keys", "kill", "lease", "login", "mail", "message", "messages", "node", "note", "notify", "once", "person",
-    "platform", "policy", "process", "project", "question", "registry", "restored", "retention", "role", "rule", "rules",
-    "run", "schedule", "secret", "settings", "site", "slots", "speaker", "stranded", "supervisor", "team", "tell", "tool",
-    "transcript", "transcripts", "ungoverned", "upgrade", "webhook",
-)  # fmt: skip
 
 # Entries with these kind prefixes have a run's id as their subject. A `run` field in the detail takes precedence.
 RUN_KINDS = ("run.", "gate.", "messages")

@@ -27,7 +27,8 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from textwrap import shorten
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -36,6 +37,7 @@ from ...base.ids import levels_below, name_in_plan, name_of, plain_type, served_
 from ...errors import AIPError, ApprovalDenied, ApprovalNeeded, InvalidPayload
 from .. import codec
 from ..envelope import OWN, Envelope
+from ..marks import Fields
 from ..waits import ApprovalWait, approval_in, approval_needed, combined, each
 
 if TYPE_CHECKING:
@@ -56,6 +58,7 @@ ARGUMENTS_CHARS_MAX = 128 * 2**10  # The size limit for the arguments of a call 
 PIECE_CHARS = 4_000  # Arguments are split into pieces of this size, because errors truncate longer texts.
 COMMENT_CHARS_MAX = 500
 DESCRIPTION_CHARS_MAX = 1_000
+NULLS_CHARS_MAX = 200
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -241,8 +244,7 @@ def demand(
             note += f" (Asked since `{approval.when}` could not be evaluated: {error.message[:200]})"
     whom, capability = _callee(envelope), envelope.capability
     agent = whom.partition("/")[0]
-    arguments = codec.as_json(arguments)
-    text = json.dumps(arguments, ensure_ascii=False)
+    text = json.dumps(codec.as_json(arguments), ensure_ascii=False)
     mark = mark or _mark_of(approval, envelope, text, excluded, former)
     if repeat:
         mark = hashlib.sha256(_encode((mark, repeat))).hexdigest()[:DIGEST_CHARS]
@@ -256,6 +258,7 @@ def demand(
             f"{capability} needs an approval, and its arguments have {len(text)} characters: "
             f"an approver can be shown {ARGUMENTS_CHARS_MAX} at most"
         )
+    note += _nulls_given(arguments)
     # The question puts `note` before the arguments, so that long arguments cannot push it off the approver's screen.
     cut = f"{len(text)} characters, of which these are the first: " if len(text) > SHOWN_CHARS_MAX else ""
     question = f"{approval.question[:400] or 'May this be done?'}{note} {agent}.{capability} with {cut}"
@@ -274,6 +277,20 @@ def demand(
         complete(needed) if complete else needed,
         f"{agent}.{capability} needs the approval of {', '.join(approval.approvers)}",
     )
+
+
+def _nulls_given(arguments: Any) -> str:
+    """Return a note that names the fields which a partly set model sets to null, since its unset fields are shown as null too."""
+
+    def places(value: Any, path: str) -> Iterator[str]:
+        parts = value.items() if isinstance(value, dict) else enumerate(value) if type(value) is list else ()
+        for key, part in parts:
+            if part is None and type(value) is Fields and key not in value.unset:
+                yield f"{path}{key}"
+            yield from places(part, f"{path}{key}.")
+
+    names = ", ".join(places(codec.decode_exact(codec.encode_record(arguments)), ""))
+    return names and f" (Sets to null: {shorten(names, NULLS_CHARS_MAX)})"
 
 
 def _mark_of(

@@ -26,6 +26,7 @@ from typing import Any, cast
 import msgspec
 
 from ...errors import AIPError, InvalidPayload
+from ...file import File
 from ...migrations.class_paths import current
 from .. import codec
 from . import record_fit
@@ -166,6 +167,8 @@ def _content(value: Any) -> tuple[Any, Any]:
         content = [value.days, value.seconds, value.microseconds]
     elif kind in (bytearray, memoryview):
         content = bytes(value)
+    elif kind is File:  # A file that is only a link has no bytes.
+        content = attributes_of(value)
     elif kind in _SEQUENCES or (isinstance(value, tuple) and hasattr(kind, "_make")):
         content, more = list(value), value.maxlen if kind is deque else None
     elif kind in _MAPS and (factory := getattr(value, "default_factory", None)) in (None, *FACTORIES):
@@ -275,7 +278,7 @@ def _made(kind: Any, content: Any, more: Any) -> Any:
             setattr(value, name, item)
     elif issubclass(kind, msgspec.Struct):
         value = kind(**content)
-    elif field_names(kind) is not None:
+    elif kind is File or field_names(kind) is not None:
         value = object.__new__(kind)
         for name, item in content.items():
             object.__setattr__(value, name, item)

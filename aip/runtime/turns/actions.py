@@ -195,12 +195,12 @@ class Actions:
 
         if action is None and (acts := plain_acts_of(turn)):
             await check_method_call(turn, capability, envelope.payload)
-            return codec.decode(await acts.call(envelope, True, lambda sent: call(None, sent)))
+            return codec.decode_exact(await acts.call(envelope, True, lambda sent: call(None, sent)))
         if action and function and function.group:
             return codec.decode(
                 await in_order(turn, function.group, action, call, holds_others=needs is None)
             )
-        return codec.decode(await call(action))
+        return (codec.decode if action else codec.decode_exact)(await call(action))
 
     async def tell(self, target: str, capability: str, arguments: Mapping[str, Any], key: str = "") -> None:
         turn, id = self.turn, ""
@@ -366,7 +366,7 @@ class Actions:
                     async with aclosing(turn.cell.dispatch_stream(envelope)) as parts:
                         async for part in parts:
                             falls_back = False
-                            yield codec.decode(part)
+                            yield codec.decode_exact(part)
                 return
             # The target has moved to new code. No part was yielded yet, so retrying is safe.
             except Upgraded as moved:

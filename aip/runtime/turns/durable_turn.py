@@ -307,7 +307,8 @@ class DurableTurn:
             )
 
         try:
-            return await noted(turn, self._step(asked, make, action), capability, key, turn.agent)
+            step = self._step(asked, make, action, codec.decode if action else codec.decode_exact)
+            return await noted(turn, step, capability, key, turn.agent)
         except asyncio.CancelledError:
             if is_effect:
                 cancelled[call] = True
@@ -388,7 +389,7 @@ class DurableTurn:
         async with aclosing(self._recorder.stream(asked, make, lambda: self._check(asked))) as parts:
             following = functools.partial(self._code.ask, asked.origin, lambda *_: anext(parts, None))
             while (part := await following()) is not None:
-                yield codec.decode(part)
+                yield codec.decode_exact(part)
 
     async def effect(
         self,
