@@ -58,7 +58,7 @@ from aip.orchestration.parse import resolve_inputs
 from aip.protocols.mcp.long_runs import WAIT, Wait
 from aip.results.runs import GateView, RunView, TaskView
 from aip.runtime.envelope import work_ids
-from aip.runtime.guard.approvers import may_decide
+from aip.runtime.guard.approvers import excluded_from_gate, is_owner, may_decide
 from aip.runtime.guard.transitions import is_decidable
 from aip.runtime.guard.waiting import of_gate
 from aip.storage import stores
@@ -67,6 +67,7 @@ from aip.storage.settings import Home
 from .clients.orchestrator import OrchestratorClient
 from .clients.run import RunClient
 from .ipc.peers import Peers
+from .ipc.platform_keys import credentials_of
 from .records.run_spec import RunSpec, Submitter, read_spec, renamed
 from .records.running import find, sockets_of
 from .runs.sub_run import outputs_of, views
@@ -234,7 +235,10 @@ class PublishedPlan(Agent):
         person = ctx.principal
         if not is_decidable(of_gate(run, gate)["kind"]):
             return False
-        if not may_decide(gate["approvers"], gate.get("excluded", ""), person.id, person.roles):
+        excluded = excluded_from_gate(
+            gate, is_owner(credentials_of(self._home).owner, person.id, str(_role(ctx)))
+        )
+        if not may_decide(gate["approvers"], excluded, person.id, person.roles):
             return False
         of_agent = "schema" in gate
         if not gate["approvers"] and not of_agent and _role(ctx) is Role.USER:

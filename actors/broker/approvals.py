@@ -24,7 +24,7 @@ from aip.messaging.wait_index import Audience
 from aip.results.approvals import ApprovalRow, WaitPage
 from aip.results.messages import MessageDecision, MessageView, WaitingMessage
 from aip.runtime.guard.approval import COMMENT_CHARS_MAX
-from aip.runtime.guard.approvers import PENDING_HINT, approving_role, may_decide
+from aip.runtime.guard.approvers import PENDING_HINT, approving_role, excluded_from, is_owner, may_decide
 from aip.runtime.guard.credential import end_after, person_of
 from aip.runtime.guard.question import decode_answers, encode_answers
 from aip.runtime.guard.restore_record import warned
@@ -122,7 +122,7 @@ class BrokerApprovals:
             )
             return approving_role(audience.names, by, roles) is not None
 
-        matches = project.waits.find(reader, query, sender, decides)
+        matches = project.waits.find(reader, query, sender, decides, self._is_owner(by, reader.role))
         for id, is_mine in matches.rows[: query.limit]:
             message, progress = project.messages.get(id.partition("/")[0])
             rows.append(row := views.row(message, progress, id, is_mine, sees_all=reader.sees == "all"))
@@ -137,8 +137,9 @@ class BrokerApprovals:
         for wait in waits:
             if request := awaited.get(wait["approval"]):
                 wait["question"] = warned(self._broker.site.home, message.accepted_at, wait["question"])
+                excluded = excluded_from(request, person_of(message.credential), self._is_owner(by, role))
                 wait["mine"] = may_decide(
-                    request.approvers, request.excluded, by, self._roles(message, request, by, role)
+                    request.approvers, excluded, by, self._roles(message, request, by, role)
                 )
             else:
                 wait["mine"] = wait["kind"] == "question" and message.sender == sender_of(by)
@@ -168,7 +169,8 @@ class BrokerApprovals:
             project = self._store.find(id, tenant, hint=PENDING_HINT)
             message, progress = project.messages.get(id)
             request = approvals.awaited(message, progress).get(approval)
-            decider = Decider(by, self._roles(message, request, by, role) if request else ())
+            roles = self._roles(message, request, by, role) if request else ()
+            decider = Decider(by, roles, is_owner=self._is_owner(by, role))
             request, ending = approvals.ending_of(
                 project.messages, id, approval, decision, decider, broker.clock()
             )
@@ -206,6 +208,9 @@ class BrokerApprovals:
         entries = (store.clean_up_of(id) or (store.get(id) if id in store else None) for store in stores)
         at_work = (entry[1] for entry in entries if entry and entry[1].state is State.WORKING)
         return [grant.by for progress in at_work for grant in progress.approved if grant.digest == digest]
+
+    def _is_owner(self, by: str, role: str) -> bool:
+        return is_owner(self._store.guard.policy.credentials.owner, by, role)
 
     def _roles(self, message: Message, asked: ApprovalWait, by: str, role: str) -> frozenset[str]:
         return self._roles_in(message.tenant, by, role, asked.approvers if asked.agent else ())

@@ -465,7 +465,11 @@ class CallRules:
                     *duty["approvers"],
                     question=duty["question"],
                     expires=duty["expires"] or None,
-                    exclude_requester=bool(excluded),
+                    exclude_requester=True
+                    if excluded
+                    else False
+                    if self.allows_requester(envelope, duty)
+                    else None,
                 )
                 callee.demand(needed, duty["rule"])
             elif not is_met(duty, Grants.of(envelope).approvers(digest_of(envelope)), excluded):
@@ -479,6 +483,12 @@ class CallRules:
         excluding = self.book_for(envelope).excluding
         excludes = any(duty.get("rule") in excluding for duty in decision.obligations)
         return self._policy.credentials.of(envelope).claims.person if excludes else ""
+
+    def allows_requester(self, envelope: Envelope, duty: Mapping[str, Any]) -> bool:
+        """Return whether the rule that demands this approval lets people approve their own requests."""
+        return any(
+            rule.allows_requester and rule.id == duty.get("rule") for rule in self.book_for(envelope).rules
+        )
 
     def check_correction(
         self, asked: ApprovalWait, arguments: Any, credential: str, tenant: str, label: str

@@ -680,6 +680,7 @@ class LocalPolicy:
                     ),
                     approved=approved,
                     excluded=excluded,
+                    allows_requester=self.rules.allows_requester(envelope, duty),
                     effect_key=f"{proposal.connector}:{proposal.stamp.key}",
                     totals=tuple(total._replace(is_binding=True) for total in recall.totals())
                     if recall
@@ -718,6 +719,7 @@ class LocalPolicy:
             description=what,
             approved=Grants.of(envelope).approvers(mark),
             excluded=excluded,
+            allows_requester=self.rules.allows_requester(envelope, duty),
             effect_key=f"{envelope.capability}:{envelope.idempotency_key}",
         )
 

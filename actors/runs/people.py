@@ -18,6 +18,7 @@ from aip.base.principals import APP, issuer_of, spelled_in
 from aip.errors import NotFound
 from aip.governance.policy.approval import ROLE
 from aip.governance.projects import DEFAULT, ProjectStore, Role
+from aip.runtime.guard import approvers
 from aip.runtime.guard.credential import (
     CALL,
     MAY,
@@ -105,6 +106,9 @@ class RunPeople:
         """Return a person's roles for this run. See the module's function `roles_of`."""
         owner = self._credentials.owner
         return roles_of(self._book, self._project, owner, self._members(), person, role, of_call)
+
+    def is_owner(self, person: str, role: str) -> bool:
+        return approvers.is_owner(self._credentials.owner, person, role)
 
     def has_anybody(self, role: str) -> bool:
         """Return whether any known person has this role."""

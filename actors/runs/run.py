@@ -818,7 +818,8 @@ class ActiveRun:
             roles = self.people.roles_of(
                 by, role, asked.approvers if isinstance(asked, ApprovalWait) and asked.agent else ()
             )
-            input = msg.Decide(task, Decision(approve, comment, **decision), Decider(by, roles))
+            decider = Decider(by, roles, is_owner=self.people.is_owner(by, role))
+            input = msg.Decide(task, Decision(approve, comment, **decision), decider)
             if isinstance(asked, ApprovalWait) and (arguments := input.decision.arguments) is not None:
                 check_decision(self.machine.run, self.machine.run.tasks[task], input, time.time())
                 credential = self.people.credential(time.time())

@@ -22,7 +22,7 @@ from ..base.principals import APP, is_same, issuer_of
 from ..errors import AIPError, Denied, NotFound, UsageError
 from ..governance.projects.sign_in import STAFF_SCOPE
 from ..runtime.failure_selection import Selection
-from ..runtime.guard.approvers import PENDING_HINT, approving_role
+from ..runtime.guard.approvers import PENDING_HINT, approving_role, is_owner
 from ..runtime.guard.restore_record import has_holds, hold_of_run, last_restore
 from ..runtime.guard.totals import as_of_now, in_millionths
 from ..runtime.guard.transitions import Decision, check_decidable, verdict_of
@@ -163,7 +163,8 @@ def _of_runs(
     moving = (
         run for run in runs if not (may_be_held and hold_of_run(platform.home, run["run"]).holds_run(run))
     )
-    rows = [row for run in moving for row in of_run(run, reader.person, is_approver, budgets)]
+    is_of_owner = _is_owner(platform.home, reader.person, reader.role)
+    rows = [row for run in moving for row in of_run(run, reader.person, is_approver, budgets, is_of_owner)]
     for row in rows:
         if row["kind"] == "approval":
             row["question"] = restore.warned(row["since_s"], row["question"])
@@ -216,23 +217,36 @@ def all_pages(read: Callable[[str], WaitPage], limit: int | None = None) -> list
 def _may_resolve(home: Home, by: str, role: str, is_approver: IsApprover, doubt: Doubt) -> bool:
     """Return whether the person `by` with `role` may record the outcome of `doubt`, an effect with an unknown outcome.
 
-    Admins and the platform's owner (role "") always may. Operators may too, but if the effect has approvers, the operator must
-    be one of them. The reason is that recording "it did not happen" runs the effect again.
+    The platform's owner always may, and nobody else for their own effect. Admins may. Operators may too, but if the effect
+    has approvers, the operator must be one of them. The reason is that recording "it did not happen" runs the effect again.
 
-    The role `approver` may resolve only an effect that has this person among its approvers. The effect must not be their own,
-    with or without `exclude_requester`, nor that of another application's user.
+    The role `approver` may resolve only an effect that has this person among its approvers. The effect must not be that of
+    another application's user.
     """
+    if _is_own(home, by, role, doubt):
+        return False
     if role == "approver":
-        from aip.actors.ipc.platform_keys import credentials_of
-
         approvers, issuers = doubt.resolvers or doubt.approvers, {issuer_of(by), issuer_of(doubt.person)}
         return (
             bool(approvers)
             and is_approver(doubt.project, approvers, True)
             and sum(issuer.startswith(f"{APP}/") for issuer in issuers) < 2
-            and not is_same(by, doubt.person or credentials_of(home).owner)
         )
     return role in ("", "admin") or (role == "operator" and is_approver(doubt.project, doubt.approvers, True))
+
+
+def _owner(home: Home) -> str:
+    from aip.actors.ipc.platform_keys import credentials_of
+
+    return credentials_of(home).owner
+
+
+def _is_owner(home: Home, by: str, role: str) -> bool:
+    return not role or is_owner(_owner(home), by, role)
+
+
+def _is_own(home: Home, by: str, role: str, doubt: Doubt) -> bool:
+    return not _is_owner(home, by, role) and is_same(by, doubt.person or _owner(home))
 
 
 def how_to_raise(run: str, status: Mapping[str, Any] | None) -> str:
@@ -341,6 +355,11 @@ def resolve(
     if not _may_resolve(platform.home, by, role, _approver_check(platform.home, by, role), doubts[0]):
         if role == "approver":  # This role sees only the effects that it may resolve.
             raise not_in_doubt(id)
+        if _is_own(platform.home, by, role, doubts[0]):
+            raise Denied(
+                f"{by} requested the effect {id}, and may not resolve it",
+                hint="ask another operator, or the platform's owner",
+            )
         whom = ", ".join(doubts[0].approvers) or "an operator"
         raise Denied(
             f"{by} may not resolve {id}, an effect whose outcome is unknown", hint=f"ask an admin, or {whom}"
@@ -361,7 +380,7 @@ def resolve(
 def not_waiting(id: str) -> NotFound:
     return NotFound(
         f"there is no pending approval {id[:120]!r}: it was decided, has expired, or does not exist",
-        hint=PENDING_HINT,
+        hint=f"{PENDING_HINT}; your own requests wait for others",
     )
 
 

@@ -23,6 +23,7 @@ import msgspec
 from ..errors import AIPError, Denied, ErrorRecord, InputNeeded, from_record, to_record
 from ..runtime.guard import approval, transitions
 from ..runtime.guard.approval import COMMENT_CHARS_MAX, CORRECTED, denial_in
+from ..runtime.guard.credential import person_of
 from ..runtime.guard.question import decode_answers, encode_answers
 from ..runtime.guard.transitions import TRANSITIONS, Decider, Decision, Ending, Next, Verdict
 from ..runtime.waits import ApprovalWait, DoubtWait, records, wait_in
@@ -196,7 +197,8 @@ def ending_of(
     if digest not in waits or (asked := waits[digest].approval) is None:
         why = "has no such open approval, but waits for another one" if waits else f"is {progress.state}"
         raise transitions.not_open(f"{id}/{digest}", f"the message {why}")
-    return asked, transitions.decide(f"{id}/{digest}", asked, decision, decider, waits[digest].due_at, now)
+    due_at, requester = waits[digest].due_at, person_of(message.credential)
+    return asked, transitions.decide(f"{id}/{digest}", asked, decision, decider, due_at, now, requester)
 
 
 def decide(

@@ -8,11 +8,12 @@ into sorted sublists, called *lanes*. A lane holds the rows with the same kind o
     "shared"           all other rows
     an `Audience`      those that this group of people may approve or answer
     ("of", PERSON)     those from the conversations of PERSON
-    ("not", PERSON)    those that PERSON requested, and so may not approve
+    ("by", PERSON)     those that PERSON requested, and so may approve only as the platform's owner
+    ("not", PERSON)    those that PERSON requested under `exclude_requester`, and so may never approve
     ("event", QUEUE)   those that wait for an event from QUEUE
     ("equal", GROUP)   those approvals that may be equal requests (`open_doubts.py`)
 
-To build a page, the index merges the lanes that the requesting person may see. Only the "of" and "not" lists are ever read
+To build a page, the index merges the lanes that the requesting person may see. Only the "of", "by" and "not" lists are ever read
 completely, in order to count the total number of rows.
 """
 
@@ -26,7 +27,9 @@ from typing import NamedTuple
 
 from ..base.ids import event_queue, plain_type
 from ..base.principals import folded
+from ..runtime.guard.approvers import barred
 from ..runtime.guard.conversations import conversation_owner, owner_name
+from ..runtime.guard.credential import person_of
 from ..runtime.guard.waiting import Reader, WaitQuery, shown, waits_in
 from ..runtime.state.doubt import CLOSED_MAX
 from ..runtime.state.open_doubts import MENTIONED_MAX, groups_of
@@ -59,7 +62,7 @@ class Audience(NamedTuple):
 class _Listed(NamedTuple):
     audience: Audience
     lane: tuple[str, str]
-    excluded: str
+    excluded: tuple[str, str]  # The name of the row's "by" or "not" list.
     owners: frozenset[str]
     event: str
     amounts: dict[str, int]  # The amount that the call would add to each running total, by the total's key.
@@ -67,7 +70,7 @@ class _Listed(NamedTuple):
 
     @property
     def lists(self) -> list[Hashable]:
-        named = [*(("of", owner) for owner in self.owners), ("not", self.excluded), ("event", self.event)]
+        named = [*(("of", owner) for owner in self.owners), self.excluded, ("event", self.event)]
         return [
             "shared" if self.audience.is_shared else "private",
             self.audience,
@@ -151,8 +154,9 @@ class WaitIndex:
         lane = asked.kind, agent.partition("/")[0] or plain_type(message.recipient)
         amounts = {total.key: total.amount for total in totals}
         groups = groups_of(shown(asked).get("request_digest", ""))
+        person = folded(excluded or barred(asked, person_of(message.credential)))
         listed = self._rows[entry[1]] = _Listed(
-            audience, lane, folded(excluded), owners, queue, amounts, groups
+            audience, lane, ("not" if excluded else "by", person), owners, queue, amounts, groups
         )
         self._count(listed, 1)
         for name in listed.lists:
@@ -202,7 +206,12 @@ class WaitIndex:
                 del self._audiences[key]
 
     def find(
-        self, reader: Reader, query: WaitQuery, sender: str, decides: Callable[[Audience], bool]
+        self,
+        reader: Reader,
+        query: WaitQuery,
+        sender: str,
+        decides: Callable[[Audience], bool],
+        is_owner: bool = False,
     ) -> Found:
         """Return one page of the open requests that match `query` and are visible to `reader`.
 
@@ -214,8 +223,10 @@ class WaitIndex:
             audience for audience in set[Audience]().union(*named) if reader.may_decide and decides(audience)
         }
 
+        requested = [("not", person)] if is_owner else [("not", person), ("by", person)]
+
         def is_mine(entry: Entry) -> bool:
-            return (listed := self._rows[entry[1]]).audience in own and listed.excluded != person
+            return (listed := self._rows[entry[1]]).audience in own and listed.excluded not in requested
 
         def is_seen(entry: Entry) -> bool:
             listed = self._rows[entry[1]]
@@ -233,7 +244,7 @@ class WaitIndex:
 
         def count_mine(audiences: set[Audience]) -> int:
             return count(*audiences) - count(
-                ("not", person), fits=lambda entry: self._rows[entry[1]].audience in audiences
+                *requested, fits=lambda entry: self._rows[entry[1]].audience in audiences
             )
 
         mine, others = lanes(*own), list[Lane]()

@@ -189,7 +189,7 @@ class Gate:
     expires_s: float | None
     default: str  # "approve" | "deny"
     schema: Mapping[str, Any] | None = None
-    exclude_requester: bool = False  # If true, the person who submitted the run may not decide.
+    exclude_requester: bool | None = None  # `guard/approvers.py` says what each value means.
 
 
 @dataclass(frozen=True, slots=True)

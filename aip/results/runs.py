@@ -46,7 +46,10 @@ class GateView(ApprovalDetails):
     schema: NotRequired[Any]
     # Increases each time a person retries the task; absent before the first retry.
     generation: NotRequired[int]
-    excluded: NotRequired[str]  # The requester, who may not decide this gate.
+    excluded: NotRequired[
+        str
+    ]  # The requester, who may not approve this gate, since it has `exclude_requester`.
+    requester: NotRequired[str]  # The requester, who may approve this gate only as the platform's owner.
     doubt: NotRequired[str]  # The id of the effect with an unknown outcome that the run waits for.
     for_task: NotRequired[str]
     goes_on: NotRequired[bool]

@@ -33,7 +33,8 @@ class Approval:
         when: A condition on the arguments in CEL. Where it cannot be evaluated, the approval is needed.
         question: The text that approvers read, up to 400 characters. The call and its arguments are shown after it.
         expires: Seconds, a `timedelta` or a text, up to 366 days. After that the call counts as denied.
-        exclude_requester: The person for whom the call is made may not decide it.
+        exclude_requester: By default, the person for whom the call is made approves it only as the platform's owner, or if
+            `approvers` has `role:user` or only their name. With True they never do, and with False like any approver.
 
     Raises:
         UsageError: The approvers or `expires` are invalid.
@@ -43,7 +44,7 @@ class Approval:
     when: str
     question: str
     expires_s: float | None
-    exclude_requester: bool
+    exclude_requester: bool | None
 
     def __init__(
         self,
@@ -51,7 +52,7 @@ class Approval:
         when: str = "",
         question: str = "",
         expires: str | float | timedelta | None = None,
-        exclude_requester: bool = False,
+        exclude_requester: bool | None = None,
     ) -> None:
         if not 0 < len(approvers) <= APPROVERS_MAX or not all(
             isinstance(name, str) and APPROVER.match(name) for name in approvers
@@ -69,7 +70,13 @@ class Approval:
             raise UsageError(
                 "Approval(expires=0) leaves no time to decide", hint='use a duration such as "24h"'
             )
-        values = approvers, when, question, expires_s, bool(exclude_requester)
+        values = (
+            approvers,
+            when,
+            question,
+            expires_s,
+            None if exclude_requester is None else bool(exclude_requester),
+        )
         for name, value in zip(self.__slots__, values, strict=True):
             object.__setattr__(self, name, value)
 
@@ -80,16 +87,19 @@ class Approval:
             "when": self.when,
             "question": self.question,
             "expires_s": self.expires_s,
-            **({"exclude_requester": True} if self.exclude_requester else {}),
+            **({} if self.exclude_requester is None else {"exclude_requester": self.exclude_requester}),
         }
 
     @classmethod
     def from_json(cls, given: Mapping[str, Any]) -> Approval:
         """Build an `Approval` from the result of `as_json`."""
-        texts = {name: given.get(name, "") for name in ("when", "question", "exclude_requester")}
+        texts = {name: given.get(name, "") for name in ("when", "question")}
         approvers = given.get("approvers")
         return cls(
-            *(approvers if isinstance(approvers, list) else ()), **texts, expires=given.get("expires_s")
+            *(approvers if isinstance(approvers, list) else ()),
+            **texts,
+            expires=given.get("expires_s"),
+            exclude_requester=given.get("exclude_requester"),
         )
 
 

@@ -111,7 +111,8 @@ def written_rules(data: Any) -> dict[Any, str]:
         conditions = {key: expr for key, expr in (("when", rule.when), ("unless", rule.unless)) if expr}
         then = {
             "approval": f" by {', '.join(sorted(rule.approvers))} within {rule.expires}"
-            + (", not by its requester" if rule.exclude_requester else ""),
+            + (", not by its requester" if rule.exclude_requester else "")
+            + (", also by its requester" if rule.allows_requester else ""),
             "rego": f" as {rule.name}",
         }
         outcome = (

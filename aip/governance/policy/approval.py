@@ -57,6 +57,7 @@ def approval_needed(
     description: str,
     approved: Sequence[str],
     excluded: str = "",
+    allows_requester: bool = False,
     effect_key: str = "",
     totals: tuple[waits.RuleTotal, ...] = (),
 ) -> ApprovalNeeded:
@@ -89,6 +90,7 @@ def approval_needed(
         scope=obligation.scope,
         rule=obligation.rule,
         excluded=excluded,
+        allows_requester=allows_requester,
         key=effect_key,
         totals=totals,
     )

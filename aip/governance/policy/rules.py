@@ -76,6 +76,8 @@ class Rule(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     message: Annotated[str, Meta(max_length=400)] = ""
     expires: str = "24h"
     exclude_requester: bool = False
+    # True if the file says `exclude_requester: false`. Stored rules have that value whether it was written or not.
+    allows_requester: bool | msgspec.UnsetType = msgspec.UNSET
     file: str = ""
     line: int = 0
     plan: str = ""  # The plan that declares the rule, or "" for the operator's policy.

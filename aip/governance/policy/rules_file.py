@@ -31,7 +31,7 @@ _UNUSED: tuple[tuple[str, Any], ...] = (
     ("known", {}),
     ("plan", ""),
 )
-_PLACE = ("file", "line", "plan")
+_DERIVED = ("file", "line", "plan", "allows_requester")  # No file has these keys of a rule.
 _FORMS = {
     **dict.fromkeys(_LISTS, "write capabilities such as refund, support.refund or [tools.mail.send_*]"),
     "approvers": "write persons and roles such as [role:editor, user:ada]",
@@ -193,9 +193,10 @@ class RulesFile:
             self._refuse((*place, key), problem, _FORMS.get(key, str(error)))
 
     def _convert(self, place: Place, given: Any, kind: type[T], known: Mapping[str, Any]) -> T:
-        self._check_keys(place, given, [key for key in kind.__struct_fields__ if key not in _PLACE])
+        self._check_keys(place, given, [key for key in kind.__struct_fields__ if key not in _DERIVED])
         single = {key: [given[key]] for key in _LISTS if isinstance(given.get(key), str)}
-        parsed = self._converted(place, {**known, **given, **single}, kind)
+        allows = {"allows_requester": True} if given.get("exclude_requester") is False else {}
+        parsed = self._converted(place, {**known, **given, **single, **allows}, kind)
         for key in _LISTS:
             # Refuse look-alike or invisible characters, since a name with them would silently match no call.
             for name in getattr(parsed, key, ()):

@@ -225,11 +225,14 @@ def wait_of(run: Run, task: TaskRun) -> AnyWait:
     gate = task.spec.gate
     assert gate is not None
     about: dict[str, Any] = {"run": run.id, "digest": "", "question": "", "approvers": gate.approvers}
-    return (
-        ApprovalWait(**about, excluded=(run.requester or run.submitted_by) if gate.exclude_requester else "")
-        if gate.schema is None
-        else QuestionWait(**about, schema=dict(gate.schema))
-    )
+    if gate.schema is not None:
+        return QuestionWait(**about, schema=dict(gate.schema))
+    excluded = requester_of(run) if gate.exclude_requester else ""
+    return ApprovalWait(**about, excluded=excluded, allows_requester=gate.exclude_requester is False)
+
+
+def requester_of(run: Run) -> str:
+    return run.requester or run.submitted_by
 
 
 # From a decision to the journal, and from there to the next attempt -----------------------------------------------------
@@ -244,7 +247,9 @@ def check_decision(run: Run, task: TaskRun, act: msg.Decide, now_s: float) -> tu
     if task.state is not TaskState.WAITING or task.gate is None or task.gate.decision is not None:
         raise transitions.not_open(act.task, f"it is {task.state}")
     asked, due_at_s = wait_of(run, task), task.gate.expires_at_s
-    ending = transitions.decide(task.name, asked, act.decision, act.decider, due_at_s, now_s, task=task.name)
+    ending = transitions.decide(
+        task.name, asked, act.decision, act.decider, due_at_s, now_s, requester_of(run), task=task.name
+    )
     if isinstance(asked, QuestionWait) and ending.verdict is Verdict.ANSWER:
         return ending.role, _encoded_answer(asked.schema, ending.decision.answer)
     fields = (msgspec.to_builtins(ending.correction) or {}) | (

@@ -490,7 +490,7 @@ def _approval(found: Section) -> dict[str, Any]:
             hint = "write it without ${{ }}, such as usd > 50" if "${{" in when else error.hint
             reader.problem(error.code, found["when"], f"{found.path('when')}: {error.message}", hint)
     return {
-        **({"exclude_requester": True} if found.read("exclude_requester") else {}),
+        **({} if (excludes := found.read("exclude_requester")) is None else {"exclude_requester": excludes}),
         "approvers": approvers,
         "when": when or "",
         "question": found.read("question") or "",
@@ -767,7 +767,7 @@ APPROVAL = map_of(
             DURATION, "A call counts as denied if nobody has decided after this long, such as `24h`."
         ),
         "exclude_requester": Key(
-            BOOLEAN, "With `true`, the person for whom the call is made may not decide.", False
+            BOOLEAN, f"The requester is the person for whom the call is made. {v.EXCLUDE_REQUESTER}"
         ),
     }
 )

@@ -579,9 +579,8 @@ GATE = map_of(
         "default": Key(choice(("approve", "deny")), "This decision applies if the gate expires.", "deny"),
         "exclude_requester": Key(
             BOOLEAN,
-            "With `true`, the person who submitted the run, or its outermost parent, may not decide. "
-            "A scheduled run has no such person.",
-            False,
+            "The requester has submitted the run, or its outermost parent; a scheduled run has none. "
+            + v.EXCLUDE_REQUESTER,
         ),
     }
 )

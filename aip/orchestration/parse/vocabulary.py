@@ -127,3 +127,8 @@ TOOL_CALLS_MAX = 256
 # With less memory, the interpreter does not start (aip.compute.sandbox).
 SANDBOX_MEMORY_BYTES_MIN = 128 * 2**20
 TEXT_CHARS_MAX = 4_096  # The maximum length of a question, label or description.
+
+EXCLUDE_REQUESTER = (
+    "By default they approve only as the platform's owner, or if `approvers` has `role:user` or only their name. "
+    "With `true` they never do, and with `false` like any approver."
+)

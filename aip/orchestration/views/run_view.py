@@ -14,9 +14,10 @@ from ...errors import ErrorRecord
 from ...results import ErrorView
 from ...results.runs import GateView, RunView, TaskView
 from ...runtime.guard import waiting
+from ...runtime.guard.approvers import barred
 from ...runtime.waits import ApprovalWait, DoubtWait, ExternalEventWait
 from .. import graph, vote
-from ..machine.decision import wait_of
+from ..machine.decision import requester_of, wait_of
 from ..machine.run import RunMachine
 from ..machine.run_lifecycle import RunState, TaskState
 from ..machine.run_state import Run
@@ -206,6 +207,8 @@ def _gate(task: TaskRun, run: Run) -> GateView:
     asked = wait_of(run, task)
     if isinstance(asked, ApprovalWait) and asked.excluded:
         result["excluded"] = asked.excluded
+    elif requester := barred(asked, requester_of(run)):
+        result["requester"] = requester
     if isinstance(asked, DoubtWait):
         result["doubt"] = asked.digest
     elif isinstance(asked, ApprovalWait | ExternalEventWait) and run.asked_by(task.name) and task.adder:

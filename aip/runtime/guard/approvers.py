@@ -1,11 +1,23 @@
-"""Determines who may decide a pending approval or question (`transitions.py`), for both tasks and messages."""
+"""Determines who may decide a pending approval or question (`transitions.py`), for both tasks and messages.
 
-from collections.abc import Collection, Sequence
+Nobody approves their own request, whatever their role, and anybody may withdraw it. The first row that fits decides:
+
+    the request                                                         may its requester approve it?
+    has `exclude_requester: true`                                       no
+    has `exclude_requester: false`                                      yes
+    is a confirmation: it names `role:user`, or only the requester      yes
+    is the platform's owner's                                           yes
+    any other                                                           no
+"""
+
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any
 
 from ...base.principals import is_same, spelled_in
-from ...errors import Denied
+from ..waits import AnyWait, ApprovalWait
 
 PENDING_HINT = "`aip approve` lists your pending approvals"
+END_USERS = "role:user"
 
 
 def approving_role(approvers: Sequence[str], by: str, roles: Collection[str]) -> str | None:
@@ -26,6 +38,24 @@ def may_decide(approvers: Sequence[str], excluded: str, by: str, roles: Collecti
     return not is_same(by, excluded) and approving_role(approvers, by, roles) is not None
 
 
-def check_not_excluded(excluded: str, by: str) -> None:
-    if excluded and is_same(by, excluded):
-        raise Denied(f"{by} requested this, and may not decide it", hint="ask another of its approvers")
+def is_owner(owner: str, by: str, role: str) -> bool:
+    """Return whether `by` decides as the platform's owner. `role` is that of a key or of `as_user`; a local client has none."""
+    return not role or (by == owner and role not in ("user", "approver"))
+
+
+def barred(asked: AnyWait, requester: str) -> str:
+    """Return `requester` if they may approve their request only as the platform's owner, and otherwise ""."""
+    if not isinstance(asked, ApprovalWait) or asked.allows_requester or END_USERS in asked.approvers:
+        return ""
+    return "" if len(asked.approvers) == 1 and is_same(asked.approvers[0], requester) else requester
+
+
+def excluded_from(asked: AnyWait, requester: str, is_for_owner: bool) -> str:
+    """Return the person who may not approve a request, or ""."""
+    excluded = asked.excluded if isinstance(asked, ApprovalWait) else ""
+    return excluded or ("" if is_for_owner else barred(asked, requester))
+
+
+def excluded_from_gate(gate: Mapping[str, Any], is_for_owner: bool) -> str:
+    """Return the same for a gate in the view of a run."""
+    return str(gate.get("excluded") or ("" if is_for_owner else gate.get("requester", "")))

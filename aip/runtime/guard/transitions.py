@@ -33,10 +33,11 @@ from typing import Any, NamedTuple
 import msgspec
 
 from ...base.ids import council_of
+from ...base.principals import is_same
 from ...errors import Denied, UsageError
 from ..waits import AnyWait, ApprovalWait, DoubtWait, ExternalEventWait, how_to_resolve
 from .approval import Grant, denial
-from .approvers import PENDING_HINT, approving_role, check_not_excluded
+from .approvers import PENDING_HINT, approving_role, excluded_from
 from .correction import Correction, as_arguments, correct, not_correctable
 from .totals import grown, seen_totals, total_grants
 
@@ -128,6 +129,7 @@ class Decider(NamedTuple):
     by: str
     roles: Collection[str] = ()
     council: str = ""  # The council (a group of voting projects) whose signed decision this is.
+    is_owner: bool = False  # Whether this is the platform's owner.
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,16 +160,27 @@ def decide(
     decider: Decider,
     due_at_s: float | None,
     now_s: float,
+    requester: str = "",
     **details: str,
 ) -> Ending:
     """Validate a decision on an open wait, and return its `Ending`. `details` are added to the error for a non-approver.
 
-    Raises `UsageError`, `Denied` or `InvalidPayload`, and the wait then stays open.
+    `requester` is the person for whom the work is done, or "" for the owner. Raises `UsageError`, `Denied` or `InvalidPayload`,
+    and the wait then stays open.
     """
     event = asked.event if isinstance(asked, ExternalEventWait) else ""
     check_decidable(asked.digest if isinstance(asked, DoubtWait) else id, asked.kind, event)
     check_in_time(id, due_at_s, now_s)
-    role, verdict = _role(id, asked, decider, details), verdict_of(id, asked.kind, decision)
+    is_own = isinstance(asked, ApprovalWait) and (
+        is_same(decider.by, requester) if requester else decider.is_owner
+    )
+    if decision.approve and is_same(decider.by, excluded_from(asked, requester, decider.is_owner)):
+        raise Denied(
+            f"{decider.by} requested this, and may not approve it",
+            hint="ask another of its approvers, or deny it to withdraw it",
+        )
+    role = _role(id, asked, decider, details, withdraws=is_own and not decision.approve)
+    verdict = verdict_of(id, asked.kind, decision)
     if not isinstance(asked, ApprovalWait):
         return Ending(verdict, decider.by, role, decision)
     correction = correct(asked, decision.arguments, decision.approve, decider.by, decision.comment)
@@ -251,8 +264,7 @@ def not_open(id: str, why: str) -> UsageError:
     return UsageError(f"{id[:120]} is not waiting for a decision; {why}", hint=PENDING_HINT)
 
 
-def _role(id: str, asked: AnyWait, decider: Decider, details: Mapping[str, str]) -> str:
-    check_not_excluded(asked.excluded if isinstance(asked, ApprovalWait) else "", decider.by)
+def _role(id: str, asked: AnyWait, decider: Decider, details: Mapping[str, str], *, withdraws: bool) -> str:
     if council := council_of(asked.approvers):
         if decider.council == council:
             return ""
@@ -260,8 +272,8 @@ def _role(id: str, asked: AnyWait, decider: Decider, details: Mapping[str, str])
         hint = (
             f"find the question with `aip council show {council}`, then `aip council vote {council} NUMBER`"
         )
-    elif (role := approving_role(asked.approvers, decider.by, decider.roles)) is not None:
-        return role
+    elif (role := approving_role(asked.approvers, decider.by, decider.roles)) is not None or withdraws:
+        return role or ""
     else:
         fault = f"{decider.by} may not decide {id}"
         hint = f"ask one of its approvers: {', '.join(asked.approvers)}"

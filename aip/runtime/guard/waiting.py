@@ -58,6 +58,7 @@ from ..waits import (
     records,
     wait_in,
 )
+from .approvers import excluded_from_gate
 from .conversations import conversation_owner
 from .question import LOGIN_FIELD, questions_in
 from .totals import total_rows
@@ -269,7 +270,7 @@ def of_gate(run: str, gate: Mapping[str, Any]) -> ApprovalRow:
 
 
 def of_run(
-    run: RunRow, by: str, is_approver: IsApprover, budgets: Sequence[BudgetStatus]
+    run: RunRow, by: str, is_approver: IsApprover, budgets: Sequence[BudgetStatus], is_owner: bool = False
 ) -> Iterator[ApprovalRow]:
     project = run["project"] or ""
     about = {
@@ -284,7 +285,8 @@ def of_run(
             project, tuple(gate["approvers"]), bool(gate.get("agent"))
         )
         yield of_gate(
-            run["run"], {**gate, **about, "mine": is_mine and not is_same(gate.get("excluded", ""), by)}
+            run["run"],
+            {**gate, **about, "mine": is_mine and not is_same(excluded_from_gate(gate, is_owner), by)},
         )
 
     def budget_row(question: str, status: BudgetStatus | None = None) -> BudgetRow:

@@ -259,7 +259,7 @@ class Review:
             await self._check(recalls)
             # An approver corrected the arguments, but the corrected call was refused. That approver never accepted the original
             # arguments. So the original call needs approval, even if no rule requires that any more.
-            self._demand(Approval(*correction.approvers, exclude_requester=bool(correction.excluded)))
+            self._demand(Approval(*correction.approvers, exclude_requester=bool(correction.excluded) or None))
         else:
             await self._check(recalls)
         self._keep_denials()
@@ -380,6 +380,7 @@ class Review:
             asked = msgspec.structs.replace(
                 asked,
                 rule=rule,
+                allows_requester=needed.exclude_requester is False,
                 key=self._effect_key,
                 address=self._sent.recipient,
                 totals=self._totals(),

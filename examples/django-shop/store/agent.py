@@ -14,9 +14,7 @@ from .models import Complaint, Order
 class Support(aip.LLMAgent):
     model = "writer"
 
-    @aip.capability(
-        effect=True, once_per="order_id", approval=aip.Approval("role:approver", exclude_requester=True)
-    )
+    @aip.capability(effect=True, once_per="order_id", approval=aip.Approval("role:approver"))
     def refund(self, order_id: str, ctx: aip.Context) -> str:
         """Pay an order back."""
         orders = Order.objects.filter(id=order_id, user=ctx.principal.id_in("store"), is_refunded=False)

@@ -18,9 +18,7 @@ class Support(aip.LLMAgent):
             orders = session.scalars(select(Order).filter_by(user_id=ctx.principal.id_in("shop")))
             return [f"{order.id}: a {order.item} for {order.price_usd} USD" for order in orders]
 
-    @aip.capability(
-        durable=True, once_per="order_id", approval=aip.Approval("role:approver", exclude_requester=True)
-    )
+    @aip.capability(durable=True, once_per="order_id", approval=aip.Approval("role:approver"))
     async def refund(self, order_id: str, ctx: aip.Context) -> str:
         """Pay an order back."""
         return await ctx.effect("book-refund", self.book_refund, order_id, ctx.principal.id_in("shop"))
