@@ -4,6 +4,7 @@ from ..errors import UsageError
 
 # The codes of all errors, by their first word. Most of their classes are in modules that a client does not import.
 _CODES = {
+    "a2a": "failed refused",
     "adapter": "failed guardrail interrupted loop_blocked misbehaved steps_exhausted unpriced",
     "agent": "failed output_invalid promise_broken",
     "aip": "error",

@@ -37,7 +37,7 @@ from ...base.ids import levels_below, name_in_plan, name_of, plain_type, served_
 from ...errors import AIPError, ApprovalDenied, ApprovalNeeded, InvalidPayload
 from .. import codec
 from ..envelope import OWN, Envelope
-from ..marks import Fields
+from ..marks import Fields, noting_unset
 from ..waits import ApprovalWait, approval_in, approval_needed, combined, each
 
 if TYPE_CHECKING:
@@ -289,7 +289,7 @@ def _nulls_given(arguments: Any) -> str:
                 yield f"{path}{key}"
             yield from places(part, f"{path}{key}.")
 
-    names = ", ".join(places(codec.decode_exact(codec.encode_record(arguments)), ""))
+    names = ", ".join(places(noting_unset(codec.as_json(arguments), arguments), ""))
     return names and f" (Sets to null: {shorten(names, NULLS_CHARS_MAX)})"
 
 
