@@ -92,7 +92,9 @@ def _of_twins(
         for old, progress in messages.timers_of(twin, timer.key):
             assert old.timer is not None
             # The default key of a repeating timer is a digest of its message, which differs with the recipient's address.
-            has_default_keys = all(_DEFAULT_KEY.match(one.key) and one.repeats for one in (old.timer, timer))
+            has_default_keys = all(
+                _DEFAULT_KEY.match(kept.key) and kept.repeats for kept in (old.timer, timer)
+            )
             if old.timer.key == timer.key or (has_default_keys and messages.is_alike(old, message)):
                 yield old, progress
 

@@ -333,7 +333,8 @@ def to_rejected(error: BaseException) -> Rejected:
 
 def refuse_disagreement(bundle: Bundle) -> None:
     """Raise `BundleRejected` if this server would decide a generated input differently from the cells."""
-    engine, rules = ready_engine(bundle), Regorus({one.path: one.text for one in bundle.served}, bundle.data)
+    engine = ready_engine(bundle)
+    rules = Regorus({module.path: module.text for module in bundle.served}, bundle.data)
     for document in islice(generate(bundle, 1), COMPARED):
         try:
             value = rules.value(path_of(DECISION_PATH), document)

@@ -106,24 +106,24 @@ def rows() -> list[Row]:
 
 def _times(ask: Callable[[Input], object], asked: list[Input]) -> list[list[float]]:
     """Microseconds of CPU for each decision, by repetition."""
-    for one in asked[:50]:
-        ask(one)
-    return [[_one(ask, one) for one in asked] for _ in range(REPEATS)]
+    for request in asked[:50]:
+        ask(request)
+    return [[_time_of(ask, request) for request in asked] for _ in range(REPEATS)]
 
 
-def _one(ask: Callable[[Input], object], one: Input) -> float:
+def _time_of(ask: Callable[[Input], object], request: Input) -> float:
     began = time.thread_time_ns()
-    ask(one)
+    ask(request)
     return (time.thread_time_ns() - began) / 1_000
 
 
 def _uncached(name: str, engine: PolicyEngine, asked: list[Input], goal: float | None) -> list[Row]:
-    times = _times(lambda one: decide(engine, one, id="m-1"), asked)
+    times = _times(lambda request: decide(engine, request, id="m-1"), asked)
     return [
         measured(
             BENCH,
             f"{name}, uncached: p{percent}",
-            [quantile(one, percent / 100) for one in times],
+            [quantile(repeat_times, percent / 100) for repeat_times in times],
             "µs",
             goal=goal,
             note=engine.name,
@@ -138,8 +138,8 @@ def _cached(engine: PolicyEngine, asked: list[Input]) -> list[float]:
     serving.activate(engine)
 
     def all_of_them() -> None:
-        for one in asked:
-            serving.decide(one, id="m-1")
+        for request in asked:
+            serving.decide(request, id="m-1")
 
     all_of_them()
     values = []
