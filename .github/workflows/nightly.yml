@@ -35,8 +35,6 @@ jobs:
         with: {python-version-file: .python-version}
       - uses: actions/setup-node@v5
         with: {node-version: "26"}
-      - if: matrix.part == 'outside'
-        run: sudo apt-get update -qq && sudo apt-get install -qq faketime
       - name: Allow the user namespaces of sandboxes
         run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: .ci/nightly ${{ matrix.part }}
