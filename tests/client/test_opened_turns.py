@@ -10,7 +10,8 @@ from typing import Any
 import pytest
 
 import aip
-from aip.errors import AIPError, NotFound
+from aip.errors import NotFound
+from aip.models.errors import QuotaExhausted
 from aip.models.input.chat_history import NOT_OF_USER
 from aip.testing import ScriptedModel, application, tool_call
 
@@ -59,10 +60,6 @@ class Secretary(Helper):
     @aip.capability
     async def announce(self, ctx: aip.Context) -> str:
         return await ctx.send(ctx.agent, "Say it", "ask_stream", after="1h")
-
-
-class Spent(AIPError):
-    code = "model.quota"
 
 
 @contextmanager
@@ -162,7 +159,7 @@ def test_an_opened_turn_waits_for_an_approval_while_the_person_talks() -> None:
 
 
 def test_a_reminder_waits_out_an_outage_and_replaces_its_failed_turn() -> None:
-    with helping(*reminder(), Spent("no credit"), "Time for tea.") as (app, chat, _):
+    with helping(*reminder(), QuotaExhausted("no credit"), "Time for tea.") as (app, chat, _):
         conversation, _, timer = say(chat, "Remind me")
         app.skip("1h")
         app.wait_for(timer)

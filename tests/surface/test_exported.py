@@ -15,6 +15,7 @@ import aip.client
 import aip.testing
 
 HERE = Path(__file__).parent
+CHANGED_DEFAULTS = ["aip:Approval(exclude_requester)"]  # Each has its step in the changelog.
 
 
 def lost_parameters(then: list[list[Any]], now: list[list[Any]]) -> list[str]:
@@ -59,7 +60,7 @@ def breaks() -> list[str]:
 
 
 def test_each_public_name_takes_what_it_took() -> None:
-    assert breaks() == []
+    assert breaks() == CHANGED_DEFAULTS
 
 
 def test_a_deleted_name_or_method_and_a_changed_default_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
