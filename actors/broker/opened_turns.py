@@ -148,6 +148,7 @@ class OpenedTurns:
             untrusted=message.untrusted,
             causes=message.as_cause,
             chat=message.chat,
+            keeps_marks=True,
         )
         for session in {message.session, message.run} - {"", unversioned(recipient)}:
             self._store.guard.policy.labels.pass_on(session, unversioned(recipient))

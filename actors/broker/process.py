@@ -55,6 +55,7 @@ from aip.runtime.guard.credential import person_of
 from aip.runtime.guard.restore_record import Action, last_restore
 from aip.runtime.hosting.drain import Step, Work
 from aip.runtime.journal.disk_space import with_room
+from aip.runtime.marks import UNMARKED
 from aip.runtime.new_message import CHAT, GIVEN_KEY, SCHEDULED_AT
 from aip.runtime.ports import CellLost, NotSent
 from aip.runtime.service_limits import NOT_STARTED, REPORT_START, STARTED
@@ -329,6 +330,7 @@ class Broker(Process):
                 labels += [(RECEIPTS, "call"), *history_refs.labels(payload)]
                 labels += project.turns.labels(message.id) if is_turn else []
             labels += [(CHAT, chat)] if chat else []
+            labels += [(UNMARKED, "1")] if message.has_lost_marks else []
             if ticket := project.admission.awaiting_start(message.id):
                 labels.append(REPORT_START)
                 if ticket.limits_starts:

@@ -119,7 +119,8 @@ class Context:
         """
         from ..runtime.durable.keyless import business_text, in_utc
 
-        return f"{ids.ONCE}{name and check_once_name(name)}/{business_text(in_utc(parts))}"
+        self._turn.keys.once_parts[text := business_text(in_utc(parts))] = parts
+        return f"{ids.ONCE}{name and check_once_name(name)}/{text}"
 
     @property
     def labels(self) -> Mapping[str, str]:

@@ -56,13 +56,18 @@ def performer(
     turn: Turn, name: str, action: Any, idempotent: bool, timeout_s: float | None
 ) -> Callable[[str], Coroutine[Any, Any, Any]]:
     """Return the function that performs the effect `action` under an idempotency key."""
+    from ..runtime.durable.arguments import WithArguments
     from ..runtime.durable.explicit_steps import fingerprint
+    from ..runtime.marks import summary
     from ..runtime.transcripts.typed_values import unpack
 
     async def perform(key: str) -> Any:
         if not callable(action):
             return await turn.ask_effect(name, action, key, timeout_s)
-        result = await turn.effect(name, action, key, idempotent, timeout_s, fingerprint(action), action)
+        marks = summary([action.args, action.keywords]) if isinstance(action, WithArguments) else ()
+        result = await turn.effect(
+            name, action, key, idempotent, timeout_s, fingerprint(action), action, marks
+        )
         # An earlier, durable turn may have performed this same effect. Its stored result is then packed with its types.
         return result if turn.is_durable else unpack(result)
 

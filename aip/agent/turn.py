@@ -92,6 +92,7 @@ class Turn(Protocol):
         timeout_s: float | None,
         arguments: bytes = b"",
         bound: Callable[[], Any] | None = None,
+        marks: tuple[bytes, ...] = (),
     ) -> Any: ...
     async def ask_effect(
         self, connector: str, request: Any, key: str | None, timeout_s: float | None

@@ -680,12 +680,12 @@ class Platform(LocalConnection, PlatformAPI):
     def _business_key(
         self, name: str, values: Sequence[Any], project: str, release: bool, comment: str
     ) -> BusinessKeyView:
-        from ..runtime.durable.keyless import business_text
+        from ..runtime.durable.key_spellings import spellings
 
         self._await_takeover(of_draining=True)  # A release cannot be sent again.
         tenant = "" if project == "default" else project
         return self.get(
-            self.shard.business_key(tenant, name, business_text(values), whoami(), release, comment)
+            self.shard.business_key(tenant, name, spellings(values)[0], whoami(), release, comment)
         )
 
     def _decide(self, id: str, decision: Decision) -> Decided:

@@ -319,6 +319,8 @@ class Messages:
 
     def is_alike(self, first: Message, second: Message) -> bool:
         """Return whether two messages have the same content for the same agent, under any of its addresses."""
+        if first.has_other_marks(second):
+            return False
         if first.content == second.content:
             return True
         if self.addresses is None or first.content[1:] != second.content[1:]:

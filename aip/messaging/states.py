@@ -44,7 +44,7 @@ import msgspec
 
 from ..base.ids import QUEUE, name_in_plan
 from ..errors import ErrorRecord, from_record
-from ..runtime import codec
+from ..runtime import codec, marks
 from ..runtime.envelope import CAUSES_MAX
 from ..runtime.guard.approval import ARGUMENTS_CHARS_MAX, Grant
 from ..runtime.guard.question import questions_in
@@ -143,6 +143,9 @@ class Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
     chat: str = ""  # The conversation whose work has sent this message (`new_message.CHAT`).
     opens_turn: bool = False  # The message is delivered as a turn of that conversation.
     scheduled_at: str = ""  # The planned time, if a repeating timer or a cron trigger has sent the message.
+    keeps_marks: bool = (
+        False  # If this is false, a payload without marks may have lost them (`runtime/marks.py`).
+    )
 
     @property
     def planned(self) -> str:
@@ -195,6 +198,16 @@ class Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
     @property
     def content(self) -> tuple[str, str, bytes]:
         return unversioned(self.recipient), self.capability, codec.identity(self.payload)
+
+    @property
+    def has_lost_marks(self) -> bool:
+        return not (self.keeps_marks or marks.SIGN in self.payload)
+
+    def has_other_marks(self, other: Message) -> bool:
+        """Return whether the payloads are known to differ in their set fields or their zones."""
+        if self.payload == other.payload or self.has_lost_marks or other.has_lost_marks:
+            return False
+        return marks.differ(*(marks.summary(codec.decode_exact(sent.payload)) for sent in (self, other)))
 
 
 def setter(sender: str) -> str:

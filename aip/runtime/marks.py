@@ -10,13 +10,18 @@ A mark is a MessagePack extension in the value's place. It never changes what ru
 and the text. Everybody reads a time in its zone. The other marks are read only on the way to a declared type, as `Fields`,
 `Text` and `Number`. These classes pass through code that forwards values, and `unmarked` removes them before they reach an
 application.
+
+Ids and digests of arguments leave the marks out, and so do not tell `Patch(a=1)` from `Patch(a=1, b=None)`. A record that
+answers repeats keeps a `summary` of the marks too.
 """
 
 from __future__ import annotations
 
 import functools
+import hashlib
+import re
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import is_dataclass
 from datetime import date, datetime, time, timedelta
@@ -32,6 +37,11 @@ CLASSES_MAX = 4_096  # The maximum number of classes whose fields are cached.
 CODE = 1
 SIGN = b"\xc1aip"  # Each mark begins with these bytes, so a payload without them has no marks.
 MEMBER, UNSET, ZONED = "member", "unset", "zoned"
+UNMARKED = "aip.unmarked"  # The label of work whose message was stored without its marks.
+# A full time with its offset, as Python and JSON write it.
+TIME = re.compile(
+    r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d(?P<seconds>(?::\d\d(?:\.\d+)?)?)(?P<offset>Z|[+-]\d\d:?\d\d)", re.ASCII
+)
 SCALARS = frozenset({type(None), bool, int, float, str, bytes})
 # During a test, freezegun replaces `date` and `datetime` in every module by its subclasses. So these types are told by name.
 _TEXT_TYPES: dict[str, type[Any]] = {
@@ -213,6 +223,59 @@ def _in_zone(value: Any, name: str, fold: int) -> Any:
         if name and (zoned := value.replace(tzinfo=ZoneInfo(name))).utcoffset() == value.utcoffset():
             return zoned
     return value
+
+
+Summary = tuple[bytes, ...]  # It is empty if the marks are not known.
+
+
+def summary(value: Any, of: bytes = b"", without: Collection[str] = ()) -> Summary:
+    """Return digests of the set fields and the offsets in a value, and of the names of its zones if it has any.
+
+    Summaries are compared only if they are `of` the same thing. `without` has the dotted paths of fields that do not count.
+    """
+    facts: tuple[list[str], list[str]] = [], []
+    for path, fact, zone in _facts(value, ""):
+        if path[1:] not in without:
+            facts[0].append(f"{path} {fact}")
+            facts[1].extend([f"{path} {zone}"] if zone else ())
+    offsets, zones = (
+        hashlib.sha256(ascii(sorted(lines)).encode()).digest()[:8] if lines else b"" for lines in facts
+    )
+    return (of, offsets, zones) if zones else (of, offsets)
+
+
+def differ(first: Summary, second: Summary) -> bool:
+    """Return whether two summaries show other marks. JSON has no names of zones, so these count only if both have them."""
+    return first[:1] == second[:1] and any(left != right for left, right in zip(first, second, strict=False))
+
+
+def _facts(value: Any, path: str) -> Iterator[tuple[str, object, str]]:
+    """Yield the path of each set field of a model, and the path, offset and zone of each time."""
+    kind: Any = type(value)
+    if kind is str and (written := TIME.fullmatch(value)):
+        yield path, written["offset"].replace(":", "").replace("Z", "+0000"), ""
+    elif kind in SCALARS:
+        return
+    elif kind is Text:
+        yield from _facts(value.original, path)
+    elif isinstance(value, datetime | time):
+        if value.tzinfo is not None:
+            yield path, value.strftime("%z"), _zone_name(value)
+    elif isinstance(value, (*_SEQUENCES, deque)):
+        for place, item in enumerate(value):
+            yield from _facts(item, path if isinstance(value, set | frozenset) else f"{path}.{place}")
+    elif isinstance(value, dict):
+        if kind is Fields:
+            yield path, sorted(str(key) for key in value if key not in value.unset), ""
+        for key, part in value.items():
+            yield from _facts(part, f"{path}.{key}")
+    elif hasattr(kind, "__pydantic_fields_set__"):
+        for name in value.__pydantic_fields_set__:
+            yield path, name, ""
+            yield from _facts(getattr(value, name, None), f"{path}.{name}")
+    else:
+        for name in getattr(kind, "__struct_fields__", None) or getattr(kind, "__dataclass_fields__", ()):
+            yield from _facts(getattr(value, name, None), f"{path}.{name}")
 
 
 def unmarked(value: Any) -> Any:

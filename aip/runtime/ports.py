@@ -81,6 +81,7 @@ class EffectRequest(msgspec.Struct, frozen=True, array_like=True, omit_defaults=
     has_receipt: bool = (
         False  # Whether the act is an `aip.transaction`, which only its receipt makes safe to repeat.
     )
+    marks: tuple[bytes, ...] = ()  # The `marks.summary` of the arguments.
 
 
 ANY_REQUEST = EffectRequest()
@@ -165,6 +166,9 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     )
     acts: tuple[str, ...] = ()  # The tokens of the acts of durable work.
     is_of_former: bool = False  # Whether the holder's class had been replaced by one of another name.
+    marks: tuple[bytes, ...] = ()  # The `marks.summary` of the arguments.
+    # The rest is never stored, and says how a request has found the claim.
+    is_rival: bool = False  # The claim is that of a rival spelling (`durable/key_spellings.py`).
 
 
 class Details(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
@@ -188,6 +192,8 @@ class TakeClaim(msgspec.Struct, frozen=True, array_like=True, tag=True):
     is_step: bool = (
         False  # Durable work that asks again after a release means a new act, since it replays the old one.
     )
+    spellings: tuple[str, ...] = ()  # Further texts of the same value (`durable/key_spellings.py`).
+    rivals: tuple[str, ...] = ()
 
 
 class NoteAct(msgspec.Struct, frozen=True, array_like=True, tag=True):
@@ -208,6 +214,7 @@ class LeaveClaim(msgspec.Struct, frozen=True, array_like=True, tag=True):
     result: bytes | None = None
     waits: bool = False
     until_s: float = 0.0
+    spellings: tuple[str, ...] = ()
 
 
 ClaimChange = TakeClaim | NoteAct | LeaveClaim

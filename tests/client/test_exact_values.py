@@ -13,11 +13,13 @@ from fastapi.testclient import TestClient
 from hypothesis import given, strategies as st
 from test_doubts_for_people import typed
 
+from aip.actors.broker import guard as broker_guard
 from aip.client.remote import Place, RemotePlatform
 from aip.client.typed_results import converter
 from aip.errors import AIPError, ApprovalNeeded, InvalidPayload, Sleeping
 from aip.gateway.app import application as gateway
 from aip.memory.persons import _texts
+from aip.messaging.states import Message
 from aip.runtime import codec, marks
 from aip.runtime.transcripts import message_values
 from aip.testing import application
@@ -222,7 +224,11 @@ def test_a_plan_passes_exact_values_from_its_input_and_between_tasks(hosts, seed
 def release_without_marks():
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(marks, "marked", lambda value, plain: value)
+        patch.setattr(marks, "summary", lambda value, **options: ())
         patch.setattr(message_values, "check_sent", lambda value: None)
+        patch.setattr(
+            broker_guard, "Message", lambda *fields, **more: Message(*fields, **more | {"keeps_marks": False})
+        )
         yield
 
 

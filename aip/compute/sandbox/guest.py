@@ -685,6 +685,7 @@ class GuestTurn:
         timeout_s: float | None,
         arguments: bytes = b"",
         bound: Callable[[], Any] | None = None,
+        marks: tuple[bytes, ...] = (),
     ) -> Any:
         if is_transaction(bound):
             raise UsageError(
@@ -692,7 +693,7 @@ class GuestTurn:
                 hint="let an agent outside the sandbox write to the database, and call that agent",
             )
         return await self._guest.host_call(
-            self, "effect", (name, key, idempotent, timeout_s, arguments), action, key
+            self, "effect", (name, key, idempotent, timeout_s, arguments, marks), action, key
         )
 
     async def ask_effect(self, connector: str, request: Any, key: str | None, timeout_s: float | None) -> Any:

@@ -171,6 +171,7 @@ class _Effect(_Arguments, frozen=True):
     idempotent: bool
     timeout_s: Seconds | None
     arguments: Annotated[bytes, Meta(max_length=16)] = b""
+    marks: Annotated[tuple[Annotated[bytes, Meta(max_length=8)], ...], Meta(max_length=3)] = ()
 
 
 class _AskEffect(_Arguments, frozen=True):
@@ -508,7 +509,7 @@ class HostCalls:
         args = _read(call, _Effect)
         action = self._action(call)
         return await turn_of(ctx).effect(
-            args.name, action, args.key, args.idempotent, args.timeout_s, args.arguments
+            args.name, action, args.key, args.idempotent, args.timeout_s, args.arguments, None, args.marks
         )
 
     async def _ask_effect(self, ctx: Context, call: wire.HostCall) -> Any:

@@ -7,6 +7,7 @@ import functools
 import hashlib
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from datetime import UTC, datetime
 from enum import Enum
 from numbers import Number
 from types import FunctionType, MethodType, ModuleType
@@ -93,34 +94,36 @@ def is_text(kind: type) -> bool:
     return str(kind.__module__).partition(".")[0] in TEXT_MODULES
 
 
-def digest_of(value: Any) -> bytes:
-    """Return a digest of `value` that is the same in every process.
+def digest_of(value: Any, in_utc: bool = False) -> bytes:
+    """Return a digest of `value` that is the same in every process. With `in_utc`, it ignores the offsets of times.
 
     Effect ledgers store digests for 90 days, so the algorithm must not change.
     """
     try:
-        text = "\0".join(_words(value, DEPTH_MAX))
+        text = "\0".join(_words(value, DEPTH_MAX, in_utc))
     except Exception:  # noqa: BLE001 - another thread mutates the value, or one of its methods raises
         text = type(value).__qualname__
     return hashlib.sha256(text.encode(errors="backslashreplace")).digest()[:DIGEST_BYTES]
 
 
-def _words(value: Any, depth: int) -> Iterator[str]:
+def _words(value: Any, depth: int, in_utc: bool) -> Iterator[str]:
     kind = type(value)
     if isinstance(value, str | bytes | bytearray):
         yield f"{len(value)} {value!r}"
     elif kind is int:
         yield hex(value)
+    elif in_utc and isinstance(value, datetime) and value.utcoffset():
+        yield str(value.astimezone(UTC))
     # Lists and dicts are common, so they skip the slow check for a single word.
     elif not (depth and (kind is list or kind is dict)) and (word := _single_word(value, depth)) is not None:
         yield word
     elif isinstance(value, set | frozenset):
         yield str(len(value))
-        yield from sorted("".join(_words(item, depth - 1)) for item in list(value))
+        yield from sorted("".join(_words(item, depth - 1, in_utc)) for item in list(value))
     else:
         yield kind.__name__
         for part in _parts_of_data(value):
-            yield from _words(part, depth - 1)
+            yield from _words(part, depth - 1, in_utc)
 
 
 def _single_word(value: Any, depth: int) -> str | None:

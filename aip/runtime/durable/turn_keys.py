@@ -107,6 +107,7 @@ class TurnKeys:
         "key",
         "misuse",
         "model_calls",
+        "once_parts",
         "refusal",
         "shared_acts",
         "steps_run",
@@ -140,6 +141,8 @@ class TurnKeys:
         # The name, key and callee of the effects and calls since the last update whose keys other work can have too
         # (`turns/second_update.py`).
         self.shared_acts: tuple[tuple[str, str, str], ...] = ()
+        # The parts of each key from `ctx.once`, whose text may be only their digest.
+        self.once_parts: dict[str, Sequence[object]] = {}
         self.steps_run = 0  # How many steps this attempt has performed rather than replayed.
         # The calls of a framework's tools that the code has cancelled in this attempt, by name and arguments.
         self.cancelled_tools: dict[tuple[str, bytes], bool] = {}

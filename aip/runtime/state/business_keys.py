@@ -40,6 +40,7 @@ from msgspec.structs import replace
 
 from ...base.ids import CALL_ROOT, plain_type, project_of
 from ...base.principals import folded
+from .. import marks
 from ..guard.conversations import HASH_CHARS, conversation_of
 from ..ports import ANY_REQUEST, Claim, ClaimChange, Details, LeaveClaim, NoteAct, TakeClaim
 from ..transcripts.transcript import Superseded
@@ -98,7 +99,7 @@ def state_of(
         return State.DONE if claim.record else State.GONE
     if claim.cell and is_running:
         return State.AT_WORK
-    if claim.work in works:
+    if claim.work in works and not claim.is_rival:
         return State.OWN
     if claim.work and is_open:
         return State.WAITING
@@ -108,6 +109,7 @@ def state_of(
 def is_equal(claim: Claim, asked: Claim) -> bool:
     """A claim that a restore has made from the audit log has no arguments, and belongs to the first effect that asks."""
     has_arguments = not claim.arguments or not set(claim.arguments).isdisjoint(asked.arguments)
+    has_arguments &= not (claim.is_rival or marks.differ(claim.marks, asked.marks))
     return has_arguments and (asked.is_effect or claim.status == "done")
 
 
@@ -157,6 +159,19 @@ class BusinessKeys:
             (id for id in ids if len(ids) > 1 and self._map.get(_CLAIMS + _key(project, id))), ids[own]
         )
 
+    def _spelling(self, project: str, name: str, values: Sequence[str]) -> str:
+        """Return the first of a key's texts under which work has acted, or else one that was claimed, or else the first."""
+        claimed = []
+        for value in values if len(values) > 1 else ():
+            claim = self.get(project, self.id_of(project, name, value))
+            if claim.acts or claim.status:
+                return value
+            claimed += [value] if claim.work or claim.releases else []
+        return (claimed or values)[0]
+
+    def _claim(self, project: str, name: str, *values: str) -> Claim:
+        return self.get(project, self.id_of(project, name, self._spelling(project, name, values)))
+
     def _ids(self, project: str, name: str, value: str) -> tuple[list[str], int]:
         """Return a key's ids under all names of its class, and the place of `name` among them."""
         kind, dot, rest = name.partition(".")
@@ -169,8 +184,12 @@ class BusinessKeys:
         An upgrade may also have replaced a class by an unrelated one, while both stay in use. So a result passes only from a
         class to its successor, and only from before it was replaced. Any other request of a namesake is never equal.
         """
-        ids, own = self._ids(project, take.name, take.value)
-        claim = self.get(project, self.id_of(project, take.name, take.value))
+        value = self._spelling(project, take.name, (take.value, *take.spellings))
+        (ids, own), claim = self._ids(project, take.name, value), self._claim(project, take.name, value)
+        if take.rivals and not (claim.status or claim.acts or claim.releases):
+            rival = self._claim(project, take.name, *take.rivals)
+            if rival.status or rival.acts or (rival.work and not claim.work):
+                return replace(rival, is_rival=True), take
         if (
             claim.status == "done"
             and (place := ids.index(claim.id)) != own
@@ -216,7 +235,9 @@ class BusinessKeys:
         if isinstance(change, NoteAct):
             claim = _noted(before := self.held(agent, change.key), change)
         elif isinstance(change, LeaveClaim):
-            claim = _left(before := self.get(project, self.id_of(project, change.name, change.value)), change)
+            claim = _left(
+                before := self._claim(project, change.name, change.value, *change.spellings), change
+            )
         else:
             (before, take), details = self._found(project, change), change.details
             claim = _taken(before, take)
@@ -304,9 +325,13 @@ def _taken(claim: Claim, take: TakeClaim) -> Claim:
     state = state_of(claim, take.works, is_running=not has_ended, is_open=not has_ended)
     if decide(state, claim, asked) is not Step.ACT:
         return claim
+    if (
+        claim.is_rival
+    ):  # Its holder has ended without acting. The request asks again, and then finds no rival.
+        return Claim(id=claim.id, releases=claim.releases)
     kept = {name: getattr(claim, name) for name in ("id", "month", "releases", "status", "record", "acts")}
     if state is State.OWN:  # The arguments are those of the act that has begun.
-        kept |= {"work": claim.work, "since_s": claim.since_s, "arguments": claim.arguments}
+        kept |= {name: getattr(claim, name) for name in ("work", "since_s", "arguments", "marks")}
         # A client may repeat a call that has gone on as a message. People find the work by that message.
         kept |= {"root": claim.root} if asked.root.startswith(CALL_ROOT) else {}
     return replace(asked, **kept)

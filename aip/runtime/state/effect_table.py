@@ -46,7 +46,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from ...errors import MAY_HAVE_ACTED, InvalidPayload, UsageError
-from .. import codec
+from .. import codec, marks
 from ..ports import EffectGrant, EffectRequest
 from . import effect_record
 from .doubt import WHY_CHARS_MAX, Doubt
@@ -144,8 +144,10 @@ def decide(record: Record, request: EffectRequest, idempotent: bool = False) -> 
         Asks.IDEMPOTENT: idempotent
         and not (request.has_receipt and first.arguments and not first.has_receipt),
         Asks.EQUAL: first.is_call != request.is_call
-        or not (first.arguments and request.arguments)
-        or first.arguments == request.arguments,
+        or (
+            (not (first.arguments and request.arguments) or first.arguments == request.arguments)
+            and not marks.differ(first.marks, request.marks)
+        ),
         Asks.RESTART: bool(request.work) and request.work == first.work,
         Asks.ANYTHING: True,
     }

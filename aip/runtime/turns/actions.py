@@ -619,9 +619,10 @@ class Actions:
         timeout_s: float | None,
         arguments: bytes = b"",
         bound: Callable[[], Any] | None = None,
+        marks: tuple[bytes, ...] = (),
     ) -> Any:
         async with keyed_effect(self.turn, name, key, lambda: arguments) as own_key:
-            effect = own_effect.of_function(self.turn, name, own_key, arguments, idempotent, bound)
+            effect = own_effect.of_function(self.turn, name, own_key, arguments, idempotent, bound, marks)
             return await noted(self.turn, effect.perform(action, timeout_s, bound), name, key)
 
     async def spend(self, amounts: Mapping[str, int], kind: str = "spend") -> None:

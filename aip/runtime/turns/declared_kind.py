@@ -30,7 +30,7 @@ from ..terms import Terms
 from ..transcripts.transcript import StepsDiverged
 from .acts import BEGIN_ANEW, Acts, acts_of, id_of, ids_as_twin, is_repeated_by_caller, work_of
 from .effect_doubts import consult, doubt_of
-from .effect_ledger import count, find, request_of_call, sharing
+from .effect_ledger import count, find, request_of_call, request_of_work, sharing
 from .turn import CellTurn, PartTurn
 
 BEGUN = " begun"  # The end of the key of a mark that is left before acting.
@@ -83,13 +83,20 @@ async def note_kind(turn: CellTurn) -> None:
     turn.has_noted_kind = True
 
 
-async def _claim_key(turn: CellTurn, name: str) -> None:
-    request = ANY_REQUEST
+async def check_replay(turn: CellTurn) -> None:
+    """Refuse an agent's call of durable work whose steps have answered another request. A replay comes to no act."""
+    if turn.running and turn.running.durable and request_of_work(turn) != ANY_REQUEST:
+        await _claim_key(turn, f"{turn.envelope.capability} {DURABLE}", only_looks=True)
+
+
+async def _claim_key(turn: CellTurn, name: str, only_looks: bool = False) -> None:
+    request = ANY_REQUEST if ONCE_PER in name else request_of_work(turn)
     if has_clients_key(turn):
         request = request_of_call(turn)
     elif not (turn.is_authors or ONCE_PER in name):
         return
-    first = effect_table.read(await find(turn, log_key(name, _begun(turn)), effect_table.claim(request)))
+    mark = b"" if only_looks else effect_table.claim(request)
+    first = effect_table.read(await find(turn, log_key(name, _begun(turn)), mark))
     if effect_table.decide(first, request).step is Step.REFUSE:
         raise StepsDiverged(
             f"{turn.envelope.capability} was called under this idempotency key with other arguments",

@@ -399,12 +399,15 @@ class DurableTurn:
         timeout_s: float | None,
         arguments: bytes = b"",
         bound: Callable[[], Any] | None = None,
+        marks: tuple[bytes, ...] = (),
     ) -> Any:
         asked = self._effect(name, None, key, action)
 
         def make(_: str, given: str, function: Action) -> Awaitable[Any]:
             own_key = self._effect_key(given, key)
-            return self._actions.effect(name, function, own_key, idempotent, timeout_s, arguments, bound)
+            return self._actions.effect(
+                name, function, own_key, idempotent, timeout_s, arguments, bound, marks
+            )
 
         return await noted(self.turn, self._step(asked, make, action), name, key)
 

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import hashlib
+from typing import Any
 
 from ...base.ids import ACROSS_RUNS, is_standing
 from ...base.principals import folded
-from .. import codec
+from .. import codec, marks
 from ..durable.arguments import digest_of
 from ..durable.keyless import KEYLESS
 from ..guard.credential import person_of
@@ -41,6 +42,19 @@ async def sharing(turn: CellTurn, key: str) -> str:
     return SHARED if is_further_replica(turn.agent) and not turn.is_lifecycle else ""
 
 
+def marks_of(turn: CellTurn, arguments: Any, **options: Any) -> marks.Summary:
+    """Return the `marks.summary` of a request's arguments, unless the turn's work has lost their marks."""
+    return () if marks.UNMARKED in turn.labels else marks.summary(arguments, **options)
+
+
+def request_of_work(turn: CellTurn) -> EffectRequest:
+    """Describe a call that is new work if it has other arguments, but would get an earlier result if only its marks differ."""
+    if not turn.envelope.chain or KEYLESS in turn.idempotency_key:
+        return EffectRequest()
+    plain = hashlib.sha256(codec.identity(turn.sent)).digest()[:8]
+    return EffectRequest(marks=marks_of(turn, codec.decode_exact(turn.sent), of=plain))
+
+
 def request_of_call(turn: CellTurn, key: str = "") -> EffectRequest:
     """Describe the turn's whole call as a request for an effect. `key` is the effect's key, if that is not the call's."""
     envelope, labels = turn.envelope, turn.labels
@@ -61,4 +75,5 @@ def request_of_call(turn: CellTurn, key: str = "") -> EffectRequest:
         task=task,
         person=hashlib.sha256(person.encode()).hexdigest()[:16],
         agent=id_of(party(envelope.chain[-1])) if envelope.chain else "",
+        marks=marks_of(turn, codec.decode_exact(turn.sent)),
     )

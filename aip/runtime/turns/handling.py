@@ -36,7 +36,15 @@ from . import once
 from .actions import Actions
 from .acts import acts_of, ids_as_twin
 from .claimed_acts import note_act
-from .declared_kind import check_kind, has_clients_key, key_for_caller, key_of_kind, leave_kind, note_kind
+from .declared_kind import (
+    check_kind,
+    check_replay,
+    has_clients_key,
+    key_for_caller,
+    key_of_kind,
+    leave_kind,
+    note_kind,
+)
 from .effect_keys import under_given_key
 from .once_per import once_per
 from .own_effect import of_call, of_capability
@@ -254,6 +262,8 @@ async def _bind_clients_key(turn: CellTurn, spec: Capability | None) -> None:
             codec.decode_exact(turn.envelope.payload), turn.labels
         )  # Invalid arguments must not use up the key.
         await note_kind(turn)
+    elif turn.envelope.chain:
+        await check_replay(turn)
 
 
 async def _check_twin_has_begun(turn: CellTurn, sent: bytes) -> None:

@@ -10,6 +10,7 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
+from urllib.parse import unquote
 from uuid import UUID
 
 import msgspec
@@ -28,10 +29,11 @@ from ...errors import (
 from .. import codec
 from ..backoff import Backoff
 from ..durable.arguments import digest_of
-from ..durable.keyless import business_text
+from ..durable.key_spellings import as_instant, rivals, spellings
 from ..guard.approval import in_durable_work
 from ..guard.conversations import conversation_owner
 from ..guard.question import decode_answers
+from ..marks import Summary
 from ..ports import Claim, Details, EffectGrant, LeaveClaim, TakeClaim
 from ..state import business_keys, effect_table
 from ..state.business_keys import State
@@ -43,6 +45,7 @@ from ..waits import WAITS, arguments_digest, cancelled
 from .acts import id_of, ids_as_twin, work_of
 from .claimed_acts import change, is_within
 from .client_call import LABEL
+from .effect_ledger import marks_of
 from .turn import CellTurn
 
 if TYPE_CHECKING:
@@ -67,6 +70,9 @@ class Request:
     works: tuple[str, ...]
     is_effect: bool
     is_step: bool = False
+    marks: Summary = ()
+    spellings: tuple[str, ...] = ()  # Further texts of the value (`durable/key_spellings.py`).
+    rivals: tuple[str, ...] = ()
 
     @property
     def key(self) -> str:
@@ -86,22 +92,31 @@ class Taken:
 
 def of_call(turn: CellTurn, spec: Capability | None, terms: Terms) -> Request:
     """Describe the turn's whole call. Raises `InvalidPayload` if its arguments lack the key."""
-    envelope, sent = turn.envelope, codec.decode(codec.identity(turn.envelope.payload))
-    arguments = spec.with_defaults(sent) if spec else _with_defaults(sent, terms.schema)
+    envelope, sent = turn.envelope, codec.decode_exact(turn.envelope.payload)
+    arguments = _arguments(spec, terms, sent)
+    (value, *others), parts = _spelled(turn, spec, terms, sent, arguments)
     name = terms.once_as or f"{plain_type(turn.agent)}.{envelope.capability}"
     # A personal login has results for one person. Stored claims have a digest of this pair.
     person = turn.cell.services.acting_for(envelope)
     form = False, person if terms.recorded_as and terms.recorded_as[1] else ""
     # A request is equal if it is sent alike, or if it means the same. A new default argument changes only the second.
-    digests = arguments_digest(codec.as_json(sent)), digest_of(sorted(arguments.items())).hex()
+    # The marks tell zones apart, but a claim without them has its times either in UTC or as they were sent.
+    meant = (digest_of(sorted(arguments.items()), in_utc).hex() for in_utc in (True, False))
+    digests = dict.fromkeys(
+        (arguments_digest(codec.as_json(codec.decode(codec.identity(envelope.payload)))), *meant)
+    )
+    given = {name: value for name, value in arguments.items() if name in sent} if spec else sent
     is_effect = terms.effect or not terms.durable
     work = work_of(turn) if is_effect else id_of_work(envelope, person, turn.run, turn.agent, turn.sent)
     return Request(
         name,
-        value_in(turn, spec, terms, sent),
+        value,
         tuple(id_of(_agent_key(turn), form, digest)[:16] for digest in digests if digest),
         (work, *ids_as_twin(turn, turn.sent)),
         is_effect,
+        marks=marks_of(turn, given, without=terms.once_per),
+        spellings=tuple(others),
+        rivals=rivals(parts),
     )
 
 
@@ -117,6 +132,8 @@ def of_effect(turn: CellTurn, effect: str, key: str, arguments: bytes) -> Reques
         works,
         True,
         turn.whole.recorder is not None,
+        # A sandbox sends only the key's text.
+        rivals=rivals(turn.keys.once_parts.get(value) or [*map(unquote, value.split("/"))]),
     )
 
 
@@ -126,10 +143,12 @@ def _agent_key(turn: CellTurn) -> str:
     return "" if key == ANY else key
 
 
-def _with_defaults(sent: Any, schema: Any) -> dict[str, Any]:
-    """Complete the arguments that another process validates. That may take other spellings for one number or UUID."""
-    arguments = dict(sent) if isinstance(sent, dict) else {}
-    for name, about in (schema or {}).get("properties", {}).items():
+def _arguments(spec: Capability | None, terms: Terms, sent: Any) -> dict[str, Any]:
+    """Complete a call's arguments. Another process that validates them may take two spellings of a number, time or UUID."""
+    if spec is not None:
+        return spec.with_defaults(sent)
+    arguments = dict(codec.unmarked(sent)) if isinstance(sent, dict) else {}
+    for name, about in (terms.schema or {}).get("properties", {}).items():
         if not isinstance(about, dict):
             continue
         if "default" in about:
@@ -138,19 +157,37 @@ def _with_defaults(sent: Any, schema: Any) -> dict[str, Any]:
         if kind is not None and isinstance(arguments.get(name), str):
             with suppress(ValueError):
                 arguments[name] = kind(arguments[name])
+        elif about.get("format") == "date-time" and name in arguments:
+            arguments[name] = as_instant(arguments[name])
     return arguments
 
 
 def value_in(turn: CellTurn, spec: Capability | None, terms: Terms, sent: Any) -> str:
     """Return the text of the business key in a call's arguments."""
-    arguments, parts = spec.with_defaults(sent) if spec else _with_defaults(sent, terms.schema), []
-    for field in terms.once_per:
-        part: Any = {"agent_key": _agent_key(turn), **arguments}
-        for name in field.split("."):
+    return _spelled(turn, spec, terms, sent, _arguments(spec, terms, sent))[0][0]
+
+
+def _spelled(
+    turn: CellTurn, spec: Capability | None, terms: Terms, sent: Any, arguments: dict[str, Any]
+) -> tuple[tuple[str, ...], list[Any]]:
+    """Return the `spellings` of a call's business key, and its parts."""
+
+    def part_of(fields: Any, path: str) -> Any:
+        part = {"agent_key": _agent_key(turn), **fields}
+        for name in path.split("."):
             part = part.get(name) if isinstance(part, Mapping) else getattr(part, name, None)
-        parts.append(part)
+        return part
+
+    parts = [part_of(arguments, path) for path in terms.once_per]
     try:
-        return business_text(parts)
+        if spec is not None or not isinstance(sent, dict):
+            return spellings(parts), parts
+        # Without its type, a time was stored as the text that was sent.
+        written = [
+            part_of(codec.unmarked(sent), path) or part if isinstance(part, datetime) else part
+            for path, part in zip(terms.once_per, parts, strict=True)
+        ]
+        return tuple(dict.fromkeys(spellings([*map(as_instant, parts)]) + spellings(written))), parts
     except UsageError as error:
         raise InvalidPayload(
             f"{turn.envelope.capability} happens once per {', '.join(terms.once_per)}, and this call cannot: {error.message}",
@@ -185,8 +222,12 @@ async def claimed(turn: CellTurn, request: Request, *, cancels: bool = False) ->
         attempt=cell.new_id(),
         cell=f"{cell.name}#{cell.locator.generation(cell.name)}",
         until_s=max(turn.envelope.deadline, turn.envelope.deadline_max) or now + SLEEP_S_MAX,
+        marks=request.marks,
     )
-    leave, taken = functools.partial(LeaveClaim, request.name, request.value, asked.attempt), Taken("")
+    leave = functools.partial(
+        LeaveClaim, request.name, request.value, asked.attempt, spellings=request.spellings
+    )
+    taken = Taken("")
     cell.services.claiming.add(asked.attempt)
     try:
         taken = await _take(turn, request, asked, cancels)
@@ -226,7 +267,10 @@ def _root_of(turn: CellTurn) -> str:
 
 async def _take(turn: CellTurn, request: Request, asked: Claim, cancels: bool) -> Taken:
     details = Details(turn.cell.services.acting_for(turn.envelope), turn.agent, turn.idempotency_key)
-    take = TakeClaim(request.name, request.value, asked, request.works, details, is_step=request.is_step)
+    take = TakeClaim(
+        request.name, request.value, asked, request.works, details,
+        is_step=request.is_step, spellings=request.spellings, rivals=request.rivals,
+    )  # fmt: skip
     patience_s = turn.remaining_s() / 2
     for tries in itertools.count(1):
         claim = await change(turn, take)
@@ -305,7 +349,10 @@ def _moment(at_s: float) -> str:
 
 def _refusal(request: Request, claim: Claim, asked: Claim, state: State) -> AlreadyDone:
     release = f"to have it happen again, release the key: aip effects release {request.name} VALUE"
-    if state is State.HALF_DONE or (state is State.IN_DOUBT and not request.is_effect):
+    if claim.is_rival:
+        why, what = "other_spelling", "has acted under a key that has the same time in UTC"
+        hint = f"write the time in UTC, as in at.astimezone(UTC); if that was another act, release its key, {request.rivals[0]}"
+    elif state is State.HALF_DONE or (state is State.IN_DOUBT and not request.is_effect):
         why, what = "half_done", "has acted, and has ended without a result"
         again = (
             f"repeat its call under the idempotency key that `aip effects holder {request.name} VALUE` shows"

@@ -45,6 +45,7 @@ from ..envelope import OWN, Envelope, Kind, work_ids
 from ..executor import ADMIT_EFFECT, NOT_BEGUN
 from ..guard.approval import Grants, digest_of, used
 from ..guard.checks import RULED
+from ..marks import UNMARKED, Summary
 from ..ports import EffectRequest
 from ..state import effect_table
 from ..state.doubt import Doubt, report
@@ -473,13 +474,20 @@ def _raise(refusal: AIPError | None) -> None:
 
 
 def of_function(
-    turn: CellTurn, name: str, key: str | None, arguments: bytes, idempotent: bool, function: Any
+    turn: CellTurn,
+    name: str,
+    key: str | None,
+    arguments: bytes,
+    idempotent: bool,
+    function: Any,
+    marks: Summary,
 ) -> OwnEffect:
     """Return the request of a `ctx.effect`. `arguments` is the digest of its function's arguments."""
     request = EffectRequest(
         arguments,
         work=id_of(turn.idempotency_key) if turn.recorder is None else "",
         has_receipt=is_transaction(function),
+        marks=() if UNMARKED in turn.labels else marks,
     )
     return OwnEffect(turn, name, key, request, idempotent)
 

@@ -309,16 +309,8 @@ class Review:
                     f"an argument that has the file {file.name} cannot be changed by an approver"
                 )
         after = keeping_marks(given, shown, correction.applied(given))
-        if (
-            self._terms.once_per
-            and len(
-                {
-                    once.value_in(self._turn, self._spec, self._terms, a)
-                    for a in (codec.decode(codec.encode([given, after])))
-                }
-            )
-            > 1
-        ):
+        values = (once.value_in(self._turn, self._spec, self._terms, sent) for sent in (given, after))
+        if self._terms.once_per and len(set(values)) > 1:
             raise InvalidPayload(
                 f"{', '.join(self._terms.once_per)} cannot be corrected: the call happens once for that value"
             )
