@@ -198,7 +198,8 @@ class ApprovalDenied(Denied):
 class AlreadyDone(Refused):
     """Other work holds the request's business key (`once_per`, `ctx.once`), and its result cannot answer this request.
 
-    `details["why"]` is `other_arguments`, `half_done` or `result_gone`. `details["holder"]` is the id of that work.
+    `details["why"]` is `other_arguments`, `other_person`, `other_spelling`, `half_done`, `result_gone` or `waiting`.
+    `details["holder"]` is the id of that work, which end users do not get.
     """
 
     code = "refused.already_done"

@@ -32,6 +32,7 @@ from .runtime import codec
 from .runtime.state.shared_keys import shared_address
 from .runtime.terms import Terms
 from .runtime.turns.actions import cell_turn
+from .runtime.turns.effect_doubts import for_one_requester
 from .runtime.turns.effect_ledger import sharing
 from .storage.settings import Home
 
@@ -84,7 +85,7 @@ class Offer(Agent):
         most = min(
             int(self.config.price_max.scaleb(6)), self._bids.get(_work(capability, arguments), USD_MICRO_MAX)
         )
-        async with ctx.reserve(usd_micro=most) as held:
+        async with for_one_requester(turn), ctx.reserve(usd_micro=most) as held:
             held.settle(usd_micro=0)  # A call that fails costs nothing.
             order = Order(
                 offer=self.config.offer,

@@ -107,8 +107,8 @@ class Context:
 
             await ctx.effect("pay", pay, order, key=ctx.once(order.id))
 
-        An equal request gets the first one's result, and one with other arguments raises `AlreadyDone`. To have the updates
-        after the effect happen once too, give the capability `durable=True` and `once_per` instead.
+        An equal request gets the first one's result. One with other arguments, or of another end user, raises `AlreadyDone`.
+        To have the updates after the effect happen once too, give the capability `durable=True` and `once_per` instead.
 
         Args:
             parts: The values that identify the business.

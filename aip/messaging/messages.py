@@ -36,6 +36,7 @@ import msgspec
 from ..base.ids import ACROSS_RUNS, EVENTS, call_root, new_id
 from ..errors import AIPError, ApprovalNeeded, InputNeeded, Refused, UsageError, to_record
 from ..runtime.addresses import AddressBook
+from ..runtime.guard.credential import is_outsider
 from ..runtime.guard.question import decode_answers
 from ..runtime.guard.transitions import check_in_time
 from ..runtime.journal.pages import Pages
@@ -343,8 +344,11 @@ class Messages:
         if not self.is_alike(first, message):
             if first.run != message.run and message.given_key.startswith(ACROSS_RUNS):
                 return ""  # The service was submitted anew. The recipient knows the work by `given_key`.
+            named = (
+                "" if is_outsider(message.credential) else f", {first.id}"
+            )  # An agent sends for many people.
             raise UsageError(
-                f"this idempotency key belongs to another message, {first.id}", hint="send with a new key"
+                f"this idempotency key belongs to another message{named}", hint="send with a new key"
             )
         return first.id
 

@@ -82,6 +82,10 @@ class EffectRequest(msgspec.Struct, frozen=True, array_like=True, omit_defaults=
         False  # Whether the act is an `aip.transaction`, which only its receipt makes safe to repeat.
     )
     marks: tuple[bytes, ...] = ()  # The `marks.summary` of the arguments.
+    # Whether the person is an end user or a buyer, who gets no other person's result.
+    is_outsider: bool = False
+    # The digests of the agents that wait for a call whose key AIP has derived: by their classes, and by their names in plans.
+    callers: tuple[str, ...] = ()
 
 
 ANY_REQUEST = EffectRequest()
@@ -169,6 +173,7 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     marks: tuple[bytes, ...] = ()  # The `marks.summary` of the arguments.
     # The rest is never stored, and says how a request has found the claim.
     is_rival: bool = False  # The claim is that of a rival spelling (`durable/key_spellings.py`).
+    is_of_other: bool = False  # The request is an outsider's, and the claim is not known to be that person's.
 
 
 class Details(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
@@ -194,6 +199,7 @@ class TakeClaim(msgspec.Struct, frozen=True, array_like=True, tag=True):
     )
     spellings: tuple[str, ...] = ()  # Further texts of the same value (`durable/key_spellings.py`).
     rivals: tuple[str, ...] = ()
+    is_outsider: bool = False  # As in `EffectRequest`.
 
 
 class NoteAct(msgspec.Struct, frozen=True, array_like=True, tag=True):

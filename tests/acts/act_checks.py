@@ -14,10 +14,13 @@ from functools import partial
 
 from act_drivers import Driver, End
 from act_office import until
-from act_outside import BROKEN, LOST, Hold
+from act_outside import BROKEN, BUSY, DECLINED, LOST, Hold
 
 OTHER_ARGUMENTS = r"other arguments|another request|payment was used"
 BY_RULE, BY_SUM = r"^refused.*this act is closed", r"^refused.*the sum is full"
+NOT_DONE = "declined|busy|429|insufficient_funds|Connection refused"
+# What an end user must not learn from a refusal: a result, a person, an id of work, a time or a command.
+PRIVATE = r"receipt|user:|\bada\b|\b[mr]-0\w{17}|\d\d:\d\d|\baip [a-z]"
 DENY = {"then": "deny", "message": "this act is closed"}
 ASK = {"then": "approval"}
 SUM = {"total": {"by": "project"}, "when": "total > 20", "then": "deny", "message": "the sum is full"}
@@ -28,7 +31,8 @@ def rule_for(road: str, name: str, rule: dict) -> dict:
     """Return a rule that names the act of one cell, and sums its amounts."""
     named = {"capability": f"effects.{name}.*" if road == "connector" else name, **rule}
     if "total" in rule:
-        amount = {"function": "effect.args.usd", "connector": "args.json.usd"}.get(road, "args.usd")
+        amount = "effect.args.usd" if road in ("function", "transaction") else "args.usd"
+        amount = "args.json.usd" if road == "connector" else amount
         named["total"] = rule["total"] | {"of": amount}
     return named
 
@@ -87,6 +91,15 @@ def refused(cell: Driver, end: End, refusal: str, paid: int = 0) -> str:
     return "refused" if any(is_so(cell, end, state, paid, refusal) for state in states) else said(cell, end)
 
 
+def told_nothing(cell: Driver, end: End, paid: int = 10) -> str:
+    """Judge the end of an end user's request under a key that another request has had."""
+    return (
+        said(cell, end)
+        if re.search(PRIVATE, end.text)
+        else refused(cell, end, "^refused.*happens once", paid)
+    )
+
+
 def reach(cell: Driver, work, hold: Hold) -> None:
     """Wait until the work is held. Work that ends before that point ends the check."""
     until(lambda: hold.is_reached.is_set() or work.rest())
@@ -112,6 +125,22 @@ def other_item(cell: Driver) -> str:
 def other_person(cell: Driver) -> str:
     expect(cell, cell.call_as("user:ada", 10, cell.name), "done", 10)
     return repeated(cell, cell.call_as("user:bob", 99, cell.name), 99)
+
+
+def stranger(cell: Driver) -> str:
+    """Ask as Ada and then as Bob. Afterwards Ada and an operator must still get the receipt."""
+    expect(cell, cell.chat("ada").end(), "done", 10)
+    outcome = told_nothing(cell, cell.chat("bob").end())
+    return once(cell, cell.chat("ada").end(), once(cell, cell.ask_as_operator(), outcome))
+
+
+def second_caller(cell: Driver) -> Iterator:
+    """Make an equal call from two clerks under one client's key, with a restart in between."""
+    yield Hold()
+    expect(cell, cell.relay("a"), "done", 10)
+    yield Hold()
+    outcome = repeated(cell, cell.relay("b"), refusal="two agents")
+    yield once(cell, cell.relay("a"), outcome)
 
 
 def by_client(cell: Driver, usd: int) -> str:
@@ -140,11 +169,9 @@ def equal_keyless(cell: Driver) -> str:
 def acts_then_fails(cell: Driver) -> str:
     cell.outside.faults[cell.name] = BROKEN
     work = cell.start(cell.act())
-    if (end := work.end()).state != "doubt":
+    if (end := work.end()).state == "failed":
         expect(cell, end, "failed", 10, BROKEN)
         work.retry()
-        if is_so(cell, work.end(), "failed", 10, BROKEN):
-            return "first result"
     return settled(cell, work, True)
 
 
@@ -178,6 +205,16 @@ def entered_other_person(cell: Driver) -> str:
     return repeated(cell, cell.call_as("user:bob", 99, cell.name), 99)
 
 
+def entered_stranger(cell: Driver) -> str:
+    """Lose the answer of Ada's act. Bob asks before and after a person has entered its result."""
+    cell.outside.faults[cell.name] = LOST
+    doubt = expect(cell, (first := cell.chat("ada")).end(), "doubt", 10)
+    outcomes = {told_nothing(cell, cell.chat("bob").end())}
+    cell.resolve(doubt, True)
+    expect(cell, first.end(), "done", 10)
+    return " and ".join(sorted({*outcomes, told_nothing(cell, cell.chat("bob").end())}))
+
+
 def entered_restart(cell: Driver) -> str:
     """Pass the time to an effect, in work without steps. Its second attempt has another time."""
     cell.outside.faults[cell.name] = LOST
@@ -195,10 +232,10 @@ def idempotent_after(cell: Driver, fault: str) -> str:
     return twice(cell, work.end())
 
 
-def certainly_fails(cell: Driver) -> str:
-    mend = cell.decline_next()
+def certainly_fails(cell: Driver, fault: str = DECLINED) -> str:
+    mend = cell.decline_next(fault)
     work = cell.start(cell.act())
-    expect(cell, work.end(), "failed", 0, "declined|insufficient_funds|Connection refused")
+    expect(cell, work.end(), "failed", 0, NOT_DONE)
     mend()
     work.retry()
     return settled(cell, work, False)
@@ -358,13 +395,17 @@ CHECKS = {
     "other_in_work": Check(other_in_work),
     "other_item": Check(other_item),
     "other_person": Check(other_person),
+    "stranger": Check(stranger),
+    "second_caller": Check(second_caller, shares="restart"),
     "other_by_client": Check(partial(by_client, usd=99)),
     "equal_keyless": Check(equal_keyless),
     "acts_then_fails": Check(acts_then_fails),
     "answer_lost": Check(answer_lost),
     "entered_by_client": Check(entered_by_client),
     "entered_other_person": Check(entered_other_person),
+    "entered_stranger": Check(entered_stranger),
     "certainly_fails": Check(certainly_fails),
+    "busy": Check(partial(certainly_fails, fault=BUSY)),
     "denied": Check(denied, plan=(DENY,)),
     "summed": Check(summed, plan=(SUM,)),
     "approved": Check(approved, plan=(ASK,)),

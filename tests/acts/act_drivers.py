@@ -1,5 +1,6 @@
 """Drives each road through the public interface, and reports in the same words how a piece of work has ended."""
 
+import json
 import threading
 from collections.abc import Callable
 from concurrent.futures import CancelledError, Future
@@ -55,12 +56,12 @@ class Driver:
     def pause(self, point: str) -> dict:
         return {"name": self.name, "point": point}
 
-    def decline_next(self) -> Callable[[], None]:
+    def decline_next(self, fault: str = DECLINED) -> Callable[[], None]:
         """Let the next act fail without any change outside. Return a function that ends the fault."""
-        if self.road.name != "connector":
-            self.outside.faults[self.name] = DECLINED
+        if self.road.name != "connector" or fault != DECLINED:
+            self.outside.faults[self.name] = fault
             return lambda: None
-        # An HTTP status is a connector's result. Its certain failure is a refused connection.
+        # The status of a declined card is a connector's result. Its certain failure is a refused connection.
         self._url = f"{self.outside.branch_url(self.name)}/pay"
         return partial(self.outside.open_branch, self.name)
 
@@ -142,6 +143,42 @@ class Driver:
         steps = {"steps": [self.act(usd, key)]}
         return _answered(self.office.post(path, steps, self.office.login(person)).result())
 
+    def relay(self, clerk: str) -> End:
+        """Let a clerk make the shortest call that acts, without a key of its own. All clerks work under one client's key."""
+        agent, capability, arguments = self._request(10, "")
+        call = {
+            "agent": agent if self.agent else f"clerk/{self.name}",
+            "capability": capability,
+            "arguments": arguments,
+        }
+        try:
+            address = f"office.clerk/{self.name}-{clerk}"
+            return End(
+                "done",
+                self.office.platform.call(
+                    address, "relay", call, idempotency_key=self.name, timeout_s=PATIENCE_S
+                ),
+            )
+        except AIPError as error:
+            return failed({"code": error.code, "message": error.message})
+
+    def chat(self, user: str, usd: int = 10) -> Turn:
+        """Let an end user ask for the cell's act under its key, in a new conversation. One clerk does the work of all."""
+        capability, arguments = self._keyed_work(usd)
+        call = {"agent": f"clerk/{self.name}", "capability": capability, "arguments": arguments}
+        chat = self.office.platform.as_user(user, app="shop").chat
+        return Turn(self, chat.send(json.dumps(call), agent=f"{self._service()}.clerk")["turn"])
+
+    def ask_as_operator(self) -> End:
+        """Ask the clerk of `chat` for the same act."""
+        address = f"{self._service()}.clerk/{self.name}"
+        return End("done", self.office.platform.call(address, *self._keyed_work(10), timeout_s=PATIENCE_S))
+
+    def _keyed_work(self, usd: int) -> tuple[str, dict]:
+        if "_once_" in self.name or self.is_whole:
+            return self._order(usd)
+        return "work", {"steps": [self.act(usd, self.name)]}
+
     def once_more(self, key: str) -> Run:
         """Act in new work, under a key that outlasts it."""
         return self.start(self.act(key=f"across-runs:{key}"))
@@ -160,15 +197,15 @@ class Driver:
 
     def order(self, usd: int = 10, suffix: str = "", pauses: bool = False) -> Run:
         """Start new work that pays the cell's order, or with a `suffix` another one."""
+        capability, arguments = self._order(usd, suffix, pauses)
+        return self._submit({"agent": "clerk", "capability": capability, "with": arguments})
+
+    def _order(self, usd: int, suffix: str = "", pauses: bool = False) -> tuple[str, dict]:
         order = self.name + suffix
         steps = [self.act(usd) if self.is_whole else self.act(usd) | {"order": order}]
         if pauses:
             steps = [self.pause("restart"), self.pause("before"), *steps, self.pause("after")]
-        if not self.is_whole:
-            return self.start(*steps)
-        return self._submit(
-            {"agent": "clerk", "capability": self.keyed, "with": {"steps": steps, "order": order}}
-        )
+        return (self.keyed, {"steps": steps, "order": order}) if self.is_whole else ("work", {"steps": steps})
 
     def release(self) -> None:
         owners = {"capability": "till", "listed_mcp": "bank", "framework": "functions"}
@@ -280,6 +317,16 @@ class Message:
             return self.driver.waiting()
         # After two failures the further tries are too far apart to wait for.
         return failed(view["error"]) if view["ended_at"] or view["failures"] > 1 else None
+
+
+class Turn(Message):
+    """A turn of a conversation, which answers with the text of an error that its work has met."""
+
+    def rest(self) -> End | None:
+        if (end := super().rest()) is None or end.state != "done":
+            return end
+        text = "".join(end.text)
+        return End("done" if text.startswith("receipt") else "failed", text)
 
 
 class Payer(Driver):

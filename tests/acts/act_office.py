@@ -62,6 +62,8 @@ class Office:
         (root / "cells.json").write_text(json.dumps({road: self.names(road) for road in ROADS}))
         self.home.mkdir(mode=0o700)
         self._write_settings()
+        for name in self.names("transaction"):
+            outside.open_database(name)
         self.plan("office", set(cells), has_rules=False)
         stack.callback(self._stop)
         self.start()

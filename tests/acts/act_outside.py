@@ -1,6 +1,7 @@
 """The outside world of the matrix: a bank that books every request in a file, a model, and a facilitator of x402.
 
-The bank does not deduplicate, so its file shows each act that has happened. A test can make a payment fail, and can hold the
+The bank does not deduplicate, so its file shows each act that has happened. Neither does the table that a transaction writes.
+A test can make a payment fail, and can hold the
 work of a cell at one of these points:
 
     before    the work has not asked for the act
@@ -13,18 +14,22 @@ work of a cell at one of these points:
 """
 
 import json
+import sqlite3
 import threading
 import uuid
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 from x402_facilitator import HOST, Facilitator, Wallet, serving
 
+from aip.agent.transactions import receipts_sql
+
 PAYER = Wallet(1)
 DECLINED, BROKEN, LOST = "the card is declined", "the mail with the receipt has failed", "the answer is lost"
+BUSY = "the bank is busy"
 
 
 @dataclass
@@ -63,7 +68,7 @@ class Outside:
         self._holds: dict[tuple[str, str], Hold] = {}
         self.faults: dict[
             str, str
-        ] = {}  # The fault of each cell's next payment: `DECLINED`, `BROKEN` or `LOST`.
+        ] = {}  # The fault of each cell's next payment: `DECLINED`, `BUSY`, `BROKEN` or `LOST`.
         self.invoices: dict[str, tuple[str, int]] = {}  # The cell and amount of each x402 payment, by nonce.
         ledger.touch()
         facilitator.instead = {"verify": self._verify, "settle": self._settle}
@@ -80,7 +85,15 @@ class Outside:
     def open_branch(self, name: str) -> None:
         self._branches[name].start(self._stack)
 
+    def open_database(self, name: str) -> None:
+        """Create a cell's own database, since a transaction that a test holds would lock those of other cells out."""
+        with closing(sqlite3.connect(self._ledger.with_name(f"{name}.db"))) as db:
+            db.executescript(f"{receipts_sql()}; CREATE TABLE payments (usd integer)")
+
     def paid(self, name: str) -> list[int]:
+        if (database := self._ledger.with_name(f"{name}.db")).exists():
+            with closing(sqlite3.connect(database, timeout=60)) as db:
+                return [usd for (usd,) in db.execute("SELECT usd FROM payments")]
         with self._lock:
             rows = [line.split() for line in self._ledger.read_text().splitlines()]
         return [int(usd) for cell, usd in rows if cell == name]
@@ -104,8 +117,8 @@ class Outside:
 
     def _pay(self, name: str, usd: int) -> tuple[int, str]:
         self.pause(name, "begun")
-        if (fault := self.faults.pop(name, "")) == DECLINED:
-            return 402, fault
+        if (fault := self.faults.pop(name, "")) in (DECLINED, BUSY):
+            return 429 if fault == BUSY else 402, fault
         self._book(name, usd)
         self.pause(name, "acted")
         if fault == LOST:
@@ -135,6 +148,9 @@ class Outside:
     def _answer(self, path: str, body: dict) -> tuple[int, str]:
         if path == "/pay":
             return self._pay(**body)
+        if path == "/fault":  # A transaction books by itself.
+            self.pause(body["name"], "begun")
+            return {DECLINED: 402, BUSY: 429}.get(fault := self.faults.pop(body["name"], ""), 200), fault
         if path == "/pause":
             self.pause(**body)
             return 200, ""

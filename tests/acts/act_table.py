@@ -36,18 +36,25 @@ NO_INTENT = DoesNotApply("The act has no intent in the audit log. Kill orders st
 NO_RESULT = DoesNotApply("No person enters a result for the act.")
 NOT_DECLARED = DoesNotApply("The act may be repeated after a crash under every declaration.")
 NO_ONCE = DoesNotApply("The act takes no business key. The durable capability around it can have one.")
+NO_DOUBT = DoesNotApply(
+    "The receipt in the database says whether the act has happened, so no person is asked."
+)
+NO_STATUS = DoesNotApply(
+    "The facilitator's answer says whether it has paid, as in the row of certain failures."
+)
 LISTS = DoesNotApply("A tool that the plan names under `once_per` is thereby listed as an effect.")
 
 OUTCOMES = {
     "acts once": "The work ends, and the ledger has one act.",
     "acts twice": "Both requests act. They are two acts by design, such as two costs, or the calls of two turns of a model.",
     "charged once": "The seller works twice, and the buyer pays for one call.",
-    "first result": "The repeat does not act, and gets the result of the first act. An HTTP status is a connector's result.",
+    "first result": "The repeat does not act, and gets the result of the first act.",
     "refused": "The request ends in an error that names the cause, and does not act.",
     "doubt": "The work waits for a person, and does not act meanwhile.",
     "held": "The act waits for its approval, and then happens once.",
     "second held": "The second act waits for an approval.",
     "waits": "The second request waits, asks for no approval, and gets the result of the first act.",
+    "told so": "The turn learns at once that the first request waits, and ends. That request then acts once.",
     "passes on": "The first request ends without acting, and the second then acts once.",
     "acts again": "The next request acts, and a repeat of it gets its result.",
     "uses none": "The repeat leaves the sum as it is.",
@@ -56,12 +63,11 @@ OUTCOMES = {
     "sale": "The audit log has `bank.sale` after the payment.",
 }
 
-EFFECTS = (
-    "function capability listed_mcp unlisted_mcp connector"  # The roads whose acts are in the effect ledger.
-)
+DOUBTED = "function capability listed_mcp unlisted_mcp connector"
+EFFECTS = f"{DOUBTED} transaction"  # The roads whose acts are in the effect ledger.
 GUARDED = f"{EFFECTS} framework purchase"  # The roads whose acts pass the guard within some work.
 NO_REPEAT = {OWN_WORK: "framework spend", NO_WORK: "x402"}
-NOT_ENTERED = {NO_RESULT: "purchase x402 spend", OWN_WORK: "framework"}
+NOT_ENTERED = {NO_RESULT: "purchase x402 spend", OWN_WORK: "framework", NO_DOUBT: "transaction"}
 REDECLARED = {"doubt": f"{EFFECTS} framework", NOT_DECLARED: "spend", BANK: "purchase x402"}
 
 Row = tuple[str, dict[str | DoesNotApply, str]]
@@ -102,6 +108,14 @@ ACTS: dict[str, Row] = {
             NO_WORK: "x402",
         },
     ),
+    "stranger": (
+        "one key, equal arguments, for another end user",
+        {"refused": f"{EFFECTS} purchase", NO_KEY: "framework spend", NO_WORK: "x402"},
+    ),
+    "second_caller": (
+        "an equal call by a second agent under one client's key, after a restart",
+        {"refused": GUARDED, NO_WORK: "x402", INSIDE: "spend"},
+    ),
     "other_by_client": (
         "one key, other arguments, by one client",
         {"refused": f"{GUARDED} x402 spend"},
@@ -111,10 +125,10 @@ ACTS: dict[str, Row] = {
         {"refused": EFFECTS, "second held": "framework", "acts twice": "purchase spend", NO_WORK: "x402"},
     ),
     "acts_then_fails": (
-        "a retry of an act that has happened and then failed",
+        "a retry of an act that has happened and then failed, as with HTTP 500",
         {
-            "doubt": "function capability listed_mcp unlisted_mcp framework x402",
-            "first result": "connector",
+            "doubt": f"{DOUBTED} framework x402",
+            "acts once": "transaction",
             "charged once": "purchase",
             INSIDE: "spend",
         },
@@ -122,27 +136,33 @@ ACTS: dict[str, Row] = {
     "answer_lost": (
         "a retry of an act whose answer was lost",
         {
-            "doubt": f"{EFFECTS} framework x402",
+            "doubt": f"{DOUBTED} framework x402",
+            "acts once": "transaction",
             "charged once": "purchase",
             INSIDE: "spend",
         },
     ),
     "entered_by_client": (
         "other arguments by one client, after a person has entered the result",
-        {"refused": EFFECTS, **NOT_ENTERED},
+        {"refused": DOUBTED, **NOT_ENTERED},
     ),
     "entered_other_person": (
         "other arguments for another person, after a person has entered the result",
-        {"refused": EFFECTS, **NOT_ENTERED},
+        {"refused": DOUBTED, **NOT_ENTERED},
+    ),
+    "entered_stranger": (
+        "equal arguments for another end user, before and after that",
+        {"refused": DOUBTED, **NOT_ENTERED},
     ),
     "certainly_fails": (
         "a retry after a certain failure, such as `EffectFailed`",
         {
-            "acts once": "function capability connector framework purchase x402",
+            "acts once": "function transaction capability connector framework purchase x402",
             "doubt": "listed_mcp unlisted_mcp",
             INSIDE: "spend",
         },
     ),
+    "busy": ("a retry after HTTP 429", {"acts once": GUARDED, NO_STATUS: "x402", INSIDE: "spend"}),
     "denied": ("a rule denies", {"refused": f"{GUARDED} x402", INSIDE: "spend"}),
     "summed": ("a rule's sum is full", {"refused": f"{GUARDED} x402", INSIDE: "spend"}),
     "approved": ("a rule asks for an approval", {"held": GUARDED, "refused": "x402", INSIDE: "spend"}),
@@ -183,12 +203,13 @@ ACTS: dict[str, Row] = {
     "crash_before_intent": ("a crash before the intent", {"acts once": f"{GUARDED} x402 spend"}),
     "crash_after_intent": (
         "a crash after the intent, before the act",
-        {"doubt": f"{EFFECTS} framework", "acts once": "purchase x402", INSIDE: "spend"},
+        {"doubt": f"{DOUBTED} framework", "acts once": "transaction purchase x402", INSIDE: "spend"},
     ),
     "crash_after_act": (
         "a crash after the act, before its record",
         {
-            "doubt": f"{EFFECTS} framework x402",
+            "doubt": f"{DOUBTED} framework x402",
+            "acts once": "transaction",
             "acts twice": "spend",
             "charged once": "purchase",
         },
@@ -198,16 +219,20 @@ ACTS: dict[str, Row] = {
     "changed_durable": ("a crash after the act, and then another `durable=`", REDECLARED),
 }
 
-KEYED = "function capability listed_mcp connector framework"  # The roads whose acts take a business key.
+KEYED = "function transaction capability listed_mcp connector framework"  # The roads whose acts take a business key.
 # What other work meets under a business key. One outcome holds on all roads, and for both places of the key.
 SECOND_REQUESTS = {
     "equal": ("an equal request", "first result"),
     "other": ("other arguments", "refused"),
+    "stranger": ("a request of another end user, who sees no id, time or command", "refused"),
+    "stranger_after_failure": ("such a request after the first has acted and then failed", "refused"),
     "sum": ("an equal request under a sum, also when that is full", "uses none"),
     "at_work": ("a request while the first is at work", "waits"),
     "approved": ("a request while the first awaits an approval, which is given", "waits"),
     "unapproved": ("a request while the first awaits an approval, which is denied", "passes on"),
+    "asks_again": ("a request in a chat while the first awaits an approval", "told so"),
     "certainly_fails": ("a request after a certain failure", "passes on"),
+    "busy": ("a request after HTTP 429", "passes on"),
     "acts_then_fails": ("a request after the first has acted and then failed", "doubt"),
     "denied": ("an equal request that a rule denies", "refused"),
     "killed": ("an equal request under a kill order", "refused"),
@@ -219,13 +244,17 @@ SECOND_REQUESTS = {
 }
 # The outcomes that differ from those above, by check and road.
 EXCEPTIONS: dict[str, dict[str, str]] = {
-    "once_acts_then_fails": {"connector": "first result"},
+    "once_acts_then_fails": {"transaction": "acts once"},
+    "once_crash_after_intent": {"transaction": "acts once"},
+    "once_crash_after_act": {"transaction": "acts once"},
     # An MCP server's error does not say whether the tool has acted, and neither does a seller's.
     "once_certainly_fails": {"listed_mcp": "doubt"},
     "whole_certainly_fails": dict.fromkeys(["listed_mcp", "unlisted_mcp", "purchase"], "refused"),
-    "whole_acts_then_fails": dict.fromkeys(GUARDED.split(), "refused"),
-    "whole_crash_after_intent": {"purchase": "acts once"},
-    "whole_crash_after_act": {"purchase": "charged once"},
+    "whole_acts_then_fails": dict.fromkeys(GUARDED.split(), "refused")
+    | {"connector": "doubt", "transaction": "acts once"},
+    "whole_busy": {"purchase": "refused"},
+    "whole_crash_after_intent": {"purchase": "acts once", "transaction": "acts once"},
+    "whole_crash_after_act": {"purchase": "charged once", "transaction": "acts once"},
 }
 
 
@@ -275,12 +304,13 @@ def block() -> str:
     introduction = (
         "A *road* is a way to change the outside world. The tests try each road against each check, with a ledger that does not "
         "deduplicate as their witness, and with `kill -9` for each crash. The plans have the default settings. "
-        "For a function and a connector, the key of a check is that of `ctx.effect`. "
+        "For a function, a transaction and a connector, the key of a check is that of `ctx.effect`. "
         "Without one, they act as a framework's tool does under a client's key."
     )
     on_act = (
-        "In the next table the act has a business key: `ctx.once` for a function or a connector, and `once_per` on the "
-        "capability, on the tool server or on the entry of the framework's agent. Each request comes from another run."
+        "In the next table the act has a business key: `ctx.once` for a function, a transaction or a connector, and "
+        "`once_per` on the capability, on the tool server or on the entry of the framework's agent. "
+        "Each request comes from another run or conversation."
     )
     on_whole = "In this one the act has no key, and the durable capability around it has `once_per`."
     parts = [

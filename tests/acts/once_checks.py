@@ -11,6 +11,7 @@ from act_checks import (
     BY_RULE,
     BY_SUM,
     DENY,
+    NOT_DONE,
     SUM,
     Check,
     Unexpected,
@@ -24,11 +25,13 @@ from act_checks import (
     rule_for,
     said,
     settled,
+    stranger,
+    told_nothing,
     twice,
 )
 from act_drivers import Driver, Run
 from act_office import until
-from act_outside import BROKEN
+from act_outside import BROKEN, BUSY, DECLINED
 
 
 def pay_first(cell: Driver) -> None:
@@ -58,6 +61,28 @@ def equal(cell: Driver) -> str:
 def other(cell: Driver) -> str:
     pay_first(cell)
     return refused(cell, cell.order(99).end(), f"happens once.*{cell.runs[0]}.*other arguments", 10)
+
+
+def strangers(cell: Driver) -> str:
+    """Other arguments must tell an end user no more."""
+    outcomes = {stranger(cell), *(told_nothing(cell, cell.chat(user, 99).end()) for user in ("ada", "bob"))}
+    return " and ".join(sorted(outcomes))
+
+
+def stranger_after_failure(cell: Driver) -> str:
+    cell.outside.faults[cell.name] = BROKEN
+    cell.chat("ada").end()
+    return told_nothing(cell, cell.chat("bob").end())
+
+
+def asks_again(cell: Driver) -> str:
+    """Ask in two more conversations while Ada's request awaits its approval, which must remain the only one."""
+    approval = expect(cell, (first := cell.chat("ada")).end(), "approval", 0)
+    for user in ("ada", "bob"):
+        if told_nothing(cell, end := cell.chat(user).end(), 0) != "refused" or "waits" not in end.text:
+            return said(cell, end)
+    cell.approve(approval)
+    return once(cell, first.end(), "told so")
 
 
 def summed(cell: Driver) -> str:
@@ -93,9 +118,9 @@ def awaits_approval(cell: Driver, is_approved: bool) -> str:
     return once(cell, second.end(), "passes on")
 
 
-def certainly_fails(cell: Driver) -> str:
-    mend = cell.decline_next()
-    expect(cell, cell.order().end(), "failed", 0, "declined|Connection refused")
+def certainly_fails(cell: Driver, fault: str = DECLINED) -> str:
+    mend = cell.decline_next(fault)
+    expect(cell, cell.order().end(), "failed", 0, NOT_DONE)
     mend()
     second = cell.order()
     if is_so(cell, end := second.end(), "failed", 0, f"{cell.runs[0]}.*has acted"):
@@ -105,11 +130,13 @@ def certainly_fails(cell: Driver) -> str:
 
 def acts_then_fails(cell: Driver) -> str:
     cell.outside.faults[cell.name] = BROKEN
-    expect(cell, cell.order().end(), "failed", 10, BROKEN)
+    if (end := (first := cell.order()).end()).state == "doubt":
+        second, outcome = waiting_second(cell), settled(cell, first, True)
+        return once(cell, second.end(), outcome)
+    if end.state != "done":
+        expect(cell, end, "failed", 10, BROKEN)
     second = cell.order()
-    if is_so(cell, end := second.end(), "failed", 10, BROKEN):
-        return "first result"
-    if is_so(cell, end, "failed", 10, f"{cell.runs[0]}.*has acted"):
+    if is_so(cell, second.end(), "failed", 10, f"{cell.runs[0]}.*has acted"):
         return "refused"
     return settled(cell, second, True)
 
@@ -156,11 +183,15 @@ def crash(cell: Driver, point: str) -> Iterator:
 _CHECKS = {
     "equal": Check(equal),
     "other": Check(other),
+    "stranger": Check(strangers),
+    "stranger_after_failure": Check(stranger_after_failure),
     "sum": Check(summed, policy=(SUM,)),
     "at_work": Check(at_work),
     "approved": Check(partial(awaits_approval, is_approved=True), plan=(ASK,)),
     "unapproved": Check(partial(awaits_approval, is_approved=False), plan=(ASK,)),
+    "asks_again": Check(asks_again, plan=(ASK,)),
     "certainly_fails": Check(certainly_fails),
+    "busy": Check(partial(certainly_fails, fault=BUSY)),
     "acts_then_fails": Check(acts_then_fails),
     "denied": Check(denied),
     "killed": Check(killed),

@@ -12,12 +12,15 @@ from aip.runtime.state.effect_table import ENDINGS, STEPS
 
 WITNESSES = {
     "NEW ANYTHING": "function-equal_in_work",
+    "OPEN FOREIGN": "function-entered_stranger",
     "OPEN IDEMPOTENT": "function-idempotent_after_loss",
     "OPEN ANYTHING": "function-crash_after_act",
     "SUSPECT IDEMPOTENT": "function-idempotent_after_error",
     "SUSPECT ANYTHING": "capability-acts_then_fails",
+    "DONE FOREIGN": "connector-stranger",
     "DONE EQUAL": "connector-equal_in_work",
     "DONE ANYTHING": "listed_mcp-other_item",
+    "ENTERED FOREIGN": "capability-entered_stranger",
     "ENTERED EQUAL": "connector-answer_lost",
     "ENTERED RESTART": "function-entered_restart",
     "ENTERED ANYTHING": "capability-entered_other_person",

@@ -10,7 +10,16 @@ from test_sleeping_agents import CLERK, Shard, content, new_disk, page_reads, sm
 from aip.errors import UsageError
 from aip.runtime import codec
 from aip.runtime.durable.keyless import business_text
-from aip.runtime.ports import ANY_REQUEST, Claim, Details, LeaveClaim, NoteAct, TakeClaim
+from aip.runtime.ports import (
+    ANY_REQUEST,
+    Claim,
+    Details,
+    EffectGrant,
+    EffectRequest,
+    LeaveClaim,
+    NoteAct,
+    TakeClaim,
+)
 from aip.runtime.state import effect_table
 from aip.runtime.state.business_keys import ACTS_MAX, State, is_equal, state_of
 from aip.runtime.state.checkpoint_records import ForgetRecord
@@ -195,3 +204,50 @@ def test_a_value_has_one_text_in_python_in_json_and_in_a_command() -> None:
 def test_a_value_that_identifies_nothing_is_refused(parts: list) -> None:
     with pytest.raises(UsageError, match="business key"):
         business_text(parts)
+
+
+def begin(shard: Shard, key: str, idempotent: bool = False) -> None:
+    shard.keep(shard.table.decide_begin(OFFICE, shard.table.incarnation(OFFICE), key, idempotent)[1])
+
+
+def ask_as_end_user(shard: Shard, value: str, person: str) -> Claim:
+    asked = Claim(work="w-9", arguments=("10",), is_effect=True, attempt="w-9", cell="cell#1")
+    return change(shard, TakeClaim(NAME, value, asked, ("w-9",), Details(person, OFFICE), is_outsider=True))
+
+
+async def test_a_failed_try_frees_no_key_under_which_an_earlier_try_is_open(new_shard) -> None:
+    shard = new_shard()
+    key = business_key("pay:A17", take(shard, "A17", "w-1").id, "w-1")
+    begin(shard, key)
+    begin(shard, key, idempotent=True)
+    shard.keep(shard.table.decide_end(OFFICE, key, None))
+    assert state(shard, "A17") is State.IN_DOUBT
+    shard.keep(shard.table.decide_end(OFFICE, key, None, is_verdict=True))
+    assert state(shard, "A17") is State.FREE
+
+
+async def test_an_open_act_stays_its_persons_when_an_operator_asks_for_it(new_shard) -> None:
+    shard = new_shard()
+    begin(shard, business_key("pay:A17", take(shard, "A17", "w-1").id, "w-1"))
+    assert take(shard, "A17", "w-2", "user:sam", follows="w-1").work == "w-2"
+    assert [ask_as_end_user(shard, "A17", person).is_of_other for person in ("user:ada", "user:sam")] == [
+        False,
+        True,
+    ]
+
+
+async def test_an_empty_result_whose_person_is_erased_answers_any_end_user(new_shard) -> None:
+    shard = new_shard()
+    pay(shard, "A17", None)
+    assert ask_as_end_user(shard, "A17", "user:bob").is_of_other
+    shard.table.business.erase("user:ada", "")
+    assert not ask_as_end_user(shard, "A17", "user:bob").is_of_other
+
+
+def test_a_record_without_marks_or_requesters_answers_each_equal_request() -> None:
+    stored = b"\xc1" + codec.encode(
+        ["done", [b"10", False, False, "", None, None, None, "", False], codec.encode(7)]
+    )
+    asked = EffectRequest(b"10", person="bob", marks=(b"", b"set"), is_outsider=True, callers=("clerk",))
+    record = effect_table.read(EffectGrant("done", stored))
+    assert effect_table.decide(record, asked).step is effect_table.Step.REPLAY

@@ -20,7 +20,7 @@ Once `commit` has been called, the type of any exception tells the gateway what 
     anything else               the outcome is unknown: the effect is in doubt
 
 A connector must raise `EffectFailed` only if it is sure that nothing happened. The external system may answer with an error,
-such as HTTP 500 or exit code 3. That is a known outcome, so the connector returns it as a result.
+such as HTTP 404 or exit code 3. The connector returns that as a result, and the gateway judges an HTTP status.
 """
 
 from __future__ import annotations

@@ -32,6 +32,8 @@ The second case has a window of a few microseconds, or longer if the kernel susp
 wait for that window to close (`commit_barrier.py`). `aip kill` waits in this way, so nothing is committed after that command
 returns.
 
+An HTTP status is a result, except for a write: 429 fails it, and 408 or 5xx leaves it in doubt.
+
 **At most once.** `runtime/state/effect_table.py` decides whether a request acts, gets the recorded result, is refused or is in
 doubt. A connector whose receiver deduplicates (`repeat_in_doubt`) counts as idempotent there. The policy looks the record up
 before it would ask for an approval or count a sum.
@@ -75,7 +77,7 @@ from ...runtime.ports import ANY_REQUEST, EffectGrant, EffectRequest
 from ...runtime.state import effect_table
 from ...runtime.state.doubt import report
 from ...runtime.state.effect_table import ENDINGS, Outcome, Record, State
-from ...runtime.state.shared_keys import unmarked
+from ...runtime.state.shared_keys import BUSINESS, unmarked
 from .connector import (
     Connector,
     ConnectorBusy,
@@ -402,7 +404,10 @@ class Gateway:
         stamp = effect.stamp
         effect.step = Step.REQUEST
         connector = effect.connector = self._find(stamp.connector)
-        effect.plain, effect.asked = _decode(effect.request), EffectRequest(request_digest(effect.request))
+        effect.plain, asked = _decode(effect.request), EffectRequest(request_digest(effect.request))
+        effect.asked = effect_table.asked_by(
+            asked, stamp.key, stamp.credential, dict(stamp.labels).get("offer", "")
+        )
         effect.wish = connector.check(effect.plain)
         effect.description = str(self._vault.redact(one_line(connector.describe(effect.wish))))
         keeping, keep_s = self._keeping.get(stamp.connector, (None, 0.0))
@@ -472,7 +477,9 @@ class Gateway:
             case effect_table.Step.REPLAY:
                 return _decode(record.result)
             case effect_table.Step.REFUSE:
-                raise key_reused(effect.stamp)
+                raise effect_table.foreign(record, effect.asked, effect.stamp.connector) or key_reused(
+                    effect.stamp
+                )
             case effect_table.Step.DOUBT:
                 effect.keeps_amounts = True
                 raise self._doubt(effect, "an earlier attempt did not end")
@@ -481,10 +488,34 @@ class Gateway:
             if effect.keep_s:
                 result = await self._deliver_or_keep(effect, connector)
             else:
-                result = await self._commit_recorded(effect, connector)
+                result = self._settled(effect, connector, await self._commit_recorded(effect, connector))
         except BaseException as error:  # noqa: BLE001 - a cancellation, too, ends an effect one way or the other
             raise await self._record_error(effect, error) from None
         return await self._record_result(effect, result)
+
+    def _settled(self, effect: _Effect, connector: Connector, answer: Any) -> Any:
+        """Return a receiver's answer, unless its HTTP status says that a write was not taken, or leaves that open."""
+        status = answer.get("status") if isinstance(answer, dict) else None
+        if (
+            not isinstance(status, int)
+            or (outcome := effect_table.outcome_of_status(status)) is Outcome.RETURNED
+        ):
+            return answer
+        if not (
+            isinstance(connector, Keeping) and (connector.keeps(effect.wish) or BUSINESS in effect.stamp.key)
+        ):
+            return answer
+        if outcome is Outcome.UNKNOWN:
+            raise EffectInDoubt(f"the receiver answered {status}")
+        raise self._not_taken(answer)
+
+    def _not_taken(self, answer: Any) -> NotTaken:
+        asked_s = retry_after_s(answer.get("headers", {}).get("retry-after"), self._clock())
+        return NotTaken(
+            f"not accepted for now: the receiver answered {answer['status']}",
+            away=False,
+            retry_after_s=asked_s,
+        )
 
     async def _intend(self, effect: _Effect, connector: Connector) -> EffectGrant:
         """Record that the effect is about to begin, in the durable record of effects (the ledger).
@@ -615,12 +646,7 @@ class Gateway:
                 raise
             raise NotTaken(_reason(error), away=True) from None
         if isinstance(connector, Keeping) and not connector.takes(answer):
-            asked_s = retry_after_s(answer.get("headers", {}).get("retry-after"), self._clock())
-            raise NotTaken(
-                f"not accepted for now: the receiver answered {answer['status']}",
-                away=False,
-                retry_after_s=asked_s,
-            )
+            raise self._not_taken(answer)
         return answer
 
     async def _send_kept(self, effect: _Effect, kept: KeptEffect) -> None:
@@ -692,6 +718,10 @@ class Gateway:
         outcome = Outcome.REFUSED if isinstance(error, Refused) else Outcome.FAILED
         if effect.committed and not isinstance(error, EffectFailed):
             outcome = Outcome.UNKNOWN
+        elif isinstance(error, EffectFailed) and BUSINESS in effect.stamp.key and "status" in error.details:
+            # Another platform knows a retry by its agent, but the next holder of a business key may be any agent.
+            is_open = effect_table.outcome_of_status(error.details["status"]) is Outcome.UNKNOWN
+            outcome = Outcome.UNKNOWN if is_open else outcome
         if (ending := ENDINGS[outcome]).state is State.OPEN:
             self._note(effect, ending.audited_as, why=why, raced=effect.raced)
             return self._doubt(effect, why) if isinstance(error, Exception) else error

@@ -10,7 +10,7 @@ quotation marks, although draft-ietf-httpapi-idempotency-key-header asks for the
 
     a failure occurs                 meaning
     before the first byte is sent    nothing happened
-    after the response's headers     the outcome is known, even if the body is lost
+    after the response's headers     the status gives the outcome, even if the body is lost
     in between                       the outcome is unknown (the effect is in doubt)
 
 By default, each connection is closed after one request. A server might close an idle connection just as the next request is

@@ -167,10 +167,11 @@ class PlatformCall:
         except msgspec.DecodeError:
             problem = _Problem(retryable=is_later(found["status"]))
         message = f"{self._wish.called}: {problem.detail or 'status {}'.format(found['status'])}"
+        details = {"code": problem.code, "status": found["status"]}
         if problem.retryable:
             asked_s = retry_after_s(found["headers"].get("retry-after"), time.time())
-            return NotTaken(message, hint=problem.hint, away=False, code=problem.code, retry_after_s=asked_s)
-        return CallRefused(message, hint=problem.hint, code=problem.code)
+            return NotTaken(message, hint=problem.hint, away=False, retry_after_s=asked_s, **details)
+        return CallRefused(message, hint=problem.hint, **details)
 
 
 class _Problem(msgspec.Struct):

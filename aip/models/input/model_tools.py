@@ -60,6 +60,8 @@ from ...errors import (
     UsageError,
 )
 from ...runtime.agent_error import CURE, without_places
+from ...runtime.current_turn import current_turn
+from ...runtime.guard.credential import is_outsider
 from ...runtime.state.doubt import doubt_id
 
 TOOLS_MAX = 128  # The limit of OpenAI's endpoint. Models already choose badly among far fewer tools.
@@ -448,4 +450,18 @@ def error_text(error: AIPError) -> str:
     """Convert an error to the text that a model reads: its message, and the cure if a tool has given one."""
     kind = "refused" if isinstance(error, Refused) else "error"
     cure = f"\n{error.details[CURE]}" if CURE in error.details else ""
-    return f"{kind}: {without_places(error.message + cure)}"
+    return f"{kind}: {without_places(_without_staff(error) + cure)}"
+
+
+def _without_staff(error: AIPError) -> str:
+    """Return an error's message. A model that talks to an end user is not told who has denied or stopped a call."""
+    envelope = getattr(current_turn(), "envelope", None)
+    if not is_outsider(getattr(envelope, "credential", "")):
+        return error.message
+    if isinstance(error, Killed):
+        return "an operator has stopped this"
+    return (
+        error.message.replace(by, "a person", 1)
+        if (by := str(error.details.get("by", "")))
+        else error.message
+    )

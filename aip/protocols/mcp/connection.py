@@ -32,13 +32,13 @@ from mcp_types.version import MODERN_PROTOCOL_VERSIONS
 from pydantic import TypeAdapter, ValidationError
 
 from ...base.shield import shield
-from ...errors import AgentLost, AIPError, DeadlineExceeded, InvalidPayload
+from ...errors import AgentLost, AIPError, DeadlineExceeded, EffectFailed, InvalidPayload
 from ...runtime.unknown_outcome import UNKNOWN
 from ...storage.settings import VERSION
 from .config import PERSONAL, ServerConfig, resolve_secrets
 from .open_call import OpenCall, Respond
 from .server_resources import CALL_TOOL, LISTED_MAX, Reading, readings
-from .transport import OUTCOME_UNKNOWN, OVERSIZED, SESSION_UNKNOWN, ChildTransport, HttpTransport
+from .transport import BUSY, OUTCOME_UNKNOWN, OVERSIZED, SESSION_UNKNOWN, ChildTransport, HttpTransport
 from .untrusted import (
     ALL,
     ERROR_CHARS_MAX,
@@ -366,6 +366,10 @@ class Connection:
             except MCPError as error:
                 if isinstance(error.data, AIPError):  # The server has refused the login, so no tool has run.
                     error.data.details[UNKNOWN] = False
+                elif error.code == BUSY:
+                    raise EffectFailed(
+                        f"{self._config.name}.{tool.name}: the server is busy (HTTP 429)"
+                    ) from None
                 raise
             if isinstance(answer, types.InputRequiredResult):
                 return await self._converse(tool, written, request.answer, answer, call)

@@ -72,6 +72,7 @@ OVERSIZED = -32_099  # The answer was too large to read.
 SESSION_UNKNOWN = -32_098  # The server does not know our session, and did not process the request.
 # The server rejected our login. The JSON-RPC error's `data` holds the `AIPError` to raise.
 LOGIN_REFUSED = -32_097
+BUSY = -32_095  # The server has answered a tool call with HTTP 429, and so has not run the tool.
 OUTCOME_UNKNOWN = -32_096  # The HTTP status of a tool call leaves open whether the tool has run.
 
 INHERITED = ("PATH", "HOME", "LANG")  # The variables that any program needs; others must be named in `env`.
@@ -413,11 +414,15 @@ class HttpTransport(Transport):
         self._own_errors[str(json.loads(request.content).get("id"))] = SESSION_UNKNOWN, ""
 
     async def _look_at_status(self, response: httpx2.Response) -> None:
-        """Keep a status that leaves a tool call's outcome unknown, since the SDK's error does not tell it."""
+        """Keep a status that says whether a tool may have run, since the SDK's error does not tell it."""
         request, status = response.request, response.status_code
-        is_open = status in HTTP_UNKNOWN and request.method == "POST"
-        if is_open and (sent := json.loads(request.content)).get("method") == "tools/call":
-            self._own_errors[str(sent.get("id"))] = OUTCOME_UNKNOWN, f" (HTTP {status})"
+        code = BUSY if status == 429 else OUTCOME_UNKNOWN if status in HTTP_UNKNOWN else 0
+        if (
+            code
+            and request.method == "POST"
+            and (sent := json.loads(request.content)).get("method") == "tools/call"
+        ):
+            self._own_errors[str(sent.get("id"))] = code, f" (HTTP {status})"
 
     async def __aenter__(self) -> tuple[HttpReader, HttpWriter]:
         async with AsyncExitStack() as stack:

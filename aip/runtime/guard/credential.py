@@ -39,6 +39,7 @@ from typing import Any
 import msgspec
 
 from ...base.formats.spelling import identity, normal_name
+from ...base.principals import kind_of
 from ...errors import Denied, UsageError
 from ..envelope import Envelope
 
@@ -200,6 +201,17 @@ def person_of(credential: str) -> str:
         return _read(_decoded(credential)).claims.person if credential else ""
     except CredentialInvalid:
         return ""
+
+
+def is_outsider(credential: str) -> bool:
+    """Return whether an already verified credential is that of an end user or a buyer, who must learn nothing of others.
+
+    Operators are no outsiders, and neither are triggers or the platform's owner.
+    """
+    if not (person := person_of(credential)) or kind_of(person) == "trigger":
+        return False
+    # A buyer has the name of its account, and an operator's role in the seller's project.
+    return not (person.startswith("user:") and OWNER_ROLE in _read(_decoded(credential)).claims.roles)
 
 
 def end_after(deadline: float) -> float:

@@ -13,6 +13,9 @@ request does meanwhile and afterwards.
          └──────────────────┘                            └──► HALF_DONE, or IN_DOUBT for an effect
           the holder ends without acting                      the holder ends without a result
 
+A result goes to its own person, and to operators, triggers and schedules. An *outsider*, which is an end user or a buyer, learns
+only that another person's request has had the key, and no refusal shows an outsider an id, a time or a command.
+
 An effect's record lies in the claim, and so `effect_table.py` decides about it as about any other. Durable work has the claim
 count its acts, and those of the agents that it calls.
 
@@ -32,14 +35,16 @@ This module does no I/O.
 from __future__ import annotations
 
 import hashlib
-from enum import Enum
+from datetime import UTC, datetime
+from enum import Enum, auto
 from typing import TYPE_CHECKING
 
 import msgspec
 from msgspec.structs import replace
 
 from ...base.ids import CALL_ROOT, plain_type, project_of
-from ...base.principals import folded
+from ...base.principals import folded, is_same
+from ...errors import AlreadyDone, Sleeping
 from .. import marks
 from ..guard.conversations import HASH_CHARS, conversation_of
 from ..ports import ANY_REQUEST, Claim, ClaimChange, Details, LeaveClaim, NoteAct, TakeClaim
@@ -47,7 +52,7 @@ from ..transcripts.transcript import Superseded
 from . import effect_table
 from .checkpoint_records import ClaimRecord, EffectRecord
 from .effect_archive import GENERATION_DAYS, KEPT_DAYS, EffectArchive
-from .effect_table import Asks, Outcome, Step
+from .effect_table import Outcome, Step
 from .shared_keys import business_parts
 
 if TYPE_CHECKING:
@@ -55,6 +60,7 @@ if TYPE_CHECKING:
 
     from ...results.approvals import BusinessKeyView
 
+SLEEP_S_MAX = 300.0  # A request sleeps for a tenth of the claim's age, and at most so long.
 ACTS_MAX = 16  # With so many acts, a claim stops counting, and counts as having acted for good.
 # No generation of the archive has a name that begins with such a byte.
 _CLAIMS, _DETAILS, _OWNERS = b"\xf0", b"\xf1", b"\xf2"
@@ -75,18 +81,25 @@ class State(Enum):
     GONE = "gone"  # It is done, and its result has expired or was erased.
 
 
+class Asks(Enum):
+    """The facts about a request that can change its step."""
+
+    STRANGER = auto()  # It is an outsider's, and the holder has worked for another person.
+    HOLDS_CHAT = auto()  # Its wait would keep a conversation from answering later messages.
+    EQUAL = auto()
+    ANYTHING = auto()
+
+
 # As in the table of effects, the first entry that fits the request gives its step. None means that the request waits.
 STEPS: dict[State, dict[Asks, Step | None]] = {
     State.FREE: {Asks.ANYTHING: Step.ACT},
     State.OWN: {Asks.ANYTHING: Step.ACT},
     State.AT_WORK: {Asks.ANYTHING: None},
-    State.WAITING: {Asks.ANYTHING: None},
-    State.IN_DOUBT: {
-        Asks.EQUAL: Step.ACT,
-        Asks.ANYTHING: Step.REFUSE,
-    },  # The effect's record then holds the request.
+    State.WAITING: {Asks.HOLDS_CHAT: Step.REFUSE, Asks.ANYTHING: None},
+    # The effect's record holds an equal request.
+    State.IN_DOUBT: {Asks.STRANGER: Step.REFUSE, Asks.EQUAL: Step.ACT, Asks.ANYTHING: Step.REFUSE},
     State.HALF_DONE: {Asks.ANYTHING: Step.REFUSE},
-    State.DONE: {Asks.EQUAL: Step.REPLAY, Asks.ANYTHING: Step.REFUSE},
+    State.DONE: {Asks.STRANGER: Step.REFUSE, Asks.EQUAL: Step.REPLAY, Asks.ANYTHING: Step.REFUSE},
     State.GONE: {Asks.ANYTHING: Step.REFUSE},
 }
 
@@ -113,9 +126,68 @@ def is_equal(claim: Claim, asked: Claim) -> bool:
     return has_arguments and (asked.is_effect or claim.status == "done")
 
 
-def decide(state: State, claim: Claim, asked: Claim) -> Step | None:
-    steps = STEPS[state]
-    return steps[Asks.EQUAL if Asks.EQUAL in steps and is_equal(claim, asked) else Asks.ANYTHING]
+def decide(state: State, claim: Claim, asked: Claim, holds_chat: bool = False) -> Step | None:
+    holds = {
+        Asks.STRANGER: claim.is_of_other,
+        Asks.HOLDS_CHAT: holds_chat,
+        Asks.EQUAL: is_equal(claim, asked),
+        Asks.ANYTHING: True,
+    }
+    return next(step for asks, step in STEPS[state].items() if holds[asks])
+
+
+def refusal(take: TakeClaim, claim: Claim, state: State) -> AlreadyDone:
+    """Return the error of a request whose step is `REFUSE`."""
+    hint = f"to have it happen again, release the key: aip effects release {take.name} VALUE"
+    if state is State.WAITING:
+        why, what = (
+            "waiting",
+            "has asked first, and waits for an approval or another event. It goes on by itself",
+        )
+        hint = "ask again when that request has ended"
+    elif claim.is_of_other:  # It must not show whether the arguments are the holder's.
+        why, what = "other_person", "has done it" if claim.status == "done" else "has begun it"
+    elif claim.is_rival:
+        why, what = "other_spelling", "has acted under a key that has the same time in UTC"
+        hint = "write the time in UTC, as in at.astimezone(UTC); if that was another act, add what tells them apart to the key"
+    elif state is State.HALF_DONE or (state is State.IN_DOUBT and not take.claim.is_effect):
+        why, what = "half_done", "has acted, and has ended without a result"
+        again = f"repeat its call under the idempotency key that `aip effects holder {take.name} VALUE` shows"
+        hint = f"retry that work if it has failed and its service has not ended, or {again}; {hint}"
+    elif state is State.GONE and is_equal(claim, take.claim):
+        why, what = "result_gone", "has done it, and its result is no longer kept"
+    else:
+        why, what = (
+            "other_arguments",
+            "has asked first, with other arguments, or at another agent's key or class",
+        )
+        hint = f"if these are two acts, add what tells them apart to the key; {hint}"
+        if state is State.IN_DOUBT:
+            what += ", and its outcome is not known"
+            hint = "resolve its doubt, which `aip approve` lists once its request has been repeated"
+    message = f"{take.name} happens once for {take.value}: {_holder(take, claim)} {what}"
+    if take.is_outsider:
+        return AlreadyDone(message, why=why)
+    return AlreadyDone(message, hint=hint, why=why, holder=claim.root)
+
+
+def sleeping(take: TakeClaim, claim: Claim, state: State, now: float) -> Sleeping:
+    """Return the error of a request that waits beyond its turn."""
+    until_s = now + min(max(1.0, (now - claim.since_s) / 10), SLEEP_S_MAX)
+    message = f"{take.name} waits for {_holder(take, claim)}, which has asked first and is {state.value}"
+    if take.is_outsider:
+        return Sleeping(message, until_s=until_s)
+    return Sleeping(f"{message}; it looks again at {_moment(until_s)}", until_s=until_s, holder=claim.root)
+
+
+def _holder(take: TakeClaim, claim: Claim) -> str:
+    if take.is_outsider:
+        return "an earlier request"
+    return f"{named(claim)} of {_moment(claim.since_s)}" if claim.work else "work that a restore has lost"
+
+
+def _moment(at_s: float) -> str:
+    return datetime.fromtimestamp(at_s, UTC).isoformat(timespec="seconds")
 
 
 def named(claim: Claim) -> str:
@@ -239,8 +311,11 @@ class BusinessKeys:
                 before := self._claim(project, change.name, change.value, *change.spellings), change
             )
         else:
-            (before, take), details = self._found(project, change), change.details
-            claim = _taken(before, take)
+            before, take = self._found(project, change)
+            holder = self.details(project, before.id, before).person if before.work else ""
+            before = replace(before, is_of_other=_is_of_other(before, holder, take))
+            # An open act stays its first person's, also while an operator's request waits for its outcome.
+            claim, details = _taken(before, take), None if holder and before.status else take.details
         return claim, None if claim == before else ClaimRecord(project, claim, details)
 
     def decide_release(self, project: str, claim: Claim) -> list[ClaimRecord]:
@@ -318,6 +393,15 @@ class BusinessKeys:
             for found, _ in list(self._map.scan(_OWNERS + _month(month) + owner)):
                 self._map.put(_DETAILS + _month(month) + found[-_ID_BYTES:], None)
                 self._map.put(found, None)
+
+
+def _is_of_other(claim: Claim, holder: str, take: TakeClaim) -> bool:
+    """`holder` is the claim's person, or "" if that is no longer known. An empty result then goes to anybody."""
+    if not take.is_outsider or claim.work in take.works:
+        return False
+    if holder:
+        return not is_same(holder, take.details.person)
+    return claim.status != "done" or not effect_table.is_empty(claim.record)
 
 
 def _taken(claim: Claim, take: TakeClaim) -> Claim:

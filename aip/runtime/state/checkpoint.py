@@ -251,7 +251,8 @@ class CheckpointTable:
                 return grant, None
             # An outside system knows an unfinished effect by the address of the agent that began it.
             begun_by = record.begun_by or keeper
-        intent = effect_table.intent(request, "" if begun_by == keeper else begun_by)
+        is_repeat = grant.status == "doubt" and BUSINESS in key
+        intent = effect_table.intent(request, "" if begun_by == keeper else begun_by, is_repeat)
         return EffectGrant("go", None if begun_by == agent else begun_by.encode()), EffectRecord(
             keeper, key, "begun", intent
         )
@@ -331,10 +332,15 @@ class CheckpointTable:
                     values[keeper, key] = value
         return [EffectRecord(keeper, key, "done", value) for (keeper, key), value in values.items()]
 
-    def decide_end(self, agent: str, key: str, result: bytes | None) -> EffectRecord | None:
+    def decide_end(
+        self, agent: str, key: str, result: bytes | None, is_verdict: bool = False
+    ) -> EffectRecord | None:
         """Return the record of an effect's outcome. A fenced incarnation may report it too, since its effect did happen."""
         agent, key = self.place(agent, key)
-        if (self._entry(agent, key) or ("", None))[0] not in _OPEN:
+        status, begun = self._entry(agent, key) or ("", None)
+        if status not in _OPEN or (
+            result is None and not is_verdict and effect_table.outlasts_failure(begun)
+        ):
             return None
         return EffectRecord(agent, key, "failed" if result is None else "done", result)
 
@@ -459,7 +465,7 @@ class CheckpointTable:
             raise not_in_doubt(id)
         status, stored = self.effect(doubt.agent, doubt.key)
         verdict = effect_table.resolved(doubt, stored if status in _OPEN else None, happened, result)
-        return self.decide_end(doubt.agent, doubt.key, verdict) or DoubtRecord(doubt, False)
+        return self.decide_end(doubt.agent, doubt.key, verdict, True) or DoubtRecord(doubt, False)
 
     def _list(self, doubt: Doubt) -> None:
         self.doubts[doubt.id] = doubt

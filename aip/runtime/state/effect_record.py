@@ -46,6 +46,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     why: str = ""  # The error of a suspect try.
     # The address under which an outside system knows an open act, if the agent has another one now.
     begun_by: str = ""
+    is_repeat: bool = False  # Whether an open try under a business key follows one that may have acted.
 
 
 _encode = msgspec.msgpack.Encoder().encode

@@ -10,7 +10,7 @@ it a retry, a replica or another person, is answered from the record with one of
 
     act       Nothing has happened yet, so perform the effect.
     replay    It has happened, so return its result. A replay uses no approval, and counts in no sum.
-    refuse    It has happened with other arguments, so its result would be a false receipt.
+    refuse    It has happened with other arguments or for another requester, so its result would be a false receipt.
     doubt     It may have happened, so wait until a person has looked at the outside system (`doubt.py`).
 
 `STEPS` gives the step for each record and request. `ENDINGS` gives the record and the audit entry for each outcome:
@@ -40,17 +40,22 @@ Source: Gray and Reuter, "Transaction Processing" (1993), 11.3, on "real" action
 
 from __future__ import annotations
 
+import hashlib
 from enum import Enum, auto
 from typing import Any, NamedTuple
 
 import msgspec
 
-from ...errors import MAY_HAVE_ACTED, InvalidPayload, UsageError
+from ...base.principals import folded
+from ...errors import MAY_HAVE_ACTED, AIPError, AlreadyDone, InvalidPayload, UsageError
 from .. import codec, marks
+from ..guard.credential import is_outsider, person_of
 from ..ports import EffectGrant, EffectRequest
+from ..transcripts.transcript import StepsDiverged
 from . import effect_record
 from .doubt import WHY_CHARS_MAX, Doubt
 from .effect_record import Record as Record, State as State, new_doubt as new_doubt, opened as opened
+from .shared_keys import BUSINESS
 
 
 class Step(Enum):
@@ -63,6 +68,7 @@ class Step(Enum):
 class Asks(Enum):
     """The facts about a request that can change its step. A request may have several."""
 
+    FOREIGN = auto()  # The record is another requester's, whose result this one must not get (`foreign`).
     IDEMPOTENT = auto()  # The author has declared that the act may be repeated.
     EQUAL = auto()  # The arguments are those on record, or one side has no digest of them.
     RESTART = auto()  # The work that has asked before starts again, and has no steps to keep its arguments.
@@ -75,6 +81,7 @@ STEPS = {
         Asks.ANYTHING: Step.ACT,
     },
     State.OPEN: {
+        Asks.FOREIGN: Step.REFUSE,
         Asks.IDEMPOTENT: Step.ACT,
         Asks.ANYTHING: Step.DOUBT,
     },
@@ -83,10 +90,12 @@ STEPS = {
         Asks.ANYTHING: Step.DOUBT,
     },
     State.DONE: {
+        Asks.FOREIGN: Step.REFUSE,
         Asks.EQUAL: Step.REPLAY,
         Asks.ANYTHING: Step.REFUSE,
     },
     State.ENTERED: {
+        Asks.FOREIGN: Step.REFUSE,
         Asks.EQUAL: Step.REPLAY,
         Asks.RESTART: Step.REPLAY,
         Asks.ANYTHING: Step.REFUSE,
@@ -140,6 +149,7 @@ def decide(record: Record, request: EffectRequest, idempotent: bool = False) -> 
     """Return the next step for a request under the key of `record`."""
     first = record.request
     holds = {
+        Asks.FOREIGN: foreign(record, request) is not None,
         # A try from before its function became a transaction has left no receipt.
         Asks.IDEMPOTENT: idempotent
         and not (request.has_receipt and first.arguments and not first.has_receipt),
@@ -152,6 +162,40 @@ def decide(record: Record, request: EffectRequest, idempotent: bool = False) -> 
         Asks.ANYTHING: True,
     }
     return next(Decision(step, asks) for asks, step in STEPS[record.state].items() if holds[asks])
+
+
+def foreign(record: Record, request: EffectRequest, name: str = "") -> AIPError | None:
+    """Return the refusal of a request for the effect `name`, if `record` belongs to another requester."""
+    first = record.request
+    # A class may be renamed in a plan, and an agent may move into one. So names in plans count if both sides have them.
+    if (callers := list(zip(first.callers, request.callers, strict=False))) and len({*callers[-1]}) > 1:
+        return StepsDiverged(
+            f"{name} was asked for by two agents that work under one idempotency key",
+            hint="repeat a call at the same agent; for two acts, give the two calls two keys",
+        )
+    has_result = record.state is State.OPEN or record.result != codec.NIL
+    if request.is_outsider and has_result and first.person not in (None, request.person):
+        return AlreadyDone(
+            f"{name} happens once under this key, and another request has had it", why="other_person"
+        )
+    return None
+
+
+def asked_by(request: EffectRequest, key: str, credential: str, offer: str) -> EffectRequest:
+    """Add its person to a request under `key`. A buyer counts as another person at each `offer`."""
+    if BUSINESS in key:  # The key's claim knows its person.
+        return request
+    person = hashlib.sha256(
+        f"{key} {folded(person_of(credential))} {offer}".encode(errors="surrogatepass")
+    ).hexdigest()[:16]
+    return msgspec.structs.replace(request, person=person, is_outsider=is_outsider(credential))
+
+
+def outcome_of_status(status: int) -> Outcome:
+    """Classify the HTTP status that has answered a write. A proxy may send 408 or 5xx after the service has acted."""
+    if status == 429:
+        return Outcome.FAILED
+    return Outcome.UNKNOWN if status >= 500 or status in (408, 499) else Outcome.RETURNED
 
 
 # Records ----------------------------------------------------------------------------------------------------------------
@@ -180,9 +224,9 @@ def suspected(why: str) -> Record:
     return Record(State.SUSPECT, why=why)
 
 
-def intent(request: EffectRequest, begun_by: str = "") -> bytes | None:
+def intent(request: EffectRequest, begun_by: str = "", is_repeat: bool = False) -> bytes | None:
     """Return the stored record of an act that is about to begin, or None if its status says it all."""
-    record = Record(State.OPEN, request, begun_by=begun_by)
+    record = Record(State.OPEN, request, begun_by=begun_by, is_repeat=is_repeat)
     return None if record == opened(None) else effect_record.encode(record)
 
 
@@ -191,6 +235,14 @@ def ended(request: EffectRequest, outcome: Outcome, result: bytes = codec.NIL, w
     state = ENDINGS[outcome].state
     record = Record(state, request, result, why[:WHY_CHARS_MAX])
     return None if state is State.NEW else effect_record.encode(record)
+
+
+def outlasts_failure(begun: bytes | None) -> bool:
+    """Return whether an open record stays open after a try that has changed nothing, since an earlier one may have.
+
+    A transaction has read its receipt, and so its failure speaks for all tries.
+    """
+    return (record := opened(begun)).is_repeat and not record.request.has_receipt
 
 
 def moved(begun: bytes | None, address: str) -> bytes | None:
@@ -212,7 +264,10 @@ def resolved(doubt: Doubt, begun: bytes | None, happened: bool, result: Any) -> 
             f"the result does not fit {doubt.effect}: {'; '.join(problems)}",
             hint=f"give the result that it would have returned: {msgspec.json.encode(doubt.gives).decode()}",
         )
-    request = doubt.asked or (EffectRequest(doubt.request) if doubt.request else opened(begun).request)
+    first = opened(begun).request
+    request = doubt.asked or (
+        first if doubt.request in (b"", first.arguments) else EffectRequest(doubt.request)
+    )
     return effect_record.encode(Record(State.ENTERED, request, codec.encode(result)))
 
 

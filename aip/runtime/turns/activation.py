@@ -56,9 +56,6 @@ class Activation:
     count: int = 0  # The number of messages that this activation has sent.
     spawned: int = 0
     logging: tuple[str, ...] = ()  # The capabilities whose earlier attempts may have logged acts (`acts.py`).
-    first_callers: dict[int, str] | None = (
-        None  # This maps recent keyless effects to their callers (`effect_keys.py`).
-    )
     noted_until: float = 0.0  # The time at which the rate limit allows the next `ctx.note`.
     instance: Agent | None = None
     reentrant: bool = False  # Copied from the agent's class once the instance exists.

@@ -98,7 +98,7 @@ async def _claim_key(turn: CellTurn, name: str, only_looks: bool = False) -> Non
     mark = b"" if only_looks else effect_table.claim(request)
     first = effect_table.read(await find(turn, log_key(name, _begun(turn)), mark))
     if effect_table.decide(first, request).step is Step.REFUSE:
-        raise StepsDiverged(
+        raise effect_table.foreign(first, request, turn.envelope.capability) or StepsDiverged(
             f"{turn.envelope.capability} was called under this idempotency key with other arguments",
             hint="use a new key for each distinct call, and the same arguments when you repeat one",
         )

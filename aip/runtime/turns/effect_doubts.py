@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import json
-from contextlib import suppress
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
 from typing import Any
 
 import msgspec
@@ -13,17 +14,19 @@ from .. import codec
 from ..envelope import Kind
 from ..guard.approval import Grants, digest
 from ..guard.credential import person_of
-from ..ports import ANY_REQUEST
+from ..ports import ANY_REQUEST, EffectRequest
 from ..state import effect_table
 from ..state.doubt import SCHEMA_BYTES_MAX, Doubt, report
-from ..state.effect_table import Record, State, Step
+from ..state.effect_table import Outcome, Record, State, Step
 from ..transcripts.transcript import StepsDiverged
+from .effect_ledger import asked_by, find, request_of_work, sharing
 from .rules import capability_of
 from .turn import CellTurn, EffectReview
 
 
-def other_arguments(name: str) -> StepsDiverged:
-    return StepsDiverged(
+def refusal_by(record: Record, request: EffectRequest, name: str) -> AIPError:
+    """Return the error of a request for the effect `name` whose step is `REFUSE`."""
+    return effect_table.foreign(record, request, name) or StepsDiverged(
         f"effect {name!r} was done under this key with other arguments, so its recorded result does not apply here",
         hint="give each distinct effect its own key=, and read arguments that change, such as the time, in `ctx.step`",
     )
@@ -96,6 +99,19 @@ async def describe_doubt(turn: CellTurn, connector: str, request: Any, error: Ef
                 await report(turn.cell.checkpoints, of_connector, is_audited=True)
 
 
+@asynccontextmanager
+async def for_one_requester(turn: CellTurn) -> AsyncIterator[None]:
+    """Enclose a call whose result another store keeps under its key, as the bank does, without knowing who has asked."""
+    name, request = turn.envelope.capability, asked_by(turn, request_of_work(turn), None)
+    key = f"aip.requester:{turn.idempotency_key}{await sharing(turn, turn.idempotency_key)}"
+    record = effect_table.read(await find(turn, key))
+    if effect_table.decide(record, request).step is Step.REFUSE:
+        raise refusal_by(record, request, name)
+    yield
+    with suppress(AIPError):  # The call has succeeded, and its result must not be lost.
+        await find(turn, key, effect_table.ended(request, Outcome.RETURNED, codec.encode(True)) or b"")
+
+
 async def consult(turn: CellTurn, doubt: Doubt, was_asked: bool) -> Record | None:
     """Have a person decide on an act that another journal shows as begun. Raises `EffectInDoubt` until they have.
 
@@ -112,7 +128,7 @@ async def consult(turn: CellTurn, doubt: Doubt, was_asked: bool) -> Record | Non
         case Step.DOUBT:
             raise await report(ledger, doubt)
         case Step.REFUSE:
-            raise other_arguments(doubt.effect)
+            raise refusal_by(record, request, doubt.effect)
         case Step.REPLAY:
             return record
     await ledger.end_effect(*where, None)

@@ -17,7 +17,6 @@ from ..new_message import GIVEN_KEY
 from ..ports import EffectRequest
 from ..state import effect_table
 from ..state.shared_keys import SHARED
-from ..transcripts.transcript import StepsDiverged, party
 from . import once
 from .acts import acting, id_of
 from .declared_kind import note_kind
@@ -28,8 +27,6 @@ from .turn import CellTurn
 
 if TYPE_CHECKING:
     from ...agent import Capability
-
-FIRST_CALLERS_MAX = 256  # For how many effects an activation remembers the caller.
 
 
 async def under_given_key(turn: CellTurn, spec: Capability | None) -> Envelope:
@@ -117,27 +114,9 @@ async def _keyed_effect(turn: CellTurn, name: str, key: str | None) -> AsyncIter
     await turn.stand_for_twin(turn.agent)
     key = await _ledger_key(turn, name, key)
     turn.check_may_act(name, key or turn.idempotency_key)
-    if KEYLESS in turn.idempotency_key and (is_keyless or not key):
-        _check_second_caller(turn, name, key or turn.idempotency_key)
     async with acting(turn, id_of(name, key) if key else "", f"effect {name}", is_logged=is_keyless):
         await note_kind(turn)
         yield key
-
-
-def _check_second_caller(turn: CellTurn, name: str, key: str) -> None:
-    """Raise `StepsDiverged` if two agents that work under one idempotency key share an effect of their callee.
-
-    That is right for a client that fails over from one agent to another, and wrong for one that has meant two payments.
-    """
-    callers = turn.activation.first_callers = turn.activation.first_callers or {}
-    caller = " > ".join(map(party, turn.envelope.chain))
-    if (first := callers.setdefault(hash((name, key)), caller)) != caller:
-        raise StepsDiverged(
-            f"{name} was asked for by {first} and by {caller}, which work under one idempotency key",
-            hint="repeat a call at the same agent; for two acts, give the two calls two keys",
-        )
-    if len(callers) > FIRST_CALLERS_MAX:
-        del callers[next(iter(callers))]
 
 
 async def _ledger_key(turn: CellTurn, name: str, key: str | None) -> str | None:

@@ -5,13 +5,12 @@ from __future__ import annotations
 import hashlib
 from typing import Any
 
-from ...base.ids import ACROSS_RUNS, is_standing
-from ...base.principals import folded
+from ...base.ids import ACROSS_RUNS, is_standing, key_as_written, name_in_plan, plain_type
 from .. import codec, marks
 from ..durable.arguments import digest_of
 from ..durable.keyless import KEYLESS
-from ..guard.credential import person_of
 from ..ports import EffectGrant, EffectRequest
+from ..state import effect_table
 from ..state.shared_keys import BUSINESS, SHARED, is_further_replica
 from ..transcripts.transcript import party
 from .acts import id_of
@@ -48,9 +47,9 @@ def marks_of(turn: CellTurn, arguments: Any, **options: Any) -> marks.Summary:
 
 
 def request_of_work(turn: CellTurn) -> EffectRequest:
-    """Describe a call that is new work if it has other arguments, but would get an earlier result if only its marks differ."""
+    """Describe a call that is new work if it has other arguments, but not if only its marks or its callers differ."""
     if not turn.envelope.chain or KEYLESS in turn.idempotency_key:
-        return EffectRequest()
+        return EffectRequest(callers=_callers(turn))
     plain = hashlib.sha256(codec.identity(turn.sent)).digest()[:8]
     return EffectRequest(marks=marks_of(turn, codec.decode_exact(turn.sent), of=plain))
 
@@ -58,22 +57,36 @@ def request_of_work(turn: CellTurn) -> EffectRequest:
 def request_of_call(turn: CellTurn, key: str = "") -> EffectRequest:
     """Describe the turn's whole call as a request for an effect. `key` is the effect's key, if that is not the call's."""
     envelope, labels = turn.envelope, turn.labels
-    if (
-        not envelope.idempotency_key or KEYLESS in envelope.idempotency_key
-    ):  # No other arguments can come under this key.
-        return EffectRequest(is_call=True)
+    if not envelope.idempotency_key or KEYLESS in envelope.idempotency_key:
+        return EffectRequest(
+            is_call=True, callers=_callers(turn)
+        )  # No other arguments can come under this key.
     run, _, task = (
         labels.get("attempt", "").rpartition("/")[0].partition("/")
     )  # The label is `RUN/TASK/ITEM/NUMBER`.
-    # A buyer counts as another person at each offer.
-    person = f"{key or envelope.idempotency_key} {folded(person_of(envelope.credential))} {labels.get('offer', '')}"
-    return EffectRequest(
+    request = EffectRequest(
         digest_of(codec.decode(codec.identity(turn.sent))),
         is_call=True,
         is_exact=True,
         run=run,
         task=task,
-        person=hashlib.sha256(person.encode()).hexdigest()[:16],
         agent=id_of(party(envelope.chain[-1])) if envelope.chain else "",
         marks=marks_of(turn, codec.decode_exact(turn.sent)),
     )
+    return asked_by(turn, request, key)
+
+
+def asked_by(turn: CellTurn, request: EffectRequest, key: str | None) -> EffectRequest:
+    """Add the turn's person to a request under `key`, or under the turn's own key. An agent starts and stops for nobody."""
+    if turn.is_lifecycle:
+        return request
+    key, offer = key or turn.envelope.idempotency_key, turn.labels.get("offer", "")
+    return effect_table.asked_by(request, key, turn.envelope.credential, offer)
+
+
+def _callers(turn: CellTurn) -> tuple[str, ...]:
+    """Return `EffectRequest.callers`. Two agents that work under one client's key derive equal keys for their equal calls."""
+    if not (chain := turn.envelope.chain) or KEYLESS not in turn.idempotency_key:
+        return ()
+    namings = (plain_type, name_in_plan) if all(map(name_in_plan, chain)) else (plain_type,)
+    return tuple(id_of(*map(name, chain), *map(key_as_written, chain))[:16] for name in namings)

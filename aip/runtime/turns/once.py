@@ -8,7 +8,7 @@ import itertools
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
-from datetime import UTC, datetime
+from datetime import datetime
 from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote
 from uuid import UUID
@@ -19,24 +19,24 @@ from ...base.ids import ANY, CALL_ROOT, CALLER, ONCE, UNDOABLE, call_root, key_a
 from ...base.shield import shield
 from ...errors import (
     AIPError,
-    AlreadyDone,
     ApprovalDenied,
     ApprovalNeeded,
     InvalidPayload,
-    Sleeping,
     UsageError,
 )
 from .. import codec
 from ..backoff import Backoff
+from ..delivery.calls import RECEIPTS
 from ..durable.arguments import digest_of
 from ..durable.key_spellings import as_instant, rivals, spellings
 from ..guard.approval import in_durable_work
 from ..guard.conversations import conversation_owner
+from ..guard.credential import is_outsider
 from ..guard.question import decode_answers
 from ..marks import Summary
 from ..ports import Claim, Details, EffectGrant, LeaveClaim, TakeClaim
 from ..state import business_keys, effect_table
-from ..state.business_keys import State
+from ..state.business_keys import SLEEP_S_MAX, State
 from ..state.effect_table import Record, Step
 from ..state.shared_keys import BUSINESS, business_key
 from ..terms import Terms
@@ -56,7 +56,6 @@ AT_WORK_S_MAX = 30.0
 # How long a holder that has to wait counts as waiting, although no message or task is known to go on with its work.
 GRACE_S = 10.0
 SAME_WORK_S = 2.0  # How long a request waits within its turn for its own work to come back to the holder.
-SLEEP_S_MAX = 300.0  # A request sleeps for a tenth of the claim's age, and at most so long.
 _PAUSES = Backoff(initial_s=0.01, max_s=0.5)
 
 
@@ -270,6 +269,7 @@ async def _take(turn: CellTurn, request: Request, asked: Claim, cancels: bool) -
     take = TakeClaim(
         request.name, request.value, asked, request.works, details,
         is_step=request.is_step, spellings=request.spellings, rivals=request.rivals,
+        is_outsider=is_outsider(turn.envelope.credential),
     )  # fmt: skip
     patience_s = turn.remaining_s() / 2
     for tries in itertools.count(1):
@@ -280,28 +280,33 @@ async def _take(turn: CellTurn, request: Request, asked: Claim, cancels: bool) -
         )
         if claim.attempt == asked.attempt:
             is_lost = claim.acts and not request.is_effect and not await _has_steps(turn, request.works)
-            return Taken(key, refusal=_refusal(request, claim, asked, State.HALF_DONE) if is_lost else None)
+            return Taken(
+                key, refusal=business_keys.refusal(take, claim, State.HALF_DONE) if is_lost else None
+            )
         if cancels and (claim.work not in request.works or claim.status == "done"):
             raise cancelled(turn.agent)
         state, wait_s = await _state(turn, request, claim, asked)
-        match business_keys.decide(state, claim, asked):
+        must_sleep = turn.cell.clock() >= asked.since_s + min(wait_s, patience_s)
+        match business_keys.decide(state, claim, asked, must_sleep and _holds_chat(turn, claim, asked)):
             case Step.ACT:
                 take = msgspec.structs.replace(take, follows=(claim.attempt, claim.cell))
             case Step.REPLAY:
                 return Taken(key, effect_table.read(EffectGrant("done", claim.record)))
             case Step.REFUSE:
-                return Taken(key, refusal=_refusal(request, claim, asked, state))
-            case None if turn.cell.clock() < asked.since_s + min(wait_s, patience_s):
-                await asyncio.sleep(_PAUSES.plain_s(tries))
-            case None:
+                return Taken(key, refusal=business_keys.refusal(take, claim, state))
+            case None if must_sleep:
                 break
-    until_s = (now := turn.cell.clock()) + min(max(1.0, (now - claim.since_s) / 10), SLEEP_S_MAX)
-    raise Sleeping(
-        f"{request.name} waits for {_holder(claim)}, which has asked first and is {state.value}; "
-        f"it looks again at {_moment(until_s)}",
-        until_s=until_s,
-        holder=claim.root,
-    )
+            case None:
+                await asyncio.sleep(_PAUSES.plain_s(tries))
+    raise business_keys.sleeping(take, claim, state, turn.cell.clock())
+
+
+def _holds_chat(turn: CellTurn, claim: Claim, asked: Claim) -> bool:
+    """Return whether a chat turn waits for the request. Only such a turn has the label `RECEIPTS`, which its calls inherit.
+
+    Code that asks twice in one turn expects both results, and so its second request may wait.
+    """
+    return RECEIPTS in turn.labels and (claim.root != asked.root or turn.for_model)
 
 
 async def _has_steps(turn: CellTurn, works: Sequence[str]) -> bool:
@@ -335,43 +340,3 @@ async def _state(turn: CellTurn, request: Request, claim: Claim, asked: Claim) -
         # The holder belongs to this very work. If that still wants the first call, it makes it again now.
         is_open, wait_s = True, 2 * SAME_WORK_S
     return business_keys.state_of(claim, is_open=is_open), wait_s
-
-
-def _holder(claim: Claim) -> str:
-    if not claim.work:
-        return "work that a restore has lost"
-    return f"{business_keys.named(claim)} of {_moment(claim.since_s)}"
-
-
-def _moment(at_s: float) -> str:
-    return datetime.fromtimestamp(at_s, UTC).isoformat(timespec="seconds")
-
-
-def _refusal(request: Request, claim: Claim, asked: Claim, state: State) -> AlreadyDone:
-    release = f"to have it happen again, release the key: aip effects release {request.name} VALUE"
-    if claim.is_rival:
-        why, what = "other_spelling", "has acted under a key that has the same time in UTC"
-        hint = f"write the time in UTC, as in at.astimezone(UTC); if that was another act, release its key, {request.rivals[0]}"
-    elif state is State.HALF_DONE or (state is State.IN_DOUBT and not request.is_effect):
-        why, what = "half_done", "has acted, and has ended without a result"
-        again = (
-            f"repeat its call under the idempotency key that `aip effects holder {request.name} VALUE` shows"
-        )
-        hint = f"retry that work if it has failed and its service has not ended, or {again}; {release}"
-    elif state is State.GONE and business_keys.is_equal(claim, asked):
-        why, what, hint = "result_gone", "has done it, and its result is no longer kept", release
-    else:
-        why, what = (
-            "other_arguments",
-            "has asked first, with other arguments, or at another agent's key or class",
-        )
-        hint = f"if these are two acts, add what tells them apart to the key; {release}"
-        if state is State.IN_DOUBT:
-            what += ", and its outcome is not known"
-            hint = "resolve its doubt, which `aip approve` lists once its request has been repeated"
-    return AlreadyDone(
-        f"{request.name} happens once for {request.value}: {_holder(claim)} {what}",
-        hint=hint,
-        why=why,
-        holder=claim.root,
-    )

@@ -8,8 +8,8 @@
     is cut off, or loses its answer      UNKNOWN           `EffectInDoubt`, or the cancellation (`unknown_outcome.py`)
     raises any other exception           RAISED            that exception
 
-For an idempotent effect, and for a tool with `repeat_after_errors`, RAISED is REPEATABLE instead. Their exception also counts as
-FAILED if no request was sent, or if it signals a wait.
+For an idempotent effect, and for a tool with `repeat_after_errors`, RAISED is REPEATABLE instead, unless the idempotent effect
+has a business key. Their exception also counts as FAILED if no request was sent, or if it signals a wait.
 """
 
 from __future__ import annotations
@@ -55,9 +55,9 @@ from ..transcripts import typed_values
 from ..unknown_outcome import UNKNOWN, leaves_unknown, was_never_sent
 from ..waits import WAITS
 from .acts import id_of
-from .effect_doubts import approvers_of, doubt_of, other_arguments
+from .effect_doubts import approvers_of, doubt_of, refusal_by
 from .effect_keys import keyed_effect
-from .effect_ledger import count, find, request_of_call, sharing
+from .effect_ledger import asked_by, count, find, request_of_call, sharing
 from .rules import capability_of, judge_effect
 from .turn import CURRENT, CellTurn, NoteRaised, person_detail
 
@@ -254,7 +254,7 @@ class OwnEffect:
             if review is not None:
                 await review.note_done_before()
         if decision.step is Step.REFUSE:
-            self._note_refusal(refusal := other_arguments(self._name))
+            self._note_refusal(refusal := refusal_by(record, self._request, self._name))
             raise refusal
         result = codec.decode_exact(record.result)
         is_step = self._request.arguments and self._function and self._turn.recorder is not None
@@ -359,7 +359,9 @@ class OwnEffect:
         """Classify the action's exception, record that outcome, and raise the error for the agent's code."""
         is_final = isinstance(error, AIPError) and error.details.pop(IS_FINAL, False)
         is_final |= capability_of(self._turn)[1].recorded_as is None and not self._idempotent
-        outcome = Outcome.RAISED if is_final else Outcome.REPEATABLE
+        # A business key must not pass on to other arguments. An equal request for an idempotent effect still acts.
+        keeps_key = is_final or (self._idempotent and BUSINESS in self._key)
+        outcome = Outcome.RAISED if keeps_key else Outcome.REPEATABLE
         if has_failed(error) or (not is_final and _is_taken_for_failed(error, handled)):
             outcome = Outcome.FAILED
             speak_only_for(self._name, error)
@@ -489,7 +491,7 @@ def of_function(
         has_receipt=is_transaction(function),
         marks=() if UNMARKED in turn.labels else marks,
     )
-    return OwnEffect(turn, name, key, request, idempotent)
+    return OwnEffect(turn, name, key, asked_by(turn, request, key), idempotent)
 
 
 def of_call(turn: CellTurn, name: str, key: str = "") -> OwnEffect:

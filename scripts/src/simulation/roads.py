@@ -28,6 +28,9 @@ class Road:
 
 _ROADS = (
     Road("function", "`ctx.effect` runs a function.", "act", "effects", "cell", True),
+    Road(
+        "transaction", "`ctx.effect` runs a function of `aip.transaction`.", "act", "effects", "cell", False
+    ),
     Road("capability", "A capability has `effect=True`.", "call", "effects", "cell", True),
     Road("listed_mcp", "An MCP tool is listed under `effects`.", "call", "effects", "tool server", True),
     Road("unlisted_mcp", "The plan lists an MCP tool nowhere.", "call", "effects", "tool server", True),

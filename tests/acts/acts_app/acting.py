@@ -1,16 +1,20 @@
 """Agents that pay by every road. Each act has the name of its cell, so that a rule or a kill order can single it out."""
 
+import functools
 import json
 import time
+from collections.abc import AsyncIterator
 from contextlib import suppress
 from contextvars import ContextVar
 
 from edition import IS_REDECLARED
-from outside_client import CELLS, URL, post
+from outside_client import CELLS, ROOT, URL, post, post_blocking
 from pydantic import BaseModel
 
 import aip
+from aip.errors import AIPError
 from aip.runtime.turns.acts import Acts
+from aip.runtime.waits import WAITS
 
 CALL_S = 600
 _spending: ContextVar[str] = ContextVar("spending", default="")
@@ -25,7 +29,7 @@ class Books(BaseModel):
 
 def receipt_of(status: int, text: str) -> str:
     if status != 200:
-        raise aip.EffectFailed(text) if status == 402 else RuntimeError(text)
+        raise aip.EffectFailed(text) if status in (402, 429) else RuntimeError(text)
     return text
 
 
@@ -41,6 +45,28 @@ async def pay_at(name: str, usd: int, at_s: float) -> str:
 async def pay_order(name: str, usd: int, order: str) -> str:
     """Pay an order."""
     return await pay(name, usd)
+
+
+@functools.cache
+def booking(cell: str):
+    """Return a transaction in the cell's database. Its faults come after its commit, unless it is declined."""
+    from sqlalchemy import create_engine, event, text
+    from sqlalchemy.orm import sessionmaker
+
+    @aip.transaction(sessionmaker(create_engine(f"sqlite:///{ROOT / cell}.db")))
+    def book(db, name: str, usd: int) -> str:
+        fault = receipt_of(*post_blocking("fault", name=name))
+        event.listen(db, "after_commit", functools.partial(after_commit, name, fault), once=True)
+        db.execute(text("INSERT INTO payments VALUES (:usd)"), {"usd": usd})
+        return f"receipt {db.scalar(text('SELECT count(*) FROM payments'))}"
+
+    return book
+
+
+def after_commit(name: str, fault: str, session: object) -> None:
+    post_blocking("pause", name=name, point="acted")
+    if fault:
+        raise ConnectionResetError(fault) if "lost" in fault else RuntimeError(fault)
 
 
 async def by_framework(name: str, calls: list[dict]) -> str:
@@ -71,7 +97,7 @@ async def perform(ctx: aip.Context, step: dict) -> str:
     key = ctx.key(key) if step.get("is_plain") else key
     arguments = {"name": name, "usd": usd}
     if order := step.get("order"):
-        if step["road"] in ("function", "connector"):
+        if step["road"] in ("function", "transaction", "connector"):
             key = ctx.once(order)
         else:
             arguments["order"] = order
@@ -82,6 +108,8 @@ async def perform(ctx: aip.Context, step: dict) -> str:
             return await ctx.effect(
                 name, pay, name, usd, key=key or None, idempotent=step.get("is_idempotent", False)
             )
+        case "transaction":
+            return await ctx.effect(name, booking(name), name, usd, key=key or None)
         case "connector":
             request = {"method": "POST", "url": step["url"] or f"{URL}/pay", "json": arguments}
             answer = await ctx.effect(name, request, key=key or None)
@@ -109,6 +137,20 @@ async def work(self, ctx: aip.Context, steps: list[dict]) -> str:
 
 async def work_on_order(self, ctx: aip.Context, steps: list[dict], order: str) -> str:
     return await work(self, ctx, steps)
+
+
+async def relay(self, ctx: aip.Context, agent: str, capability: str, arguments: dict) -> str:
+    return await ctx.call(agent, capability, arguments, timeout_s=CALL_S)
+
+
+async def ask_stream(self, ctx: aip.Context, prompt: str) -> AsyncIterator[str]:
+    """Make the call that the prompt describes, and answer with all that the code can read of its end."""
+    try:
+        yield await relay(self, ctx, **json.loads(prompt))
+    except WAITS:
+        raise
+    except AIPError as error:
+        yield f"{error.code}: {error.message} {error.hint} {error.details}"
 
 
 async def start_tools(self, ctx: aip.Context) -> None:
@@ -165,6 +207,8 @@ Clerk = agent_class(
     State=Books,
     work=declared(work, "work", durable=True),
     work_without_steps=declared(work, "work_without_steps"),
+    relay=declared(relay, "relay"),
+    ask_stream=declared(ask_stream, "ask_stream", durable=True),
     start_tools=declared(start_tools, "start_tools"),
     **{f"do_{name}": of_clerk(f"do_{name}") for name in _redeclared},
     **{name: declared(work_on_order, name, durable=True, once_per="order") for name in _whole},

@@ -10,7 +10,7 @@ from mcp.server.mcpserver.exceptions import ToolError
 from outside_client import CELLS, post
 from starlette.responses import Response
 
-LOST = "the answer is lost"
+LOST, BUSY = "the answer is lost", "the bank is busy"
 server = MCPServer("bank", log_level="ERROR")
 
 
@@ -36,7 +36,7 @@ app = server.streamable_http_app()
 
 
 async def behind_proxy(scope: dict, receive, send) -> None:
-    """Answer with 504 in place of a lost answer, as a proxy in front of the server would."""
+    """Answer with 504 in place of a lost answer, and with 429 for a busy bank, as a proxy in front of the server would."""
     if scope.get("method") != "POST":
         return await app(scope, receive, send)
     sent = []
@@ -45,8 +45,9 @@ async def behind_proxy(scope: dict, receive, send) -> None:
         sent.append(message)
 
     await app(scope, receive, keep)
-    if any(LOST.encode() in message.get("body", b"") for message in sent):
-        return await Response(status_code=504)(scope, receive, send)
+    for fault, status in (LOST, 504), (BUSY, 429):
+        if any(fault.encode() in message.get("body", b"") for message in sent):
+            return await Response(status_code=status)(scope, receive, send)
     for message in sent:
         await send(message)
     return None

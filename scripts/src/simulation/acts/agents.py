@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, cast
 from aip.actors.clients.bank import BankClient, Order, PaidOrder
 from aip.adapters import current_context
 from aip.agent import Agent, Context, capability
+from aip.agent.transactions import transaction
 from aip.offers import Offer
 from aip.protocols.mcp.tool_server import ToolServer
 from aip.results.bank import Sold
@@ -18,9 +19,9 @@ from aip.runtime.turns.actions import cell_turn
 
 from ..agents import WORLD, place_of
 from ..network import Process
+from .outside import Case, Connection
 
 if TYPE_CHECKING:
-    from .outside import Case
     from .world import ActsWorld
 
 BUYER, OFFER, PRICE = "beta", "default/pay", 7
@@ -39,6 +40,11 @@ def process_of(ctx: Context) -> Process:
 async def pay(case: str, usd: int) -> str:
     """Pay for a case."""
     return await world().outside.pay(process_of(current_context()), case)
+
+
+@transaction(lambda: Connection(world().outside, process_of(current_context())))
+async def book(db: Connection, case: str, usd: int) -> str:
+    return db.book(case)
 
 
 class Till(Agent):
@@ -101,6 +107,10 @@ async def _by_function(ctx: Context, case: str) -> Any:
     return await ctx.effect("pay", pay, case, 1, key=_key(ctx, case))
 
 
+async def _by_transaction(ctx: Context, case: str) -> Any:
+    return await ctx.effect("book", book, case, 1, key=_key(ctx, case))
+
+
 async def _by_connector(ctx: Context, case: str) -> Any:
     return await ctx.effect("ledger", {"case": case}, key=_key(ctx, case))
 
@@ -128,6 +138,7 @@ class Way:
 
 WAYS = {
     "function": Way(_by_function),
+    "transaction": Way(_by_transaction),
     "capability": Way(callee="till"),
     "listed_mcp": Way(callee="tools.shop"),
     "unlisted_mcp": Way(callee="tools.shop", capability="stamp"),
@@ -138,12 +149,12 @@ WAYS = {
     "spend": Way(_by_spend),
 }
 
-# The roads and places of the business keys that a seed tries.
+# The roads and places of the business keys that some seeds try. Only these seeds have transactions, also without such a key.
 ONCE = [
     (road, once)
     for road in ("function", "capability", "listed_mcp", "connector")
     for once in ("act", "whole")
-]
+] + [("transaction", once) for once in ("", "act", "whole")]
 
 
 def way_of(case: Case) -> Way:

@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 import json
 import random
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from dataclasses import dataclass, field
+from types import SimpleNamespace
 from typing import Any, cast
 
 import httpx2
@@ -54,6 +56,7 @@ class Outside:
         self.cases: dict[str, Case] = {}
         self.ordered_at_s: dict[str, float] = {}  # The standing kill orders, by target.
         self.transfers: set[str] = set()  # The payments that the chain has carried out.
+        self.aip_receipts: dict[str, dict[str, Any]] = {}  # That table of the application's database, by id.
         self.is_calm = False
         self.interrupt = interrupt
         self._checker, self._rng = checker, rng
@@ -92,6 +95,50 @@ class Outside:
         if not actor.alive:
             await never()
         return await self.answer(self.act(name))
+
+
+class Connection(AbstractAsyncContextManager["Connection"]):
+    """A connection of psycopg from the process `owner`, and its cursor. It acts by its commit, whose answer may be lost.
+
+    Nothing is awaited before the commit, so transactions never overlap, and need no locks.
+    """
+
+    pgconn = SimpleNamespace(transaction_status=0)
+
+    def __init__(self, outside: Outside, owner: Process) -> None:
+        self._outside, self._owner = outside, owner
+        self._case, self.rowcount = "", 0
+        self._row: dict[str, Any] = {}
+
+    async def __aexit__(self, *_: object) -> None:
+        """Do nothing, since the connection holds nothing."""
+
+    def cursor(self, row_factory: object) -> AbstractAsyncContextManager[Connection]:
+        return nullcontext(self)
+
+    @asynccontextmanager
+    async def transaction(self) -> AsyncIterator[None]:
+        if not self._owner.alive:
+            await never()
+        yield
+        if self._case:
+            self._outside.act(self._case)
+            self._outside.aip_receipts[self._row["id"]] = self._row
+        await self._outside.answer("", may_break=True)
+
+    def execute(self, statement: str, values: dict[str, Any] | None) -> None:
+        if values and statement.startswith("INSERT"):
+            self._row = self._outside.aip_receipts.get(values["id"], values)
+            self.rowcount = self._row is values
+        elif values and statement.startswith("UPDATE"):
+            self._row |= values
+
+    def fetchone(self) -> tuple[str, bytes]:
+        return self._row["arguments"], self._row["result"]
+
+    def book(self, case: str) -> str:
+        self._case = case
+        return f"receipt {case} {len(self._outside.cases[case].receipts) + 1}"
 
 
 class McpServer(ChildTransport):

@@ -100,7 +100,8 @@ class ActsWorld(World):
         self.outside = Outside(self.checker, self._stream("outside"), self._maybe_crash)
         self._disks |= {name: SimulatedDisk(self._stream(f"disk {name}")) for name in ("steps", "bank")}
         self.bank: BankProcess | None = None
-        plain = [(road, "") for road in (*ROADS, *self.rng.choices([*ROADS], k=MORE_CASES))]
+        roads = [road for road in ROADS if (road, "") not in ONCE]
+        plain = [(road, "") for road in (*roads, *self.rng.choices(roads, k=MORE_CASES))]
         # The other seeds stay as they are, since tests name some that have found faults.
         for number, (road, once) in enumerate(plain + ONCE * (seed % 5 in (1, 4))):
             case = self._case(f"{road}-{number}", road, once)
