@@ -139,6 +139,13 @@ class BrokerChat:
                     carried := chat_branches.effects_before(same[0], prompt, now)
                 ):
                     trunk = same[0]
+            turn = Turn("", prompt, now, is_detailed=chats.has_model_loop(record.manifest), run=run)
+            if place is not None:
+                turn.request = chat_branches.request_again(place, prompt)
+            elif trunk and given:
+                turn.request = chat_branches.request_again(chat_branches.place_in(trunk, given), prompt)
+            elif not conversation and (same := _sent_before(messages, sender, message.key, now)):
+                turn.request = chat_branches.request_before(same[1], now)
             if place is None:
                 new_chat_id = new_id("c", now, broker.rng)
                 # The agent's key comes from a new random id, so a conversation that reuses the id of a deleted conversation
@@ -159,7 +166,6 @@ class BrokerChat:
                 tenant=who.tenant,
                 conversation=chat.id,
             )
-            turn = Turn("", prompt, now, is_detailed=chats.has_model_loop(record.manifest), run=run)
             turn.allows_background = chats.allows_background(record.manifest)
             known = self._accept(project, place, given[place.known :], turn, addressed, carried)
             prompts = [prompt, *(exchange.prompt for exchange in given[place.known :])]

@@ -246,6 +246,7 @@ class BrokerGuard:
                     untrusted=new.untrusted,
                     causes=new.causes[:CAUSES_MAX],
                     given_key=new.given_key if kind else "",
+                    repeats=new.repeats,
                 )
                 if new.chat:
                     message = msgspec.structs.replace(

@@ -34,6 +34,7 @@ from aip.models.input.chat_history import SHORTENED, UNNAMED_USER
 from aip.runtime import codec
 from aip.runtime.delivery.live_text import LIVE
 from aip.runtime.guard.sessions import REPLACED, turn_mark
+from aip.runtime.new_message import ANSWER
 from aip.runtime.ports import CellLost, NotSent
 
 from ..clients.cell import CellClient
@@ -78,13 +79,15 @@ class LiveTurns:
         """Return the (name, value) labels to put on the call that makes an attempt at the chat turn `id`.
 
         `LIVE` holds the number of characters that earlier attempts produced. `REPLACED` lists the earlier turns on other
-        branches of the conversation, if any. `SHORTENED` is set if the oldest turns were cut from the history.
+        branches of the conversation, if any. `SHORTENED` is set if the oldest turns were cut from the history. `ANSWER` names the
+        person's request.
         """
         chat, place = self._chats.place(id)
         on_branch = set(chat.branch(place))
         marks = [turn_mark(chat.turns[at].id) for at in range(place) if at not in on_branch]
         live = LIVE, str(len(text_of(chat.turns[place].output.events)))
         labels = [live, (REPLACED, " ".join(marks))] if marks else [live]
+        labels.append((ANSWER, f"{chat.turns[place].request or id} {id}"))
         labels += [(UNNAMED_USER, "1")] if chat.user else []
         return [*labels, (SHORTENED, "1")] if is_shortened(chat, place) else labels
 

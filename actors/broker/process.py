@@ -329,6 +329,7 @@ class Broker(Process):
                 labels += [(RECEIPTS, "call"), *history_refs.labels(payload)]
                 labels += project.turns.labels(message.id) if is_turn else []
             labels += [(CHAT, chat)] if chat else []
+            labels += () if is_turn else message.repeats
             if ticket := project.admission.awaiting_start(message.id):
                 labels.append(REPORT_START)
                 if ticket.limits_starts:

@@ -10,14 +10,13 @@ from __future__ import annotations
 import asyncio
 import copy
 import itertools
-import logging
 import os
 import random
 import secrets
 import time
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextlib import aclosing
-from functools import cache, cached_property
+from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypedDict, cast
 
@@ -459,15 +458,3 @@ class ClientCell:
             await self._endpoint.close()
             await self._cell.stop()
             self.peers.close()
-
-
-@cache
-def warn_of_other_account(sender: str, owner: str) -> None:
-    """Warn once if a program sends under an idempotency key from another account than the platform's."""
-    if sender != owner:
-        logging.getLogger("aip.client").warning(
-            "%s sends under an idempotency key, and the platform runs as %s; each account has keys of its own, so run "
-            "all workers and jobs under one account name, or a message may be sent twice",
-            sender,
-            owner,
-        )

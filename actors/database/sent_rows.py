@@ -18,18 +18,17 @@ from typing import Any
 import msgspec
 
 from aip.base.ids import escaped, is_channel, project_of, unversioned
-from aip.base.system import user_name
 from aip.consensus.postgres import inbox
 from aip.errors import AIPError, Killed, PlatformUnavailable
 from aip.governance.kill import Fence
 from aip.messaging.states import Line
 from aip.runtime import codec
-from aip.runtime.guard.credential import OWNER_ROLE, Claims
+from aip.runtime.guard.credential import LOCAL, OWNER_ROLE, Claims
 from aip.runtime.guard.restore_record import last_restore
 from aip.runtime.new_message import MADE_UP, NewMessage
 from aip.storage import stores
 
-from ..clients.client_cell import ClientCell, OnDemandCell, warn_of_other_account
+from ..clients.client_cell import ClientCell, OnDemandCell
 from ..ipc.platform_keys import credentials_of
 from ..records.name_resolution import resolve
 from ..records.platform import PlatformRecord
@@ -123,14 +122,12 @@ class SentRows:
             is_whole = is_channel(sent.target) or "@" in kind or not key
             address = escaped(sent.target) if is_whole else resolve(escaped(sent.target), types)
             tenant = project_of(address)
-            if sent.key:
-                warn_of_other_account(sent.by, f"user:{user_name()}")
             return cell.new_message(
                 address,
                 codec.decode_exact(sent.payload),
                 sent.capability,
                 by=sent.by,
-                person=Claims(sent.by, (OWNER_ROLE,), project=tenant) if tenant else None,
+                person=Claims(sent.by, (OWNER_ROLE,), (LOCAL,), project=tenant) if tenant else None,
                 tenant=tenant,
                 key=sent.key or MADE_UP + sent.id,
                 id=sent.id,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import logging
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Mapping, Sequence
@@ -26,7 +27,7 @@ from ..errors import AIPError, EventTimeout, InvalidPayload, UsageError
 from ..runtime.codec import has_objects, unmarked
 from ..runtime.new_message import SCHEDULED_AT
 from ..runtime.terms import check_once_name, seconds_of, timer_of
-from .effects import EffectOptions, bound_function, check_name, check_undoable, is_transaction, performer
+from .effects import EffectOptions, bound_function, check_name, check_undoable, is_transaction, perform
 from .references import AgentRef as AgentRef, CapabilityRef as CapabilityRef, ModelRef as ModelRef
 from .reservation import Reservation, whole_amounts
 from .turn import Principal as Principal, Turn as Turn
@@ -96,7 +97,7 @@ class Context:
         Raises:
             UsageError: No part is given, or a part has a type whose string form may differ in the next attempt.
         """
-        from ..runtime.durable.keyless import in_utc, key_text
+        from ..runtime.state.repeat_table import in_utc, key_text
 
         return (ids.ACROSS_RUNS if across_runs else f"{self._turn.idempotency_key}:key:") + key_text(
             in_utc(parts)
@@ -117,7 +118,7 @@ class Context:
         Raises:
             UsageError: No part is given, or a part is empty or has another type.
         """
-        from ..runtime.durable.keyless import business_text, in_utc
+        from ..runtime.state.repeat_table import business_text, in_utc
 
         return f"{ids.ONCE}{name and check_once_name(name)}/{business_text(in_utc(parts))}"
 
@@ -735,6 +736,8 @@ class Context:
             Refused: A kill order or the policy forbids the effect, or the plan does not grant the connector.
             InvalidPayload: An argument cannot be recorded.
         """
+        from ..runtime.transcripts.typed_values import unpack
+
         keys = _unbroken(self._turn).keys
         check_undoable(self._turn, key)
         if callable(action):
@@ -744,8 +747,12 @@ class Context:
                 f"effect({name!r}): a request to a connector takes no further arguments",
                 hint="put them into the request; the options are key, idempotent and timeout_s",
             )
-        perform = performer(self._turn, name, action, idempotent or is_transaction(action), timeout_s)
-        return await (perform(key) if key else keys.keyless.effect(name, action, perform))
+        under = functools.partial(
+            perform, self._turn, name, action, idempotent or is_transaction(action), timeout_s
+        )
+        result = await (under(key) if key else keys.keyless.effect(name, action, under))
+        # An earlier, durable turn may have performed this same effect. Its stored result is then packed with its types.
+        return unpack(result) if callable(action) and not self._turn.is_durable else result
 
     async def spend(self, **amounts: int) -> None:
         """Charge this turn's budget: `await ctx.spend(tokens=120)`.

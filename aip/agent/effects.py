@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import re
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from types import FunctionType, MethodType
 from typing import TYPE_CHECKING, Any, TypedDict
 from weakref import WeakSet
@@ -52,21 +52,15 @@ def check_undoable(turn: Turn, key: str | None) -> None:
         )
 
 
-def performer(
-    turn: Turn, name: str, action: Any, idempotent: bool, timeout_s: float | None
-) -> Callable[[str], Coroutine[Any, Any, Any]]:
-    """Return the function that performs the effect `action` under an idempotency key."""
+def perform(
+    turn: Turn, name: str, action: Any, idempotent: bool, timeout_s: float | None, key: str
+) -> Awaitable[Any]:
+    """Begin the effect `action` under an idempotency key."""
     from ..runtime.durable.explicit_steps import fingerprint
-    from ..runtime.transcripts.typed_values import unpack
 
-    async def perform(key: str) -> Any:
-        if not callable(action):
-            return await turn.ask_effect(name, action, key, timeout_s)
-        result = await turn.effect(name, action, key, idempotent, timeout_s, fingerprint(action), action)
-        # An earlier, durable turn may have performed this same effect. Its stored result is then packed with its types.
-        return result if turn.is_durable else unpack(result)
-
-    return perform
+    if not callable(action):
+        return turn.ask_effect(name, action, key, timeout_s)
+    return turn.effect(name, action, key, idempotent, timeout_s, fingerprint(action), action)
 
 
 # Valid step names. They become part of idempotency keys, which go into headers.

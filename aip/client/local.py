@@ -680,7 +680,7 @@ class Platform(LocalConnection, PlatformAPI):
     def _business_key(
         self, name: str, values: Sequence[Any], project: str, release: bool, comment: str
     ) -> BusinessKeyView:
-        from ..runtime.durable.keyless import business_text
+        from ..runtime.state.repeat_table import business_text
 
         self._await_takeover(of_draining=True)  # A release cannot be sent again.
         tenant = "" if project == "default" else project

@@ -15,7 +15,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 from weakref import WeakSet
 
-from aip.actors.clients.client_cell import ClientCell, Rights, warn_of_other_account
+from aip.actors.clients.client_cell import ClientCell, Rights
 from aip.actors.ipc.platform_keys import credentials_of
 from aip.actors.records.platform import PlatformRecord
 from aip.actors.records.running import sockets_of
@@ -23,7 +23,7 @@ from aip.actors.records.running import sockets_of
 from ..base.ids import escaped, is_channel, project_of
 from ..errors import AIPError, NotFound
 from ..governance.kill import Fence
-from ..runtime.guard.credential import OWNER_ROLE, Claims
+from ..runtime.guard.credential import LOCAL, OWNER_ROLE, Claims
 from ..storage import stores
 from ..storage.settings import Home
 from .interface import CallRequest, Sent, whoami
@@ -137,8 +137,6 @@ class Caller:
 
         async def send() -> list[str | AIPError]:
             cell = await self.joined()
-            if any(sent.idempotency_key for sent in messages):
-                warn_of_other_account(by, await self._platforms_owner(cell))
             return await cell.broker.submit_all(made(cell, sent) for sent in messages)
 
         return self._platform.get(send())
@@ -179,4 +177,7 @@ def _as_owner(address: str) -> Rights:
     `person` is None for the default project, which needs no identity claims.
     """
     tenant = project_of(address)
-    return {"person": Claims(whoami(), (OWNER_ROLE,), project=tenant) if tenant else None, "tenant": tenant}
+    return {
+        "person": Claims(whoami(), (OWNER_ROLE,), (LOCAL,), project=tenant) if tenant else None,
+        "tenant": tenant,
+    }

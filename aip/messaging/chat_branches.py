@@ -154,6 +154,30 @@ def first_again(chat: Chat, turn: Turn, is_left: bool, now: float) -> Place | No
     )
 
 
+def request_again(place: Place, prompt: str) -> str:
+    """Return the `request` of a new turn at `place`, or "" if its prompt is a new one.
+
+    The turn answers a request again if it replaces a turn with the same prompt, or else one at its own position, as an edit does.
+    """
+    turns = place.chat.turns
+    kept = {turns[at].request or turns[at].id for at in place.chat.branch(place.after)}
+    replaced = [
+        (squeezed(turn.prompt) == squeezed(prompt), at - turn.back == place.after, at, request)
+        for at, turn in enumerate(turns)
+        if (request := turn.request or turn.id) not in kept and not (turn.is_given or turn.opened_by)
+    ]
+    is_equal, is_sibling, _, request = max(replaced, default=(False, False, 0, ""))
+    return request if is_equal or is_sibling else ""
+
+
+def request_before(earlier: Turn, now: float) -> str:
+    """Return the `request` of a turn that begins a conversation with the same history and prompt as `earlier`.
+
+    A client without conversation ids sends the same for a new chat as for "regenerate", so only the time tells them apart.
+    """
+    return earlier.request or earlier.id if now - earlier.at < REGENERATED_WITHIN_S else ""
+
+
 def effects_before(chat: Chat, prompt: str, now: float) -> list[Turn]:
     """Return copies of the recent first turns of `chat` that had this `prompt` and caused effects.
 

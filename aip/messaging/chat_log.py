@@ -100,6 +100,9 @@ class Turn(msgspec.Struct, array_like=True):
     pauses: tuple[Pause, ...] = ()
     moved_to: Position | None = None
     opened_by: str = ""  # The address of the agent that wrote the prompt; "" if the person did.
+    request: str = (
+        ""  # The id of the first turn that has answered the same request, if this one answers it again.
+    )
 
     @property
     def said(self) -> str:

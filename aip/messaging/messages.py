@@ -150,6 +150,9 @@ class Messages:
         self.events = EventIds()
         self.starts = start_times.StartTimes()
         self._by_key: dict[str, str] = {}
+        self._local_senders: set[str] = (
+            set()
+        )  # The accounts of the platform's machine, which share their keys.
         self.webhooks = Webhooks(lambda id: without_answer(self._progress[id]))
         self._by_sender: dict[str, dict[str, None]] = {}
         # The messages that continue a call, or retry or clean up after a message, by the `call_root` of their work.
@@ -332,12 +335,8 @@ class Messages:
         """Return the id of the message with the same idempotency key, or "". Raises `UsageError` if its content differs."""
         if not message.key:
             return ""
-        first = ahead.by_key.get(message.key) if ahead else None
-        if first is None:
-            id = self._by_key.get(message.key, "")
-            if not id or (ahead and id in ahead.forgotten):
-                return ""
-            first = self._messages[id]
+        if (first := self._first_with_key(message, ahead)) is None:
+            return ""
         if not self.is_alike(first, message):
             if first.run != message.run and message.given_key.startswith(ACROSS_RUNS):
                 return ""  # The service was submitted anew. The recipient knows the work by `given_key`.
@@ -345,6 +344,22 @@ class Messages:
                 f"this idempotency key belongs to another message, {first.id}", hint="send with a new key"
             )
         return first.id
+
+    def _first_with_key(self, message: Message, ahead: Ahead | None) -> Message | None:
+        own = message.key.removeprefix(message.sender)
+        for key in (message.key, *(other + own for other in self._other_accounts(message))):
+            if ahead and key in ahead.by_key:
+                return ahead.by_key[key]
+            if (id := self._by_key.get(key)) and not (ahead and id in ahead.forgotten):
+                return self._messages[id]
+        return None
+
+    def _other_accounts(self, message: Message) -> list[str]:
+        """Return the senders whose idempotency keys count for this message too, and remember its own if that is one of them."""
+        if not message.is_local:
+            return []
+        self._local_senders.add(message.sender)
+        return sorted(self._local_senders - {message.sender})
 
     def accept_all(self, messages: Iterable[Message], ahead: Ahead) -> list[str | AIPError]:
         """Add messages to the batch `ahead`, and return for each its id or the error that refused it.
@@ -355,7 +370,8 @@ class Messages:
         for alike in series(messages):
             keys = set(map(_key, alike))
             if (
-                len(keys) == len(alike)
+                not self._other_accounts(alike[0])
+                and len(keys) == len(alike)
                 and self._by_key.keys().isdisjoint(keys)
                 and ahead.by_key.keys().isdisjoint(keys)
             ):
@@ -735,6 +751,8 @@ class Messages:
     def _add(self, alike: list[Message], progress: MessageProgress) -> None:
         self.backlog.count(alike[0], progress, len(alike))
         sent = self._by_sender.setdefault(alike[0].sender, {})
+        if alike[0].is_local:
+            self._local_senders.add(alike[0].sender)
         for message in alike:
             id = message.id
             self._messages[id] = message

@@ -47,6 +47,7 @@ from ..errors import ErrorRecord, from_record
 from ..runtime import codec
 from ..runtime.envelope import CAUSES_MAX
 from ..runtime.guard.approval import ARGUMENTS_CHARS_MAX, Grant
+from ..runtime.guard.credential import is_local
 from ..runtime.guard.question import questions_in
 from ..runtime.new_message import Timer
 from ..runtime.planned_times import Dropped
@@ -143,6 +144,14 @@ class Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
     chat: str = ""  # The conversation whose work has sent this message (`new_message.CHAT`).
     opens_turn: bool = False  # The message is delivered as a turn of that conversation.
     scheduled_at: str = ""  # The planned time, if a repeating timer or a cron trigger has sent the message.
+    repeats: tuple[
+        tuple[str, str], ...
+    ] = ()  # The labels by which its work notices a repeat (`turns/repeats.py`).
+
+    @property
+    def is_local(self) -> bool:
+        """Whether an account of the platform's own machine has sent the message."""
+        return self.sender.startswith("client/") and is_local(self.credential, self.tenant)
 
     @property
     def planned(self) -> str:

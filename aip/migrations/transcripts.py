@@ -25,8 +25,8 @@ from ..errors import InvalidPayload
 from ..runtime import codec
 from ..runtime.durable.arguments import NO_ARGUMENTS, digest_of
 from ..runtime.durable.event_claims import CLAIM_FAMILY
-from ..runtime.durable.keyless import derived_key
 from ..runtime.durable.step_request import DEADLINE, SLEEP, short_digest, step_family
+from ..runtime.state.repeat_table import derived_key
 from ..runtime.transcripts import typed_values
 from ..runtime.transcripts.transcript import (
     Attempt,

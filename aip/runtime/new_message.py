@@ -13,11 +13,13 @@ import msgspec
 # Stands among the effects of a chat turn for all calls whose effects AIP cannot know, such as those to a remote agent.
 OUTSIDE_CALL = "a call to the outside"
 IN_BACKGROUND = " in the background"  # Marks a background job's name among the effects of a chat turn.
-# The label that carries the idempotency key which a message's sender has chosen (`turns/effect_keys.py`).
+# The label that carries the idempotency key which a message's sender has chosen (`turns/repeats.py`).
 GIVEN_KEY = "aip:key"
 # The label of all work that a chat turn starts, however late: the conversation's id, a space, and its agent's address without a
 # version. See `actors/broker/opened_turns.py`.
 CHAT = "aip.chat"
+# The label of all work for a chat turn: the id of the first turn that has answered the person's request, a space, and its own id.
+ANSWER = "aip:answer"
 # The label of the work of a timer, a cron trigger or a schedule: its planned time, as RFC 3339.
 SCHEDULED_AT = "aip.scheduled_at"
 # A message to these capabilities of a conversation's agent opens a turn.
@@ -92,6 +94,9 @@ class NewMessage(msgspec.Struct, frozen=True, gc=False, omit_defaults=True, rena
     given_key: str = ""  # The idempotency key as its sender has chosen it, if the sender has.
     chat: str = ""  # The label `CHAT` of the sending work.
     data: str = ""  # The data labels that the sender's plan or task declares, separated by commas.
+    repeats: tuple[
+        tuple[str, str], ...
+    ] = ()  # The labels by which its work notices a repeat (`turns/repeats.py`).
 
 
 def given_key(key: str) -> str:

@@ -140,9 +140,7 @@ class Logged(msgspec.Struct, frozen=True, array_like=True):
     """The entries that a `ctx.update` stores in one commit with its state (`turns/updates.py`)."""
 
     entries: list[tuple[Attempted, list[Act]]]  # The additions to the logs of the work and of its callers.
-    counter: str = (
-        ""  # The key of a counter that becomes 1 (`turns/declared_kind.py`). The commit is then synced.
-    )
+    counter: str = ""  # The key of a counter that becomes 1 (`turns/repeats.py`). The commit is then synced.
 
 
 class Claim(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):

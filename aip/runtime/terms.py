@@ -189,7 +189,7 @@ class Terms:
     once_per: tuple[str, ...] = ()
     once_as: str = ""
     may_repeat: bool = (
-        False  # Whether an equal call acts again without an approval (`turns/repeated_acts.py`).
+        False  # Whether an equal call acts again without an approval (`state/repeat_table.py`).
     )
 
     @property

@@ -7,7 +7,7 @@ from pydantic import BaseModel
 from test_equal_requests import until
 
 import aip
-from aip.runtime.turns import second_update
+from aip.runtime.turns import repeats
 from aip.testing import application
 
 charged: list[str] = []
@@ -34,6 +34,10 @@ class Bank(aip.Agent):
     def debit(self, month: str) -> str:
         return charge(month)
 
+    @aip.capability(effect=True, once_per="month")
+    def debit_once(self, month: str) -> str:
+        return charge(month)
+
     @aip.capability
     def read(self, month: str) -> str:
         return month
@@ -41,6 +45,20 @@ class Bank(aip.Agent):
     @aip.capability(effect=True, approval=aip.Approval("role:operator"))
     def confirm(self) -> None:
         pass
+
+
+async def hand_on(ctx: aip.Context, month: str, way: str, capability: str, *steps: str) -> None:
+    """Have another agent, or another capability, take steps. A `-` in a step stands for a space."""
+    arguments = {"month": month, "steps": [step.replace("-", " ") for step in steps]}
+    other = f"account/{len(steps[0])}-{capability}-{steps[0][:4]}"
+    if way == "own":
+        await ctx.call_own(capability, arguments)
+    elif way == "send":
+        await ctx.send(other, arguments, capability)
+    else:
+        await ctx.call(
+            other, capability, arguments, idempotency_key=f"rent-{month}" if way == "keyed" else ""
+        )
 
 
 async def take(ctx: aip.Context, month: str, steps: list[str]) -> None:
@@ -54,8 +72,14 @@ async def take(ctx: aip.Context, month: str, steps: list[str]) -> None:
             if step in failing:
                 failing.remove(step)
                 raise RuntimeError("the mail has failed")
+        elif step.startswith("in "):
+            await hand_on(ctx, month, *step.split()[1:])
         elif step == "own":
             await ctx.call_own("debit", {"month": month}, idempotency_key=key)
+        elif step == "once":
+            await ctx.effect("charge", charge, month, key=ctx.once(month))
+        elif step == "per":
+            await ctx.call("bank/main", "debit_once", {"month": month})
         elif "." in step:
             await ctx.call(*step.split("."), {"month": month}, idempotency_key=key)
         else:
@@ -125,6 +149,45 @@ def test_two_agents_share_a_called_effect_but_not_their_own(collect):
     assert collect("bank/a.debit", "book", account="b") == 1
 
 
+WAYS = [f"in {way} {capability}" for way in ("call", "own") for capability in ("collect", "collect_plainly")]
+CHARGES = [
+    "charge",
+    "once",
+    "per",
+    "bank/main.debit",
+    "in keyed collect plain",
+    "in keyed collect_plainly plain",
+]
+CHARGES += [f"{way} {act}" for way in WAYS for act in ("charge", "once", "per", "in-call-collect-once")]
+BOOKINGS = ["book", *(f"{way} book" for way in WAYS), "in call collect in-call-collect_plainly-book"]
+
+
+@pytest.mark.parametrize("wait", [(), ("confirm",)], ids=["at once", "after an approval"])
+def test_no_booking_follows_the_charge_of_other_work_in_any_agent(collect, request, wait):
+    """Each charge meets one booking here, and another in each other case of this test."""
+    turn = len(request.node.name)
+    for number, act in enumerate(CHARGES):
+        month, booking = f"{request.node.name}-{number}", BOOKINGS[(number + turn) % len(BOOKINGS)]
+        refusals = [collect(act, *wait, booking, "book", month=month) for _ in range(2)]
+        assert (refusals, charged.count(month)) == ([number, number + 1], 1), (act, booking)
+
+
+@pytest.mark.parametrize("booking", BOOKINGS[1:])
+def test_a_booking_in_another_agent_is_refused_by_itself(collect, booking):
+    assert [collect("charge", booking) for _ in range(2)] == [0, 1]
+
+
+def test_a_booking_under_the_key_of_its_charge_is_made_once(collect):
+    assert [collect("charge", "in keyed collect book") for _ in range(2)] == [0, 0]
+
+
+def test_a_message_does_not_book_the_charge_of_other_work(app, collect):
+    assert [collect("once", "in send collect book") for _ in range(2)] == [0, 0]
+    until(lambda: all(message["ended_at"] for message in app.platform.messages()))
+    (refused,) = (message for message in app.platform.messages() if message["state"] != "done")
+    assert "may be counted twice" in app.platform.message(refused["message"])["error"]["message"]
+
+
 def test_a_call_that_only_reads_is_not_refused(collect):
     assert [collect("bank/main.read", "book") for _ in range(2)] == [0, 0]
 
@@ -141,7 +204,11 @@ def test_work_whose_effect_has_failed_does_not_count(collect, request):
 
 @pytest.mark.parametrize("steps", [("plain", "book"), ("charge",), ("book", "charge")], ids="-".join)
 def test_work_without_an_update_after_a_shared_key_makes_no_further_request(collect, steps, monkeypatch):
-    monkeypatch.delattr(second_update, "find")
+    def take(turn, key, own, take=repeats.take, **options):
+        assert not key.startswith("aip.followed:")
+        return take(turn, key, own, **options)
+
+    monkeypatch.setattr(repeats, "take", take)
     assert [collect(*steps) for _ in range(2)] == [0, 0]
 
 

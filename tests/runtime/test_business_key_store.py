@@ -9,12 +9,12 @@ from test_sleeping_agents import CLERK, Shard, content, new_disk, page_reads, sm
 
 from aip.errors import UsageError
 from aip.runtime import codec
-from aip.runtime.durable.keyless import business_text
 from aip.runtime.ports import ANY_REQUEST, Claim, Details, LeaveClaim, NoteAct, TakeClaim
 from aip.runtime.state import effect_table
 from aip.runtime.state.business_keys import ACTS_MAX, State, is_equal, state_of
 from aip.runtime.state.checkpoint_records import ForgetRecord
 from aip.runtime.state.effect_archive import GENERATION_DAYS, KEPT_DAYS
+from aip.runtime.state.repeat_table import business_text
 from aip.runtime.state.shared_keys import business_key
 from aip.runtime.transcripts.transcript import Superseded
 

@@ -1,7 +1,5 @@
 """The table of effects, without any I/O: who counts as another requester, and the records of earlier releases (E2, E13)."""
 
-import hashlib
-
 import msgspec
 import pytest
 from hypothesis import given, strategies as st
@@ -74,9 +72,6 @@ def test_the_other_records_of_an_earlier_release_are_read():
     assert read(EffectGrant("doubt", AGENT.encode())) == effect_table.Record(State.OPEN, begun_by=AGENT)
     assert decide(erased := done(None), call()).step is Step.REPLAY
     assert codec.decode(erased.result) is None
-    digest = hashlib.sha256(b"client/user:ada").digest()
-    counter = encode(1 + int.from_bytes(digest[:7]))
-    assert effect_table.claimant(EffectGrant("done", counter)) == digest.hex()[:14]
 
 
 @given(st.sampled_from(Outcome), st.binary(max_size=40), st.text(max_size=20))

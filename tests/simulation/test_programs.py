@@ -11,7 +11,8 @@ from simulation.programs import FAMILIES, simulate, tools
 from simulation.programs.loading import loaded
 
 from aip.agent import state
-from aip.runtime.durable import explicit_steps, keyless, replay
+from aip.runtime.durable import explicit_steps, replay
+from aip.runtime.state import repeat_table
 from aip.runtime.transcripts import typed_values
 from aip.runtime.turns import own_effect
 
@@ -103,7 +104,7 @@ def by_source(rules, name, arguments, plain=explicit_steps.KeylessActs._key_of):
 @pytest.mark.parametrize(
     ("family", "planted"),
     [
-        ("repeats", (keyless.KeylessKeys, "covers", lambda *_: False)),
+        ("repeats", (repeat_table.KeylessKeys, "covers", lambda *_: False)),
         ("payments", (own_effect, "has_failed", lambda _: True)),
         ("state", (state, "marked", lambda agent, saved: saved)),
         ("items", (explicit_steps.KeylessActs, "_key_of", by_source)),

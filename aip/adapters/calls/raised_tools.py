@@ -18,9 +18,9 @@ from ...errors import AIPError, EffectInDoubt
 from ...models.input.model_tools import NOT_REPEATED, error_text
 from ...runtime.agent_error import mark_acted, may_have_acted
 from ...runtime.durable.recorder import ENDS_THE_ATTEMPT
+from ...runtime.state.repeat_table import unlisted
 from ...runtime.transcripts import typed_values
 from ...runtime.turns.own_effect import has_failed
-from ...runtime.turns.repeated_tools import unlisted
 from ...runtime.unknown_outcome import lacks_mcp_answer
 
 # A pydantic-ai tool raises these exceptions to ask to be called again.

@@ -70,9 +70,9 @@ from ...runtime.envelope import Envelope
 from ...runtime.guard.question import decode_answers, questions_in
 from ...runtime.terms import PLAIN, Terms
 from ...runtime.turns.actions import cell_turn
-from ...runtime.turns.effect_keys import keyed_effect
 from ...runtime.turns.own_effect import of_call
 from ...runtime.turns.planned_tools import OUTSIDE_AGENT, is_listed
+from ...runtime.turns.repeats import keyed_effect
 from ...runtime.turns.turn import CURRENT
 from ...runtime.unknown_outcome import HTTP_UNKNOWN, UNKNOWN
 from ...storage.settings import Home

@@ -60,10 +60,10 @@ from ...runtime.guard.sessions import sessions_of
 from ...runtime.terms import Terms
 from ...runtime.transcripts.typed_values import unpack
 from ...runtime.turns.actions import cell_turn
-from ...runtime.turns.effect_keys import keyed_effect
 from ...runtime.turns.handling import context_of
 from ...runtime.turns.own_effect import IS_FINAL, of_call
 from ...runtime.turns.planned_tools import follow_plan, is_listed
+from ...runtime.turns.repeats import keyed_effect
 from ...runtime.turns.turn import CURRENT, CellTurn
 from ...runtime.unknown_outcome import UNKNOWN
 from .config import PERSONAL, ServerConfig

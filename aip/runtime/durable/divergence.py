@@ -6,6 +6,7 @@ import logging
 from collections.abc import Collection, Iterable, Mapping
 from itertools import takewhile
 
+from ..state.repeat_table import Fact, Repeat, Verdict, judge
 from ..transcripts.transcript import ACTS, Step, StepsDiverged
 from .record_order import Doubt, RecordOrder
 from .replay import Records
@@ -137,8 +138,8 @@ class Divergence:
 
 
 def _forbid_acts(asked: StepRequest, error: StepsDiverged) -> None:
-    """Raise `error`, but only forbid the effects of a call, since it may be a read that refills a cache after a restart."""
-    if asked.kind != "call":
+    """Raise `error`, or let the request only read."""
+    if judge(Repeat.OUT_OF_ORDER, {Fact.CALL: asked.kind == "call"}) is Verdict.STOP:
         raise error
     asked.diverged = error.message
 

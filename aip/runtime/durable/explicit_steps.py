@@ -13,11 +13,11 @@ from typing import Any, Protocol
 from ...errors import AIPError, EffectFailed, InvalidPayload, UsageError
 from .. import codec
 from ..current_turn import current_turn
+from ..state.repeat_table import KeylessKeys, at_line, derived_key, equal_effect
 from ..transcripts import typed_values
 from ..transcripts.transcript import StepsDiverged, Values
 from .arguments import NO_ARGUMENTS, WithArguments, digest_of, is_of_turn
 from .introspection import Line, callers_line, where
-from .keyless import KeylessKeys, at_line, derived_key, equal_effect
 
 Perform = Callable[[str], Awaitable[Any]]  # Runs an effect or a call, given its idempotency key.
 

@@ -48,6 +48,7 @@ from ..envelope import Envelope
 from ..guard.credential import Claims
 from ..outages import outside_cause
 from ..ports import Clock
+from ..state.repeat_table import equal_effect
 from ..transcripts import typed_values
 from ..transcripts.transcript import (
     ACTS,
@@ -83,7 +84,6 @@ from .cancelled_calls import OpenCalls, has_callee_unwound
 from .divergence import Divergence
 from .entry_writer import STEP_BYTES_MAX as STEP_BYTES_MAX, EntryWriter, References as References
 from .event_claims import EventClaims, EventWait, Release
-from .keyless import equal_effect
 from .lanes import Lanes, is_in_framework, note_act
 from .open_calls import CancelledCall
 from .replay import Event, lanes_of, runs_each_time

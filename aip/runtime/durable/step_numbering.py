@@ -6,12 +6,11 @@ import msgspec
 
 from ...base.ids import plain_type
 from ..ports import Clock
+from ..state.repeat_table import KeylessKeys, StepKeys
 from ..transcripts.transcript import PARTED, Step, StepBegun, TooManySteps, Transcript
-from .keyless import KeylessKeys
 from .lanes import Lanes
 from .sequencer import RecordedTurn, Slot
 from .step_request import StepRequest, short_digest
-from .turn_keys import StepKeys
 
 # The maximum number of steps in a piece of work, since each attempt reads them all. It leaves room for an `LLMAgent` that makes
 # 2,000 model requests with 16 tool calls each.

@@ -7,9 +7,9 @@ from dataclasses import dataclass, field
 
 from ...base.ids import is_well_known, name_in_plan, plain_type
 from .. import codec
+from ..state.repeat_table import KEYLESS
 from ..terms import Terms
 from ..transcripts.transcript import ACTS, EMBED, Origin, Step, StepKind
-from .keyless import KEYLESS
 from .replay import Identity
 from .turn_keys import Scope
 

@@ -2,7 +2,7 @@
 
 Keys are numbered in the order in which steps start. A replay skips the code inside recorded steps, framework tools and graph
 nodes, which would shift all later numbers. So such code runs in a *scope*, whose name is part of its keys and whose steps are
-counted separately. In durable work a recorded step keeps its recorded key (`StepKeys`).
+counted separately. In durable work a recorded step keeps its recorded key (`state/repeat_table.py`).
 """
 
 from __future__ import annotations
@@ -19,7 +19,8 @@ from typing import TYPE_CHECKING, Any, Protocol
 from ...errors import AIPError
 
 if TYPE_CHECKING:
-    from ..transcripts.transcript import Origin, StepBegun
+    from ..state.repeat_table import Followed
+    from ..transcripts.transcript import Origin
     from .explicit_steps import KeylessActs
     from .introspection import Line
 
@@ -100,15 +101,17 @@ class TurnKeys:
         "cancelled_tools",
         "code",
         "effects_begun",
+        "followed",
         "functions",
         "graph_tasks",
         "has_begun_tools",
+        "has_effect",
         "has_ended_waits",
         "key",
         "misuse",
         "model_calls",
         "refusal",
-        "shared_acts",
+        "reports",
         "steps_run",
         "task",
         "twin",
@@ -137,9 +140,11 @@ class TurnKeys:
         self.undecided: dict[int, asyncio.Future[Any]] = {}
         # The task that asks the effect ledger whether an earlier attempt ran tools. Concurrent tool calls await this one task.
         self.has_begun_tools: asyncio.Task[bool | AIPError] | None = None
-        # The name, key and callee of the effects and calls since the last update whose keys other work can have too
-        # (`turns/second_update.py`).
-        self.shared_acts: tuple[tuple[str, str, str], ...] = ()
+        self.followed: tuple[Followed, ...] = ()  # The acts under shared keys since the last update.
+        self.has_effect = (
+            False  # Whether this attempt has come to a finished effect, or has heard of a callee's.
+        )
+        self.reports: dict[str, list[str]] = {}  # The callees' reports that are not taken yet, by call.
         self.steps_run = 0  # How many steps this attempt has performed rather than replayed.
         # The calls of a framework's tools that the code has cancelled in this attempt, by name and arguments.
         self.cancelled_tools: dict[tuple[str, bytes], bool] = {}
@@ -225,28 +230,6 @@ class TurnKeys:
     def follow(self, name: Callable[[], str]) -> None:
         """Call `name` to get the current scope's name from now on, in this task and in the tasks that it starts."""
         _SCOPE.set((self, lambda: Scope(name())))
-
-
-class StepKeys:
-    """Assigns the numbered keys of durable work, avoiding recorded keys that belong to other steps after a code change."""
-
-    def __init__(self) -> None:
-        # The calls that got no answer. A retry of such a call reuses the idempotency key. Each call is identified by its
-        # enclosing step, the called agent and capability, and the digest of its arguments.
-        self.cut_off: dict[tuple[str, str, bytes], StepBegun] = {}
-        self._taken: set[tuple[str, str]] = set()
-        self._given: dict[tuple[str, str], str] = {}
-
-    def reserve(self, name: str, key: str) -> None:
-        self._taken.add((name, key))
-
-    def recorded(self, name: str, proposed: str, key: str) -> None:
-        self._given[name, proposed] = key
-
-    def fresh(self, name: str, proposed: str, number: int) -> str:
-        """Return the idempotency key for new step `number`: `proposed`, with a suffix if a recorded step already uses it."""
-        free = f"{proposed}~{number}" if (name, proposed) in self._taken else proposed
-        return self._given.setdefault((name, proposed), free)
 
 
 def _joined(scope: str, name: str) -> str:

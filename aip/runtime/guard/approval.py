@@ -107,9 +107,10 @@ def label(grants: Iterable[Grant]) -> str:
 
 
 def with_label(envelope: Envelope, name: str, value: str) -> Envelope:
-    """Return the envelope with this label set. The label of its approvals stays the last one."""
+    """Return the envelope with this label set, or removed if `value` is empty. The label of its approvals stays the last one."""
     labels = [label for label in envelope.labels if label[0] != name]
-    labels.insert(len(labels) - bool(Grants.of(envelope)), (name, value))
+    if value:
+        labels.insert(len(labels) - bool(Grants.of(envelope)), (name, value))
     return msgspec.structs.replace(envelope, labels=tuple(labels))
 
 

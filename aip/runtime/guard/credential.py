@@ -53,6 +53,9 @@ LATER_S = 3_600.0
 # Expiry times are rounded up to this step, so that a person's calls share one credential, which is verified once.
 STEP_S = 600.0
 OWNER_ROLE = "operator"
+# The attribute of a person who is an account of the platform's own machine, and needs no key. All such accounts share their
+# idempotency keys.
+LOCAL = ("aip.local", True)
 CALL, MAY = "call", "may"
 _WORD = r"[A-Za-z0-9_-]{1,64}"
 CAPABILITIES_FORM = rf"^(\*|{_WORD}(\.{_WORD}){{0,8}}\.({_WORD}|\*))$"  # AGENT.CAPABILITY, AGENT.* or *
@@ -161,6 +164,12 @@ class Credentials:
         )
         return self.issue(claims, (condition,))
 
+    def of_account(self, envelope: Envelope, account: str, now: float) -> str:
+        """Return the credential of a local client's message, with another `account` of the machine as its person."""
+        ends_at = end_after(max(envelope.deadline_max, envelope.deadline) or now)
+        claims = Claims(account, (OWNER_ROLE,), (LOCAL,), envelope.tenant, self._epoch(), ends_at)
+        return self.issue(claims, _decoded(envelope.credential).conditions if envelope.credential else ())
+
     def renewed(self, credential: str, ends_at: float) -> str:
         """Reissue a credential with the current epoch and a new expiry; "" stays "". Raises `CredentialInvalid`."""
         if not credential:
@@ -200,6 +209,15 @@ def person_of(credential: str) -> str:
         return _read(_decoded(credential)).claims.person if credential else ""
     except CredentialInvalid:
         return ""
+
+
+@lru_cache(CACHED_MAX)
+def is_local(credential: str, tenant: str) -> bool:
+    """Return whether an already verified credential stands for an account of the platform's own machine."""
+    try:
+        return LOCAL in _read(_decoded(credential)).claims.attributes if credential else not tenant
+    except CredentialInvalid:
+        return False
 
 
 def end_after(deadline: float) -> float:

@@ -22,15 +22,15 @@ from ...errors import AIPError, Cancelled, DeadlineExceeded, UsageError
 from .. import codec
 from ..agent_error import log_exception
 from ..envelope import Envelope
+from ..state.repeat_table import Fact, unlisted
 from ..terms import OF_FUNCTIONS, Approval, Function, Terms, result_in
 from ..transcripts import typed_values
 from ..transcripts.transcript import AGAIN
-from ..turns import repeated_acts
-from ..turns.effect_keys import keyed_effect
 from ..turns.handling import perform
 from ..turns.once_per import once_per
 from ..turns.own_effect import of_call
-from ..turns.repeated_tools import as_text, audited, check_first_attempt, once_per_of, unlisted
+from ..turns.repeated_tools import as_text, audited, check_first_attempt, once_per_of
+from ..turns.repeats import held, keyed_effect
 from ..turns.review import Review
 from ..turns.turn import CURRENT, CellTurn
 from .host import Host
@@ -187,20 +187,19 @@ class OwnTurn(CellTurn):
             self.check_may_act(self.envelope.capability, self.idempotency_key)
         name, functions = self.envelope.capability, self._caller.keys.functions
         await check_first_attempt(self._caller, name)
-        # A person sees each call whose framework demands an approval, and a business key answers a repeat by itself.
-        may_repeat = self._needs or self.business_key or not unlisted([name], self._caller.repeated_tools)
-        claims = {} if may_repeat else await repeated_acts.hold(self, name)
-        functions.append(name)
-        self._has_acted = True
-        try:
-            # Durable work audits the tool itself, after it has looked for an earlier call.
-            if self._function.only_admits or self._caller.recording is not None:
-                return self.reply(await self._action())
-            return self.reply(await audited(self._caller, name, self.idempotency_key, self._action))
-        except Exception as error:
-            # pydantic-ai's `ModelRetry` keeps the claims, since it also stands for the error of an MCP tool.
-            if repeated_acts.has_not_acted(error):
-                await repeated_acts.release(self, claims)
-            raise
-        finally:
-            functions.remove(name)
+        facts = {
+            # A person sees each call whose framework demands an approval.
+            Fact.APPROVED: self._needs,
+            Fact.KEYED: self.business_key,
+            Fact.DECLARED: not unlisted([name], self._caller.repeated_tools),
+        }
+        async with held(self, name, self.idempotency_key, facts):
+            functions.append(name)
+            self._has_acted = True
+            try:
+                # Durable work audits the tool itself, after it has looked for an earlier call.
+                if self._function.only_admits or self._caller.recording is not None:
+                    return self.reply(await self._action())
+                return self.reply(await audited(self._caller, name, self.idempotency_key, self._action))
+            finally:
+                functions.remove(name)

@@ -80,7 +80,7 @@ from .checkpoint_records import (
 from .doubt import CLOSED_MAX, DOUBTS_MAX, Doubt, not_in_doubt
 from .effect_archive import Contents, EffectArchive
 from .passivated_agents import HELD, Directory
-from .shared_keys import BUSINESS, SHARED, own_key, shared_address
+from .shared_keys import BUSINESS, IN_PROJECT, SHARED, own_key, shared_address
 from .upgrades import Upgrades
 from .version_routing import Succession, Upgrade
 
@@ -356,6 +356,7 @@ class CheckpointTable:
         as if it were an effect's result, so it has the same retention period.
         """
         self.check(agent, incarnation)
+        agent, key = self.place(agent, key) if key.endswith(IN_PROJECT) else (agent, key)
         _, stored = self._entry(agent, key) or ("", None)
         try:
             count = msgspec.msgpack.decode(stored, type=int) if stored else 0

@@ -89,13 +89,6 @@ def _earlier_request(given: bytes, requester: Any) -> EffectRequest:
     return EffectRequest(given[:-1], True, given.endswith(b"s"), run, task, person)
 
 
-def of_claim(stored: bytes | None) -> Record:
-    """An earlier release has stored a claim as a counter: one more than the first seven bytes of the digest."""
-    if stored and not stored.startswith(TAG) and (counter := codec.decode(stored)):
-        return Record(State.DONE, EffectRequest(person=f"{counter - 1:014x}"))
-    return of_ended(stored, False)
-
-
 def new_doubt(unique: str, agent: str, key: str, effect: str, at_s: float, why: str, **fields: Any) -> Doubt:
     """Describe an act for the person who resolves it. `unique` tells this try from all others. `fields` are those of `Doubt`."""
     fields["project"] = fields.get("project") or project_of(agent)

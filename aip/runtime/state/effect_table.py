@@ -23,6 +23,7 @@ it a retry, a replica or another person, is answered from the record with one of
       a person: not happened └───────────────────────► SUSPECT
 
 A crash or the outcome UNKNOWN leaves the record OPEN. A SUSPECT record is final, and the next try gets a key of its own.
+`repeat_table.py` chooses the keys, and judges an act that comes again under a new one.
 
 A *road* is a way to act: a function, a capability with `effect=True`, an MCP tool, a connector, or a framework's tool. A road
 prepares the act, performs it, and says which `Outcome` an error means. It decides nothing. The cell (`turns/own_effect.py`) and
@@ -65,6 +66,7 @@ class Asks(Enum):
 
     IDEMPOTENT = auto()  # The author has declared that the act may be repeated.
     EQUAL = auto()  # The arguments are those on record, or one side has no digest of them.
+    CLEARED = auto()  # A person was asked about this try, and has said that it has not happened.
     RESTART = auto()  # The work that has asked before starts again, and has no steps to keep its arguments.
     ANYTHING = auto()
 
@@ -80,6 +82,7 @@ STEPS = {
     },
     State.SUSPECT: {
         Asks.IDEMPOTENT: Step.ACT,
+        Asks.CLEARED: Step.ACT,
         Asks.ANYTHING: Step.DOUBT,
     },
     State.DONE: {
@@ -92,6 +95,10 @@ STEPS = {
         Asks.ANYTHING: Step.REFUSE,
     },
 }
+
+# A suspect record is final, so a person's verdict lands on the next try's intent, and "not happened" leaves no record there. A
+# counter under this prefix and that try's key tells such a try from one about which nobody has been asked.
+ASKED = "asked "
 
 
 class Outcome(Enum):
@@ -136,8 +143,10 @@ class Decision(NamedTuple):
         return self.step in (Step.REPLAY, Step.REFUSE)
 
 
-def decide(record: Record, request: EffectRequest, idempotent: bool = False) -> Decision:
-    """Return the next step for a request under the key of `record`."""
+def decide(
+    record: Record, request: EffectRequest, idempotent: bool = False, was_asked: bool = False
+) -> Decision:
+    """Return the next step for a request under the key of `record`. `was_asked` is the counter `ASKED`."""
     first = record.request
     holds = {
         # A try from before its function became a transaction has left no receipt.
@@ -146,6 +155,7 @@ def decide(record: Record, request: EffectRequest, idempotent: bool = False) -> 
         Asks.EQUAL: first.is_call != request.is_call
         or not (first.arguments and request.arguments)
         or first.arguments == request.arguments,
+        Asks.CLEARED: was_asked,
         Asks.RESTART: bool(request.work) and request.work == first.work,
         Asks.ANYTHING: True,
     }
@@ -212,13 +222,3 @@ def resolved(doubt: Doubt, begun: bytes | None, happened: bool, result: Any) -> 
         )
     request = doubt.asked or (EffectRequest(doubt.request) if doubt.request else opened(begun).request)
     return effect_record.encode(Record(State.ENTERED, request, codec.encode(result)))
-
-
-def claim(request: EffectRequest) -> bytes:
-    """Return the stored record that gives a key to the first request under it, although that is no effect."""
-    return effect_record.encode(Record(State.DONE, request))
-
-
-def claimant(grant: EffectGrant) -> str | None:
-    """Return the digest of the requester to whom `claim` has given a key."""
-    return effect_record.of_claim(grant.result).request.person

@@ -22,6 +22,7 @@ SHARED = " aip.shared:"
 BUSINESS = SHARED + "once="
 KEYS_OF_PLANS = "aip-keys."  # The beginning of the types in the addresses that outlast runs.
 OF_PROJECT = "*"
+IN_PROJECT = SHARED + OF_PROJECT
 _REPLICA = re.compile(r"([^/]*/r-[0-9a-z]{18}\.[a-z][a-z0-9_-]*)\.([0-9]+)\Z")
 
 

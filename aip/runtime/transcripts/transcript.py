@@ -64,7 +64,7 @@ State = Literal["running", "waiting", "interrupted", "succeeded", "failed"]
 ACTS = ("call", "tell", "effect", "update")
 AGAIN = (
     # AIP derives an idempotency key for each call that has none. The derived key contains this marker if the call equals an
-    # earlier call (`durable/keyless.py`).
+    # earlier call (`state/repeat_table.py`).
     ".aip-again-"
 )
 EMBED = "embed"  # The capability of an embedding request, which is not part of a model conversation.

@@ -44,28 +44,38 @@ from ..durable.open_calls import OpenCall
 from ..durable.step_request import kind_of
 from ..envelope import WAITED_S_MAX, Envelope, Kind, ProgressUpdate, redirected, work_ids
 from ..guard import question
+from ..guard.approval import with_label
 from ..guard.credential import MAY, condition, end_after
 from ..new_message import CHAT, Timer
 from ..outages import note_callee
 from ..ports import Act, Logged
+from ..state.repeat_table import id_of, is_shared
 from ..state.version_routing import MOVES_MAX
 from ..terms import Approval, Function
 from ..waits import WAITS
 from . import own_effect, updates
-from .acts import acting, acts_of, id_of, plain_acts_of
+from .acts import acting, acts_of, plain_acts_of
 from .audit_note import PREFIX, audit_note
 from .call_order import in_order
 from .chat_charges import note_charge
 from .claimed_acts import note_act
 from .client_call import before_call
-from .declared_kind import check_method_call, has_clients_key, note_kind
 from .effect_doubts import describe_doubt
-from .effect_keys import keyed_effect
 from .effect_ledger import sharing
 from .recorded_costs import durable_acts_of, refused_as_before
-from .repeated_acts import with_occasions
+from .repeats import (
+    before_update,
+    carried,
+    check_method_call,
+    has_clients_key,
+    keyed_effect,
+    note_call,
+    note_effect,
+    note_kind,
+    only_reads,
+    with_labels,
+)
 from .rules import judge_tell, label_untrusted
-from .second_update import before_update, noted, only_reads
 from .turn import CURRENT, CellTurn, PartTurn, is_placed
 
 PART = re.compile(r"[a-z][a-z0-9_-]{0,31}\Z")
@@ -153,7 +163,7 @@ class Actions:
         if turn.may_record_call and kind_of(target, capability) == "call":
             await before_call(turn)
         envelope = turn.new_envelope(Kind.CALL, target, capability, arguments, timeout_s, key)
-        envelope = with_occasions(turn, envelope)
+        envelope = with_labels(turn, envelope)
         follow = functools.partial(turn.cell.follow, listener=turn.hear)
         try:
             answer = (
@@ -161,7 +171,8 @@ class Actions:
                 if key and (acts := plain_acts_of(turn))
                 else follow(envelope)
             )
-            payload = await noted(turn, answer, capability, key, target)
+            payload = await answer
+            await note_call(turn, capability, key, target)
             return codec.decode_exact(payload or codec.NIL)
         except AIPError as error:
             note_callee(error, target, capability)
@@ -185,13 +196,14 @@ class Actions:
         timeout_s = WAITED_S_MAX + turn.remaining_s() if turn.envelope.deadline else OWN_CALL_S_MAX
         await before_call(turn)
         envelope = turn.new_envelope(Kind.CALL, turn.agent, capability, arguments, timeout_s, key)
-        envelope = with_occasions(
+        envelope = with_labels(
             turn, envelope, action is not None and not (function and function.only_delegates)
         )
 
-        def call(act: Callable[[], Awaitable[Any]] | None, sent: Envelope = envelope) -> Awaitable[bytes]:
-            answer = turn.cell.dispatch_own(turn, sent, act, needs, function)
-            return noted(turn, answer, capability, key, turn.agent)
+        async def call(act: Callable[[], Awaitable[Any]] | None, sent: Envelope = envelope) -> bytes:
+            answer = await turn.cell.dispatch_own(turn, sent, act, needs, function)
+            await note_call(turn, capability, key, turn.agent)
+            return answer
 
         if action is None and (acts := plain_acts_of(turn)):
             await check_method_call(turn, capability, envelope.payload)
@@ -224,6 +236,8 @@ class Actions:
         if turn.envelope.labels:
             await turn.cell.services.note_started(turn.envelope, capability)
         envelope = turn.new_envelope(Kind.TELL, target, capability, arguments, None, key)
+        for label in carried(turn):
+            envelope = with_label(envelope, *label)
         if turn.has_rules():
             judge_tell(turn, envelope)
         await turn.cell.dispatch_tell(envelope)
@@ -310,6 +324,8 @@ class Actions:
         ):
             # The recipient is left out, since its address may name the run.
             given_key = _across_runs(turn, id_of(work, counted, capability, content))
+        # A message that a key of its own identifies, or that replaces a timer, is no new work.
+        is_new_work = not (is_shared(turn.idempotency_key, given_key) or (timer and timer["key"]))
         new = turn.authority().message(
             turn.agent,
             sendable(target),
@@ -320,6 +336,7 @@ class Actions:
             causes=work_ids(cause.labels, turn.run),
             given_key=sendable(given_key),
             chat=turn.labels.get(CHAT, ""),
+            repeats=carried(turn) if is_new_work else (),
         )
         if not (new.timer and new.timer.cancels):
             await turn.stand_for_twin(target)  # A durable message does not inherit this turn's labels.
@@ -396,7 +413,7 @@ class Actions:
         turn.check_in_order()
         async with acting(turn, key, f"update {name}", has_failed=_is_final) as logged:
             if logged is not None:
-                turn.keys.shared_acts = ()
+                turn.keys.followed = ()
                 return codec.decode(logged)
             await before_update(turn, name)
             result = await action()
@@ -567,8 +584,10 @@ class Actions:
         async with keyed_effect(
             turn, connector, key, lambda: digest_of(request), only_reads(request)
         ) as own_key:
-            answer = self._ask_effect(connector, request, own_key or turn.idempotency_key, timeout_s)
-            return await noted(turn, answer, connector, None if only_reads(request) else key)
+            answer = await self._ask_effect(connector, request, own_key or turn.idempotency_key, timeout_s)
+        if not only_reads(request):
+            await note_effect(turn, connector, key)
+        return answer
 
     async def _ask_effect(self, connector: str, request: Any, key: str, timeout_s: float | None) -> Any:
         turn = self.turn
@@ -622,7 +641,9 @@ class Actions:
     ) -> Any:
         async with keyed_effect(self.turn, name, key, lambda: arguments) as own_key:
             effect = own_effect.of_function(self.turn, name, own_key, arguments, idempotent, bound)
-            return await noted(self.turn, effect.perform(action, timeout_s, bound), name, key)
+            result = await effect.perform(action, timeout_s, bound)
+        await note_effect(self.turn, name, key)
+        return result
 
     async def spend(self, amounts: Mapping[str, int], kind: str = "spend") -> None:
         turn, acts = self.turn, acts_of(self.turn)

@@ -57,7 +57,7 @@ class Activation:
     spawned: int = 0
     logging: tuple[str, ...] = ()  # The capabilities whose earlier attempts may have logged acts (`acts.py`).
     first_callers: dict[int, str] | None = (
-        None  # This maps recent keyless effects to their callers (`effect_keys.py`).
+        None  # This maps recent keyless effects to their callers (`repeats.py`).
     )
     noted_until: float = 0.0  # The time at which the rate limit allows the next `ctx.note`.
     instance: Agent | None = None

@@ -19,11 +19,10 @@ Work without an idempotency key starts again only after a wait, so it writes its
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import itertools
 import logging
 from collections import Counter, defaultdict
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
 from typing import Any, TypeVar
 
@@ -42,12 +41,12 @@ from ...errors import (
     to_record,
 )
 from .. import codec
-from ..durable.keyless import KEYLESS, is_derived
 from ..durable.open_calls import OpenCall
 from ..durable.state_marks import Stored, memory_of
 from ..envelope import Envelope, Kind, postponed
 from ..ports import Act, Attempted
-from ..state.act_log import log_key
+from ..state.act_log import EarlierActs, log_key
+from ..state.repeat_table import BEGIN_ANEW, KEYLESS, Fact, Repeat, Verdict, id_of, is_derived, judge
 from ..transcripts import typed_values
 from ..transcripts.transcript import ENDS_THE_ATTEMPT, StepsDiverged, id_of_work, party
 from ..waits import OF_DURABLE_WORK, WAITS, each
@@ -62,13 +61,11 @@ DATA_BYTES_MAX = 2**20  # A larger answer, or a call with larger arguments, is l
 # How long a new act waits for the capability's other asyncio tasks to ask for the acts that are owed.
 PATIENCE_S = 10.0
 BE_DURABLE = "give the capability `durable=True`, and read what may change in `ctx.step`. "
-BEGIN_ANEW = (
-    "`aip messages retry --fresh` or `aip retry --fresh` starts the work anew, and repeats what it has done"
-)
 
 T = TypeVar("T")
 _UNLOGGED = Act("made")  # Stands for an act of work that has no log.
 _encode = msgspec.msgpack.Encoder().encode
+_open_call = msgspec.msgpack.Decoder(OpenCall).decode
 _label = msgspec.json.Decoder(tuple[Attempted, Act])
 _log = logging.getLogger("aip.agent")  # This is the logger of `ctx.log`.
 
@@ -85,6 +82,9 @@ class Acts:
         self._log = Attempted(turn.agent, log_key(envelope.capability, self.work), envelope.id, 0)
         self._unwritten: list[Act] = []
         self._waits: list[Act] = []  # The entries for what has had to wait in this attempt, or was cut off.
+        self._open_calls: dict[
+            str, OpenCall
+        ] = {}  # The calls whose callees may have durable work to clean up.
         self._handed: set[str] = set()  # The ids of the calls whose waits the code has got in this attempt.
         self._failed: set[str] = set()  # The ids whose latest entry is a failure.
         # The keys of this attempt's equal calls, in their order, by the digest of callee and arguments.
@@ -96,7 +96,7 @@ class Acts:
         self._counts: Counter[str] = Counter()
         self._has_moved = asyncio.Event()
         self.is_used = False
-        self.counter = ""  # The counter of `declared_kind.py`, if an update's commit has written it.
+        self.counter = ""  # The counter of `repeats.py`, if an update's commit has written it.
         self.committing: asyncio.Task[None] | None = None  # The latest commit of an update (`updates.py`).
         # The budget's refusals in this attempt. They are logged only if the code goes on to wait for something else.
         self.refusals: list[Act] = []
@@ -114,6 +114,7 @@ class Acts:
                 break
         self.earlier = EarlierActs(entries, self.is_durable)
         self._failed = set(self.earlier.failures)
+        self._open_calls = {id: _open_call(data) for id, data in self.earlier.open_calls.items()}
 
     @property
     def has_log(self) -> bool:
@@ -174,7 +175,7 @@ class Acts:
     def waiting(self, asked: Act, call: OpenCall | None = None) -> Iterator[None]:
         """Note it if the enclosed call, effect or question has to wait, or if the call is cut off."""
         is_in_order = self.earlier.owed(asked) is None
-        is_logged = self.earlier.open_calls.pop(asked.id, None) is not None
+        is_logged = self._open_calls.pop(asked.id, None) is not None
         try:
             yield
         except (*WAITS, asyncio.CancelledError) as error:
@@ -182,7 +183,7 @@ class Acts:
                 raise
             data, is_wait = b"", isinstance(error, AIPError)
             if call and (not isinstance(error, AIPError) or OF_DURABLE_WORK in error.details):
-                call = self.earlier.open_calls[asked.id] = call.after(error)
+                call = self._open_calls[asked.id] = call.after(error)
                 data = b"" if is_logged or len(call.payload) > DATA_BYTES_MAX else _encode(call)
             if is_wait:
                 self._handed.add(asked.id)
@@ -216,8 +217,9 @@ class Acts:
         call = OpenCall("" if is_own else envelope.recipient, capability, envelope.payload, key)
         is_sent, began = False, turn.cell.clock()
         if (is_keyless or self.earlier.has_answered(id)) and self.earlier.owed(asked) is not None:
-            with suppress(StepsDiverged), self.waiting(asked, call):
-                return await send(self.labelled(envelope, asked))
+            if judge(Repeat.OUT_OF_ORDER, {Fact.CALL: True}) is Verdict.READ:
+                with suppress(StepsDiverged), self.waiting(asked, call):
+                    return await send(self.labelled(envelope, asked))
             await self.admit(asked)
             is_sent = True
         if is_sent or (is_keyless and self.writes_ahead and self._unwritten):
@@ -234,7 +236,7 @@ class Acts:
         except AIPError as error:
             # A deadline cuts the callee off too.
             if isinstance(error, DeadlineExceeded) and not self.is_durable:
-                self.earlier.open_calls[id] = call
+                self._open_calls[id] = call
             self.ended(asked.id, error)
             raise
         self.ended(asked.id, None)
@@ -287,7 +289,7 @@ class Acts:
 
     def cancelled_calls(self) -> list[OpenCall]:
         """Return the calls that the code has cancelled, or has not taken up again."""
-        return [call for id, call in self.earlier.open_calls.items() if id not in self._handed]
+        return [call for id, call in self._open_calls.items() if id not in self._handed]
 
     async def succeeded(self, answer: bytes) -> None:
         if self.is_durable or not self.writes_ahead or self.earlier.has_succeeded:
@@ -455,10 +457,6 @@ def is_repeated_by_caller(turn: CellTurn) -> bool:
     return any(logs_of_callers(turn))
 
 
-def id_of(*about: Any) -> str:
-    return hashlib.sha256(repr(about).encode(errors="backslashreplace")).hexdigest()[:24]
-
-
 def _is_in_on_failure(turn: CellTurn) -> bool:
     """Return whether `on_failure` is the caller, and not an asyncio task that has outlived the failed capability."""
     return turn.has_failed and asyncio.current_task() is turn.task
@@ -481,111 +479,3 @@ def logs_of_callers(turn: CellTurn) -> Iterator[tuple[Attempted, Act]]:
 async def _add(turn: CellTurn, log: Attempted, acts: list[Act], syncs: bool) -> None:
     adding = turn.cell.checkpoints.add_acts(turn.agent, turn.activation.incarnation, log, acts, syncs)
     await turn.unless_fenced(adding)
-
-
-# Reads from the log of a piece of work what its earlier attempts have done, and which of those acts an attempt still owes.
-#
-# An act is *owed* until the attempt asks for it, or for something that an earlier attempt has asked for after it. So code may
-# skip what it knows to be done, if it then comes to the same wait. The acts of concurrent asyncio tasks have no order. Such an
-# act is never taken for skipped by a new act of its own kind, which might be the same act with other arguments.
-#
-# A spawn is owed only to another spawn of its type, since code often keeps the new agent's address, and then skips the spawn.
-#
-# This module does no I/O.
-
-
-Place = tuple[int, int]
-
-
-class EarlierActs:
-    def __init__(self, entries: Sequence[Act], is_durable: bool) -> None:
-        """`is_durable` says that the capability has become durable since it began."""
-        self.made: dict[str, Act] = {}
-        self.results: dict[str, bytes] = {}
-        self.failures: dict[str, bytes] = {}
-        self.open_calls: dict[
-            str, OpenCall
-        ] = {}  # The calls whose callees may have durable work to clean up.
-        self.has_succeeded, self.answer = False, b""
-        self.unlogged: Act | None = None  # It stands for unknown acts, in whose place any new one might be.
-        self.unwound: set[str] = (
-            set()
-        )  # The ids of what has waited, and has been followed by the acts of handlers.
-        self._places: dict[str, Place] = {}
-        # The latest places that this attempt has come to: in any asyncio task, and in the capability's own.
-        self._passed = self._passed_in_order = (0, 0)
-        undone = {(act.id, act.token) for act in entries if act.status == "undone"}
-        for act in entries:
-            if act.status != "made" or (act.id, act.token) not in undone:
-                self._apply(act)
-        for act in entries:
-            if act.status == "waits":
-                self._place_wait(act)
-        adopted = {act.id for act in entries if act.status == "adopted"}
-        # Durable work identifies its messages by their keys alone.
-        ignored = ("send ", "tell ", "spawn ") if is_durable else ()
-        self._unreached = {
-            id: act for id, act in self.made.items() if id not in adopted and not act.what.startswith(ignored)
-        }
-
-    def _apply(self, act: Act) -> None:
-        match act.status:
-            case "made":
-                self.made.setdefault(act.id, act)
-                self._places.setdefault(act.id, act.place)
-                if act.what.startswith("tell "):  # A tell is delivered at most once.
-                    self.results[act.id] = b""
-            case "result":
-                self.results[act.id] = act.data
-                self.failures.pop(act.id, None)
-            case "undone" if act.id not in self.made:
-                self.results.pop(act.id, None)
-            case "failed" if act.data:
-                self.failures[act.id] = act.data
-            case "failed":
-                self.failures.pop(act.id, None)
-            case "waits" if act.data:
-                self.open_calls[act.id] = msgspec.msgpack.decode(act.data, type=OpenCall)
-            case "succeeded":
-                self.has_succeeded, self.answer = True, act.data
-                self.open_calls.clear()
-
-    def _place_wait(self, wait: Act) -> None:
-        """Let an attempt go on from what has waited, and pass the acts in the handlers of that wait.
-
-        Such a handler may have undone an earlier act, as a refund does. The work may then not go on, so the wait gets no place.
-        """
-        place = (wait.place[0], wait.until) if wait.until else wait.place
-        places = [act.place for act in self.made.values()] if wait.until else []
-        if any(wait.place < other < place for other in places) and min(places) < wait.place:
-            self.unwound.add(wait.id)
-        elif place > self._places.get(wait.id, (0, 0)):
-            self._places[wait.id] = place
-
-    def has_answered(self, id: str) -> bool:
-        """Return whether a later act may be the code's answer to an error of `id`."""
-        return id in self.failures or id in self.unwound
-
-    def reach(self, asked: Act) -> bool:
-        """Note that the attempt asks for this, and return whether it is an act that the attempt has not asked for yet."""
-        place = self._places.get(asked.id, (0, 0))
-        self._passed = max(self._passed, place)
-        if not asked.is_concurrent:
-            self._passed_in_order = max(self._passed_in_order, place)
-        return self._unreached.pop(asked.id, None) is not None
-
-    def owed(self, asked: Act | None = None) -> Act | None:
-        """Return an act of an earlier attempt in whose place `asked`, or else the end of the capability, might be."""
-        if asked is not None and self.unlogged:
-            return self.unlogged
-        if asked is not None and asked.id in self._places and not self.has_answered(asked.id):
-            return None
-        for act in self._unreached.values():
-            is_alike = asked is not None and act.what == asked.what
-            if act.what.startswith("spawn ") and not is_alike:
-                continue
-            if act.place > self._passed or (
-                is_alike and (act.is_concurrent or act.place > self._passed_in_order)
-            ):
-                return act
-        return None

@@ -19,7 +19,6 @@ from .. import codec
 from ..agent_error import agent_error
 from ..durable.branches import Branches
 from ..durable.explicit_steps import fingerprint
-from ..durable.keyless import at_line, is_derived
 from ..durable.open_calls import HAS_CLEANED_UP
 from ..durable.recorder import Recorder, StepRequest, kind_of
 from ..durable.step_request import Repeat
@@ -27,6 +26,7 @@ from ..durable.turn_keys import Action, Code, Scope
 from ..envelope import Kind
 from ..guard import approval, question
 from ..guard.question import Question, decode_answers
+from ..state.repeat_table import at_line, id_of, is_derived, unlisted
 from ..terms import Approval, Function, Terms
 from ..transcripts.transcript import (
     CUT_OFF,
@@ -40,13 +40,12 @@ from ..transcripts.transcript import (
 )
 from ..waits import CANCEL, OF_DURABLE_WORK, WAITS, cancelled, combined
 from .actions import SENT, Actions
-from .acts import id_of, ids_as_twin
+from .acts import ids_as_twin
 from .clean_up import cancel_recorded_calls
 from .client_call import before_act, before_call
-from .declared_kind import key_for_caller, leave_kind, note_kind
 from .recorded_costs import RecordedHold, durable_acts_of
-from .repeated_tools import audited, hold, once_per_of, result_on_record, unlisted
-from .second_update import noted, only_reads
+from .repeated_tools import audited, hold, once_per_of, result_on_record
+from .repeats import key_for_caller, leave_kind, note_call, note_effect, note_kind, only_reads
 from .turn import DIVERGED, CellTurn, PartTurn
 
 if TYPE_CHECKING:
@@ -255,9 +254,9 @@ class DurableTurn:
                 await note_kind(turn)
             return await self._caller(asked).call(to, capability, _raw(asked), timeout_s, key)
 
-        return await noted(
-            turn, self._step(asked, make, decode=codec.decode_exact), capability, key, asked.target
-        )
+        answer = await self._step(asked, make, decode=codec.decode_exact)
+        await note_call(turn, capability, key, asked.target)
+        return answer
 
     async def call_own(
         self,
@@ -307,11 +306,13 @@ class DurableTurn:
             )
 
         try:
-            return await noted(turn, self._step(asked, make, action), capability, key, turn.agent)
+            answer = await self._step(asked, make, action)
         except asyncio.CancelledError:
             if is_effect:
                 cancelled[call] = True
             raise
+        await note_call(turn, capability, key, turn.agent)
+        return answer
 
     async def tell(self, target: str, capability: str, arguments: Mapping[str, Any]) -> None:
         turn = self.turn
@@ -406,7 +407,9 @@ class DurableTurn:
             own_key = self._effect_key(given, key)
             return self._actions.effect(name, function, own_key, idempotent, timeout_s, arguments, bound)
 
-        return await noted(self.turn, self._step(asked, make, action), name, key)
+        result = await self._step(asked, make, action)
+        await note_effect(self.turn, name, key)
+        return result
 
     async def ask_effect(self, connector: str, request: Any, key: str | None, timeout_s: float | None) -> Any:
         asked = self._effect(connector, request, key, {"": request})
@@ -415,9 +418,10 @@ class DurableTurn:
             # Use the encoded request, since the agent may mutate the original while the step waits.
             return self._actions.ask_effect(connector, codec.decode(asked.payload), given, timeout_s)
 
-        return await noted(
-            self.turn, self._step(asked, make), connector, None if only_reads(request) else key
-        )
+        answer = await self._step(asked, make)
+        if not only_reads(request):
+            await note_effect(self.turn, connector, key)
+        return answer
 
     def _effect_key(self, given: str, key: str | None) -> str:
         """Return the idempotency key to record for an effect.
@@ -462,7 +466,7 @@ class DurableTurn:
         result = await self._step(
             asked, lambda _, __, function: self._actions.update(name, key, function), action
         )
-        self.keys.shared_acts = ()  # A replayed update has had its check in an earlier attempt.
+        self.keys.followed = ()  # A replayed update has had its check in an earlier attempt.
         return result
 
     async def sleep(self, name: str, duration_s: float) -> None:

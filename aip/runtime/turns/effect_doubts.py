@@ -106,9 +106,9 @@ async def consult(turn: CellTurn, doubt: Doubt, was_asked: bool) -> Record | Non
     record = effect_table.read(
         await turn.unless_fenced(ledger.begin_effect(*where, doubt.effect, False, request))
     )
-    if record.state is State.NEW and not was_asked:
+    if record.state is State.NEW:
         record = effect_table.suspected(doubt.why)
-    match effect_table.decide(record, request).step:
+    match effect_table.decide(record, request, was_asked=was_asked).step:
         case Step.DOUBT:
             raise await report(ledger, doubt)
         case Step.REFUSE:

@@ -8,12 +8,11 @@ from ...base.ids import ACROSS_RUNS, is_standing
 from ...base.principals import folded
 from .. import codec
 from ..durable.arguments import digest_of
-from ..durable.keyless import KEYLESS
 from ..guard.credential import person_of
 from ..ports import EffectGrant, EffectRequest
+from ..state.repeat_table import KEYLESS, id_of
 from ..state.shared_keys import BUSINESS, SHARED, is_further_replica
 from ..transcripts.transcript import party
-from .acts import id_of
 from .turn import CellTurn
 
 

@@ -28,6 +28,7 @@ from ..guard import approval
 from ..new_message import GIVEN_KEY
 from ..outages import PROBE
 from ..state.effect_table import Record, State
+from ..state.repeat_table import Fact
 from ..terms import Terms
 from ..transcripts.lifetime import ONLY_CONTINUE, ServiceEnded
 from ..transcripts.transcript import AGAIN, PlatformSteps
@@ -36,13 +37,22 @@ from . import once
 from .actions import Actions
 from .acts import acts_of, ids_as_twin
 from .claimed_acts import note_act
-from .declared_kind import check_kind, has_clients_key, key_for_caller, key_of_kind, leave_kind, note_kind
-from .effect_keys import under_given_key
 from .once_per import once_per
 from .own_effect import of_call, of_capability
 from .planned_tools import FOLLOWERS, follow_plan
 from .recorded_costs import durable_acts_of, has_paid_cost
-from .repeated_acts import hold
+from .repeats import (
+    check_kind,
+    has_clients_key,
+    held,
+    key_for_caller,
+    key_of_kind,
+    leave_kind,
+    note_kind,
+    report,
+    under_first_account,
+    under_given_key,
+)
 from .review import Review
 from .rules import under_own_rules
 from .start_report import before_start, owes_report, reporting
@@ -100,10 +110,12 @@ async def _answer(turn: CellTurn) -> bytes:
         return turn.reply(await described if inspect.isawaitable(described) else described)
     spec, terms = await _declaration(turn, instance)
     once.check_key(envelope.idempotency_key)
-    if turn.envelope.labels and not hasattr(type(instance), "_passes_on"):
+    if (turn.envelope.labels or envelope.idempotency_key) and not hasattr(type(instance), "_passes_on"):
         if GIVEN_KEY in turn.labels:
             once.check_key(turn.labels[GIVEN_KEY])
             turn.envelope = await under_given_key(turn, spec)
+        if not envelope.chain:
+            turn.envelope = await under_first_account(turn, spec)
         if _cancels(turn):
             return await _cancel(turn, instance, spec, terms)
     envelope = turn.envelope
@@ -210,9 +222,9 @@ async def _begin(
     """Make one attempt at the capability, within the log of what earlier attempts have done (`acts.py`)."""
     turn.running, turn.has_entered = terms, True
     if terms.acts_once and not terms.recorded_as:  # A purchase has no effect by which a claim could count it.
-        if not (turn.review and turn.review.answer):
-            await hold(turn, turn.envelope.capability)
-        await note_act(turn)
+        is_recorded = turn.review and turn.review.answer
+        async with held(turn, turn.envelope.capability, turn.idempotency_key, {Fact.KEYED: is_recorded}):
+            await note_act(turn)
     if turn.activation.logging:
         await _load_acts(turn)
     try:
@@ -223,6 +235,7 @@ async def _begin(
         await _bind_clients_key(turn, spec)
         answer = await _attempt(turn, instance, spec, terms, sent)
         await leave_kind(turn, key_for_caller(turn))
+        report(turn)
         if (acts := turn.acts) is None:
             return answer
         # An effect whose outcome is recorded does not run again, and so comes to none of its acts.

@@ -28,7 +28,6 @@ from ...errors import (
 from .. import codec
 from ..backoff import Backoff
 from ..durable.arguments import digest_of
-from ..durable.keyless import business_text
 from ..guard.approval import in_durable_work
 from ..guard.conversations import conversation_owner
 from ..guard.question import decode_answers
@@ -36,11 +35,12 @@ from ..ports import Claim, Details, EffectGrant, LeaveClaim, TakeClaim
 from ..state import business_keys, effect_table
 from ..state.business_keys import State
 from ..state.effect_table import Record, Step
+from ..state.repeat_table import business_text, id_of
 from ..state.shared_keys import BUSINESS, business_key
 from ..terms import Terms
 from ..transcripts.transcript import id_of_work
 from ..waits import WAITS, arguments_digest, cancelled
-from .acts import id_of, ids_as_twin, work_of
+from .acts import ids_as_twin, work_of
 from .claimed_acts import change, is_within
 from .client_call import LABEL
 from .turn import CellTurn

@@ -16,9 +16,10 @@ from ..terms import Function, Terms
 from . import once
 from .claimed_acts import LABEL, note_act
 from .own_effect import of_call
+from .repeats import report
 from .review import Review
 from .start_report import before_start
-from .turn import REPLAYED, CellTurn
+from .turn import CellTurn
 
 if TYPE_CHECKING:
     from ...agent import Capability
@@ -47,8 +48,7 @@ async def once_per(
             async def recorded() -> bytes:
                 if taken.refusal is not None:
                     raise taken.refusal
-                if turn.envelope.chain and business_parts(taken.key)[1] not in request.works:
-                    turn.tell_caller(REPLAYED + turn.envelope.capability)
+                report(turn, is_replayed=business_parts(taken.key)[1] not in request.works)
                 return turn.reply(as_reply(codec.decode_exact(record.result)))
 
             # A rule that denies the call still does, and then tells nothing of the key. No approval or sum is used.

@@ -49,14 +49,14 @@ from ..ports import EffectRequest
 from ..state import effect_table
 from ..state.doubt import Doubt, report
 from ..state.effect_table import ENDINGS, Decision, Outcome, Record, State, Step
+from ..state.repeat_table import id_of
 from ..state.shared_keys import BUSINESS
 from ..transcripts import typed_values
 from ..unknown_outcome import UNKNOWN, leaves_unknown, was_never_sent
 from ..waits import WAITS
-from .acts import id_of
 from .effect_doubts import approvers_of, doubt_of, other_arguments
-from .effect_keys import keyed_effect
 from .effect_ledger import count, find, request_of_call, sharing
+from .repeats import keyed_effect
 from .rules import capability_of, judge_effect
 from .turn import CURRENT, CellTurn, NoteRaised, person_detail
 
@@ -202,11 +202,9 @@ class OwnEffect:
         record, raised = await self._find(begins=True)
         if record.state is not State.NEW or raised is None:
             return record
-        if effect_table.decide(raised, self._request, self._idempotent).step is Step.ACT:
-            return record
-        # The new try's intent is the place for a person's verdict on the raised one. After "not happened", the effect may act.
-        asked = f"asked {self._key}"
-        if await count(self._turn, asked, 0):
+        asked = effect_table.ASKED + self._key
+        was_asked = bool(await count(self._turn, asked, 0))
+        if effect_table.decide(raised, self._request, self._idempotent, was_asked).step is Step.ACT:
             return record
         await count(self._turn, asked, 1)
         return raised

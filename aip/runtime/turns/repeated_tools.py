@@ -1,19 +1,11 @@
-"""Decides whether to rerun a framework's tool whose earlier call has no recorded outcome (W24).
+"""Runs a framework's tool between the audit entries of an effect, and carries out the verdict on a repeat of it (W24).
 
-The earlier call may have had side effects. The plan's list `repeat_framework_tools` names the tools that are safe to repeat:
-
-    listed in `repeat_framework_tools`    result
-    yes                                   the tool runs again, with the audit entry `tool.repeated`
-    no                                    the call is an effect in doubt, until a person confirms whether it has happened
-
-If the plan omits the list, it is empty. A tool that raised also counts as having no outcome.
+A call without a recorded outcome may have had side effects, and so may one that has raised. `state/repeat_table.py` lets it run
+again only if the plan's `repeat_framework_tools` lists the tool.
 
 User code may also execute a model's tool call itself, outside the framework. AIP cannot skip such a call, so the work stops if
 the call has already happened. Rules would not count a repeat of such a call. So if a rule keeps a running total for the tool,
 the call is never repeated, whatever the plan says.
-
-Non-durable work does not record its tool calls. If an earlier attempt began any unlisted tool, a retry stops before it runs an
-unlisted tool.
 """
 
 from __future__ import annotations
@@ -22,10 +14,8 @@ import asyncio
 import functools
 import json
 import logging
-import re
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from fnmatch import fnmatchcase
 from typing import Any
 
 from ...base.ids import TOOLS_ONCE_PER, capability_name
@@ -35,22 +25,18 @@ from .. import codec
 from ..agent_error import agent_error
 from ..durable.step_request import Repeat, StepRequest
 from ..envelope import OWN
-from ..ports import EffectRequest
-from ..state import effect_table
+from ..state import repeat_table
 from ..state.effect_table import ENDINGS, Outcome
-from ..transcripts.transcript import StepsDiverged
+from ..state.repeat_table import REPEATABLE_TOOLS, Fact, Mark, Verdict, unlisted
 from .claimed_acts import counted as in_claims
-from .declared_kind import note_kind
 from .effect_doubts import consult, new_doubt
-from .effect_ledger import find
 from .own_effect import about, fenced, has_failed
+from .repeats import note_kind, take
 from .turn import CellTurn, person_detail
 
-KEY = "repeat_framework_tools"
 REPEATED = "tool.repeated"
 # The key in `EffectInDoubt.details` for the tools that may not rerun until a person decides.
 HELD_TOOLS = "tools"
-BEGUN = "aip.tools"  # The beginning of the key that is claimed when non-durable work starts running tools.
 # The tool result for the model if a person confirms that a call happened, but supplies no result.
 HAPPENED = "done"
 # How long a tool's result waits for a database to commit its audit entry. The result is lost in an outage unless its step is
@@ -64,14 +50,13 @@ async def result_on_record(turn: CellTurn, asked: StepRequest, repeat: Repeat) -
     cell, held = turn.cell, unlisted(repeat.tools, turn.repeated_tools)
     counted = [] if asked.kind == "call" else _counted(turn, repeat.tools)
     held += [tool for tool in counted if tool not in held]
-    if not held:
+    _check_not_stopped(held, counted, repeat.has_happened)
+    if repeat_table.judge(repeat_table.Repeat.CUT_OFF_TOOL, {Fact.DECLARED: not held}) is Verdict.ACT:
         detail = {"tools": list(repeat.tools), "id": turn.envelope.id, "run": turn.run}
         tenant = {"tenant": turn.envelope.tenant} if turn.envelope.tenant else {}
         cell.audit.note(REPEATED, turn.agent, {**detail, **tenant, **person_detail(turn.envelope)})
         return None
-    if repeat.has_happened:
-        raise _would_repeat(held, counted)
-    why = "a rule keeps a sum of it" if counted else f"the plan's `{KEY}` does not have it"
+    why = "a rule keeps a sum of it" if counted else f"the plan's `{REPEATABLE_TOOLS}` does not have it"
     name, approval = ", ".join(held), asked.terms and asked.terms.approval
     doubt = new_doubt(
         turn,
@@ -87,8 +72,7 @@ async def result_on_record(turn: CellTurn, asked: StepRequest, repeat: Repeat) -
     except EffectInDoubt as error:
         error.details[HELD_TOOLS] = held
         raise
-    if record is not None and asked.kind != "call":
-        raise _would_repeat(held, counted)
+    _check_not_stopped(held, counted, record is not None and asked.kind != "call")
     return None if record is None else as_text(codec.decode(record.result))
 
 
@@ -150,30 +134,27 @@ async def check_first_attempt(turn: CellTurn, tool: str) -> None:
 
     That is the case if an earlier attempt began any non-repeatable tool.
     """
-    if (
-        turn.recording is not None
-        or not turn.envelope.idempotency_key
-        or not unlisted([tool], turn.repeated_tools)
-    ):
+    facts = {Fact.DECLARED: not unlisted([tool], turn.repeated_tools)}
+    if turn.recording is not None or not turn.envelope.idempotency_key:
+        return
+    error = repeat_table.stop(
+        repeat_table.Repeat.UNRECORDED_TOOL, facts, name=tool, capability=turn.envelope.capability
+    )
+    if error is None:
         return
     if turn.keys.has_begun_tools is None:  # Concurrent tools share one check.
         turn.keys.has_begun_tools = turn.cell.tasks.start(_note_tools(turn))
     if isinstance(had_begun := await shield(turn.keys.has_begun_tools), AIPError):
         raise had_begun
     if had_begun:
-        raise StepsDiverged(
-            f"an earlier attempt has run tools, and {turn.envelope.capability} is not durable, so {tool} might act twice",
-            hint=f"give the capability `durable=True`, or add the tools that may be repeated to `{KEY}` in the plan; "
-            "`aip messages retry --fresh` or `aip retry --fresh` starts the work anew",
-        )
+        raise error
 
 
 async def _note_tools(turn: CellTurn) -> bool | AIPError:
     """Record in the effect ledger that this work is starting its tools. Return whether an earlier attempt already did."""
-    own = EffectRequest(person=turn.cell.new_id())
+    own = Mark(turn.cell.new_id())
     try:
-        standing = await find(turn, f"{BEGUN}:{turn.idempotency_key}", effect_table.claim(own), syncs=True)
-        return effect_table.claimant(standing) != own.person
+        return await take(turn, f"aip.tools:{turn.idempotency_key}", own, syncs=True) != own
     except AIPError as error:
         return error
 
@@ -209,25 +190,11 @@ def _warn_of_missing_tool(name: str, names: str) -> None:
     )
 
 
-def unlisted(tools: Sequence[str], patterns: Sequence[str]) -> list[str]:
-    """Return the `tools` that match none of the `patterns` of repeatable tools."""
-    return [tool for tool in tools if not _matches(tool, patterns)]
-
-
 def _counted(turn: CellTurn, tools: Sequence[str]) -> list[str]:
     judge = turn.cell.guard.judge
     return [
         tool for tool in tools if judge and judge.counts(turn.envelope, turn.agent, capability_name(tool))
     ]
-
-
-def _matches(tool: str, patterns: Sequence[str]) -> bool:
-    """Return whether a tool's name matches any pattern, ignoring case and punctuation."""
-    return any(fnmatchcase(_plain(tool), _plain(pattern)) for pattern in patterns)
-
-
-def _plain(name: str) -> str:
-    return re.sub(r"[^\w*]|_", "", name).lower()
 
 
 def as_text(result: Any) -> str:
@@ -236,10 +203,11 @@ def as_text(result: Any) -> str:
     return result if isinstance(result, str) else json.dumps(codec.as_json(result), ensure_ascii=False)
 
 
-def _would_repeat(tools: Sequence[str], counted: Sequence[str]) -> StepsDiverged:
-    advice = f"if a repeat is harmless, add the tool to `{KEY}` in the plan, and retry the work"
+def _check_not_stopped(held: Sequence[str], counted: Sequence[str], has_happened: bool) -> None:
+    advice = f"if a repeat is harmless, add the tool to `{REPEATABLE_TOOLS}` in the plan, and retry the work"
     advice = f"a rule keeps a sum of {', '.join(counted)}, which a repeat would pass" if counted else advice
-    return StepsDiverged(
-        f"the code has carried out {', '.join(tools)} by itself in an earlier attempt, and would do that again",
-        hint=f"carry out each call in a `ctx.effect` or `ctx.step` with the tool's name; {advice}",
-    )
+    facts = {Fact.DECLARED: not held, Fact.HAPPENED: has_happened}
+    if error := repeat_table.stop(
+        repeat_table.Repeat.CUT_OFF_TOOL, facts, name=", ".join(held), advice=advice
+    ):
+        raise error

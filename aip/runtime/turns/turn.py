@@ -72,9 +72,7 @@ TURNS.append(CURRENT)
 # A call with this message label must have no effects (W2). A replay adds the label to a new, unrecorded call while some
 # recorded side effects have not been replayed yet.
 DIVERGED = "aip.diverged"
-REPLAYED = (
-    "aip.replayed "  # A callee's report begins so if the record of a business key has answered the call.
-)
+REPORT = "aip.follows "  # The beginning of a callee's report of its effects (`repeats.py`).
 _NONE: frozenset[str] = frozenset()
 _log = logging.getLogger("aip.agent")  # This is the logger of `ctx.log`.
 
@@ -212,9 +210,7 @@ class CellTurn:
         self.may_record_call = not envelope.chain  # False once `before_call` has nothing left to do.
         # A built-in agent's turn has this from its plan (`planned_tools.py`).
         self.planned_tools: PlannedTools | None = None
-        self.has_noted_kind = (
-            False  # True once the ledger knows how this work is declared (`declared_kind.py`).
-        )
+        self.has_noted_kind = False  # True once the ledger knows how this work is declared (`repeats.py`).
         self.has_failed = False  # True once a capability that is not durable has ended in an error or a wait.
         self.business_key = (
             ""  # The marked key whose claim this call holds, if it has `once_per` (`once.py`).
@@ -502,9 +498,10 @@ class CellTurn:
         return codec.encode(1)
 
     def hear(self, fraction: float | None, text: str) -> None:
-        """Take a callee's progress report, which may say that other work has made its result (`second_update.py`)."""
-        if text.startswith(REPLAYED):
-            self.keys.shared_acts = (*{*self.keys.shared_acts, (text.removeprefix(REPLAYED), "", "")},)
+        """Take a callee's progress report, which may tell of its effects."""
+        if text.startswith(REPORT):
+            call, _, line = text.partition("=")
+            self.keys.reports.setdefault(call, []).append(line)
 
     def tell_caller(self, text: str) -> None:
         self.cell.router.send(self.envelope.origin, ProgressUpdate(self.envelope.id, None, text))

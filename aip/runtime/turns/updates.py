@@ -1,7 +1,7 @@
 """Stores a `ctx.update` of work that records no steps, in one commit.
 
 The commit has the new state, the update's entries in the logs of the work and of its callers (`acts.py`), and the work's kind
-(`declared_kind.py`). A crash keeps all of it or nothing, so the checkpoint needs no copy of the result.
+(`repeats.py`). A crash keeps all of it or nothing, so the checkpoint needs no copy of the result.
 
 The state in memory must agree with the log. So a commit is not cancelled with its turn, and is repeated until its outcome is
 known. The agent's next update waits for that.
@@ -23,8 +23,7 @@ from .activation import State
 from .acts import Acts, logs_of_callers, plain_acts_of
 from .claimed_acts import counted
 from .client_call import before_act
-from .declared_kind import key_for_caller
-from .second_update import before_update
+from .repeats import before_update, key_for_caller
 from .turn import CellTurn
 
 AGAIN_S = 1.0  # The pause before a commit with an unknown outcome is repeated.
@@ -48,7 +47,7 @@ async def update(
     if acts and asked:
         await acts.admit(asked)
         if id in acts.earlier.results:
-            turn.keys.shared_acts = ()
+            turn.keys.followed = ()
             await acts.write()
             return codec.decode(acts.earlier.results[id])
         if id not in acts.earlier.made:

@@ -1,0 +1,541 @@
+"""Takes a turn's acts through `state/repeat_table.py`, which explains keys and repeats, and decides.
+
+This module asks the ledger for marks, and carries out the verdicts. What a turn knows of repeats travels with its calls and
+messages in the labels `CARRIED`, and comes back from a callee as a report. So the acting agent may be many calls away.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager, suppress
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from ...base.ids import ONCE, levels_below, sender_of
+from ...errors import AIPError, ApprovalNeeded, EffectFailed, EffectInDoubt, Refused
+from ...migrations.client_keys import UNLOGGED, is_of_earlier_release, key_of_method_call
+from .. import codec
+from ..agent_error import may_have_acted
+from ..durable.arguments import digest_of
+from ..envelope import Envelope, Kind
+from ..executor import ADMIT_EFFECT
+from ..guard import approval
+from ..guard.credential import is_local
+from ..new_message import ANSWER, GIVEN_KEY
+from ..ports import ANY_REQUEST
+from ..state import effect_table, repeat_table
+from ..state.act_log import log_key
+from ..state.effect_table import Record, Step
+from ..state.repeat_table import (
+    DURABLE,
+    EFFECT,
+    KEYLESS,
+    ONCE_PER,
+    Fact,
+    Followed,
+    Mark,
+    Occasion,
+    Placed,
+    Repeat,
+    Verdict,
+    id_of,
+    judge,
+    kind_of,
+    stop,
+)
+from ..state.shared_keys import IN_PROJECT
+from ..terms import Approval, Terms
+from ..transcripts.transcript import party
+from ..unknown_outcome import UNKNOWN
+from ..waits import WAITS
+from . import once
+from .acts import Acts, acting, acts_of, ids_as_twin, is_repeated_by_caller, work_of
+from .effect_doubts import consult, doubt_of
+from .effect_ledger import count, find, request_of_call, sharing
+from .rules import capability_of
+from .turn import REPORT, CellTurn
+
+if TYPE_CHECKING:
+    from ...agent import Capability
+
+OCCASIONS = "aip:occasion"  # The occasions of the calls that have led here, in JSON.
+FOLLOWS = "aip:follows"  # The `Followed` acts that the callers have made since their last update, in JSON.
+TEAM = "aip:team"  # The turn of the outermost model, while only models have called each other.
+SHARED_CALL = (
+    "aip:shared-call"  # Other work can have the key of this call, so its caller asks if it has had an effect.
+)
+CARRIED = (OCCASIONS, FOLLOWS, ANSWER)
+CARRIED_MAX = 16  # How many of the latest occasions and followed acts count, since each costs a request.
+FIRST_CALLERS_MAX = 256  # For how many effects an activation remembers the caller.
+BEGUN = " begun"  # The end of the key of a mark that is left before acting.
+QUESTION = (
+    "This repeats an act of the same turn, an earlier answer or a graph's node. Is it meant to happen again?"
+)
+APPROVERS = ("role:operator",)  # The same default as for a rule that names no approvers.
+
+
+async def take(turn: CellTurn, key: str, own: Mark, *, syncs: bool = False) -> Mark | None:
+    """Return the mark `key`, which becomes `own` if nobody holds it. None stands for a mark that was erased."""
+    return repeat_table.mark_in(await find(turn, key, msgspec.msgpack.encode(own), syncs=syncs))
+
+
+def _in_label[T](envelope: Envelope, name: str, kind: type[T]) -> list[T]:
+    text = next((value for label, value in envelope.labels if label == name), "")
+    return msgspec.json.decode(text, type=list[kind]) if text else []  # type: ignore[valid-type]
+
+
+def _as_label(items: Sequence[Any]) -> str:
+    return msgspec.json.encode([*dict.fromkeys(items)][-CARRIED_MAX:]).decode() if items else ""
+
+
+# The key of a turn ------------------------------------------------------------------------------------------------------
+
+
+def has_clients_key(turn: CellTurn) -> bool:
+    """Return whether a client has chosen the key of the turn's work, and not an agent, a run or the broker."""
+    envelope = turn.envelope
+    if not envelope.idempotency_key or envelope.chain or "attempt" in (labels := turn.labels):
+        return False
+    return labels.get("message") != envelope.idempotency_key
+
+
+def _account(turn: CellTurn) -> str:
+    """Return the account of the platform's machine for which the turn works, or "" if it works for anybody else."""
+    envelope = turn.envelope
+    return turn.cell.services.acting_for(envelope) if is_local(envelope.credential, envelope.tenant) else ""
+
+
+async def under_given_key(turn: CellTurn, spec: Capability | None) -> Envelope:
+    """Return the turn's durable message under the idempotency key that its sender has chosen, which a call may have had too.
+
+    A message is otherwise handled under its id.
+    """
+    envelope, labels = turn.envelope, turn.labels
+    key, sender = labels[GIVEN_KEY], labels.get("sender", "")
+    envelope = approval.with_label(envelope, GIVEN_KEY, "")
+    # A capability that cannot act needs no such key, unless an earlier declaration of it has acted.
+    has_acted = any(name.startswith(f"{envelope.capability} ") for name in turn.activation.logging)
+    if spec is not None and spec.context_parameter is None and not (spec.terms.effect or has_acted):
+        return envelope
+    own = Mark(repeat_table.sender_digest(sender), account=_account(turn))
+    first = await take(turn, f"aip.sender:{key}", own, syncs=True) if sender.startswith("client/") else None
+    if first and first.holder != own.holder:
+        # The mark of an earlier release names no account, but that of the platform's owner is known by its digest.
+        owner = turn.cell.services.credentials.owner if own.account else ""
+        is_of_owner = first.holder == repeat_table.sender_digest(sender_of(owner))
+        if (
+            judge(Repeat.SECOND_SENDER, {Fact.LOCAL: own.account and (first.account or is_of_owner)})
+            is Verdict.APART
+        ):
+            return envelope
+    return msgspec.structs.replace(envelope, idempotency_key=key)
+
+
+async def under_first_account(turn: CellTurn, spec: Capability | None) -> Envelope:
+    """Return a local client's request on behalf of the account that has used its key first, since work is known by its person."""
+    envelope = turn.envelope
+    has_records = spec is None or (spec.context_parameter is not None and not spec.terms.effect)
+    if not (has_records and has_clients_key(turn) and (account := _account(turn))):
+        return envelope
+    first = await take(turn, f"aip.account:{envelope.idempotency_key}", Mark(account=account))
+    if first is None or first.account == account:
+        return envelope
+    credential = turn.cell.services.credentials.of_account(envelope, first.account, turn.cell.clock())
+    return msgspec.structs.replace(envelope, credential=credential)
+
+
+# The key of an effect ---------------------------------------------------------------------------------------------------
+
+
+@asynccontextmanager
+async def keyed_effect(
+    turn: CellTurn,
+    name: str,
+    key: str | None,
+    arguments: Callable[[], bytes] = bytes,
+    only_reads: bool = False,
+) -> AsyncIterator[str | None]:
+    """Enclose an effect, and yield its key in the ledger. Raises `StepsDiverged` if the turn may not perform it.
+
+    A key from `ctx.once` is claimed first. `arguments` gives the digest of the effect's arguments, unless they are the call's.
+    """
+    request = once.of_effect(turn, name, key, arguments()) if key and key.startswith(ONCE) else None
+    if request is None:
+        once.check_key(key or "")
+    if request is None or (key := await _key_instead(turn, name, request)):
+        async with _recorded_as(turn, name, key) as own_key:
+            facts = {
+                Fact.DECLARED: only_reads or capability_of(turn)[1].may_repeat,
+                Fact.KEYED: request or turn.whole.business_key,
+            }
+            async with held(turn, name, own_key or turn.idempotency_key, facts, arguments):
+                yield own_key
+        return
+    turn.check_in_order()
+    async with once.claimed(turn, request) as taken:
+        if taken.refusal is not None:
+            raise taken.refusal
+        async with _recorded_as(turn, name, taken.key) as own_key:
+            yield own_key
+
+
+async def _key_instead(turn: CellTurn, name: str, request: once.Request) -> str:
+    """Return the idempotency key under which an effect with `ctx.once` runs without a claim, or "" if it needs one.
+
+    The capability's own `once_per` may cover it. Or earlier code has begun it, under a key that was made of the same value.
+    """
+    if turn.whole.business_key.startswith((f"{request.key} ", f"{request.key}#")):
+        return f"{turn.idempotency_key}:{request.key}"
+    for older in repeat_table.keys_before_once(turn.idempotency_key, request.value):
+        if await _has_record(turn, name, older):
+            return older
+    return ""
+
+
+async def _has_record(turn: CellTurn, name: str, key: str) -> bool:
+    return (await find(turn, f"{name}:{key}{await sharing(turn, key)}")).status != "go"
+
+
+@asynccontextmanager
+async def _recorded_as(turn: CellTurn, name: str, key: str | None) -> AsyncIterator[str | None]:
+    is_keyless = repeat_table.is_derived(turn.idempotency_key, (key or "").rpartition("#")[0] or key or "")
+    await turn.stand_for_twin(turn.agent)
+    if placed := Placed.of(name, key):
+        # The running capability may itself be an effect of this name. It then has number 1, and the effects inside it start at 2.
+        number = placed.number + (name == turn.envelope.capability and capability_of(turn)[1].effect)
+        key = placed.key(await count(turn, placed.counter, 0) or await count(turn, placed.counter, number))
+    turn.check_may_act(name, key or turn.idempotency_key)
+    if KEYLESS in turn.idempotency_key and (is_keyless or not key):
+        _check_second_caller(turn, name, key or turn.idempotency_key)
+    async with acting(turn, id_of(name, key) if key else "", f"effect {name}", is_logged=is_keyless):
+        await note_kind(turn)
+        yield key
+
+
+def _check_second_caller(turn: CellTurn, name: str, key: str) -> None:
+    """One effect for two callers is right for a client that fails over, and wrong for one that has meant two payments."""
+    callers = turn.activation.first_callers = turn.activation.first_callers or {}
+    caller = " > ".join(map(party, turn.envelope.chain))
+    first = callers.setdefault(hash((name, key)), caller)
+    if first != caller and (error := stop(Repeat.SECOND_CALLER, name=name, first=first, second=caller)):
+        raise error
+    if len(callers) > FIRST_CALLERS_MAX:
+        del callers[next(iter(callers))]
+
+
+# Occasions --------------------------------------------------------------------------------------------------------------
+
+
+def _answer_of(turn: CellTurn) -> str:
+    """Return the label `ANSWER`, or "" inside an effect or a tool, which has been judged as a whole and cannot wait."""
+    keys = turn.keys
+    is_inside = keys.effects_begun and (ADMIT_EFFECT.get() or capability_of(turn)[1].effect)
+    is_inside = is_inside or repeat_table.unlisted(keys.functions, turn.repeated_tools)
+    return "" if is_inside else turn.labels.get(ANSWER, "")
+
+
+def _arguments_of(payload: bytes) -> bytes:
+    return digest_of(codec.decode(codec.identity(payload)))
+
+
+def with_labels(turn: CellTurn, call: Envelope, is_tool: bool = False) -> Envelope:
+    """Return a call of `turn` with what its callee must know of repeats. `is_tool` says that it runs a framework's tool."""
+    if not (key := call.idempotency_key):
+        return call
+    name, known = call.capability, turn.labels
+    labels = {TEAM: "", ANSWER: _answer_of(turn) if ANSWER in known else ""}
+    occasions = _in_label(call, OCCASIONS, Occasion)
+    if tasks := turn.keys.graph_tasks():
+        occasions += repeat_table.in_node(turn.idempotency_key, tasks, name, _arguments_of(call.payload))
+    if is_tool or call.for_model or levels_below(call.recipient) is not None:
+        act = repeat_table.callee_in_turn(turn.agent, call.recipient, name), name, _arguments_of(call.payload)
+        team = labels[TEAM] = known.get(TEAM) or id_of(turn.run, party(turn.agent), _work_under_key(turn))
+        occasions += repeat_table.in_turn(turn.idempotency_key, team, key, *act)
+        occasions += repeat_table.in_answer(known.get(ANSWER, ""), *act)
+    # A callee's update happens once for its key, so under a shared key it cannot count twice.
+    is_shared = repeat_table.is_shared(turn.idempotency_key, key)
+    labels |= {OCCASIONS: _as_label(occasions), FOLLOWS: "" if is_shared else _as_label(_followed(turn))}
+    for label, value in (labels | {SHARED_CALL: "1"} if is_shared else labels).items():
+        call = call if known.get(label, "") == value else approval.with_label(call, label, value)
+    return call
+
+
+def carried(turn: CellTurn) -> tuple[tuple[str, str], ...]:
+    """Return the labels about repeats for a tell or a durable message that `turn` sends as new work."""
+    labels = {**turn.labels, FOLLOWS: _as_label(_followed(turn))}
+    return tuple((name, labels[name]) for name in CARRIED if labels.get(name))
+
+
+def _occasions(turn: CellTurn, name: str, arguments: Callable[[], bytes] | None) -> list[Occasion]:
+    """Return the occasions that an effect has beyond those of its call."""
+    if arguments is None:
+        return []
+    envelope, tasks = turn.envelope, turn.keys.graph_tasks()
+    occasions = repeat_table.in_node(turn.idempotency_key, tasks, name, arguments()) if tasks else []
+    # A tool that is one effect has the occasion of its call.
+    if (answer := _answer_of(turn)) and ((digest := arguments()) or not envelope.for_model):
+        agent = repeat_table.whom(turn.agent)
+        occasions += repeat_table.in_answer(answer, agent, name, digest or _arguments_of(envelope.payload))
+    return occasions
+
+
+@asynccontextmanager
+async def held(
+    turn: CellTurn, name: str, key: str, facts: dict[Fact, Any], arguments: Callable[[], bytes] | None = None
+) -> AsyncIterator[None]:
+    """Enclose an act, but raise `ApprovalNeeded` if it is a repeat that nobody has approved. Only an effect has `arguments`."""
+    of_call, taken = _in_label(turn.envelope, OCCASIONS, Occasion), dict[str, int]()
+    if judge(Repeat.OCCASION, facts) is Verdict.HOLD and (
+        occasions := of_call + _occasions(turn, name, arguments)
+    ):
+        is_recorded = arguments and await _has_record(turn, name, key)
+        occasions = occasions if judge(Repeat.OCCASION, {Fact.KEYED: is_recorded}) is Verdict.HOLD else []
+        if repeated := [other for other in occasions if not await _is_first(turn, other, name, key, taken)]:
+            _demand(turn, name, repeated, repeated[0] in of_call)
+    try:
+        yield
+    except Exception as error:
+        # An effect waits for an approval before its action. A tool may have acted before it waits.
+        if _has_not_acted(error) or (arguments and isinstance(error, ApprovalNeeded)):
+            for counter, number in taken.items():
+                await count(turn, counter, number + 1)
+        raise
+
+
+async def _is_first(turn: CellTurn, occasion: Occasion, name: str, key: str, taken: dict[str, int]) -> bool:
+    """Ask for the mark of an occasion, and add its counter to `taken` if this act may give it up."""
+    own, counter = Mark(occasion.own, id_of(key)), occasion.counter(name)
+    place = IN_PROJECT if occasion.is_of_project else await sharing(turn, "")
+    number = await count(turn, counter + place, 0)
+    first = await take(turn, f"{counter}#{number}{place}", own)
+    is_first = first is not None and first.holder == own.holder
+    if first and is_first and first.act in (own.act, ""):  # The mark of an earlier release names no act.
+        taken[counter + place] = number
+    return is_first
+
+
+def _demand(turn: CellTurn, name: str, repeated: Sequence[Occasion], is_of_call: bool) -> None:
+    """One approval covers all acts of an occasion, since an effect cannot wait for another that it contains."""
+    call, marks = turn.envelope, [occasion.digest[: approval.DIGEST_CHARS] for occasion in repeated]
+    mark = next(filter(approval.Grants.of(call).approvers, marks), "")
+    if judge(Repeat.OCCASION, {Fact.APPROVED: mark}) is Verdict.HOLD:
+        spec, terms = capability_of(turn)
+        # The arguments of any other turn may be a conversation's prompt, which an approver must not see.
+        is_shown = is_of_call or terms.effect
+        given = codec.decode(call.payload) if is_shown else {}
+        approval.demand(
+            Approval(*(terms.approval.approvers if terms.approval else APPROVERS), question=QUESTION),
+            call if is_shown else msgspec.structs.replace(call, capability=name),
+            spec.with_defaults(given) if spec and is_shown else given,
+            None,
+            mark=marks[0],
+        )
+    if turn.review is not None:
+        turn.review.note_used(mark)
+
+
+def _has_not_acted(error: Exception) -> bool:
+    """pydantic-ai's `ModelRetry` does not count, since it also stands for the error of an MCP tool."""
+    is_certain = (
+        isinstance(error, EffectFailed | Refused) or getattr(error, "details", {}).get(UNKNOWN) is False
+    )
+    return is_certain and not isinstance(error, WAITS) and not may_have_acted(error)
+
+
+# Updates that follow an effect ------------------------------------------------------------------------------------------
+
+
+def only_reads(request: Any) -> bool:
+    """Return whether a request to a connector changes nothing."""
+    return isinstance(request, dict) and "url" in request and request.get("method", "GET") in ("GET", "HEAD")
+
+
+def _followed(turn: CellTurn) -> list[Followed]:
+    """Return what the next update of the turn or a callee follows. Work with a business key happens once as a whole."""
+    if judge(Repeat.SECOND_UPDATE, {Fact.KEYED: turn.whole.business_key}) is Verdict.ACT:
+        return []
+    return [*_in_label(turn.envelope, FOLLOWS, Followed), *turn.keys.followed]
+
+
+def _follow(turn: CellTurn, act: Followed) -> None:
+    act = act._replace(capability=turn.envelope.capability)
+    turn.keys.followed = tuple(dict.fromkeys((*turn.keys.followed, act)))[-CARRIED_MAX:]
+
+
+async def note_effect(turn: CellTurn, name: str, key: str | None, callee: str = "") -> None:
+    """Remember an effect that has succeeded, or a callee's, if other work can have its key."""
+    turn.keys.has_effect, turn = True, turn.whole
+    if key and repeat_table.is_shared(turn.idempotency_key, key):
+        marks = repeat_table.followed_marks(
+            callee or turn.agent, name, key, await sharing(turn, key), bool(callee)
+        )
+        _follow(turn, Followed(name, "", (work_of(turn), *ids_as_twin(turn, turn.sent)), *marks))
+
+
+async def note_call(turn: CellTurn, name: str, key: str, callee: str) -> None:
+    """Take the report of a call that has succeeded. The work's log keeps it, since a replay does not make the call again."""
+    if not key or not (turn.keys.reports or turn.whole.acts):
+        return
+    id, acts = REPORT + id_of(name, key), acts_of(turn)
+    logged = acts.earlier.results.get(id, b"") if acts else b""
+    lines = "\n".join(turn.keys.reports.pop(id, ())).encode() or logged
+    if acts and lines != logged:
+        await acts.keep(id, lines)
+    for line in lines.splitlines():
+        if (act := msgspec.json.decode(line, type=Followed | None)) is None:
+            await note_effect(turn, name, key, callee)
+        else:
+            _follow(turn, act._replace(older_mark=""))
+
+
+def report(turn: CellTurn, *, is_replayed: bool = False) -> None:
+    """Tell the calling agent what its next update follows. `is_replayed` says that other work has made this call's result.
+
+    Each act has a line of its own, since a service cuts long reports. None stands for the call itself, if it has had an effect.
+    """
+    call, terms = turn.envelope, turn.running
+    if not (call.chain and call.idempotency_key and call.kind == Kind.CALL):
+        return
+    keys, name = turn.keys, call.capability
+    acts: list[Followed | None] = (
+        [Followed(name)] if is_replayed else [] if turn.business_key else [*keys.followed]
+    )
+    if (keys.has_effect or keys.effects_begun or (terms and terms.acts_once)) and SHARED_CALL in turn.labels:
+        acts.append(None)
+    for act in acts:
+        turn.tell_caller(f"{REPORT}{id_of(name, call.idempotency_key)}={msgspec.json.encode(act).decode()}")
+
+
+async def before_update(turn: CellTurn, update: str) -> None:
+    """Take the marks of the effects and calls that a new update follows, and refuse it if other work holds one."""
+    for act in _followed(turn):
+        has_older = act.older_mark and act in turn.keys.followed
+        first = repeat_table.mark_in(await find(turn, act.older_mark)) if has_older else None
+        first = first or (await take(turn, act.mark, Mark(act.works[0])) if act.mark else Mark())
+        is_second = first is not None and first.holder not in act.works
+        if is_second and (
+            error := stop(Repeat.SECOND_UPDATE, update=update, name=act.name, capability=act.capability)
+        ):
+            raise turn.keys.broken(error)
+    turn.keys.followed = ()
+
+
+# Kinds of capabilities --------------------------------------------------------------------------------------------------
+#
+#     a mark is left                                                            and under another kind the work
+#     when an attempt has acted and waits or fails, or its caller repeats it    has happened
+#     before the first effect or durable call, since a crash may follow         may have happened
+#
+# An effect's own record serves as the second mark, so the agent needs only one for all calls of that capability. A mark's key
+# has the form of a log's, so the agent's `logging` lists the kind. Only a capability that has had another kind needs a look-up.
+
+
+async def note_kind(turn: CellTurn) -> None:
+    """Mark the turn's work before it acts. Raises `StepsDiverged` if its client's key is bound to other arguments (E13).
+
+    The act's own record follows in the same journal, so the mark needs no sync.
+    """
+    turn = turn.whole
+    if turn.has_noted_kind or (terms := turn.running) is None or not turn.envelope.idempotency_key:
+        return
+    name, activation = f"{turn.envelope.capability} {kind_of(terms)}", turn.activation
+    if ONCE_PER in name or not (terms.effect or terms.acts_once):
+        await _bind_key(turn, name)
+    elif terms.effect and name not in activation.logging:
+        await take(turn, log_key(name, BEGUN), Mark())
+        activation.logging = (*activation.logging, name)
+    turn.has_noted_kind = True
+
+
+async def _bind_key(turn: CellTurn, name: str) -> None:
+    if not ((is_clients := has_clients_key(turn)) or turn.is_authors or ONCE_PER in name):
+        return
+    request = request_of_call(turn) if is_clients else ANY_REQUEST
+    first = await take(turn, log_key(name, _work_under_key(turn) + BEGUN), Mark(request=request)) or Mark()
+    step = effect_table.decide(Record(effect_table.State.DONE, first.request), request).step
+    if step is Step.REFUSE and (error := stop(Repeat.OTHER_ARGUMENTS, name=turn.envelope.capability)):
+        raise error
+    if is_of_earlier_release(first.request) and (acts := _acts_without_log(turn)):
+        acts.earlier.unlogged = UNLOGGED
+
+
+def _work_under_key(turn: CellTurn) -> str:
+    """Return a name for the turn's work that is the same for all arguments under one key."""
+    item = turn.labels.get("attempt", "").rpartition(".")[0]
+    return id_of(item, turn.cell.services.acting_for(turn.envelope), turn.idempotency_key)
+
+
+async def check_method_call(turn: CellTurn, capability: str, payload: bytes) -> None:
+    """Let no keyless act follow if an earlier release has made this call of an own capability as a method."""
+    if acts := _acts_without_log(turn.whole):
+        key = key_of_method_call(turn.idempotency_key, capability, codec.decode(codec.identity(payload)))
+        if (await find(turn, key + await sharing(turn, turn.idempotency_key))).status != "go":
+            acts.earlier.unlogged = UNLOGGED
+
+
+def _acts_without_log(turn: CellTurn) -> Acts | None:
+    """Return the acts of a client's keyed call if nothing records them so far. The upgrade has held such a message."""
+    acts = acts_of(turn) if has_clients_key(turn) and "message" not in turn.labels else None
+    return acts if acts and not (acts.is_durable or acts.has_log or acts.is_used) else None
+
+
+async def check_kind(turn: CellTurn, terms: Terms) -> Record | None:
+    """Raise if an earlier attempt has acted as a kind of capability whose records this one cannot read.
+
+    Return the record of the whole work if it is known to have happened.
+    """
+    capability, own = turn.envelope.capability, kind_of(terms)
+    for kind in repeat_table.foreign_kinds(capability, own, turn.activation.logging):
+        name, key = f"{capability} {kind}", f"{capability}:{turn.idempotency_key}"
+        change = f"{capability} was declared {kind}, and would act again now that it is declared {own}"
+        has_acted = await _has_mark(turn, name, [work_of(turn), *ids_as_twin(turn, turn.sent)])
+        if kind == EFFECT:
+            key += await sharing(turn, turn.idempotency_key)
+            has_begun = effect_table.read(await find(turn, key)).request.is_call
+        else:
+            key += "~redeclared"
+            has_begun = await _has_mark(turn, name, [_work_under_key(turn) + BEGUN])
+        if not (has_acted or has_begun):
+            continue
+        if error := stop(Repeat.REDECLARED, {Fact.HAPPENED: has_acted}, change=change):
+            raise error
+        doubt = doubt_of(
+            turn, capability, key, f"it has begun when {change}", "", asked=request_of_call(turn)
+        )
+        try:
+            if record := await consult(turn, doubt, bool(await count(turn, effect_table.ASKED + key, 0))):
+                return record
+        except EffectInDoubt:
+            await count(turn, effect_table.ASKED + key, 1)
+            raise
+    return None
+
+
+async def _has_mark(turn: CellTurn, name: str, works: Sequence[str]) -> bool:
+    return any([(await find(turn, log_key(name, work))).status == "done" for work in works])
+
+
+def key_of_kind(turn: CellTurn, terms: Terms) -> str:
+    """Return the key of the counter that this attempt may have to leave, or "" if it has not acted."""
+    kind = kind_of(terms)
+    if kind == EFFECT or ONCE_PER in kind:
+        has_acted = turn.keys.effects_begun > 0
+    elif kind == DURABLE:
+        has_acted = getattr(turn.recorder, "has_acted", False)
+    else:
+        has_acted = turn.acts is not None and turn.acts.is_used
+    acts = acts_of(turn) if has_acted else None
+    return log_key(f"{turn.envelope.capability} {kind}", acts.work) if acts else ""
+
+
+def key_for_caller(turn: CellTurn) -> str:
+    """Return `key_of_kind` for an attempt that succeeds, or "" unless its caller repeats the call at each restart."""
+    return key_of_kind(turn, turn.running) if turn.running and is_repeated_by_caller(turn) else ""
+
+
+async def leave_kind(turn: CellTurn, key: str) -> None:
+    """Write the counter that `key_of_kind` has named, if any."""
+    if key and not (turn.acts and turn.acts.counter == key):
+        with suppress(AIPError):  # The attempt's own outcome matters more than a failure to write.
+            await count(turn, key, 1)

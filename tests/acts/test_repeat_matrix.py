@@ -1,0 +1,268 @@
+"""Each kind of tool is repeated in each place: by a team's members, and by regenerating over each chat protocol.
+
+The model ignores every note about earlier answers. A repeat waits for a person, and a new request acts at once.
+"""
+
+import itertools
+import sys
+import uuid
+from pathlib import Path
+from unittest.mock import patch
+
+import agents
+import pytest
+from fastapi import FastAPI
+from fastapi.testclient import TestClient
+from langchain.agents import create_agent
+from langchain_core.tools import tool
+from pydantic_ai import Agent as PydanticAgent
+
+sys.path.append(str(Path(__file__).parents[1] / "models"))
+from act_office import until
+from scripted_server import Say, scripted
+
+import aip
+from aip.adapters import current_context, langgraph, openai_agents, pydantic_ai
+
+paid: list[str] = []
+declined: set[str] = set()
+wordings = itertools.count()
+
+
+def pay(ref: str) -> str:
+    """Pay an expense back."""
+    if ref in declined:
+        declined.remove(ref)
+        raise aip.EffectFailed("no funds")
+    paid.append(ref)
+    return "paid"
+
+
+async def pay_in_effect(ref: str) -> str:
+    """Pay an expense back."""
+    return await current_context().effect("transfer", pay, ref)
+
+
+class Till(aip.Agent):
+    @aip.capability(effect=True)
+    def pay(self, ref: str) -> str:
+        """Pay an expense back."""
+        return pay(ref)
+
+
+class Capability(aip.LLMAgent):
+    model = "writer"
+
+    @aip.capability(effect=True)
+    def pay(self, ref: str) -> str:
+        return pay(ref)
+
+
+class InnerEffect(aip.LLMAgent):
+    model = "writer"
+
+    @aip.capability(durable=True)
+    async def pay(self, ref: str, ctx: aip.Context) -> str:
+        return await ctx.effect("transfer", pay, ref, key=ctx.key(ref))
+
+
+class Callee(aip.LLMAgent):
+    model = "writer"
+
+    @aip.capability
+    async def pay(self, ref: str, ctx: aip.Context) -> str:
+        return await ctx.call(f"till/{uuid.uuid5(uuid.NAMESPACE_URL, ctx.agent)}", "pay", {"ref": ref})
+
+
+class Message(aip.LLMAgent):
+    model = "writer"
+
+    @aip.capability
+    async def pay(self, ref: str, ctx: aip.Context) -> str:
+        return await ctx.send("till/1", {"ref": ref}, "pay")
+
+
+class Reworded(aip.LLMAgent):
+    """The model never gives the same reason twice, but the effect is equal."""
+
+    model = "writer"
+
+    @aip.capability(durable=True)
+    async def pay_because(self, ref: str, reason: str, ctx: aip.Context) -> str:
+        return await ctx.effect("transfer", pay, ref)
+
+
+class Code(aip.Agent):
+    """A chat without a model."""
+
+    @aip.capability(durable=True)
+    async def ask_stream(self, prompt: str, ctx: aip.Context):
+        verb, _, ref = prompt.partition(" ")
+        yield await ctx.effect("transfer", pay, ref) if verb == "pay" else f"Hello, {ref}."
+
+
+PydanticAi = pydantic_ai.agent_of(PydanticAgent(tools=[pay]), model="writer")
+Listed = pydantic_ai.agent_of(PydanticAgent(tools=[pay_in_effect]), model="writer")
+LangGraph = langgraph.agent_of(lambda model, tools: create_agent(model, [tool(pay)]), model="writer")
+AgentsSdk = openai_agents.agent_of(agents.Agent("desk", tools=[agents.function_tool(pay)]), model="writer")
+OF_TEAMS = ("Capability", "InnerEffect", "Callee", "Message", "PydanticAi", "LangGraph", "AgentsSdk")
+TOOLS = {name.lower(): {"use": f"{__name__}:{name}"} for name in OF_TEAMS}
+TOOLS["other"] = {"use": "aip:LLMAgent", "config": {"model": "writer", "tools": ["till.pay"]}}
+DESKS = TOOLS | {name.lower(): {"use": f"{__name__}:{name}"} for name in ("Reworded", "Code", "Listed")}
+DESKS["lead"] = {
+    "use": f"{__name__}:Capability",
+    "config": {"team": [*TOOLS, "till.pay"]},
+}
+
+
+def think(request):
+    """For `A+B REF` call the tools A and B, one after the other. A member is asked in other words each time."""
+    messages = request["messages"]
+    start = max(at for at, message in enumerate(messages) if message["role"] == "user")
+    names, ref, *_ = messages[start]["content"].split()
+    calls = names.split("+")[sum(message["role"] == "tool" for message in messages[start:]) :]
+    if names == "hello" or not calls:
+        return Say(f"Done with {ref}.")
+    offered = {offer["function"]["name"]: offer["function"]["parameters"] for offer in request["tools"]}
+    name = calls[0] if calls[0] in offered else next(name for name in offered if calls[0] in name)
+    arguments = {"ref": ref, "prompt": f"pay {ref} {next(wordings)}", "reason": str(next(wordings))}
+    return Say(
+        calls=(
+            (name, {field: arguments[field] for field in offered[name]["properties"] if field in arguments}),
+        )
+    )
+
+
+@pytest.fixture(scope="module")
+def platform(tmp_path_factory):
+    with scripted(think) as model, patch("aip.client.embedded.application.EARLIER_TOOLS", []):
+        plan = {
+            "apiVersion": "aip/v3",
+            "metadata": {"name": "shop"},
+            "untrusted": "allow",
+            "repeat_framework_tools": ["pay_in_effect"],
+            "models": {"writer": {"base_url": model.url, "model": "m"}},
+            "agents": DESKS | {"till": {"use": f"{__name__}:Till"}},
+        }
+        with aip.embed(plan, home=tmp_path_factory.mktemp("repeats") / "home") as platform:
+            yield platform
+
+
+@pytest.fixture(scope="module")
+def web(platform):
+    site, served = FastAPI(), [f"shop.{name}" for name in DESKS]
+    site.mount("/aip", aip.routes(platform.home, app="shop", user=lambda: "ada", agents=served))
+    with TestClient(site) as web:
+        yield web
+
+
+@pytest.fixture
+def ref() -> str:
+    return uuid.uuid4().hex
+
+
+def settled(platform, ref: str, *, approves: bool = True) -> tuple[int, int]:
+    """Decide each repeat that waits, until all work has ended. Return the number of repeats and of payments."""
+    repeats = set()
+
+    def has_ended() -> bool:
+        for approval in platform.approvals():
+            assert "repeats an act" in approval["question"]
+            repeats.add(approval["id"])
+            platform.decide_approval(approval["id"], approve=approves)
+        return all(message["ended_at"] for message in platform.messages())
+
+    until(has_ended)
+    return len(repeats), paid.count(ref)
+
+
+# Each protocol sends the prompts of a chat, of which all but the last were answered with `answers`.
+
+
+def openai(web, desk, chat, prompts, answers, is_again, **more):
+    messages = _messages(prompts, answers)
+    return web.post("/aip/openai/v1/chat/completions", json={"model": desk, "messages": messages, **more})
+
+
+def openai_stream(web, desk, chat, prompts, answers, is_again):
+    return openai(web, desk, chat, prompts, answers, is_again, stream=True)
+
+
+def ag_ui(web, desk, chat, prompts, answers, is_again):
+    messages = [message | {"id": str(at)} for at, message in enumerate(_messages(prompts, answers))]
+    return web.post(
+        f"/aip/ag-ui/{desk}", json={"threadId": chat, "runId": uuid.uuid4().hex, "messages": messages}
+    )
+
+
+def ai_sdk(web, desk, chat, prompts, answers, is_again):
+    last = {"id": str(len(prompts)), "role": "user", "parts": [{"type": "text", "text": prompts[-1]}]}
+    before = web.get(f"/aip/ai-sdk/{desk}/{chat}/messages").json()[: 2 * len(answers)]
+    trigger = "regenerate-message" if is_again else "submit-message"
+    return web.post(f"/aip/ai-sdk/{desk}", json={"id": chat, "messages": [*before, last], "trigger": trigger})
+
+
+def _messages(prompts, answers):
+    texts = [*itertools.chain(*zip(prompts, answers, strict=False)), prompts[-1]]
+    return [{"role": ("user", "assistant")[at % 2], "content": text} for at, text in enumerate(texts)]
+
+
+def send(protocol, web, desk: str, ref: str, *verbs: str, is_again: bool = False) -> None:
+    prompts = [f"{verb} {ref}" for verb in verbs]
+    said = {"hello": f"Hello, {ref}.", "pay": "paid"} if desk == "code" else {}
+    answers = [said.get(verb, f"Done with {ref}.") for verb in verbs[:-1]]
+    response = protocol(web, f"shop.{desk}", ref, prompts, answers, is_again)
+    assert response.status_code == 200, response.text
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize("desk", DESKS)
+@pytest.mark.parametrize("protocol", [openai, openai_stream, ag_ui, ai_sdk])
+@pytest.mark.parametrize("before", [(), ("hello",)], ids=["first", "later"])
+def test_a_regenerated_answer_repeats_its_act_only_with_an_approval(
+    platform, web, ref, desk, protocol, before
+):
+    verb = "capability" if desk == "lead" else "pay"
+    if before:
+        send(protocol, web, desk, ref, *before)
+    send(protocol, web, desk, ref, *before, verb)
+    assert settled(platform, ref) == (0, 1)
+    send(protocol, web, desk, ref, *before, verb, is_again=True)
+    assert settled(platform, ref, approves=False) == (1, 1)
+    send(protocol, web, desk, ref, *before, verb, is_again=True)
+    assert settled(platform, ref) == (1, 2)
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize("desk", DESKS)
+@pytest.mark.parametrize("protocol", [openai, ag_ui, ai_sdk])
+def test_the_same_request_in_the_next_turn_is_new_work(platform, web, ref, desk, protocol):
+    for count in 1, 2:
+        send(protocol, web, desk, ref, *["pay"] * count)
+        assert settled(platform, ref) == (0, count)
+
+
+@pytest.mark.parametrize("desk", ["capability", "innereffect", "callee"])
+def test_an_act_that_has_certainly_failed_is_made_by_the_regenerated_answer(platform, web, ref, desk):
+    declined.add(ref)
+    for count in 0, 1:
+        openai(web, f"shop.{desk}", ref, [f"pay {ref}"], [], bool(count))
+        assert settled(platform, ref) == (0, count)
+
+
+TEAMS = [f"{name}+{name}" for name in TOOLS]
+TEAMS += [
+    "pay+capability",
+    "capability+till_pay",
+    "till_pay+till_pay",
+    "pydanticai+langgraph",
+    "agentssdk+capability",
+]
+
+
+@pytest.mark.parametrize("members", TEAMS)
+def test_a_team_repeats_an_act_of_its_turn_only_with_an_approval(platform, ref, members):
+    platform.send("shop.lead/1", {"prompt": f"{members} {ref}"}, "ask")
+    assert settled(platform, ref, approves=False) == (1, 1)
+    platform.send("shop.lead/1", {"prompt": f"{members} {ref}"}, "ask")
+    assert settled(platform, ref) == (1, 3)
