@@ -1,9 +1,11 @@
 """A client's idempotency key means the same work under every account of the machine, and another under a gateway's key."""
 
+from contextlib import ExitStack
 from itertools import product
 
 import pytest
 from pydantic import BaseModel
+from test_equal_requests import until
 
 import aip
 from aip.actors.clients.client_cell import ClientCell
@@ -53,7 +55,7 @@ def ask(platform, way: str, capability: str, order: str) -> str:
     if way == "call":
         return platform.call("shop.till/7", capability, {"order": order}, idempotency_key=order)
     message = platform.send("shop.till/7", {"order": order}, capability, idempotency_key=order)
-    assert platform.wait_for_message(message)["state"] == "done"
+    until(lambda: platform.message(message)["state"] == "done")
     return message
 
 
@@ -61,21 +63,19 @@ def ask(platform, way: str, capability: str, order: str) -> str:
 def test_another_account_repeats_nothing_under_a_key(tmp_path, monkeypatch, restarts):
     paid.clear()
     monkeypatch.setenv("LOGNAME", "web")
-    platform = aip.embed(PLAN, home=tmp_path / "home")
-    try:
+    with ExitStack() as running:
+        platform = running.enter_context(aip.embed(PLAN, home=tmp_path / "home"))
         firsts = [ask(platform, case[1], case[0], "-".join(case)) for case in CASES]
         monkeypatch.setenv("LOGNAME", "jobs")
         if restarts:
-            platform.close()
-            platform = aip.embed(PLAN, home=tmp_path / "home")
+            running.close()
+            platform = running.enter_context(aip.embed(PLAN, home=tmp_path / "home"))
         for case, first in zip(CASES, firsts, strict=True):
             second = ask(platform, case[2], case[0], "-".join(case))
             assert second == first or case[1] != case[2]
         orders = ["-".join(case) for case in CASES]
         assert paid == orders
         assert platform.call("shop.till/books", "booked") == [name for name in orders if "effect" not in name]
-    finally:
-        platform.close()
 
 
 def test_an_operator_with_a_credential_has_keys_of_her_own(tmp_path, monkeypatch):
