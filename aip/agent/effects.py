@@ -56,11 +56,14 @@ def perform(
     turn: Turn, name: str, action: Any, idempotent: bool, timeout_s: float | None, key: str
 ) -> Awaitable[Any]:
     """Begin the effect `action` under an idempotency key."""
+    from ..runtime.durable.arguments import WithArguments
     from ..runtime.durable.explicit_steps import fingerprint
+    from ..runtime.marks import summary
 
     if not callable(action):
         return turn.ask_effect(name, action, key, timeout_s)
-    return turn.effect(name, action, key, idempotent, timeout_s, fingerprint(action), action)
+    marks = summary([action.args, action.keywords]) if isinstance(action, WithArguments) else ()
+    return turn.effect(name, action, key, idempotent, timeout_s, fingerprint(action), action, marks)
 
 
 # Valid step names. They become part of idempotency keys, which go into headers.

@@ -94,9 +94,8 @@ class NewMessage(msgspec.Struct, frozen=True, gc=False, omit_defaults=True, rena
     given_key: str = ""  # The idempotency key as its sender has chosen it, if the sender has.
     chat: str = ""  # The label `CHAT` of the sending work.
     data: str = ""  # The data labels that the sender's plan or task declares, separated by commas.
-    repeats: tuple[
-        tuple[str, str], ...
-    ] = ()  # The labels by which its work notices a repeat (`turns/repeats.py`).
+    # The labels by which its work notices a repeat (`turns/repeats.py`).
+    repeats: tuple[tuple[str, str], ...] = ()
 
 
 def given_key(key: str) -> str:

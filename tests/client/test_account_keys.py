@@ -55,7 +55,8 @@ def ask(platform, way: str, capability: str, order: str) -> str:
     if way == "call":
         return platform.call("shop.till/7", capability, {"order": order}, idempotency_key=order)
     message = platform.send("shop.till/7", {"order": order}, capability, idempotency_key=order)
-    until(lambda: platform.message(message)["state"] == "done")
+    view = until(lambda: (view := platform.message(message))["ended_at"] and view)
+    assert view["state"] == "done", view["error"]
     return message
 
 

@@ -110,6 +110,7 @@ class TurnKeys:
         "key",
         "misuse",
         "model_calls",
+        "once_parts",
         "refusal",
         "reports",
         "steps_run",
@@ -141,10 +142,10 @@ class TurnKeys:
         # The task that asks the effect ledger whether an earlier attempt ran tools. Concurrent tool calls await this one task.
         self.has_begun_tools: asyncio.Task[bool | AIPError] | None = None
         self.followed: tuple[Followed, ...] = ()  # The acts under shared keys since the last update.
-        self.has_effect = (
-            False  # Whether this attempt has come to a finished effect, or has heard of a callee's.
-        )
+        self.has_effect = False  # Whether an effect of this attempt or of a callee has ended well.
         self.reports: dict[str, list[str]] = {}  # The callees' reports that are not taken yet, by call.
+        # The parts of each key from `ctx.once`, whose text may be only their digest.
+        self.once_parts: dict[str, Sequence[object]] = {}
         self.steps_run = 0  # How many steps this attempt has performed rather than replayed.
         # The calls of a framework's tools that the code has cancelled in this attempt, by name and arguments.
         self.cancelled_tools: dict[tuple[str, bytes], bool] = {}

@@ -47,7 +47,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from ...errors import MAY_HAVE_ACTED, InvalidPayload, UsageError
-from .. import codec
+from .. import codec, marks
 from ..ports import EffectGrant, EffectRequest
 from . import effect_record
 from .doubt import WHY_CHARS_MAX, Doubt
@@ -153,8 +153,10 @@ def decide(
         Asks.IDEMPOTENT: idempotent
         and not (request.has_receipt and first.arguments and not first.has_receipt),
         Asks.EQUAL: first.is_call != request.is_call
-        or not (first.arguments and request.arguments)
-        or first.arguments == request.arguments,
+        or (
+            (not (first.arguments and request.arguments) or first.arguments == request.arguments)
+            and not marks.differ(first.marks, request.marks)
+        ),
         Asks.CLEARED: was_asked,
         Asks.RESTART: bool(request.work) and request.work == first.work,
         Asks.ANYTHING: True,

@@ -638,9 +638,10 @@ class Actions:
         timeout_s: float | None,
         arguments: bytes = b"",
         bound: Callable[[], Any] | None = None,
+        marks: tuple[bytes, ...] = (),
     ) -> Any:
         async with keyed_effect(self.turn, name, key, lambda: arguments) as own_key:
-            effect = own_effect.of_function(self.turn, name, own_key, arguments, idempotent, bound)
+            effect = own_effect.of_function(self.turn, name, own_key, arguments, idempotent, bound, marks)
             result = await effect.perform(action, timeout_s, bound)
         await note_effect(self.turn, name, key)
         return result

@@ -43,6 +43,7 @@ from .planned_tools import FOLLOWERS, follow_plan
 from .recorded_costs import durable_acts_of, has_paid_cost
 from .repeats import (
     check_kind,
+    check_replay,
     has_clients_key,
     held,
     key_for_caller,
@@ -267,6 +268,8 @@ async def _bind_clients_key(turn: CellTurn, spec: Capability | None) -> None:
             codec.decode_exact(turn.envelope.payload), turn.labels
         )  # Invalid arguments must not use up the key.
         await note_kind(turn)
+    elif turn.envelope.chain:
+        await check_replay(turn)
 
 
 async def _check_twin_has_begun(turn: CellTurn, sent: bytes) -> None:

@@ -52,7 +52,7 @@ from ..waits import WAITS
 from . import once
 from .acts import Acts, acting, acts_of, ids_as_twin, is_repeated_by_caller, work_of
 from .effect_doubts import consult, doubt_of
-from .effect_ledger import count, find, request_of_call, sharing
+from .effect_ledger import count, find, request_of_call, request_of_work, sharing
 from .rules import capability_of
 from .turn import REPORT, CellTurn
 
@@ -75,9 +75,11 @@ QUESTION = (
 APPROVERS = ("role:operator",)  # The same default as for a rule that names no approvers.
 
 
-async def take(turn: CellTurn, key: str, own: Mark, *, syncs: bool = False) -> Mark | None:
-    """Return the mark `key`, which becomes `own` if nobody holds it. None stands for a mark that was erased."""
-    return repeat_table.mark_in(await find(turn, key, msgspec.msgpack.encode(own), syncs=syncs))
+async def take(turn: CellTurn, key: str, own: Mark | None, *, syncs: bool = False) -> Mark | None:
+    """Return the mark `key`, which becomes `own` if nobody holds it. None stands for no mark, or an erased one."""
+    return repeat_table.mark_in(
+        await find(turn, key, msgspec.msgpack.encode(own) if own else b"", syncs=syncs)
+    )
 
 
 def _in_label[T](envelope: Envelope, name: str, kind: type[T]) -> list[T]:
@@ -411,7 +413,7 @@ async def before_update(turn: CellTurn, update: str) -> None:
     """Take the marks of the effects and calls that a new update follows, and refuse it if other work holds one."""
     for act in _followed(turn):
         has_older = act.older_mark and act in turn.keys.followed
-        first = repeat_table.mark_in(await find(turn, act.older_mark)) if has_older else None
+        first = await take(turn, act.older_mark, None) if has_older else None
         first = first or (await take(turn, act.mark, Mark(act.works[0])) if act.mark else Mark())
         is_second = first is not None and first.holder not in act.works
         if is_second and (
@@ -448,11 +450,20 @@ async def note_kind(turn: CellTurn) -> None:
     turn.has_noted_kind = True
 
 
-async def _bind_key(turn: CellTurn, name: str) -> None:
+async def check_replay(turn: CellTurn) -> None:
+    """Refuse an agent's call of durable work whose steps have answered another request. A replay comes to no act."""
+    if turn.running and turn.running.durable and request_of_work(turn) != ANY_REQUEST:
+        await _bind_key(turn, f"{turn.envelope.capability} {DURABLE}", only_looks=True)
+
+
+async def _bind_key(turn: CellTurn, name: str, only_looks: bool = False) -> None:
     if not ((is_clients := has_clients_key(turn)) or turn.is_authors or ONCE_PER in name):
         return
-    request = request_of_call(turn) if is_clients else ANY_REQUEST
-    first = await take(turn, log_key(name, _work_under_key(turn) + BEGUN), Mark(request=request)) or Mark()
+    request = (
+        request_of_call(turn) if is_clients else ANY_REQUEST if ONCE_PER in name else request_of_work(turn)
+    )
+    key = log_key(name, _work_under_key(turn) + BEGUN)
+    first = await take(turn, key, None if only_looks else Mark(request=request)) or Mark()
     step = effect_table.decide(Record(effect_table.State.DONE, first.request), request).step
     if step is Step.REFUSE and (error := stop(Repeat.OTHER_ARGUMENTS, name=turn.envelope.capability)):
         raise error
