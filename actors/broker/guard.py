@@ -247,6 +247,7 @@ class BrokerGuard:
                     causes=new.causes[:CAUSES_MAX],
                     given_key=new.given_key if kind else "",
                     keeps_marks=True,
+                    repeats=new.repeats,
                 )
                 if new.chat:
                     message = msgspec.structs.replace(

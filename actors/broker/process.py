@@ -331,6 +331,7 @@ class Broker(Process):
                 labels += project.turns.labels(message.id) if is_turn else []
             labels += [(CHAT, chat)] if chat else []
             labels += [(UNMARKED, "1")] if message.has_lost_marks else []
+            labels += () if is_turn else message.repeats
             if ticket := project.admission.awaiting_start(message.id):
                 labels.append(REPORT_START)
                 if ticket.limits_starts:

@@ -47,6 +47,7 @@ from ..errors import ErrorRecord, from_record
 from ..runtime import codec, marks
 from ..runtime.envelope import CAUSES_MAX
 from ..runtime.guard.approval import ARGUMENTS_CHARS_MAX, Grant
+from ..runtime.guard.credential import is_local
 from ..runtime.guard.question import questions_in
 from ..runtime.new_message import Timer
 from ..runtime.planned_times import Dropped
@@ -146,6 +147,13 @@ class Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
     keeps_marks: bool = (
         False  # If this is false, a payload without marks may have lost them (`runtime/marks.py`).
     )
+    # The labels by which its work notices a repeat (`runtime/turns/repeats.py`).
+    repeats: tuple[tuple[str, str], ...] = ()
+
+    @property
+    def is_local(self) -> bool:
+        """Whether an account of the platform's own machine has sent the message."""
+        return self.sender.startswith("client/") and is_local(self.credential, self.tenant)
 
     @property
     def planned(self) -> str:

@@ -11,7 +11,7 @@ from test_exact_values import answer_of, approve, release_without_marks
 import aip
 from aip.errors import AIPError, AlreadyDone, ApprovalNeeded
 from aip.runtime.durable import key_spellings
-from aip.runtime.durable.keyless import business_text
+from aip.runtime.state.repeat_table import business_text
 from aip.runtime.turns import once
 from aip.testing import application
 

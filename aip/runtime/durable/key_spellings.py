@@ -15,7 +15,7 @@ from contextlib import suppress
 from datetime import UTC, datetime, timedelta, timezone
 
 from ..marks import TIME
-from .keyless import business_text
+from ..state.repeat_table import business_text
 
 _ODD_HOURS = (-9.5, -3.5, -2.5, 3.5, 4.5, 5.5, 5.75, 6.5, 8.75, 9.5, 10.5, 12.75, 13.75)
 _ZONES = [timezone(timedelta(hours=hours)) for hours in (*range(-12, 15), *_ODD_HOURS)]

@@ -23,6 +23,7 @@ it a retry, a replica or another person, is answered from the record with one of
       a person: not happened └───────────────────────► SUSPECT
 
 A crash or the outcome UNKNOWN leaves the record OPEN. A SUSPECT record is final, and the next try gets a key of its own.
+`repeat_table.py` chooses the keys, and judges an act that comes again under a new one.
 
 A *road* is a way to act: a function, a capability with `effect=True`, an MCP tool, a connector, or a framework's tool. A road
 prepares the act, performs it, and says which `Outcome` an error means. It decides nothing. The cell (`turns/own_effect.py`) and
@@ -71,6 +72,7 @@ class Asks(Enum):
     FOREIGN = auto()  # The record is another requester's, whose result this one must not get (`foreign`).
     IDEMPOTENT = auto()  # The author has declared that the act may be repeated.
     EQUAL = auto()  # The arguments are those on record, or one side has no digest of them.
+    CLEARED = auto()  # A person was asked about this try, and has said that it has not happened.
     RESTART = auto()  # The work that has asked before starts again, and has no steps to keep its arguments.
     ANYTHING = auto()
 
@@ -87,6 +89,7 @@ STEPS = {
     },
     State.SUSPECT: {
         Asks.IDEMPOTENT: Step.ACT,
+        Asks.CLEARED: Step.ACT,
         Asks.ANYTHING: Step.DOUBT,
     },
     State.DONE: {
@@ -101,6 +104,10 @@ STEPS = {
         Asks.ANYTHING: Step.REFUSE,
     },
 }
+
+# A suspect record is final, so a person's verdict lands on the next try's intent, and "not happened" leaves no record there. A
+# counter under this prefix and that try's key tells such a try from one about which nobody has been asked.
+ASKED = "asked "
 
 
 class Outcome(Enum):
@@ -145,8 +152,10 @@ class Decision(NamedTuple):
         return self.step in (Step.REPLAY, Step.REFUSE)
 
 
-def decide(record: Record, request: EffectRequest, idempotent: bool = False) -> Decision:
-    """Return the next step for a request under the key of `record`."""
+def decide(
+    record: Record, request: EffectRequest, idempotent: bool = False, was_asked: bool = False
+) -> Decision:
+    """Return the next step for a request under the key of `record`. `was_asked` is the counter `ASKED`."""
     first = record.request
     holds = {
         Asks.FOREIGN: foreign(record, request) is not None,
@@ -158,6 +167,7 @@ def decide(record: Record, request: EffectRequest, idempotent: bool = False) -> 
             (not (first.arguments and request.arguments) or first.arguments == request.arguments)
             and not marks.differ(first.marks, request.marks)
         ),
+        Asks.CLEARED: was_asked,
         Asks.RESTART: bool(request.work) and request.work == first.work,
         Asks.ANYTHING: True,
     }
@@ -269,13 +279,3 @@ def resolved(doubt: Doubt, begun: bytes | None, happened: bool, result: Any) -> 
         first if doubt.request in (b"", first.arguments) else EffectRequest(doubt.request)
     )
     return effect_record.encode(Record(State.ENTERED, request, codec.encode(result)))
-
-
-def claim(request: EffectRequest) -> bytes:
-    """Return the stored record that gives a key to the first request under it, although that is no effect."""
-    return effect_record.encode(Record(State.DONE, request))
-
-
-def claimant(grant: EffectGrant) -> str | None:
-    """Return the digest of the requester to whom `claim` has given a key."""
-    return effect_record.of_claim(grant.result).request.person

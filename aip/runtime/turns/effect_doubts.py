@@ -109,7 +109,9 @@ async def for_one_requester(turn: CellTurn) -> AsyncIterator[None]:
         raise refusal_by(record, request, name)
     yield
     with suppress(AIPError):  # The call has succeeded, and its result must not be lost.
-        await find(turn, key, effect_table.ended(request, Outcome.RETURNED, codec.encode(True)) or b"")
+        await find(
+            turn, key, effect_table.ended(request, Outcome.RETURNED, codec.encode(True)) or b"", syncs=True
+        )
 
 
 async def consult(turn: CellTurn, doubt: Doubt, was_asked: bool) -> Record | None:
@@ -122,9 +124,9 @@ async def consult(turn: CellTurn, doubt: Doubt, was_asked: bool) -> Record | Non
     record = effect_table.read(
         await turn.unless_fenced(ledger.begin_effect(*where, doubt.effect, False, request))
     )
-    if record.state is State.NEW and not was_asked:
+    if record.state is State.NEW:
         record = effect_table.suspected(doubt.why)
-    match effect_table.decide(record, request).step:
+    match effect_table.decide(record, request, was_asked=was_asked).step:
         case Step.DOUBT:
             raise await report(ledger, doubt)
         case Step.REFUSE:

@@ -8,12 +8,11 @@ from typing import Any
 from ...base.ids import ACROSS_RUNS, is_standing, key_as_written, name_in_plan, plain_type
 from .. import codec, marks
 from ..durable.arguments import digest_of
-from ..durable.keyless import KEYLESS
 from ..ports import EffectGrant, EffectRequest
 from ..state import effect_table
+from ..state.repeat_table import KEYLESS, id_of
 from ..state.shared_keys import BUSINESS, SHARED, is_further_replica
 from ..transcripts.transcript import party
-from .acts import id_of
 from .turn import CellTurn
 
 

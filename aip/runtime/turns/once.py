@@ -38,11 +38,12 @@ from ..ports import Claim, Details, EffectGrant, LeaveClaim, TakeClaim
 from ..state import business_keys, effect_table
 from ..state.business_keys import SLEEP_S_MAX, State
 from ..state.effect_table import Record, Step
+from ..state.repeat_table import id_of
 from ..state.shared_keys import BUSINESS, business_key
 from ..terms import Terms
 from ..transcripts.transcript import id_of_work
 from ..waits import WAITS, arguments_digest, cancelled
-from .acts import id_of, ids_as_twin, work_of
+from .acts import ids_as_twin, work_of
 from .claimed_acts import change, is_within
 from .client_call import LABEL
 from .effect_ledger import marks_of
