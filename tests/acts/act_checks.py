@@ -140,7 +140,9 @@ def second_caller(cell: Driver) -> Iterator:
     expect(cell, cell.relay("a"), "done", 10)
     yield Hold()
     outcome = repeated(cell, cell.relay("b"), refusal="two agents")
-    yield once(cell, cell.relay("a"), outcome)
+    # The first clerk may still repeat its call. The bank then has the seller work again, without a charge.
+    again = once(cell, cell.relay("a"))
+    yield outcome if again in ("acts once", "charged once") else f"{outcome}, and the first: {again}"
 
 
 def by_client(cell: Driver, usd: int) -> str:

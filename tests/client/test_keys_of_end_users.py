@@ -29,11 +29,6 @@ class Support(aip.LLMAgent):
         await ctx.effect("ship", PAID.append, order)
         return "shipped"
 
-    @aip.capability(effect=True, once_per="order")
-    def gift(self, order: str) -> str:
-        """Send a gift."""
-        return "sent"
-
 
 def repeat_or_call(request: dict) -> object:
     """Call a tool for each of the orders in `TOOL ORDER…`, and otherwise repeat the last message."""
@@ -119,8 +114,3 @@ def test_the_model_is_not_told_who_has_denied_a_call(platform):
     turn = (ada := Chat(platform, "ada")).send("replace A4")
     decide(platform, False, comment="it has arrived")
     assert ada.answer(turn) == "refused: a person denied this: it has arrived"
-
-
-def test_the_model_is_not_told_who_has_stopped_a_tool(platform):
-    platform.kill("capability:gift", "a fraud by user:eve")
-    assert Chat(platform, "ada").ask("gift A5") == "refused: an operator has stopped this"

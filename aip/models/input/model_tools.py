@@ -454,14 +454,7 @@ def error_text(error: AIPError) -> str:
 
 
 def _without_staff(error: AIPError) -> str:
-    """Return an error's message. A model that talks to an end user is not told who has denied or stopped a call."""
-    envelope = getattr(current_turn(), "envelope", None)
-    if not is_outsider(getattr(envelope, "credential", "")):
-        return error.message
-    if isinstance(error, Killed):
-        return "an operator has stopped this"
-    return (
-        error.message.replace(by, "a person", 1)
-        if (by := str(error.details.get("by", "")))
-        else error.message
-    )
+    """Return an error's message. A model that talks to an end user is not told who has denied a call."""
+    envelope, by = getattr(current_turn(), "envelope", None), str(error.details.get("by", ""))
+    is_hidden = by and is_outsider(getattr(envelope, "credential", ""))
+    return error.message.replace(by, "a person", 1) if is_hidden else error.message
