@@ -15,6 +15,7 @@ WITNESSES = {
     "OPEN IDEMPOTENT": "function-idempotent_after_loss",
     "OPEN ANYTHING": "function-crash_after_act",
     "SUSPECT IDEMPOTENT": "function-idempotent_after_error",
+    "SUSPECT CLEARED": "unlisted_mcp-certainly_fails",
     "SUSPECT ANYTHING": "capability-acts_then_fails",
     "DONE EQUAL": "connector-equal_in_work",
     "DONE ANYTHING": "listed_mcp-other_item",

@@ -124,12 +124,11 @@ async def under_given_key(turn: CellTurn, spec: Capability | None) -> Envelope:
     first = await take(turn, f"aip.sender:{key}", own, syncs=True) if sender.startswith("client/") else None
     if first and first.holder != own.holder:
         # The mark of an earlier release names no account, but that of the platform's owner is known by its digest.
-        owner = turn.cell.services.credentials.owner if own.account else ""
-        is_of_owner = first.holder == repeat_table.sender_digest(sender_of(owner))
-        if (
-            judge(Repeat.SECOND_SENDER, {Fact.LOCAL: own.account and (first.account or is_of_owner)})
-            is Verdict.APART
-        ):
+        are_local = own.account and (
+            first.account
+            or first.holder == repeat_table.sender_digest(sender_of(turn.cell.services.credentials.owner))
+        )
+        if judge(Repeat.SECOND_SENDER, {Fact.LOCAL: are_local}) is Verdict.APART:
             return envelope
     return msgspec.structs.replace(envelope, idempotency_key=key)
 
