@@ -265,7 +265,7 @@ def _facts(value: Any, path: str) -> Iterator[tuple[str, object, str]]:
         for place, item in enumerate(value):
             yield from _facts(item, path if isinstance(value, set | frozenset) else f"{path}.{place}")
     elif isinstance(value, dict):
-        if kind is Fields:
+        if isinstance(value, Fields):
             yield path, sorted(str(key) for key in value if key not in value.unset), ""
         for key, part in value.items():
             yield from _facts(part, f"{path}.{key}")

@@ -173,7 +173,7 @@ def _spelled(
     """Return the `spellings` of a call's business key, and its parts."""
 
     def part_of(fields: Any, path: str) -> Any:
-        part = {"agent_key": _agent_key(turn), **fields}
+        part: Any = {"agent_key": _agent_key(turn), **fields}
         for name in path.split("."):
             part = part.get(name) if isinstance(part, Mapping) else getattr(part, name, None)
         return part

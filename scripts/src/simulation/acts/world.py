@@ -97,7 +97,7 @@ class ActsWorld(World):
         self._at_acts = AT_ACTS if "cell" in faults else ()
         self.profile = replace(self.profile, faults=faults + (("bank", "gateway") if self._at_acts else ()))
         self.runs_wanted, self.types = [], types()
-        self.outside = Outside(self.checker, self._stream("outside"), self._maybe_crash)
+        self.outside: Outside = Outside(self.checker, self._stream("outside"), self._maybe_crash)
         self._disks |= {name: SimulatedDisk(self._stream(f"disk {name}")) for name in ("steps", "bank")}
         self.bank: BankProcess | None = None
         roads = [road for road in ROADS if (road, "") not in ONCE]
