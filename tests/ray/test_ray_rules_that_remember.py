@@ -164,7 +164,10 @@ def test_rule_memory_spans_turns_and_regeneration_and_is_deleted_with_the_chat(d
     conversation = desk.say("5 marmalade")
     chat = desk.platform.chat
     again = regenerate(desk.platform, "5 marmalade", conversation)
-    list(chat.events(conversation, again["turn"]))
+    (repeat,) = until(desk.platform.approvals)
+    assert "repeats an act" in repeat["question"]
+    desk.platform.decide_approval(repeat["id"])
+    list(chat.events(conversation, again["turn"], wait=True))
     desk.say("4", conversation)
     desk.say("2", conversation)
     other = desk.say("12")

@@ -231,9 +231,9 @@ def _check_second_caller(turn: CellTurn, name: str, key: str) -> None:
 def _answer_of(turn: CellTurn) -> str:
     """Return the label `ANSWER`, or "" inside an effect or a tool, which has been judged as a whole and cannot wait."""
     keys = turn.keys
-    is_inside = keys.effects_begun and (ADMIT_EFFECT.get() or capability_of(turn)[1].effect)
-    is_inside = is_inside or repeat_table.unlisted(keys.functions, turn.repeated_tools)
-    return "" if is_inside else turn.labels.get(ANSWER, "")
+    is_in_effect = keys.effects_begun and (ADMIT_EFFECT.get() or capability_of(turn)[1].effect)
+    is_in_tool = repeat_table.unlisted(keys.functions, turn.repeated_tools)
+    return "" if is_in_effect or is_in_tool else turn.labels.get(ANSWER, "")
 
 
 def _arguments_of(payload: bytes) -> bytes:
