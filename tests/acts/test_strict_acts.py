@@ -294,3 +294,25 @@ async def test_two_agents_under_one_key_do_not_share_an_effect_in_silence():
         await p.call_with("tenant/ada", "relay", {}, fields={"idempotency_key": "K"})
         with pytest.raises(AIPError, match="under one idempotency key"):
             await p.call_with("tenant/bob", "relay", {}, fields={"idempotency_key": "K"})
+
+
+def pay_and_fail_once(usd: int) -> None:
+    pay(usd)
+    if len(paid) == 1:
+        raise RuntimeError("the receipt is unreadable")
+
+
+class Cashier(aip.Agent):
+    @aip.capability
+    async def settle(self, usd: int, ctx: aip.Context) -> None:
+        await ctx.effect("pay", pay_and_fail_once, usd, key=ctx.once("A17"), idempotent=True)
+
+
+async def test_an_idempotent_effect_that_has_raised_keeps_its_business_key_for_equal_requests():
+    paid.clear()
+    async with aip.testing.platform(Cashier) as p:
+        for usd, error in (10, "unreadable"), (99, "other arguments"):
+            with pytest.raises((AIPError, RuntimeError), match=error):
+                await p.call("cashier/a", "settle", usd=usd)
+        await p.call("cashier/a", "settle", usd=10)
+    assert paid == [10, 10]
