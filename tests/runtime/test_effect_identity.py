@@ -11,7 +11,7 @@ import pytest
 from replay_kit import across_a_wait, attempt, book, desks, note, wait
 
 import aip
-from aip.errors import InvalidPayload, UsageError
+from aip.errors import AlreadyDone, InvalidPayload, UsageError
 from aip.runtime.durable.recorder import StepsDiverged
 from aip.runtime.transcripts.transcript import Transcript, decode_entry
 
@@ -219,7 +219,7 @@ async def test_finished_work_returns_its_recorded_answer(p) -> None:
     assert [await attempt(p, nothing_left) for _ in range(2)] == [{"a": "a"}] * 2
 
 
-async def test_a_second_person_or_offer_does_not_get_the_result_of_other_arguments() -> None:
+async def test_a_second_person_or_offer_does_not_get_the_first_ones_result() -> None:
     paid = []
 
     class Till(aip.Agent):
@@ -234,9 +234,10 @@ async def test_a_second_person_or_offer_does_not_get_the_result_of_other_argumen
             fields = {"idempotency_key": "1", "labels": (("offer", offer),)}
             return p.as_user(person, app="shop").call("till/a", "refund", order=order, fields=fields)
 
-        for person, order in (("ada", "A"), ("bob", "A")):
-            assert await refund(person, order) == "A"
-        for other in (("ada", "B"), ("bob", "B"), ("ada", "B", "default/fast")):
-            with pytest.raises(StepsDiverged, match="other arguments"):
+        assert await refund("ada", "A") == await refund("ada", "A") == "A"
+        with pytest.raises(StepsDiverged, match="other arguments"):
+            await refund("ada", "B")
+        for other in (("bob", "A"), ("bob", "B"), ("ada", "A", "default/fast")):
+            with pytest.raises(AlreadyDone):
                 await refund(*other)
     assert paid == ["A"]

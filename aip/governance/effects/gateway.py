@@ -507,7 +507,8 @@ class Gateway:
             return answer
         if outcome is Outcome.UNKNOWN:
             raise EffectInDoubt(f"the receiver answered {status}")
-        raise self._not_taken(answer)
+        busy = self._not_taken(answer)
+        raise EffectFailed(busy.message, retry_after_s=busy.details["retry_after_s"])
 
     def _not_taken(self, answer: Any) -> NotTaken:
         asked_s = retry_after_s(answer.get("headers", {}).get("retry-after"), self._clock())

@@ -32,7 +32,7 @@ from mcp_types.version import MODERN_PROTOCOL_VERSIONS
 from pydantic import TypeAdapter, ValidationError
 
 from ...base.shield import shield
-from ...errors import AgentLost, AIPError, DeadlineExceeded, EffectFailed, InvalidPayload
+from ...errors import AgentLost, AIPError, DeadlineExceeded, InvalidPayload
 from ...runtime.unknown_outcome import UNKNOWN
 from ...storage.settings import VERSION
 from .config import PERSONAL, ServerConfig, resolve_secrets
@@ -367,9 +367,7 @@ class Connection:
                 if isinstance(error.data, AIPError):  # The server has refused the login, so no tool has run.
                     error.data.details[UNKNOWN] = False
                 elif error.code == BUSY:
-                    raise EffectFailed(
-                        f"{self._config.name}.{tool.name}: the server is busy (HTTP 429)"
-                    ) from None
+                    raise self._failed(tool, "the server is busy (HTTP 429)", "busy") from None
                 raise
             if isinstance(answer, types.InputRequiredResult):
                 return await self._converse(tool, written, request.answer, answer, call)
@@ -489,9 +487,9 @@ class Connection:
     def _said(self, error: BaseException) -> str:
         return self.redaction(clean(error, ERROR_CHARS_MAX)) or type(error).__name__
 
-    def _failed(self, tool: Tool, what: str) -> ToolFailed:
+    def _failed(self, tool: Tool, what: str, kind: str = "protocol") -> ToolFailed:
         server = self._config.name
-        return ToolFailed(f"{server}.{tool.name}: {what}", type="protocol", tool=tool.name, server=server)
+        return ToolFailed(f"{server}.{tool.name}: {what}", type=kind, tool=tool.name, server=server)
 
     def _quoted(self, stray: str) -> str:
         return f"; its stdout has {self.redaction(stray)}" if stray else ""

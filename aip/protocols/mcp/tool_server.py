@@ -49,7 +49,16 @@ from mcp_types import CallToolResult, Result, TextContent
 from ...agent import Agent, Context
 from ...base.formats.spelling import identity
 from ...base.ids import type_of
-from ...errors import AIPError, Denied, Fenced, InputDeclined, InputNeeded, InvalidPayload, UsageError
+from ...errors import (
+    AIPError,
+    Denied,
+    EffectFailed,
+    Fenced,
+    InputDeclined,
+    InputNeeded,
+    InvalidPayload,
+    UsageError,
+)
 from ...governance.projects import DEFAULT
 from ...models.input.model_tools import digest
 from ...models.routing.vendor_call import vendor_slot
@@ -346,6 +355,8 @@ class ToolServer(Agent):
                 unasked.details[UNKNOWN] = False
                 raise
             except ToolFailed as failed:
+                if failed.details.get("type") == "busy":
+                    raise EffectFailed(failed.message) from None
                 if not self.config.repeat_after_errors:
                     failed.details[IS_FINAL] = True
                 raise

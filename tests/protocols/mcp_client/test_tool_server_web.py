@@ -18,7 +18,7 @@ from mcp.server.mcpserver import Context, Image
 from served import list_as_safe, served
 from skipped_deadlines import DEADLINE_S, expired
 
-from aip.errors import AIPError, DeadlineExceeded, EffectInDoubt, InvalidPayload
+from aip.errors import AIPError, DeadlineExceeded, EffectFailed, EffectInDoubt, InvalidPayload
 from aip.protocols.mcp.connection import ToolServerLost
 from aip.protocols.mcp.lines import MESSAGE_BYTES_MAX
 from aip.protocols.mcp.untrusted import ToolFailed
@@ -277,7 +277,7 @@ CRASHED = {"error": {"code": -32603, "message": "it broke"}}
         (504, None, True, [EffectInDoubt, EffectInDoubt], 1),
         (200, None, True, [EffectInDoubt, EffectInDoubt], 1),
         (200, {"result": {"content": "no list"}}, True, [EffectInDoubt, EffectInDoubt], 1),
-        (429, None, True, [ToolFailed, ToolFailed], 2),
+        (429, None, None, [EffectFailed, EffectFailed], 2),
         (200, IS_ERROR, None, [ToolFailed, EffectInDoubt], 1),
         (200, IS_ERROR, True, [ToolFailed, ToolFailed], 2),
         (200, IS_ERROR, False, [ToolFailed, EffectInDoubt], 1),
