@@ -246,6 +246,8 @@ class BrokerGuard:
                     untrusted=new.untrusted,
                     causes=new.causes[:CAUSES_MAX],
                     given_key=new.given_key if kind else "",
+                    keeps_marks=True,
+                    repeats=new.repeats,
                 )
                 if new.chat:
                     message = msgspec.structs.replace(

@@ -36,6 +36,7 @@ import msgspec
 from ..base.ids import ACROSS_RUNS, EVENTS, call_root, new_id
 from ..errors import AIPError, ApprovalNeeded, InputNeeded, Refused, UsageError, to_record
 from ..runtime.addresses import AddressBook
+from ..runtime.guard.credential import is_outsider
 from ..runtime.guard.question import decode_answers
 from ..runtime.guard.transitions import check_in_time
 from ..runtime.journal.pages import Pages
@@ -150,6 +151,9 @@ class Messages:
         self.events = EventIds()
         self.starts = start_times.StartTimes()
         self._by_key: dict[str, str] = {}
+        self._local_senders: set[str] = (
+            set()
+        )  # The accounts of the platform's machine, which share their keys.
         self.webhooks = Webhooks(lambda id: without_answer(self._progress[id]))
         self._by_sender: dict[str, dict[str, None]] = {}
         # The messages that continue a call, or retry or clean up after a message, by the `call_root` of their work.
@@ -319,6 +323,8 @@ class Messages:
 
     def is_alike(self, first: Message, second: Message) -> bool:
         """Return whether two messages have the same content for the same agent, under any of its addresses."""
+        if first.has_other_marks(second):
+            return False
         if first.content == second.content:
             return True
         if self.addresses is None or first.content[1:] != second.content[1:]:
@@ -332,19 +338,34 @@ class Messages:
         """Return the id of the message with the same idempotency key, or "". Raises `UsageError` if its content differs."""
         if not message.key:
             return ""
-        first = ahead.by_key.get(message.key) if ahead else None
-        if first is None:
-            id = self._by_key.get(message.key, "")
-            if not id or (ahead and id in ahead.forgotten):
-                return ""
-            first = self._messages[id]
+        if (first := self._first_with_key(message, ahead)) is None:
+            return ""
         if not self.is_alike(first, message):
             if first.run != message.run and message.given_key.startswith(ACROSS_RUNS):
                 return ""  # The service was submitted anew. The recipient knows the work by `given_key`.
+            named = (
+                "" if is_outsider(message.credential) else f", {first.id}"
+            )  # An agent sends for many people.
             raise UsageError(
-                f"this idempotency key belongs to another message, {first.id}", hint="send with a new key"
+                f"this idempotency key belongs to another message{named}", hint="send with a new key"
             )
         return first.id
+
+    def _first_with_key(self, message: Message, ahead: Ahead | None) -> Message | None:
+        own = message.key.removeprefix(message.sender)
+        for key in (message.key, *(other + own for other in self._other_accounts(message))):
+            if ahead and key in ahead.by_key:
+                return ahead.by_key[key]
+            if (id := self._by_key.get(key)) and not (ahead and id in ahead.forgotten):
+                return self._messages[id]
+        return None
+
+    def _other_accounts(self, message: Message) -> list[str]:
+        """Return the senders whose idempotency keys count for this message too, and remember its own if that is one of them."""
+        if not message.is_local:
+            return []
+        self._local_senders.add(message.sender)
+        return sorted(self._local_senders - {message.sender})
 
     def accept_all(self, messages: Iterable[Message], ahead: Ahead) -> list[str | AIPError]:
         """Add messages to the batch `ahead`, and return for each its id or the error that refused it.
@@ -355,7 +376,8 @@ class Messages:
         for alike in series(messages):
             keys = set(map(_key, alike))
             if (
-                len(keys) == len(alike)
+                not self._other_accounts(alike[0])
+                and len(keys) == len(alike)
                 and self._by_key.keys().isdisjoint(keys)
                 and ahead.by_key.keys().isdisjoint(keys)
             ):
@@ -735,6 +757,8 @@ class Messages:
     def _add(self, alike: list[Message], progress: MessageProgress) -> None:
         self.backlog.count(alike[0], progress, len(alike))
         sent = self._by_sender.setdefault(alike[0].sender, {})
+        if alike[0].is_local:
+            self._local_senders.add(alike[0].sender)
         for message in alike:
             id = message.id
             self._messages[id] = message

@@ -81,6 +81,11 @@ class EffectRequest(msgspec.Struct, frozen=True, array_like=True, omit_defaults=
     has_receipt: bool = (
         False  # Whether the act is an `aip.transaction`, which only its receipt makes safe to repeat.
     )
+    marks: tuple[bytes, ...] = ()  # The `marks.summary` of the arguments.
+    # Whether the person is an end user or a buyer, who gets no other person's result.
+    is_outsider: bool = False
+    # The digests of the agents that wait for a call whose key AIP has derived: by their classes, and by their names in plans.
+    callers: tuple[str, ...] = ()
 
 
 ANY_REQUEST = EffectRequest()
@@ -140,9 +145,7 @@ class Logged(msgspec.Struct, frozen=True, array_like=True):
     """The entries that a `ctx.update` stores in one commit with its state (`turns/updates.py`)."""
 
     entries: list[tuple[Attempted, list[Act]]]  # The additions to the logs of the work and of its callers.
-    counter: str = (
-        ""  # The key of a counter that becomes 1 (`turns/declared_kind.py`). The commit is then synced.
-    )
+    counter: str = ""  # The key of a counter that becomes 1 (`turns/repeats.py`). The commit is then synced.
 
 
 class Claim(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
@@ -165,6 +168,10 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     )
     acts: tuple[str, ...] = ()  # The tokens of the acts of durable work.
     is_of_former: bool = False  # Whether the holder's class had been replaced by one of another name.
+    marks: tuple[bytes, ...] = ()  # The `marks.summary` of the arguments.
+    # The rest is never stored, and says how a request has found the claim.
+    is_rival: bool = False  # The claim is that of a rival spelling (`durable/key_spellings.py`).
+    is_of_other: bool = False  # The request is an outsider's, and the claim is not known to be that person's.
 
 
 class Details(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
@@ -188,6 +195,9 @@ class TakeClaim(msgspec.Struct, frozen=True, array_like=True, tag=True):
     is_step: bool = (
         False  # Durable work that asks again after a release means a new act, since it replays the old one.
     )
+    spellings: tuple[str, ...] = ()  # Further texts of the same value (`durable/key_spellings.py`).
+    rivals: tuple[str, ...] = ()
+    is_outsider: bool = False  # As in `EffectRequest`.
 
 
 class NoteAct(msgspec.Struct, frozen=True, array_like=True, tag=True):
@@ -208,6 +218,7 @@ class LeaveClaim(msgspec.Struct, frozen=True, array_like=True, tag=True):
     result: bytes | None = None
     waits: bool = False
     until_s: float = 0.0
+    spellings: tuple[str, ...] = ()
 
 
 ClaimChange = TakeClaim | NoteAct | LeaveClaim

@@ -38,7 +38,7 @@ from ...storage.settings import VERSION
 from .config import PERSONAL, ServerConfig, resolve_secrets
 from .open_call import OpenCall, Respond
 from .server_resources import CALL_TOOL, LISTED_MAX, Reading, readings
-from .transport import OUTCOME_UNKNOWN, OVERSIZED, SESSION_UNKNOWN, ChildTransport, HttpTransport
+from .transport import BUSY, OUTCOME_UNKNOWN, OVERSIZED, SESSION_UNKNOWN, ChildTransport, HttpTransport
 from .untrusted import (
     ALL,
     ERROR_CHARS_MAX,
@@ -366,6 +366,8 @@ class Connection:
             except MCPError as error:
                 if isinstance(error.data, AIPError):  # The server has refused the login, so no tool has run.
                     error.data.details[UNKNOWN] = False
+                elif error.code == BUSY:
+                    raise self._failed(tool, "the server is busy (HTTP 429)", "busy") from None
                 raise
             if isinstance(answer, types.InputRequiredResult):
                 return await self._converse(tool, written, request.answer, answer, call)
@@ -485,9 +487,9 @@ class Connection:
     def _said(self, error: BaseException) -> str:
         return self.redaction(clean(error, ERROR_CHARS_MAX)) or type(error).__name__
 
-    def _failed(self, tool: Tool, what: str) -> ToolFailed:
+    def _failed(self, tool: Tool, what: str, kind: str = "protocol") -> ToolFailed:
         server = self._config.name
-        return ToolFailed(f"{server}.{tool.name}: {what}", type="protocol", tool=tool.name, server=server)
+        return ToolFailed(f"{server}.{tool.name}: {what}", type=kind, tool=tool.name, server=server)
 
     def _quoted(self, stray: str) -> str:
         return f"; its stdout has {self.redaction(stray)}" if stray else ""

@@ -49,7 +49,16 @@ from mcp_types import CallToolResult, Result, TextContent
 from ...agent import Agent, Context
 from ...base.formats.spelling import identity
 from ...base.ids import type_of
-from ...errors import AIPError, Denied, Fenced, InputDeclined, InputNeeded, InvalidPayload, UsageError
+from ...errors import (
+    AIPError,
+    Denied,
+    EffectFailed,
+    Fenced,
+    InputDeclined,
+    InputNeeded,
+    InvalidPayload,
+    UsageError,
+)
 from ...governance.projects import DEFAULT
 from ...models.input.model_tools import digest
 from ...models.routing.vendor_call import vendor_slot
@@ -60,10 +69,10 @@ from ...runtime.guard.sessions import sessions_of
 from ...runtime.terms import Terms
 from ...runtime.transcripts.typed_values import unpack
 from ...runtime.turns.actions import cell_turn
-from ...runtime.turns.effect_keys import keyed_effect
 from ...runtime.turns.handling import context_of
 from ...runtime.turns.own_effect import IS_FINAL, of_call
 from ...runtime.turns.planned_tools import follow_plan, is_listed
+from ...runtime.turns.repeats import keyed_effect
 from ...runtime.turns.turn import CURRENT, CellTurn
 from ...runtime.unknown_outcome import UNKNOWN
 from .config import PERSONAL, ServerConfig
@@ -346,6 +355,8 @@ class ToolServer(Agent):
                 unasked.details[UNKNOWN] = False
                 raise
             except ToolFailed as failed:
+                if failed.details.get("type") == "busy":
+                    raise EffectFailed(failed.message) from None
                 if not self.config.repeat_after_errors:
                     failed.details[IS_FINAL] = True
                 raise

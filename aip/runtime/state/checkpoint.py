@@ -80,7 +80,7 @@ from .checkpoint_records import (
 from .doubt import CLOSED_MAX, DOUBTS_MAX, Doubt, not_in_doubt
 from .effect_archive import Contents, EffectArchive
 from .passivated_agents import HELD, Directory
-from .shared_keys import BUSINESS, SHARED, own_key, shared_address
+from .shared_keys import BUSINESS, IN_PROJECT, SHARED, own_key, shared_address
 from .upgrades import Upgrades
 from .version_routing import Succession, Upgrade
 
@@ -251,7 +251,8 @@ class CheckpointTable:
                 return grant, None
             # An outside system knows an unfinished effect by the address of the agent that began it.
             begun_by = record.begun_by or keeper
-        intent = effect_table.intent(request, "" if begun_by == keeper else begun_by)
+        is_repeat = grant.status == "doubt" and BUSINESS in key
+        intent = effect_table.intent(request, "" if begun_by == keeper else begun_by, is_repeat)
         return EffectGrant("go", None if begun_by == agent else begun_by.encode()), EffectRecord(
             keeper, key, "begun", intent
         )
@@ -331,10 +332,15 @@ class CheckpointTable:
                     values[keeper, key] = value
         return [EffectRecord(keeper, key, "done", value) for (keeper, key), value in values.items()]
 
-    def decide_end(self, agent: str, key: str, result: bytes | None) -> EffectRecord | None:
+    def decide_end(
+        self, agent: str, key: str, result: bytes | None, is_verdict: bool = False
+    ) -> EffectRecord | None:
         """Return the record of an effect's outcome. A fenced incarnation may report it too, since its effect did happen."""
         agent, key = self.place(agent, key)
-        if (self._entry(agent, key) or ("", None))[0] not in _OPEN:
+        status, begun = self._entry(agent, key) or ("", None)
+        if status not in _OPEN or (
+            result is None and not is_verdict and effect_table.outlasts_failure(begun)
+        ):
             return None
         return EffectRecord(agent, key, "failed" if result is None else "done", result)
 
@@ -356,6 +362,7 @@ class CheckpointTable:
         as if it were an effect's result, so it has the same retention period.
         """
         self.check(agent, incarnation)
+        agent, key = self.place(agent, key) if key.endswith(IN_PROJECT) else (agent, key)
         _, stored = self._entry(agent, key) or ("", None)
         try:
             count = msgspec.msgpack.decode(stored, type=int) if stored else 0
@@ -459,7 +466,7 @@ class CheckpointTable:
             raise not_in_doubt(id)
         status, stored = self.effect(doubt.agent, doubt.key)
         verdict = effect_table.resolved(doubt, stored if status in _OPEN else None, happened, result)
-        return self.decide_end(doubt.agent, doubt.key, verdict) or DoubtRecord(doubt, False)
+        return self.decide_end(doubt.agent, doubt.key, verdict, True) or DoubtRecord(doubt, False)
 
     def _list(self, doubt: Doubt) -> None:
         self.doubts[doubt.id] = doubt

@@ -46,6 +46,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     why: str = ""  # The error of a suspect try.
     # The address under which an outside system knows an open act, if the agent has another one now.
     begun_by: str = ""
+    is_repeat: bool = False  # Whether an open try under a business key follows one that may have acted.
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -87,13 +88,6 @@ def _earlier_request(given: bytes, requester: Any) -> EffectRequest:
     run, _, rest = (requester or "").partition("/")
     task, person = (rest, None) if run else (None, rest or None)
     return EffectRequest(given[:-1], True, given.endswith(b"s"), run, task, person)
-
-
-def of_claim(stored: bytes | None) -> Record:
-    """An earlier release has stored a claim as a counter: one more than the first seven bytes of the digest."""
-    if stored and not stored.startswith(TAG) and (counter := codec.decode(stored)):
-        return Record(State.DONE, EffectRequest(person=f"{counter - 1:014x}"))
-    return of_ended(stored, False)
 
 
 def new_doubt(unique: str, agent: str, key: str, effect: str, at_s: float, why: str, **fields: Any) -> Doubt:

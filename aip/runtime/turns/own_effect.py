@@ -8,8 +8,8 @@
     is cut off, or loses its answer      UNKNOWN           `EffectInDoubt`, or the cancellation (`unknown_outcome.py`)
     raises any other exception           RAISED            that exception
 
-For an idempotent effect, and for a tool with `repeat_after_errors`, RAISED is REPEATABLE instead. Their exception also counts as
-FAILED if no request was sent, or if it signals a wait.
+For an idempotent effect, and for a tool with `repeat_after_errors`, RAISED is REPEATABLE instead, unless the idempotent effect
+has a business key. Their exception also counts as FAILED if no request was sent, or if it signals a wait.
 """
 
 from __future__ import annotations
@@ -45,18 +45,19 @@ from ..envelope import OWN, Envelope, Kind, work_ids
 from ..executor import ADMIT_EFFECT, NOT_BEGUN
 from ..guard.approval import Grants, digest_of, used
 from ..guard.checks import RULED
+from ..marks import UNMARKED, Summary
 from ..ports import EffectRequest
 from ..state import effect_table
 from ..state.doubt import Doubt, report
 from ..state.effect_table import ENDINGS, Decision, Outcome, Record, State, Step
+from ..state.repeat_table import id_of
 from ..state.shared_keys import BUSINESS
 from ..transcripts import typed_values
 from ..unknown_outcome import UNKNOWN, leaves_unknown, was_never_sent
 from ..waits import WAITS
-from .acts import id_of
-from .effect_doubts import approvers_of, doubt_of, other_arguments
-from .effect_keys import keyed_effect
-from .effect_ledger import count, find, request_of_call, sharing
+from .effect_doubts import approvers_of, doubt_of, refusal_by
+from .effect_ledger import asked_by, count, find, request_of_call, sharing
+from .repeats import keyed_effect
 from .rules import capability_of, judge_effect
 from .turn import CURRENT, CellTurn, NoteRaised, person_detail
 
@@ -202,11 +203,9 @@ class OwnEffect:
         record, raised = await self._find(begins=True)
         if record.state is not State.NEW or raised is None:
             return record
-        if effect_table.decide(raised, self._request, self._idempotent).step is Step.ACT:
-            return record
-        # The new try's intent is the place for a person's verdict on the raised one. After "not happened", the effect may act.
-        asked = f"asked {self._key}"
-        if await count(self._turn, asked, 0):
+        asked = effect_table.ASKED + self._key
+        was_asked = bool(await count(self._turn, asked, 0))
+        if effect_table.decide(raised, self._request, self._idempotent, was_asked).step is Step.ACT:
             return record
         await count(self._turn, asked, 1)
         return raised
@@ -253,7 +252,7 @@ class OwnEffect:
             if review is not None:
                 await review.note_done_before()
         if decision.step is Step.REFUSE:
-            self._note_refusal(refusal := other_arguments(self._name))
+            self._note_refusal(refusal := refusal_by(record, self._request, self._name))
             raise refusal
         result = codec.decode_exact(record.result)
         is_step = self._request.arguments and self._function and self._turn.recorder is not None
@@ -358,7 +357,9 @@ class OwnEffect:
         """Classify the action's exception, record that outcome, and raise the error for the agent's code."""
         is_final = isinstance(error, AIPError) and error.details.pop(IS_FINAL, False)
         is_final |= capability_of(self._turn)[1].recorded_as is None and not self._idempotent
-        outcome = Outcome.RAISED if is_final else Outcome.REPEATABLE
+        # A business key must not pass on to other arguments. An equal request for an idempotent effect still acts.
+        keeps_key = is_final or (self._idempotent and BUSINESS in self._key)
+        outcome = Outcome.RAISED if keeps_key else Outcome.REPEATABLE
         if has_failed(error) or (not is_final and _is_taken_for_failed(error, handled)):
             outcome = Outcome.FAILED
             speak_only_for(self._name, error)
@@ -473,15 +474,22 @@ def _raise(refusal: AIPError | None) -> None:
 
 
 def of_function(
-    turn: CellTurn, name: str, key: str | None, arguments: bytes, idempotent: bool, function: Any
+    turn: CellTurn,
+    name: str,
+    key: str | None,
+    arguments: bytes,
+    idempotent: bool,
+    function: Any,
+    marks: Summary,
 ) -> OwnEffect:
     """Return the request of a `ctx.effect`. `arguments` is the digest of its function's arguments."""
     request = EffectRequest(
         arguments,
         work=id_of(turn.idempotency_key) if turn.recorder is None else "",
         has_receipt=is_transaction(function),
+        marks=() if UNMARKED in turn.labels else marks,
     )
-    return OwnEffect(turn, name, key, request, idempotent)
+    return OwnEffect(turn, name, key, asked_by(turn, request, key), idempotent)
 
 
 def of_call(turn: CellTurn, name: str, key: str = "") -> OwnEffect:

@@ -26,7 +26,7 @@ class Support(aip.LLMAgent):
         )
         return f"{verb} of {item} is done"
 
-    @aip.capability(effect=True)
+    @aip.capability(effect=True, may_repeat=True)
     async def order(self, item: str) -> str:
         """Order an item."""
         return await self._done("order", item)
