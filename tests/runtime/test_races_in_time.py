@@ -9,8 +9,10 @@ import itertools
 import pytest
 from replay_kit import NEW, attempt, book, desks, note, wait
 
+import aip
 from aip.errors import AgentFailed, InputNeeded, Sleeping, UsageError
 from aip.runtime.transcripts.transcript import StepsDiverged
+from aip.runtime.waits import WAITS, each
 
 DAY_S = 86_400
 
@@ -169,19 +171,90 @@ async def test_a_time_out_wakes_the_work_and_keeps_its_deadline_across_suspensio
     assert "starts anew" not in caplog.text
 
 
-async def test_a_time_out_that_starts_anew_is_reported(caplog):
-    async def program(ctx):
+async def test_a_time_out_that_encloses_no_wait_starts_anew_and_is_reported(caplog):
+    async def idle():
         async with asyncio.timeout(3_600):
-            return await wait(ctx)
+            await asyncio.Event().wait()
+
+    async def program(ctx):
+        return await ctx.first(idle=idle(), answer=wait(ctx))
 
     async with desks() as p:
-        with pytest.raises((InputNeeded, Sleeping)):
+        with pytest.raises(InputNeeded):
             await attempt(p, program)
-        assert "its asyncio time-out in program() starts anew" in caplog.text
+        assert "its asyncio time-out in idle() starts anew" in caplog.text
         await skip(p, 2)
         p.answers["go"] = True
-        p.send_event("go", True)
-        assert await attempt(p, program) is True
+        assert await attempt(p, program) == ["answer", True]
+
+
+class Broker(aip.Agent):
+    @aip.capability(effect=True, approval=aip.Approval("role:operator"))
+    async def buy(self) -> str:
+        return note("bought")
+
+    @aip.capability(durable=True)
+    async def buy_later(self, ctx: aip.Context) -> str:
+        await ctx.sleep("12h")
+        return await ctx.effect("buy", note, "bought")
+
+    @aip.capability
+    async def buy_if_asked(self, ctx: aip.Context) -> str:
+        return await wait(ctx) and note("bought")
+
+
+@pytest.mark.parametrize(("days", "outcome"), [(0.6, "bought"), (2, "late")])
+@pytest.mark.parametrize("is_in_step", [False, True])
+@pytest.mark.parametrize("capability", ["buy", "buy_later", "buy_if_asked"])
+async def test_a_call_that_has_waited_goes_on_only_before_its_time_out(capability, is_in_step, days, outcome):
+    async def buy(ctx):
+        return await ctx.call("broker/a", capability)
+
+    async def program(ctx):
+        try:
+            return await asyncio.wait_for(ctx.step("trade", buy, ctx) if is_in_step else buy(ctx), DAY_S)
+        except TimeoutError:
+            return "late"
+
+    async with desks(Broker) as p:
+        with pytest.raises(WAITS) as waiting:
+            await attempt(p, program)
+        assert any(isinstance(wait, Sleeping) for wait in each(waiting.value))
+        await skip(p, days)
+        p.answers["go"], p.approver = True, lambda asked: True
+        assert await attempt(p, program) == outcome
+    assert book == ["bought"] * (outcome == "bought")
+
+
+async def test_a_time_out_does_not_end_the_wait_for_an_effect_in_doubt():
+    def pay():
+        note("paid")
+        raise ConnectionResetError
+
+    async def program(ctx):
+        with contextlib.suppress(TimeoutError):
+            return await asyncio.wait_for(ctx.effect("pay", pay), DAY_S)
+        return await ctx.effect("pay otherwise", note, "paid again")
+
+    async with desks() as p:
+        for _ in range(2):
+            with pytest.raises(aip.errors.EffectInDoubt):
+                await attempt(p, program)
+            await skip(p, 2)
+    assert book == ["paid"]
+
+
+async def test_a_time_out_ends_the_wait_for_an_answer():
+    async def program(ctx):
+        with contextlib.suppress(TimeoutError):
+            return await asyncio.wait_for(wait(ctx), DAY_S)
+        return "late"
+
+    async with desks() as p:
+        with pytest.raises(InputNeeded):
+            await attempt(p, program)
+        await skip(p, 2)
+        assert await attempt(p, program) == "late"
 
 
 @pytest.mark.parametrize("is_in_step", [False, True])

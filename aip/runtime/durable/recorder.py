@@ -38,6 +38,7 @@ from ...errors import (
     Cancelled,
     DeadlineExceeded,
     EffectInDoubt,
+    ErrorRecord,
     Sleeping,
     from_record,
     to_record,
@@ -85,9 +86,9 @@ from .entry_writer import STEP_BYTES_MAX as STEP_BYTES_MAX, EntryWriter, Referen
 from .event_claims import EventClaims, EventWait, Release
 from .keyless import equal_effect
 from .lanes import Lanes, is_in_framework, note_act
-from .open_calls import CancelledCall
+from .open_calls import CancelledCall, is_wait
 from .replay import Event, lanes_of, runs_each_time
-from .sequencer import Lane, RecordedTurn, Sequencer, Slot
+from .sequencer import LOOK_S, Lane, RecordedTurn, Sequencer, Slot
 from .step_numbering import StepNumbering
 from .step_request import (
     MODEL_CAPABILITIES as MODEL_CAPABILITIES,
@@ -98,7 +99,7 @@ from .step_request import (
     kind_of as kind_of,
 )
 from .stream_parts import Parts, decode_parts
-from .time_outs import lasting_deadlines, restore_deadline
+from .time_outs import is_too_late, lasting_deadlines, restore_deadline
 from .turn_keys import Code
 from .unrecorded_calls import UnrecordedCalls
 
@@ -133,7 +134,7 @@ class Recorder:
         self._steps = steps
         self._clock = clock
         self._writer = writer
-        self._timers = len(before.timers)
+        self._timers, self._has_deadlines = len(before.timers), bool(before.deadlines)
         # The check of an update runs the new code at the old address, and so sets `version`.
         version = vars(steps).get("version") or turn.agent.partition("/")[0]
         self._records = lanes_of(before, version)
@@ -643,6 +644,8 @@ class Recorder:
                 return record.begun, ended
             self._admit(slot, asked, record)
             await self._unless_cancelled(slot, asked)
+            if self._has_deadlines and record and record.ended and record.ended.error:
+                await self._unless_too_late(slot, asked, record.ended.error)
             self._renew(slot, asked)
             sequencer.move(slot, "running")
             begun = self._numbering.begin(slot, asked)
@@ -718,6 +721,18 @@ class Recorder:
             asked.cancels = True
         else:
             await self._sequencer.doom(slot, is_harmless=asked.kind not in ACTS)
+
+    async def _unless_too_late(self, slot: Slot, asked: StepRequest, error: ErrorRecord) -> None:
+        """Let an expired time-out cancel a step that has waited in `error`, before the step can act on a late decision.
+
+        The wait for an event or an answer does not act, and is ordered by the sequencer (W33).
+        """
+        if is_wait(error) and not asked.event and slot.asked.family != QUESTION:
+            self._sequencer.move(slot, "paused")
+            await self._code.settle()  # A time-out gets its slot in a task of its own.
+            while is_too_late(slot, self._clock()) and not self._sequencer.is_over:
+                await asyncio.sleep(LOOK_S)
+                await self._code.settle()
 
     def _renew(self, slot: Slot, asked: StepRequest) -> None:
         """Raise `Sleeping` between two steps of an agent's model-and-tool loop if the attempt's time is nearly up.

@@ -1,8 +1,8 @@
 """Decides what becomes of the asyncio timers that are running when durable work is suspended (semantics W34).
 
-A time-out around `ctx.sleep` or `ctx.wait_for_event` keeps its deadline, which the attempt's outcome records. Any
-other timer starts anew in the next attempt, and a warning says so. A time-out around a call is usually meant for the call itself,
-and not for the hours that its approval takes.
+A time-out around a wait keeps its deadline, which the attempt's outcome records. That may be a wait for a time, an event, a
+person or a budget. Any other timer starts anew in the next attempt, and a warning says so. So does a time-out around an effect in
+doubt: the effect has begun in time, and code that took it for too late might pay in another way.
 """
 
 from __future__ import annotations
@@ -10,8 +10,8 @@ from __future__ import annotations
 import logging
 from collections.abc import Sequence
 
+from ...errors import EffectInDoubt
 from ..transcripts.transcript import Deadline
-from .event_claims import CLAIM_FAMILY
 from .replay import Records
 from .sequencer import RecordedTurn, Slot
 
@@ -76,11 +76,7 @@ def _length(name: str, duration_s: float) -> tuple[str, float]:
 
 def lasting_deadlines(turn: RecordedTurn, slots: Sequence[Slot]) -> list[Deadline]:
     """Return the deadlines of the timers in `slots` that outlast the suspension, and warn of the other timers."""
-    waits = [
-        slot
-        for slot in slots
-        if slot.state == "parked" and (slot.timer == "wake" or slot.asked.family == CLAIM_FAMILY)
-    ]
+    waits = [slot for slot in slots if slot.state == "parked" and not isinstance(slot.error, EffectInDoubt)]
     deadlines, restarted = [], dict[str, None]()
     for slot in slots:
         if slot.timer == "timeout" and (slot.has_lasted or any(_encloses(slot, wait) for wait in waits)):
@@ -94,6 +90,18 @@ def lasting_deadlines(turn: RecordedTurn, slots: Sequence[Slot]) -> list[Deadlin
     for timer in restarted:
         _log.warning(STARTS_ANEW, turn.agent, timer, extra={"agent": turn.agent, "run": turn.run})
     return deadlines
+
+
+def is_too_late(step: Slot, now_s: float) -> bool:
+    """Return whether a time-out around `step` has passed the deadline that it has kept, and has yet to fire."""
+    around: Slot | None = step
+    while around is not None:
+        if any(
+            slot.has_lasted and slot.due_s <= now_s and _encloses(slot, step) for slot in around.lane.slots
+        ):
+            return True
+        around = around.lane.parent
+    return False
 
 
 def _encloses(timer: Slot, wait: Slot | None) -> bool:
