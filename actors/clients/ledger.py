@@ -342,6 +342,9 @@ class LedgerClient:
         lease = self.leases.find(account)
         return {unit: left for unit, left in lease.left_in_all().items() if "." not in unit} if lease else {}
 
+    def limits(self, account: str, unit: str) -> bool:
+        return self.leases.limits(account, unit)
+
     async def split(self, account: str, part: str, limits: Mapping[str, int]) -> bool:
         return await PayerClient(self._peers, account).split(account, part, dict(limits))
 

@@ -204,6 +204,19 @@ class CallRules:
         concern = self.book_for(work).concern(self._agent(address)[0], capability, True, True)
         return any(rule.total and rule.mode == "enforce" for rule in (*concern.rules, *concern.exemptions))
 
+    def rule_on(self, call: Envelope, arguments: Callable[[], Any] | None) -> str:
+        callee, needs = Callee(arguments or dict, is_validated=True, is_call=True), self._in_force(call)[1]
+        concern = self._concern(call, callee)
+        for rule in (rule for rule in concern.rules if rule.mode == "enforce"):
+            with suppress(AIPError, TypeError):  # Arguments that cannot be read pass no rule.
+                if arguments and self._verdicts(call, [rule], callee, None)[rule.id].holds is False:
+                    continue
+            return f"the rule {rule.name}"
+        if needs is not None and needs.is_listed(concern, call.capability):
+            return "the rules that read its earlier calls"
+        is_listed = concern.is_source or concern.writes or concern.writes_for_plan
+        return "the rules on untrusted text" if is_listed and not self._agent(call.recipient)[1] else ""
+
     def effect_reads(self, effect: Envelope) -> EffectReads:
         book, needs = self._in_force(effect)
         names, is_outside = self._agent(effect.sender)

@@ -30,6 +30,7 @@ from aip.governance.projects import DEFAULT
 from aip.governance.projects.quota import DAY_S, exceeded
 from aip.orchestration import platform_ledger as core
 from aip.orchestration.budget import AMOUNT_MAX, Amounts, check_amounts
+from aip.orchestration.machine.run_events import SHARES_KEPT_MAX
 from aip.orchestration.platform_ledger import (
     USD,
     Account,
@@ -55,7 +56,7 @@ from ..clients.proxy_ledger import WAITS, Change, Changed, ProxyLedgerClient
 from ..clients.run import run_process
 from ..ipc.request import handles
 from ..records.stored_ledger import open_ledger
-from ..runs.budget import PARTS_KEPT_MAX, RunLedger
+from ..runs.budget import RunLedger
 from ..runs.hold_queue import HoldQueue
 from .rule_memory import RuleMemoryKeeper
 
@@ -273,7 +274,7 @@ class LedgerKeeper:
     async def _split(self, account: str, part: str, limits: dict[str, int]) -> bool:
         calls = self._calls_of(account, str(PEER.get() or ""))
         is_new = calls.split(account, part, limits)
-        calls.close_parts(f"{account.partition('/')[0]}/{CALLS}", PARTS_KEPT_MAX)
+        calls.close_parts(f"{account.partition('/')[0]}/{CALLS}", SHARES_KEPT_MAX)
         return is_new
 
     @handles(PayerClient.holds)

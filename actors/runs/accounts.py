@@ -3,6 +3,8 @@
 Spending is journaled as soon as it is settled, without waiting for the end of the attempt. Otherwise a crash would lose it for
 good, because the next attempt replays finished calls without paying again. One budget unit is an exception: the count of sent
 messages is journaled when the attempt ends.
+
+Each share (`ctx.split`) is journaled with what it has spent of the units that it limits.
 """
 
 from __future__ import annotations
@@ -10,11 +12,12 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from functools import lru_cache
 
 from aip.base.formats.amounts import UNPRICED_USD_MICRO
 from aip.errors import AIPError, ErrorRecord, NotFound, to_record
-from aip.orchestration.budget import MESSAGE_COST, Amounts, account_of, task_of
+from aip.orchestration.budget import MESSAGE_COST, Amounts, account_of, parent_of, task_of
 from aip.orchestration.machine import run_messages as msg
 from aip.orchestration.machine.run_driver import RunDriver
 from aip.orchestration.machine.run_state import Run
@@ -32,7 +35,7 @@ from .budget import Pool, RunLedger
 
 REPORT_AGAIN_S = 0.2
 SHARE_GONE = (
-    "a share of the budget no longer limits the work that was published under it, since the run has restarted or rested; "
+    "a share of the budget no longer limits the work that was published under it, since the service keeps only later shares; "
     "let the subscriber call `ctx.split`, or give the service a budget `per_day`"
 )
 
@@ -81,9 +84,10 @@ class RunAccounts:
         for agent in self._plan.serves:
             self._ledger.begin(account_of(self._id, agent), 0, {})
         for call in run.calls_in_flight.values():
-            account, task = self._account(call.account), run.tasks.get(task_of(call.account))
+            task = run.tasks.get(task_of(call.account))
             if task is not None and not task.state.terminal:
                 self.begin(task)
+            account = call.account if self._open_share(call.account) else self._account(call.account)
             self._ledger.adopt(call.reservation, account, call.amounts)
         return self._ledger
 
@@ -110,7 +114,7 @@ class RunAccounts:
 
         A topic reaches its subscribers in this way, also from within the service. So a share of this run stays the payer.
         """
-        if self._ledger.has_part(callers_account):
+        if self._open_share(callers_account):
             return callers_account
         if callers_account.startswith(f"{self._id}/") and callers_account.count("/") > 1:
             self._warn_once(SHARE_GONE)
@@ -190,10 +194,11 @@ class RunAccounts:
     @handles(PayerClient.settle)
     async def settle(self, account: str, holder: str, reservation: str, spent: dict[str, int]) -> None:
         _check_holder(holder)
-        if (
-            self._ledger.settle(account, holder, reservation, spent)
-            and not spent.keys() <= MESSAGE_COST.keys()
-        ):
+        self._open_share(account)
+        if not self._ledger.settle(account, holder, reservation, spent):
+            return
+        self._charge_shares(account, spent)
+        if not spent.keys() <= MESSAGE_COST.keys():
             self._driver.flush()
             # `spent` is the total of a budget lease, and part of it may be journaled already. A lease reports its spending each
             # time it asks for more. Any attempt that ends afterwards journals that amount. So journal only the rest.
@@ -247,7 +252,30 @@ class RunAccounts:
             raise NotFound(f"no task of {self._id} is using the account {account}")
         if task is not None and not self.has_budget:
             self.begin(task)
-        return self._ledger.split(account, part, limits)
+        self._open_share(account)
+        before = self._run.shares.get(part)
+        self._ledger.split(account, part, limits, spent := before.spent if before else {})
+        if before is None or before.limits != limits:
+            self._driver.record(msg.ChangeShare(part, limits, spent))
+            await self._driver.written()
+        return before is None
+
+    def _open_share(self, account: str) -> bool:
+        """Open the journaled share `account` unless it is open, and return whether it is open then."""
+        if (share := self._run.shares.get(account)) and not self._ledger.has_part(account):
+            self._open_share(parent_of(account))
+            with suppress(NotFound):  # Its task has ended, or the share around it is forgotten.
+                self._ledger.split(parent_of(account), account, share.limits, share.spent)
+        return self._ledger.has_part(account)
+
+    def _charge_shares(self, account: str, spent: Amounts) -> None:
+        """Journal `spent` for the share `account` and the shares around it, as far as they limit its units."""
+        while share := self._run.shares.get(account):
+            if limited := Counter({unit: spent[unit] for unit in share.limits if spent.get(unit)}):
+                self._driver.record(
+                    msg.ChangeShare(account, share.limits, dict(Counter(share.spent) + limited))
+                )
+            account = parent_of(account)
 
     def _account(self, account: str) -> str:
         """Return the task's account, given either that account or one of its sub-accounts."""
@@ -260,6 +288,7 @@ class RunAccounts:
         # is closed.
         if task is not None and not task.spec.budget:
             self.begin(task)
+        self._open_share(account)
 
     def _unhold(self, name: str, account: str, spent: dict[str, int]) -> None:
         self._driver.flush()
@@ -267,6 +296,7 @@ class RunAccounts:
             spent = {unit: amount for unit, amount in spent.items() if unit != MODEL_CALLS}
         self._ledger.unhold(name, account, spent)
         if (call := self._run.calls_in_flight.get(name)) is not None:
+            self._charge_shares(call.account, spent)
             self._journal(call.account, spent, name)
 
     def _journal(self, account: str, spent: dict[str, int], hold: str = "") -> None:

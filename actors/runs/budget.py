@@ -12,10 +12,10 @@ A crash forgets leases, so cells lease only the count of messages. Any other cos
 maximum cost in the ledger. The hold is journaled before the call begins. If the call's cell is lost, the hold is charged in
 full. A new hold may have to wait until other holds are released (`hold_queue.py`).
 
-When the run's process restarts, it builds a new ledger from the journaled spending and holds. Cells may still have leases from
-the old ledger. Each lease reports its total spending with its next request, or when it closes. The new ledger then charges any
-amount that it has not recorded. A lease's name includes the `life` number of its ledger, so the lease never settles another
-ledger's reservation.
+When the run's process restarts, it builds a new ledger from the journaled spending and holds, and opens each journaled share
+when it is used. Cells may still have leases from the old ledger. Each lease reports its total spending with its next request, or
+when it closes. The new ledger then charges any amount that it has not recorded. A lease's name includes the `life` number of its
+ledger, so the lease never settles another ledger's reservation.
 """
 
 from __future__ import annotations
@@ -31,10 +31,6 @@ from aip.orchestration.budget import Amounts, LeaseRequest, Ledger, check_amount
 
 from ..clients.ledger import Grant, Reserve, cell_of
 from .hold_queue import HoldQueue
-
-# The maximum number of budget parts (`ctx.split`) kept per account, so that repeated calls find them again. Each takes about a
-# kilobyte.
-PARTS_KEPT_MAX = 10_000
 
 
 class Hold(NamedTuple):
@@ -202,7 +198,9 @@ class RunLedger:
         If `account` is not open, the plan's account pays.
         """
         with self._paying(account):
-            self._adopt(name, account if account in self._reported else self._run, amounts)
+            self._adopt(
+                name, account if account in self._reported or self.has_part(account) else self._run, amounts
+            )
 
     def _adopt(self, name: str, account: str, amounts: Amounts) -> None:
         opened = self._plan.grant(LeaseRequest(account, name, {}, amounts, amounts))
@@ -297,10 +295,16 @@ class RunLedger:
         left = {unit: max(0, limit - self._spent_before.get(unit, 0)) for unit, limit in limits.items()}
         self._plan.replace_limits(self._run, left)
 
-    def split(self, account: str, part: str, limits: Amounts) -> bool:
-        """Open a sub-account for an agent to which work is delegated. It closes with its parent account."""
+    def split(self, account: str, part: str, limits: Amounts, spent: Amounts | None = None) -> bool:
+        """Open a sub-account for an agent to which work is delegated. It closes with its parent account.
+
+        `spent` is its journaled total, of which this ledger may know only the latest part.
+        """
         self._check_open(account)
-        is_new = self._plan.part(account, part, limits)
+        before = Counter(spent) - Counter(self._plan.statement(part).spent if self.has_part(part) else {})
+        is_new = self._plan.part(
+            account, part, {unit: max(0, limits[unit] - before[unit]) for unit in limits}
+        )
         self._parts.setdefault(_task_account(account), {})[part] = None
         return is_new
 
@@ -322,7 +326,7 @@ class RunLedger:
             raise NotFound(f"budget account not open: no work of {self._run} is using the account {account}")
         if account != _task_account(account) and not self.has_part(account):
             raise NotFound(
-                f"the share {account} of the budget is gone: shares end when their run restarts or rests",
+                f"the share {account} of the budget is gone: its task has ended, or its service keeps only later shares",
                 hint="`aip messages retry` sends a failed message at your own expense; "
                 "send later work with `ctx`, and let its recipient call `ctx.split`",
             )

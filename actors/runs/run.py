@@ -36,6 +36,7 @@ from aip.orchestration.budget import account_of
 from aip.orchestration.machine import run_messages as msg
 from aip.orchestration.machine.decision import approval_record, awaited, check_decision
 from aip.orchestration.machine.run_driver import RunDriver
+from aip.orchestration.machine.run_events import SHARES_KEPT_MAX
 from aip.orchestration.machine.run_lifecycle import BY_KILL_ORDER, RunState
 from aip.orchestration.machine.run_tasks import DONE, FAILED
 from aip.orchestration.parse.agents import REMOTE_AGENT
@@ -76,7 +77,6 @@ from ..records.deployed_types import may_be_durable
 from ..records.run_spec import Addresses, RunSpec, folder, plans_of, read_spec, spec_version
 from .accounts import RunAccounts
 from .attempts import RunAttempts
-from .budget import PARTS_KEPT_MAX
 from .council_gates import CouncilGates
 from .evidence import report_evidence, weighs_reputation
 from .family import Family
@@ -673,7 +673,7 @@ class ActiveRun:
     def charge_calls(self, agent: str) -> None:
         """Journal what the calls to an agent have spent."""
         account = account_of(self.run, agent)
-        self.ledger.close_parts(account, PARTS_KEPT_MAX)
+        self.ledger.close_parts(account, SHARES_KEPT_MAX)
         if self.accounts.has_budget and (spent := self.ledger.newly_spent(account)):
             self.driver.submit(msg.Charge(spent))
 

@@ -86,9 +86,9 @@ class Agent:
                     raise UsageError(f"{cls.__name__} has two capabilities named {spec.name!r}")
                 specs[spec.name] = spec
         cls.capabilities = specs
-        # Wrap overrides that lack `@capability` too, so that effect and approval still apply.
+        # Wrap overrides that lack `@capability` too, so that effect, approval and rules still apply.
         for spec in specs.values():
-            method = inspect.getattr_static(cls, spec.method, None) if spec.terms.is_guarded else None
+            method = inspect.getattr_static(cls, spec.method, None)
             if not hasattr(method, "__aip_function__") and (wrapped := guarded(method)) is not method:
                 setattr(cls, spec.method, wrapped)
 

@@ -750,7 +750,7 @@ class Context:
     async def spend(self, **amounts: int) -> None:
         """Charge this turn's budget: `await ctx.spend(tokens=120)`.
 
-        A replay that names other amounts pays them in addition. So enclose a fee that may change in a `ctx.step`.
+        The charge counts once for a message or task. A replay that names a higher amount pays only the excess.
 
         Args:
             amounts: Whole numbers by unit, such as `tokens`, `tool_calls` and `usd_micro` (millionths of a dollar).
@@ -770,7 +770,7 @@ class Context:
                 held.settle(tokens=answer.tokens)             # the rest is free again
 
         A reservation that is not settled counts as spent in full, because its cost is unknown. So does one in which
-        durable work waits. A replay that names other amounts pays again, unless a `ctx.step` encloses the reservation.
+        durable work waits. A replay does not pay again for one that has ended, even if it names other amounts.
 
         Args:
             amounts: The maximum cost of the work, in whole numbers by unit, such as `tokens` and `usd_micro`.
@@ -784,10 +784,8 @@ class Context:
             await draft.call("writer", "draft", {...})        # and all that the writer causes
 
         The shares may add up to more than the budget, but the budget itself is never overspent. Unspent amounts stay available.
-        A share belongs to the current message or task, so a retry gets only what earlier attempts left of that share. But
-        shares are counted in memory, so each is full again after the run has restarted or rested; durable work then logs
-        a warning. A share covers sent messages and a topic's subscribers, but not the agents of another service. A message that
-        outlasts its share fails, except that a service pays for its subscribers, and logs a warning.
+        A share belongs to the current message or task, so a further attempt gets only what earlier ones left of it, also after a
+        restart. A share covers sent messages and a topic's subscribers, but not the agents of another service.
         Kill orders and cancellation also apply to the returned context.
 
         Args:

@@ -139,7 +139,7 @@ def capability(
             *once,
             bool(may_repeat),
         )
-        return guarded(method) if effect or approval or fields else method
+        return guarded(method)
 
     return mark(function) if callable(function) else mark
 

@@ -11,8 +11,10 @@ from typing import Any
 import msgspec
 
 from ..agent import Agent, Context, capability, unknown_capability
+from ..agent.method_calls import admitted
 from ..errors import AgentFailed
 from ..runtime import codec
+from ..runtime.current_turn import current_turn
 from ..runtime.turns.agent_type import AgentType
 from . import attachments, embeddings, structured_output
 from .call_settings import check_search_allowed
@@ -218,7 +220,8 @@ class _Scripted(Agent):
         """Serve `chat_stream`: yield the text word by word, and the complete answer last."""
         if capability != "chat_stream":
             raise unknown_capability(type(self), capability)
-        answer = await self.chat(**self.capabilities["chat"].bind(arguments), ctx=ctx)
+        with admitted(current_turn(), spec := self.capabilities["chat"]):
+            answer = await self.chat(**spec.bind(arguments), ctx=ctx)
         for word in _WORDS.findall(answer["text"]):
             yield {"delta": word}
         yield answer

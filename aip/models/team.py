@@ -8,8 +8,8 @@ Each member of a team is a tool of the model. Each call of that tool starts a ne
 - It is called with the parent's remaining time. Cancelling or killing the parent ends the child.
 
 The key in a child's address is derived from the idempotency key of the tool call. So a retried attempt of the parent finds the
-same child, with its recorded steps, its effects and its remaining budget. Only a restart of the ledger renews that budget, with
-a warning. The address also says how many further levels of children the child may start. So no model can change that limit.
+same child, with its recorded steps, its effects and its remaining budget, which the run's journal keeps.
+The address also says how many further levels of children the child may start. So no model can change that limit.
 """
 
 from __future__ import annotations
@@ -55,8 +55,8 @@ NOT_HANDED = (
     "its content: answer that the request must contain the file's link.]"
 )
 BUDGET_RENEWED = (
-    "the `budget` of this team or of a member no longer counts what the children have spent, since the run has restarted "
-    "or rested; for a limit that lasts, give the task a `budget`, or the service a budget `per_day`"
+    "the `budget` of this team or of a member no longer counts what the children have spent, since the run has not kept "
+    "that share; for a limit that lasts, give the task a `budget`, or the service a budget `per_day`"
 )
 
 

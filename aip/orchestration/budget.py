@@ -40,7 +40,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from ..base.formats.amounts import AMOUNT_MAX as AMOUNT_MAX, figure, unit_name
+from ..base.formats.amounts import AMOUNT_MAX as AMOUNT_MAX, figure, unit_name, unit_of
 from ..errors import AIPError, BudgetExceeded, BudgetNotDrawn, Corrupt, NotFound, UsageError
 
 if TYPE_CHECKING:
@@ -219,17 +219,14 @@ class Ledger:
         self._accounts[account] = _Account(dict(limits or {}), parent)
 
     def part(self, account: str, part: str, limits: Amounts) -> bool:
-        """Open the sub-account `part` of `account`, and return whether it is new. Raise `UsageError` if it has other limits."""
+        """Open the sub-account `part` of `account`, or else replace its limits. Return whether it is new."""
         if parent_of(part) != account:
             raise UsageError(f"{part} is not a part (a direct sub-account) of {account}")
         existing = self._accounts.get(part)
         if existing is None:
             self.open(part, limits)
-        elif existing.limits != dict(limits):
-            raise UsageError(
-                f"{part} was opened before with the limits {existing.limits}, not {dict(limits)}",
-                hint="within one task a name stands for one part of the budget: choose another name for the new part",
-            )
+        else:
+            self.replace_limits(part, limits)
         return existing is None
 
     def close(self, account: str) -> None:
@@ -772,6 +769,11 @@ class BudgetLeases:
 
     def find(self, account: str) -> BudgetLease | None:
         return self._leases.get(account)
+
+    def limits(self, account: str, unit: str) -> bool:
+        """Return whether the ledger has told the account's lease of a limit of `unit`, be it for a period or for good."""
+        lease = self._leases.get(account)
+        return lease is not None and unit in map(unit_of, lease.left_in_all())
 
     def forget(self, account: str) -> None:
         """Drop the lease of an account if it is idle."""

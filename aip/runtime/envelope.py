@@ -74,6 +74,9 @@ class Envelope(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="E"):
     # Whether a model made this call and will read its result (`agent/model_values.py`).
     for_model: bool = False
     hops: int = 0  # How often a cell has taken this message over from another (`Taken`).
+    is_counted: bool = (
+        False  # Whether the receiver counts this call as one of `tool_calls` (`turns/tool_calls.py`).
+    )
 
 
 class Reply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="R"):

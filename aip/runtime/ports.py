@@ -417,6 +417,9 @@ class Budgets(Protocol):
     async def split(self, account: str, part: str, limits: Mapping[str, int]) -> bool:
         """Open `part`, an account under `account` with limits of its own, and return whether it is new. Idempotent."""
 
+    def limits(self, account: str, unit: str) -> bool:
+        """Return whether the account's lease shows a limit of `unit`, be it for a period or for good."""
+
     async def fill(self, account: str, need: Mapping[str, int]) -> None: ...
     async def close(self, account: str) -> None: ...
 

@@ -25,6 +25,7 @@ DAYS_MAX = 92  # Enough days for any three months.
 # merged.
 ROWS_MAX = 50_000
 UNITS = ("calls", "input_tokens", "output_tokens", "usd_micro")
+TOOL_CALLS = "tool_calls"
 MODEL_CALLS = "model_calls"  # The budget unit for model calls, counted only if a run's budget limits it.
 # The cap on one call's amounts. An agent can pose as a model and report any usage, and sums must fit in 64 bits.
 AMOUNT_MAX = 2**40

@@ -98,6 +98,9 @@ class LocalBudgets:
     def count(self, tenant: str, person: str, charge: Charge, run: str) -> None:
         """Do nothing, since a test has no spending report."""
 
+    def limits(self, account: str, unit: str) -> bool:
+        return self._leases.limits(account, unit)
+
     async def split(self, account: str, part: str, limits: Mapping[str, int]) -> bool:
         return self._ledger.part(account, part, limits)
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import functools
+import json
 from dataclasses import dataclass
 
 import pytest
@@ -199,3 +200,74 @@ async def test_the_effects_of_an_agent_run_one_at_a_time_unless_it_is_reentrant(
     async with platform(careful_shop(is_reentrant), ScriptedModel("writer", calls, "Done.")) as p:
         await p.call("support/a", "ask", prompt="Refund me.")
     assert (len(paid) > 1) == is_reentrant
+
+
+class Cart(aip.Agent):
+    @aip.capability
+    async def discount(self, ctx: aip.Context, percent: int = 99, again: int = 0) -> int:
+        return await self.discount(ctx, again) if again else percent
+
+    @aip.capability
+    def discount_now(self, percent: int) -> int:
+        return percent
+
+    @aip.capability(cost={"credits": 1})
+    async def quote(self) -> int:
+        return 0
+
+    @aip.capability
+    async def coupon(self, percent: int, how: str, ctx: aip.Context) -> int:
+        match how:
+            case "method":
+                return await self.discount(ctx, percent)
+            case "thread":
+                return await asyncio.to_thread(self.discount_now, percent=percent)
+            case "another instance":
+                return await Cart().discount(ctx, percent)
+            case "default":
+                return await self.discount(ctx)
+            case "cost":
+                return await self.quote()
+        return await ctx.call_own("discount", {"percent": 1, "again": percent})
+
+
+def carts(folder, **rule):
+    rules = [{"capability": ["cart.discount", "cart.discount_now"], "then": "deny", **rule}]
+    (policy := folder / "rules.yaml").write_text(json.dumps({"rules": rules}))
+    return platform(Cart, policy=policy, approver=lambda _: True)
+
+
+@pytest.mark.parametrize("how", ["method", "thread", "another instance", "recursion"])
+@pytest.mark.parametrize("then", ["deny", "approval"])
+async def test_a_method_call_is_refused_only_where_a_rule_would_stop_it(tmp_path, then, how):
+    async with carts(tmp_path, name="generous", when="args.percent > 50", then=then) as p:
+        assert await p.call("cart/a", "coupon", percent=10, how=how) == 10
+        with pytest.raises(UsageError, match="called as a method, which bypasses the rule generous"):
+            await p.call("cart/a", "coupon", percent=90, how=how)
+
+
+@pytest.mark.parametrize(
+    ("rule", "how"),
+    [
+        ({"when": "args.percent > 50"}, "default"),
+        ({"total": {"by": "project"}, "when": "total > 9"}, "method"),
+        ({"capability": "cart.quote", "when": "size(earlier.discount) > 0"}, "method"),
+    ],
+)
+async def test_a_method_call_cannot_pass_a_default_a_sum_or_the_memory_of_a_rule(tmp_path, rule, how):
+    async with carts(tmp_path, **rule) as p:
+        with pytest.raises(UsageError, match="called as a method, which bypasses the rule"):
+            await p.call("cart/a", "coupon", percent=10, how=how)
+
+
+async def test_a_rule_that_only_logs_refuses_no_method_call(tmp_path):
+    async with carts(tmp_path, when="args.percent > 50", mode="log") as p:
+        assert await p.call("cart/a", "coupon", percent=90, how="method") == 90
+
+
+async def test_a_capability_with_a_cost_is_called_as_a_method_only_without_a_budget():
+    async with platform(Cart) as p:
+        assert await p.call("cart/a", "coupon", percent=0, how="cost") == 0
+    async with platform(Cart, budget={"credits": 5}) as p:
+        with pytest.raises(UsageError, match="bypasses its `cost`"):
+            await p.call("cart/a", "coupon", percent=0, how="cost")

@@ -203,12 +203,6 @@ def test_check_warns_of_a_possibly_null_value_with_its_line_and_exits_with_0(
     assert one_json(typed("plan check plan.yaml --no-code -o json").stdout)["warnings"] == found["warnings"]
 
 
-def test_check_warns_of_a_limit_on_tool_calls_that_nothing_spends(typed: Type, folder: Path) -> None:
-    plan = PLAN.replace("needs: [a]}", "needs: [a], with: {name: Bob}}")
-    (folder / "plan.yaml").write_text(plan + "limits: {budget: {tool_calls: 2}}\n")
-    assert "and not those of an agent's own tools" in typed("plan check plan.yaml").stderr
-
-
 def test_contained_agents_are_inspected_in_a_sandbox_only(
     typed: Type, folder: Path, platform: Double
 ) -> None:

@@ -84,13 +84,40 @@ def test_a_share_limits_what_is_sent_or_published_under_it(shop, way):
     assert "no longer limits" not in logged(shop, run)
 
 
-def test_the_service_pays_and_warns_once_if_published_work_outlasts_its_share(shop):
+@pytest.mark.parametrize("way", ["topic/{}", "spender/bob"])
+def test_a_share_outlasts_the_rest_of_its_service(shop, way):
+    run, ledger, errors = handed_out(shop, way, after="5s")
+    assert (ledger, [error["code"] for error in errors]) == (["burn"] * 2, ["refused.budget"] * 2)
+    assert "no longer limits" not in logged(shop, run)
+
+
+@pytest.mark.parametrize("own", [{}, {"budget": {"fuel": 500}}])
+def test_the_shares_of_a_task_outlast_the_rest_of_its_run(shop, own):
+    task = call("burn_across_a_rest", agent="spender", **own)
+    run = shop.submit(shop.plan({"burn": task}, agents=SPENDER, untrusted="allow"), order := shop.order())
+    until(lambda: len(shop.ledger(order)) == 2)
+    shop.leaves(run)
+    shop.platform.send_event(order)
+    assert (shop.ended(run)["state"], shop.ledger(order)) == ("succeeded", ["burn"] * 3)
+
+
+def test_the_service_pays_and_warns_once_if_it_has_forgotten_the_share_of_published_work(shop, monkeypatch):
+    monkeypatch.setattr("aip.orchestration.machine.run_events.SHARES_KEPT_MAX", 0)
     run, ledger, errors = handed_out(shop, "topic/{}", after="5s")
     assert (ledger, errors) == (["burn"] * 4, [])
     assert logged(shop, run).count("no longer limits") == 1
 
 
-def test_a_message_that_outlasts_its_share_fails_with_the_cure(shop):
+def test_a_message_whose_share_is_forgotten_fails_with_the_cure(shop, monkeypatch):
+    monkeypatch.setattr("aip.orchestration.machine.run_events.SHARES_KEPT_MAX", 0)
     _, ledger, errors = handed_out(shop, "spender/bob", after="5s")
     assert ledger == []
     assert ["`ctx.split`" in error["hint"] for error in errors] == [True] * 4
+
+
+@pytest.mark.parametrize("budget", [{"tool_calls": 5}, {"per_day": {"tool_calls": 5}}])
+def test_a_limit_of_tool_calls_is_refused_with_a_model_that_searches_at_its_vendor(shop, budget):
+    model = {"base_url": "http://127.0.0.1:9/v1", "model": "gpt-4o", "api": "responses", "web_search": True}
+    models = {"writer": model | {"prices": {"input": 1, "output": 1}}}
+    with pytest.raises(PlanInvalid, match="limit of `tool_calls` cannot hold"):
+        shop.platform.submit(shop.plan(models=models, limits={"budget": budget}), {})

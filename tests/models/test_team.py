@@ -151,7 +151,7 @@ async def test_a_team_never_spends_more_than_the_budget_of_its_ask() -> None:
 
 
 def restart_ledger(p: Any) -> None:
-    """Forget the shares of the budget, as a run does when it restarts or rests."""
+    """Forget the shares of the budget, as a service does with its oldest ones."""
     for account in sorted((name for name in p._ledger._accounts if "." in name), key=len, reverse=True):
         p._ledger.close(account)
 
@@ -160,7 +160,7 @@ def restart_ledger(p: Any) -> None:
 @pytest.mark.parametrize(
     "config", [{"team": {"worker": {"budget": {"tokens": 10**4}}}}, {"budget": {"tokens": 10**5}}]
 )
-async def test_a_team_warns_if_a_restart_has_renewed_its_budget(
+async def test_a_team_warns_if_its_share_has_been_forgotten(
     config: Any, is_restarted: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with team(**config) as p:

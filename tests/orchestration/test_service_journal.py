@@ -119,6 +119,24 @@ async def test_service_history_keeps_only_open_reservations(tmp_path: Path) -> N
     assert (slow.reservation, last.reservation, charged.spent) == ("slow", "100", {"tokens": 200})
 
 
+async def test_service_history_keeps_the_last_state_of_its_latest_shares(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(ev, "SHARES_KEPT_MAX", 2)
+    service = Service(tmp_path)
+    for tokens, share in enumerate("abacc"):
+        service.driver.record(msg.ChangeShare(f"r-1/helper/{share}", {"tokens": 9}, {"tokens": tokens}))
+        service.driver.record(msg.Charge({"tokens": 1}))
+    await service.driver.journal.close()
+    history, restored = ev.ServiceHistory(), ev.ServiceHistory()
+    for index, event in ev.recorded(open_copy(tmp_path / "journal", ev.FORM)):
+        history.add(index, event)
+    restored.restore(history.snapshot())
+    *shares, charged = (event for _, event in restored.events[3:])
+    assert [(share.account[-1], share.spent["tokens"]) for share in shares] == [("a", 2), ("c", 4)]
+    assert (shares, charged.spent) == ([*service.driver.machine.run.shares.values()], {"tokens": 5})
+
+
 ACTS = st.one_of(
     st.builds(lambda tokens: msg.Charge({"tokens": tokens}), st.integers(0, 40)),
     st.just(msg.Charge({"calls": 2, "tokens": 1})),

@@ -771,9 +771,9 @@ async def test_a_durable_capability_costs_once_although_its_cost_has_changed():
 
 @pytest.mark.parametrize(
     ("how", "is_in_step", "credits"),
-    [("spend", False, 22), ("spend", True, 10), ("reserve", False, 13), ("reserve", True, 1)],
+    [("spend", False, 12), ("spend", True, 10), ("reserve", False, 1), ("reserve", True, 1)],
 )
-async def test_a_changed_fee_is_a_new_cost_unless_a_step_encloses_it(how, is_in_step, credits):
+async def test_a_fee_that_changes_in_a_replay_counts_once(how, is_in_step, credits):
     fees = [10]
 
     async def program(ctx):

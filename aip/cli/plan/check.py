@@ -213,27 +213,6 @@ def effect_warnings(session: Session, plan: Plan, path: Path, outer: Setup | Non
     return misread_effects(plan, path.parent, plans)
 
 
-def budget_warnings(session: Session, plan: Plan, path: Path, outer: Setup | None = None) -> list[Problem]:
-    """Return a warning if the plan limits `tool_calls`, which none of its agents is known to spend."""
-    from ...orchestration.parse import Problem
-    from ...orchestration.parse.agents import REMOTE_AGENT, TOOL_SERVER
-
-    budgets = [plan.limits.budget, *(task.budget for task in plan.tasks.values())]
-    if not plan.agents or not any(
-        limit.rpartition(".")[2] == "tool_calls" for budget in budgets for limit in budget
-    ):
-        return []
-    if any(agent.use in (TOOL_SERVER, REMOTE_AGENT) for agent in plan.agents.values()) or any(
-        "tool_calls" in (capability.get("cost") or ())
-        for manifest in manifests(plan, path, session.client, _setup(plan, path, outer)).values()
-        for capability in manifest["capabilities"].values()
-    ):
-        return []
-    message = "`tool_calls` counts calls of MCP servers and A2A agents, and not those of an agent's own tools"
-    hint = 'give a capability `cost={"tool_calls": 1}`, or call `ctx.spend(tool_calls=1)` in a tool'
-    return [Problem("check.unused", next(iter(plan.agents.values())).position.file, 1, 1, message, hint)]
-
-
 def _listed_tools(plan: Plan, name: str) -> list[str]:
     allowed = plan.agents[name].config.get("allow") if name.startswith("tools.") else None
     return [tool for tool in allowed or () if "*" not in tool]
@@ -346,7 +325,7 @@ def check(
         setup = Setup("", workdir=os.getcwd() * embedded, is_clean=clean_env, is_embedded=embedded)
         check_file(path, session.client, setup)
     warnings = [*unused_keys(plan), *cautions(plan), *model_warnings(session, plan)]
-    for find in () if no_code else (rule_warnings, effect_warnings, budget_warnings):
+    for find in () if no_code else (rule_warnings, effect_warnings):
         warnings += find(session, plan, path, setup if embedded else None)
     if replays := embedded and not no_code and plan.serves:
         replayed, found = _replay(session, plan, path) if _running(session) else (0, [])

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Any
 
+from ...base.formats.amounts import unit_of
 from ...errors import UsageError
 from ...models.profiles.catalogue import find, prices_of, with_listed
 from ...models.profiles.names import PROVIDERS, provider_in
@@ -18,6 +19,10 @@ from ...orchestration.plan import AgentSpec, Plan
 _EXTRA = frozenset({"reasoning", "seed", "headers", "extra_body", "done_reasons"})
 # The price components that a vendor bills on top of input and output tokens.
 _DEARER = ("cache_write", "tiers", "request")
+_UNCOUNTED_SEARCHES = (
+    "its vendor runs its web searches, so the plan's limit of `tool_calls` cannot hold",
+    "give the agent a search tool instead, or limit `model_calls` in place of `tool_calls`",
+)
 
 
 def with_prices(
@@ -30,6 +35,8 @@ def with_prices(
     `kept` maps model names to settings from an earlier version of the run, which are used instead of the catalogue.
     """
     agents, problems = dict(plan.agents), []
+    budgets = [plan.limits.budget, *(task.budget for task in (*plan.tasks.values(), *plan.closing.values()))]
+    limits_tools = any(unit_of(limit) == "tool_calls" for budget in budgets for limit in budget)
     for model in models_of(plan.agents.values()):
         try:
             config = kept.get(model.name) or with_listed(model.config, now_s)
@@ -43,6 +50,8 @@ def with_prices(
                     replace(_problem(model, *fault), code="plan.value")
                     for fault in _unsupported_settings(config)
                 )
+            if limits_tools and (config.get("web_search") or traits_of(str(config.get("model"))).searches):
+                problems.append(replace(_problem(model, *_UNCOUNTED_SEARCHES), code="plan.value"))
     return replace(plan, agents=agents), problems
 
 

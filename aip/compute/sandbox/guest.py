@@ -584,6 +584,9 @@ class GuestTurn:
     def remaining_s(self) -> float:
         return max(0.0, self._until - time.monotonic())
 
+    def limit_on(self, capability: str, has_cost: bool, arguments: Any, kind: str) -> str:
+        return "" if kind or self._guest.is_playback else self._begin.about.limited.get(capability, "")
+
     def data_dir(self) -> Path:
         if self._guest.is_playback and os.path.isdir(DATA):
             return Path(DATA)

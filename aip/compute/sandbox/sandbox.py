@@ -377,7 +377,19 @@ def _about(ctx: Context, restored: Any) -> wire.About:
         getattr(turn_of(ctx), "repeated_tools", ()),
         getattr(turn_of(ctx), "for_model", False),
         getattr(turn_of(ctx), "work", ""),
+        _limited(turn_of(ctx)),
     )
+
+
+def _limited(turn: Any) -> dict[str, str]:
+    """Return the limits on the agent's capabilities, since a sandbox has no guard to ask (`agent/method_calls.py`)."""
+    agent: Any = getattr(turn, "instance", None)
+    declared = agent.describe()["capabilities"] if hasattr(agent, "_is_sandboxed") else {}
+    return {
+        name: limit
+        for name, spec in declared.items()
+        if (limit := turn.limit_on(name, bool(spec.get("cost"))))
+    }
 
 
 # Inspection -------------------------------------------------------------------------------------------------------------

@@ -77,6 +77,7 @@ class About(msgspec.Struct, frozen=True, array_like=True):
     repeated_tools: tuple[str, ...] = ()
     for_model: bool = False  # See `Envelope.for_model`.
     work: str = ""  # See `Actions.work`.
+    limited: dict[str, str] = {}  # The limit that a call as a method would bypass, by capability.
 
 
 class Begin(Frame, frozen=True):

@@ -246,7 +246,7 @@ class RunMachine:
         self._step.emit(ev.RunReleased(now_s, now_s - self.restore.taken_at_s, input.by))
         self._continue()
 
-    def record(self, input: msg.Reserve | msg.Charge, now_s: float) -> msg.Step:
+    def record(self, input: msg.Reserve | msg.Charge | msg.ChangeShare, now_s: float) -> msg.Step:
         """Record the spending in `input`, and return a step that has only its events. Any commands follow in the next step."""
         self._step.begin(now_s)
         _HANDLERS[type(input)](self, input)
@@ -467,6 +467,10 @@ class RunMachine:
     def _on_reserve(self, act: msg.Reserve) -> None:
         if not self.run.has_ended and act.reservation not in self.run.calls_in_flight:
             self._step.emit(ev.BudgetReserved(self._step.now_s, act.reservation, act.account, act.amounts))
+
+    def _on_change_share(self, act: msg.ChangeShare) -> None:
+        if not self.run.has_ended:
+            self._step.emit(ev.ShareChanged(self._step.now_s, act.account, act.limits, act.spent))
 
     def _inline(self, value: ev.Value) -> ev.Value:
         if isinstance(value, bytes) and len(value) > self._step.limits.inline_bytes_max:
@@ -862,6 +866,7 @@ _HANDLERS: dict[type, Any] = {
     msg.FollowChild: lambda machine, act: run_retries.follow_child(machine._step, act),
     msg.AddTasks: RunMachine._on_add_tasks,
     msg.Reserve: RunMachine._on_reserve,
+    msg.ChangeShare: RunMachine._on_change_share,
     msg.Charge: lambda machine, act: machine._step.charge(act),
 }
 

@@ -7,7 +7,7 @@ the time of a retry, the expiry of a gate, and the number of items.
     subject     events
     the start   RunAccepted (has the plan's text, so that the journal can be read without any other file)
     the run     RunMoved RunEnding CompensationBegan ClosingBegan RunFinished RunRetried RunResumed RunReleased
-                BudgetRaised BudgetReserved CallsCharged ServiceUpdated
+                BudgetRaised BudgetReserved CallsCharged ShareChanged ServiceUpdated
     a task      TaskReady MapExpanded TaskSkipped GateOpened GateDecided VoteTallied TaskEnded OutputExpired TasksAdded
     a unit      UnitFailed (no attempt could be made, for example because the arguments could not be evaluated)
                 ApprovalAsked (an attempt needs a person's approval, or an answer to its agent's question)
@@ -199,6 +199,14 @@ class CallsCharged(Event, frozen=True, array_like=True, tag="calls_charged"):
     in_report: bool = False  # True if the attempt's result will list these amounts again; they count once.
 
 
+class ShareChanged(Event, frozen=True, array_like=True, tag="share_changed"):
+    """A share of the budget (`ctx.split`) was opened or charged. `spent` is its total, which includes the shares within it."""
+
+    account: str
+    limits: dict[str, int]
+    spent: dict[str, int]
+
+
 class TaskReady(Event, frozen=True, array_like=True, tag="task_ready"):
     task: str
     units: int
@@ -342,6 +350,7 @@ AnyEvent = (
     | ServiceUpdated
     | BudgetReserved
     | CallsCharged
+    | ShareChanged
     | TaskReady
     | MapExpanded
     | TaskSkipped
@@ -366,6 +375,8 @@ AnyEvent = (
 FORM = Form((Lift(),) * 8)
 RECORD = 1  # The journal record kind that holds an event.
 DAY_S = 86_400.0  # Days are counted in UTC.
+# A service keeps this many shares, since nothing shows that one has ended. Each takes about a kilobyte while it is open.
+SHARES_KEPT_MAX = 10_000
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder: msgspec.msgpack.Decoder[AnyEvent] = msgspec.msgpack.Decoder(AnyEvent)
@@ -415,30 +426,50 @@ def recorded(journal: Journal, after: int = 0) -> Iterator[tuple[int, AnyEvent]]
             yield record.index, decode(record.payload)
 
 
+def keep_share[T](shares: dict[str, T], account: str, share: T, is_of_service: bool = True) -> None:
+    """Store the latest state of a share. A service forgets the one that has been unchanged for the longest time."""
+    shares.pop(account, None)
+    shares[account] = share
+    if is_of_service and len(shares) > SHARES_KEPT_MAX:
+        del shares[next(iter(shares))]
+
+
 class ServiceHistory:
     """The compacted events of a service, as stored in its journal's snapshots. A day's spending is merged into one event.
 
     A service answers calls for months, and each paid call adds events. To limit their number, settled budget reservations are
-    dropped, and only the last plan update is kept. All other events are kept, since they result from people's actions.
+    dropped, and only the last plan update and the last event of each share are kept. All other events are kept, since they
+    result from people's actions.
     """
 
     def __init__(self) -> None:
         # (journal index, event) pairs. An event that sums up several charges has the index of the last charge.
-        self.events: list[tuple[int, AnyEvent]] = []
+        self._events: list[tuple[int, AnyEvent]] = []
+        self._shares: dict[str, tuple[int, AnyEvent]] = {}
+
+    @property
+    def events(self) -> list[tuple[int, AnyEvent]]:
+        return sorted([*self._events, *self._shares.values()], key=lambda entry: entry[0])
 
     def add(self, index: int, event: AnyEvent) -> None:
         if isinstance(event, CallsCharged) and not event.task:
             event = self._summed(event)
         elif isinstance(event, ServiceUpdated):
-            self.events[:] = [entry for entry in self.events if not isinstance(entry[1], ServiceUpdated)]
-        self.events.append((index, event))
+            self._events[:] = [entry for entry in self._events if not isinstance(entry[1], ServiceUpdated)]
+        self._keep(index, event)
+
+    def _keep(self, index: int, event: AnyEvent) -> None:
+        if isinstance(event, ShareChanged):
+            keep_share(self._shares, event.account, (index, event))
+        else:
+            self._events.append((index, event))
 
     def _summed(self, event: CallsCharged) -> CallsCharged:
         """Merge a charge with the previous charge of its day, and return the sum.
 
         The previous charge and the settled reservation are removed from `events`.
         """
-        events = self.events
+        events = self._events
         for place in reversed(range(len(events)) if event.reservation else ()):
             earlier = events[place][1]
             if isinstance(earlier, BudgetReserved) and earlier.reservation == event.reservation:
@@ -455,7 +486,9 @@ class ServiceHistory:
         return CallsCharged(event.at_s, dict(Counter(before.spent) + Counter(event.spent)), since_s)
 
     def restore(self, snapshot: bytes) -> None:
-        self.events = [(index, decode(event)) for index, event in _decode_history(snapshot)]
+        self._events, self._shares = [], {}
+        for index, event in _decode_history(snapshot):
+            self._keep(index, decode(event))
 
     def apply(self, record: Record) -> None:
         if record.kind == RECORD:

@@ -163,6 +163,14 @@ class Reserve(msgspec.Struct, frozen=True):
     amounts: dict[str, int]
 
 
+class ChangeShare(msgspec.Struct, frozen=True):
+    """A share of the budget has these limits, and has spent this total."""
+
+    account: str
+    limits: dict[str, int]
+    spent: dict[str, int]
+
+
 class Charge(msgspec.Struct, frozen=True):
     """Charges the amounts in `spent` to the run's budget, and settles `reservation` if it is set.
 
@@ -194,6 +202,7 @@ Input = (
     | AddTasks
     | Reserve
     | Charge
+    | ChangeShare
 )
 
 # Commands

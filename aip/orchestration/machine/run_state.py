@@ -33,7 +33,7 @@ import msgspec
 from ...errors import BudgetExceeded, Cancelled, Corrupt, ErrorRecord, Sleeping
 from ...runtime.waits import AnyWait, ApprovalWait, QuestionWait
 from ..artifact import ArtifactRef
-from ..budget import AMOUNT_MAX, UNITS_MAX, Ledger, account_of, add, positive
+from ..budget import AMOUNT_MAX, UNITS_MAX, Ledger, account_of, add, positive, task_of
 from ..parse.plan_file import added_entries
 from ..plan import Plan, Role, TaskSpec
 from . import run_events as ev
@@ -124,6 +124,7 @@ class Run:
         self.unreserved_spent: dict[str, int] = {}
         self.spent: dict[str, int] = {}
         self.calls_in_flight: dict[str, ev.BudgetReserved] = {}  # The open reservations, by id.
+        self.shares: dict[str, ev.ShareChanged] = {}  # The last event of each share, by account.
         self.refs: dict[ArtifactRef, int] = {}  # Needed artifacts, and how many values refer to each.
         self.replica_loads: defaultdict[str, ReplicaLoads] = defaultdict(ReplicaLoads)
         self.label_loads = dict.fromkeys(plan.limits.concurrency_by_label, 0)  # Attempts in flight by label.
@@ -385,6 +386,9 @@ class Run:
     def _budget_reserved(self, event: ev.BudgetReserved) -> None:
         self.calls_in_flight[event.reservation] = event
 
+    def _share_changed(self, event: ev.ShareChanged) -> None:
+        ev.keep_share(self.shares, event.account, event, bool(self.plan.serves))
+
     def _calls_charged(self, event: ev.CallsCharged) -> None:
         self.calls_in_flight.pop(event.reservation, None)
         task = self.tasks[event.task] if event.task else None
@@ -428,6 +432,8 @@ class Run:
             self.times_undone[task.name] = self.times_undone.get(task.name, 0) + 1
         self._remove_last_phases()
         self.generation += bool(again)
+        # The shares of a task are renewed together with its budget.
+        self.shares = {name: share for name, share in self.shares.items() if task_of(name) not in names}
         self.is_retried_by_hand = True
         numbers = {task.number for task in again}
         # Forget the unfinished work of tasks that start over, and of ended tasks, for which nothing is left to cancel. A
@@ -881,6 +887,7 @@ _APPLY: dict[type, Any] = {
     ev.ServiceUpdated: Run._service_updated,
     ev.BudgetReserved: Run._budget_reserved,
     ev.CallsCharged: Run._calls_charged,
+    ev.ShareChanged: Run._share_changed,
     ev.TaskReady: Run._task_ready,
     ev.MapExpanded: Run._map_expanded,
     ev.TaskSkipped: Run._task_skipped,

@@ -185,6 +185,12 @@ class Judge(Protocol):
         `work` is the message that the agent is handling, which determines the rules that apply.
         """
 
+    def rule_on(self, call: Envelope, arguments: Callable[[], Any] | None) -> str:
+        """Name a rule that would deny, hold, count or remember `call`, or return "". This is safe to call from any thread.
+
+        `arguments` returns the validated arguments. Without them, each condition is taken to hold.
+        """
+
     def effect_reads(self, effect: Envelope) -> EffectReads:
         """Return the arguments that rules read when they judge `effect`, which an agent performs itself."""
 

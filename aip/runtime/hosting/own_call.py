@@ -32,6 +32,7 @@ from ..turns.once_per import once_per
 from ..turns.own_effect import of_call
 from ..turns.repeated_tools import as_text, audited, check_first_attempt, once_per_of, unlisted
 from ..turns.review import Review
+from ..turns.tool_calls import count_call
 from ..turns.turn import CURRENT, CellTurn
 from .host import Host
 
@@ -145,7 +146,7 @@ class OwnTurn(CellTurn):
         terms = Terms(approval=self._needs, schema=self._function.schema, doc=self._function.doc)
         name, function = self.envelope.capability, self._function
         if not (fields := once_per_of(self, name)):
-            return await Review(self, None, terms, function).run(self._act)
+            return await Review(self, None, terms, function).run(self._count_and_act)
         if function.only_admits or function.only_delegates or self._caller.recording is None:
             keys = self._caller.keys
             keys.refusal = UsageError(  # The author must see this, and not only the model.
@@ -158,9 +159,23 @@ class OwnTurn(CellTurn):
             return await Review(self, None, terms, function).run(self._act)
         return await once_per(self, None, terms, self._act_once, function, lambda result: [as_text(result)])
 
+    async def _count(self) -> None:
+        """Count the call of a framework's tool. A corrected call that is only admitted comes again under another key."""
+        comes_again = self._function.only_admits and self._function.correction
+        if self.envelope.is_counted and not comes_again and await count_call(self):
+            caller = (
+                self._caller.whole
+            )  # The tool runs in its caller's turn, in the scope that its key names.
+            caller.counted_tools |= {self.idempotency_key.removeprefix(f"{caller.idempotency_key}:")}
+
+    async def _count_and_act(self) -> bytes:
+        await self._count()
+        return await self._act()
+
     async def _act_once(self) -> bytes:
         """Run a framework's tool as an effect. Other work gets its result as a text, without its changes to the context."""
         name, answers = self.envelope.capability, list[bytes]()
+        await self._count()
 
         async def action() -> object:
             answers.append(await self._act())

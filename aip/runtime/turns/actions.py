@@ -22,6 +22,7 @@ from ...base.ids import (
     is_channel,
     is_standing,
     is_well_known,
+    levels_below,
     plain_type,
     type_name,
     type_of,
@@ -62,10 +63,11 @@ from .declared_kind import check_method_call, has_clients_key, note_kind
 from .effect_doubts import describe_doubt
 from .effect_keys import keyed_effect
 from .effect_ledger import sharing
-from .recorded_costs import durable_acts_of, refused_as_before
+from .recorded_costs import durable_acts_of, spend_once
 from .repeated_acts import with_occasions
 from .rules import judge_tell, label_untrusted
 from .second_update import before_update, noted, only_reads
+from .tool_calls import beyond_own_call, count_call, counted, is_counted_by_callee, is_limited
 from .turn import CURRENT, CellTurn, PartTurn, is_placed
 
 PART = re.compile(r"[a-z][a-z0-9_-]{0,31}\Z")
@@ -75,7 +77,7 @@ URI_CHARS_MAX = 2_000  # Browsers reject longer URIs.
 # The maximum number of sub-budgets that `ctx.split` creates in one turn. More suggests a loop that should reuse one.
 PARTS_MAX = 256
 SHARE_RENEWED = (
-    "the share %r of the budget is full again, since its ledger has restarted; "
+    "the share %r of the budget is full again, since its ledger has not kept it; "
     "for a limit that lasts, give the task a `budget`, or write a rule with a `total`"
 )
 LIMIT_RENEWED = (
@@ -152,8 +154,10 @@ class Actions:
             target = await turn.find(target, capability, key)
         if turn.may_record_call and kind_of(target, capability) == "call":
             await before_call(turn)
+        is_tool = key and (key in turn.keys.model_calls or levels_below(target) is not None)
+        is_counted = bool(is_tool) and await is_counted_by_callee(turn, target, capability, key)
         envelope = turn.new_envelope(Kind.CALL, target, capability, arguments, timeout_s, key)
-        envelope = with_occasions(turn, envelope)
+        envelope = with_occasions(turn, counted(envelope, is_counted))
         follow = functools.partial(turn.cell.follow, listener=turn.hear)
         try:
             answer = (
@@ -184,7 +188,9 @@ class Actions:
         turn = self.turn
         timeout_s = WAITED_S_MAX + turn.remaining_s() if turn.envelope.deadline else OWN_CALL_S_MAX
         await before_call(turn)
+        is_counted = (function is not None or key in turn.keys.model_calls) and await is_limited(turn)
         envelope = turn.new_envelope(Kind.CALL, turn.agent, capability, arguments, timeout_s, key)
+        envelope = counted(envelope, is_counted)
         envelope = with_occasions(
             turn, envelope, action is not None and not (function and function.only_delegates)
         )
@@ -576,7 +582,8 @@ class Actions:
         if turn.envelope.deadline:
             until = min(until, turn.envelope.deadline)
         activation = turn.activation
-        await turn.cell.services.know_budget(turn.envelope.budget)
+        if await is_limited(turn):  # This also gets the lease from which the policy reads the budget.
+            await count_call(turn, f"{connector}:{key}")
         note = functools.partial(
             turn.cell.services.note_effect, turn.envelope, turn.agent, f"{connector}:{key}"
         )
@@ -628,20 +635,11 @@ class Actions:
         turn, acts = self.turn, acts_of(self.turn)
         if has_clients_key(turn):
             await note_kind(turn)
-        # Other amounts are a new cost, since the code that causes it has run again.
-        id = turn.keys.numbered(f"aip.{kind}.{sorted(amounts.items())}") if acts else ""
-        if acts and id in acts.earlier.results:
-            return
-        async with refused_as_before(turn, id):
-            # A crash may lose what is spent from a lease, and no further attempt would charge it again.
-            if acts:
-                await turn.cell.services.hold(turn.envelope, amounts)
-                turn.cell.services.unhold(turn.envelope, amounts, amounts)
-            else:
-                await turn.cell.services.spend(turn.envelope, amounts)
-        await note_charge(turn, {"usd_micro": amounts.get("usd_micro", 0)})
         if acts:
-            await acts.keep(id, b"")
+            amounts = await spend_once(turn, acts, amounts, kind)
+        elif amounts := beyond_own_call(turn, amounts):
+            await turn.cell.services.spend(turn.envelope, amounts)
+        await note_charge(turn, {"usd_micro": amounts.get("usd_micro", 0)})
 
     async def hold(self, amounts: Mapping[str, int]) -> None:
         await self.turn.cell.services.hold(self.turn.envelope, amounts)
@@ -753,12 +751,17 @@ class Actions:
         part = f"{account}/{name}.{work}"
         if part not in turn.parts and len(turn.parts) >= PARTS_MAX:
             raise UsageError(f"{turn.agent} cannot split its budget more than {PARTS_MAX} times in one turn")
+        if (limits := turn.parts.get(part, amounts)) != amounts:
+            raise UsageError(
+                f"{part} was opened before with the limits {limits}, not {amounts}",
+                hint="within one task a name stands for one part of the budget: choose another name for the new part",
+            )
+        turn.parts[part] = amounts
         is_new = await turn.cell.services.split(account, part, amounts)
         if is_new and (acts := durable_acts_of(turn)):
             if (id := f"aip.split.{name}") in acts.earlier.results:
                 Context(cast(Any, turn)).log.warning(SHARE_RENEWED, name)
             await acts.keep(id, b"")
-        turn.parts[part] = None
         return Actions(PartTurn(turn, msgspec.structs.replace(turn.envelope, budget=part)))
 
     def _unpaid_account(self) -> str:

@@ -47,6 +47,7 @@ from .review import Review
 from .rules import under_own_rules
 from .start_report import before_start, owes_report, reporting
 from .state_labels import StateLabels
+from .tool_calls import beyond_own_call, count_call
 from .turn import DIVERGED, CellTurn, note_refusal
 
 # How often a blocked stream checks that its client is alive. A send to a dead client fails within this time.
@@ -313,6 +314,8 @@ async def _handle(
     if owes_report(turn):
         work = functools.partial(_handle, turn, instance, spec, terms, given)
         return await reporting(turn, work, needs_thread=spec is not None and spec.kind == "sync")
+    if envelope.is_counted and turn.activation.kind.entry not in FOLLOWERS and await count_call(turn):
+        turn.counted_tools = frozenset({""})
     turn.runs_unrecorded = turn.recorder is None
     if spec is None:
         name = envelope.capability
@@ -325,8 +328,8 @@ async def _handle(
     if spec.cost and (acts := acts_of(turn) if terms.effect else durable_acts_of(turn)):
         if not has_paid_cost(acts):
             await Actions(turn).spend(whole_amounts(spec.cost, "cost"), "cost")
-    elif spec.cost:
-        await cell.services.spend(envelope, spec.cost)
+    elif spec.cost and (cost := beyond_own_call(turn, spec.cost)):
+        await cell.services.spend(envelope, cost)
     if spec.timeout_s is None or terms.effect:
         return await _invoke(turn, instance, spec, given)
     try:
@@ -348,8 +351,6 @@ async def _invoke(turn: CellTurn, instance: Agent, spec: Capability, given: Any)
     if spec.context_parameter is not None:
         arguments[spec.context_parameter] = context_of(turn)
     method = getattr(instance, spec.method)
-    if not spec.terms.is_guarded:
-        return await _run_method(turn, spec, method, arguments)
     with admitted(turn, spec):
         return await _run_method(turn, spec, method, arguments)
 

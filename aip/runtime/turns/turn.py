@@ -171,6 +171,7 @@ class CellTurn:
         "business_key",
         "cell",
         "client_call",
+        "counted_tools",
         "credited",
         "envelope",
         "has_entered",
@@ -233,7 +234,8 @@ class CellTurn:
         self.time_limits: tuple[asyncio.Timeout, ...] = ()  # The default limits that move with the deadline.
         self.credited = 0
         self.wake: asyncio.Event | None = None
-        self.parts: dict[str, None] = {}  # The budget accounts that `ctx.split` created in this turn.
+        self.parts: dict[str, Mapping[str, int]] = {}  # The limits of this turn's `ctx.split`, by account.
+        self.counted_tools = _NONE  # The scopes of the tools whose count covers their first `tool_calls`.
         self.questions: dict[str, Question] | None = None  # The questions asked of the caller, by id.
         self._keys: TurnKeys | None = None
         self._ungoverned: frozenset[str] = _NONE  # The ungoverned requests that are already reported.
@@ -461,6 +463,19 @@ class CellTurn:
     def has_rules(self) -> bool:
         judge = self.cell.guard.judge
         return judge is not None and judge.applies(self.envelope)
+
+    def limit_on(
+        self, capability: str, has_cost: bool, arguments: Callable[[], Any] | None = None, kind: str = ""
+    ) -> str:
+        """Name the limit that a call of `capability` as a method would bypass, or return "" (`agent/method_calls.py`).
+
+        Without `arguments`, any rule on it counts. `kind` is the type of its agent, if that is not the turn's own.
+        """
+        if has_cost and self.envelope.budget:
+            return "its `cost`"
+        if (judge := self.cell.guard.judge) is None or not judge.applies(self.envelope):
+            return ""
+        return judge.rule_on(self.as_call(f"{kind}/any" if kind else self.agent, capability), arguments)
 
     async def load_rules(self) -> None:
         if (judge := self.cell.guard.judge) is not None:

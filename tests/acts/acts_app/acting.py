@@ -56,14 +56,14 @@ async def by_spend(ctx: aip.Context, name: str, usd: int) -> str:
     return "spent"
 
 
-async def _keep(acts: Acts, *record: object, keep=Acts.keep) -> None:
+async def _write(acts: Acts, *entries: object, write=Acts.write, **options: bool) -> None:
     """Pause between a spend and its record. No outside party can see this point."""
     if name := _spending.get():
         await post("pause", name=name, point="acted")
-    await keep(acts, *record)
+    await write(acts, *entries, **options)
 
 
-Acts.keep = _keep
+Acts.write = _write
 
 
 async def perform(ctx: aip.Context, step: dict) -> str:

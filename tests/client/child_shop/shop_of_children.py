@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+from contextlib import suppress
 from pathlib import Path
 
 import aip
@@ -122,6 +123,15 @@ class Spender(aip.Agent):
     async def burn(self, ctx: aip.Context, order: str) -> None:
         await ctx.spend(fuel=10)
         act(order, "burn")
+
+    @aip.capability(durable=True)
+    async def burn_across_a_rest(self, ctx: aip.Context, order: str) -> None:
+        share = await (await ctx.split("errands", fuel=35)).split("fires", fuel=1_000)
+        with suppress(aip.errors.BudgetExceeded), ctx.handling(aip.errors.BudgetExceeded):
+            for number in range(5):
+                if number == 2:
+                    await ctx.wait_for_event(order)
+                await share.call_own("burn", {"order": order})
 
     @aip.capability
     async def hand_out(self, ctx: aip.Context, order: str, to: str, after: str = "") -> list[str]:

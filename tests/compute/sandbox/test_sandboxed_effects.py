@@ -93,6 +93,14 @@ class Till(aip.Agent):
     @aip.capability(durable=True)
     async def cancel_order(self, ctx: aip.Context) -> None:
         await self.refund(1, ctx)
+
+    @aip.capability
+    async def discount(self, percent: int) -> int:
+        return percent
+
+    @aip.capability
+    async def coupon(self) -> int:
+        return await self.discount(90)
 """
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 paid: list[int] = []
@@ -110,11 +118,19 @@ async def p(tmp_path_factory):
     till = aip.testing.configured(
         Sandboxed, "till", entry=ENTRY, code_root=str(folder), manifest=manifests[ENTRY]
     )
+    (policy := folder / "rules.yaml").write_text(
+        "rules: [{name: generous, capability: discount, when: args.percent > 50, then: deny}]"
+    )
     effects = {"bank": lambda request: paid.append(request["usd"])}
     async with aip.testing.platform(
-        till, effects=effects, approver=lambda _: True, untrusted="allow"
+        till, effects=effects, approver=lambda _: True, untrusted="allow", policy=policy
     ) as running:
         yield running
+
+
+async def test_a_method_call_cannot_bypass_a_rule(p):
+    with pytest.raises(aip.errors.UsageError, match="bypasses the rule generous"):
+        await p.call("till/a", "coupon")
 
 
 async def test_a_method_call_is_refused(p):

@@ -205,6 +205,9 @@ _CONSEQUENCES: dict[str, Callable[[Run, Any, Any], str]] = {
         f"a call begins that can cost {amounts_line(event.amounts) or 'nothing'}"
     ),
     "calls_charged": lambda run, event, task: f"calls have spent {amounts_line(event.spent) or 'nothing'}",
+    "share_changed": lambda run, event, task: (
+        f"a share of {amounts_line(event.limits) or 'nothing'} has spent {amounts_line(event.spent) or 'nothing'}"
+    ),
     "map_expanded": lambda run, event, task: f"{text.count(event.count, 'item')}",
     "task_ended": _released,
     "task_skipped": _released,
