@@ -52,6 +52,7 @@ from .chat_log import Chat
 from .chats import CHAT, Chats, Stored
 from .event_ids import EventIds
 from .failures import FAILED_KEPT_S, Groups, group_of, needs_person
+from .local_keys import LocalKeys
 from .message_limits import (
     ANSWERED_BYTES_MAX,
     KEPT_EFFECTS_MAX,
@@ -151,9 +152,7 @@ class Messages:
         self.events = EventIds()
         self.starts = start_times.StartTimes()
         self._by_key: dict[str, str] = {}
-        self._local_senders: set[str] = (
-            set()
-        )  # The accounts of the platform's machine, which share their keys.
+        self._local_keys = LocalKeys()
         self.webhooks = Webhooks(lambda id: without_answer(self._progress[id]))
         self._by_sender: dict[str, dict[str, None]] = {}
         # The messages that continue a call, or retry or clean up after a message, by the `call_root` of their work.
@@ -336,9 +335,7 @@ class Messages:
 
     def known(self, message: Message, ahead: Ahead | None = None) -> str:
         """Return the id of the message with the same idempotency key, or "". Raises `UsageError` if its content differs."""
-        if not message.key:
-            return ""
-        if (first := self._first_with_key(message, ahead)) is None:
+        if (first := self._local_keys.first(message, self._by_key, self._messages, ahead)) is None:
             return ""
         if not self.is_alike(first, message):
             if first.run != message.run and message.given_key.startswith(ACROSS_RUNS):
@@ -351,22 +348,6 @@ class Messages:
             )
         return first.id
 
-    def _first_with_key(self, message: Message, ahead: Ahead | None) -> Message | None:
-        own = message.key.removeprefix(message.sender)
-        for key in (message.key, *(other + own for other in self._other_accounts(message))):
-            if ahead and key in ahead.by_key:
-                return ahead.by_key[key]
-            if (id := self._by_key.get(key)) and not (ahead and id in ahead.forgotten):
-                return self._messages[id]
-        return None
-
-    def _other_accounts(self, message: Message) -> list[str]:
-        """Return the senders whose idempotency keys count for this message too, and remember its own if that is one of them."""
-        if not message.is_local:
-            return []
-        self._local_senders.add(message.sender)
-        return sorted(self._local_senders - {message.sender})
-
     def accept_all(self, messages: Iterable[Message], ahead: Ahead) -> list[str | AIPError]:
         """Add messages to the batch `ahead`, and return for each its id or the error that refused it.
 
@@ -376,7 +357,7 @@ class Messages:
         for alike in series(messages):
             keys = set(map(_key, alike))
             if (
-                not self._other_accounts(alike[0])
+                not self._local_keys.others(alike[0])
                 and len(keys) == len(alike)
                 and self._by_key.keys().isdisjoint(keys)
                 and ahead.by_key.keys().isdisjoint(keys)
@@ -757,8 +738,7 @@ class Messages:
     def _add(self, alike: list[Message], progress: MessageProgress) -> None:
         self.backlog.count(alike[0], progress, len(alike))
         sent = self._by_sender.setdefault(alike[0].sender, {})
-        if alike[0].is_local:
-            self._local_senders.add(alike[0].sender)
+        self._local_keys.others(alike[0])  # This remembers the sender.
         for message in alike:
             id = message.id
             self._messages[id] = message
