@@ -90,13 +90,13 @@ from .states import (
 )
 from .webhooks import Webhooks
 
-# The journal format, now at version 15. The versions added: (2) webhooks, subscriptions and conversations; (3) approvals and
+# The journal format, now at version 16. The versions added: (2) webhooks, subscriptions and conversations; (3) approvals and
 # timers; (4) chats; (5) several waits per message; (6) paged conversations with branches; (7) clean-up messages; (8) outside
 # events, the effects of turns, and decided requests; (9) returning a claimed event to its queue, and chat turns that overtake
 # waiting turns; (10) holding and releasing messages restored from a backup; (11) the idempotency keys that senders have chosen;
 # (12) the times at which limited messages have started; (13) turns that an agent opens; (14) planned times, and those that
-# timers owe or have dropped; (15) marks in values (`runtime/marks.py`).
-FORM = Form((Lift(),) * 14)
+# timers owe or have dropped; (15) marks in values (`runtime/marks.py`); (16) answers that repeat a request.
+FORM = Form((Lift(),) * 15)
 
 _MESSAGE, _PROGRESS, _FORGOTTEN, _SAID, _CLEAN_UP, _RELEASED = 1, 2, 3, 4, 5, 6
 

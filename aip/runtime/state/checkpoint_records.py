@@ -175,4 +175,5 @@ def _with_successors(state: bytes) -> bytes:
 # replicas and runs share, and twins that were taken over. Version 10 adds the exact values of a `State`, and version 11
 # the `UpdateRecord`. Version 12 stores each effect with its request (`effect_record.py`), and version 13 adds business keys.
 # Version 14 adds marks in results (`marks.py`), the unset fields of a `State`, and agents that have one key only.
-FORM = Form((Lift(state=_with_successors), *(Lift(),) * 12))
+# Version 15 adds the marks of repeats (`repeat_table.py`), and the callers and marked digests of effects.
+FORM = Form((Lift(state=_with_successors), *(Lift(),) * 13))

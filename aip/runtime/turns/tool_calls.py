@@ -22,7 +22,8 @@ from ..envelope import Envelope
 from ..ports import Act, Attempted
 from ..spending import TOOL_CALLS
 from ..state.act_log import log_key
-from .acts import id_of, work_of
+from ..state.repeat_table import id_of
+from .acts import work_of
 from .turn import CellTurn
 
 

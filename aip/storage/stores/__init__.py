@@ -56,7 +56,7 @@ RUNS = Store(
     name="runs",
     path="runs/{run}",
     holds="each run's plan, journal and log",
-    version=9,
+    version=10,
     files=(
         *journal("journal"),
         Files("", r"log\.jsonl", Copy.LOG, Encryption.FILE),
@@ -174,7 +174,7 @@ MESSAGES = Store(
     name="messages",
     path="state/broker/{project}",
     holds="messages, events, timers and conversations",
-    version=15,
+    version=16,
     files=journal(),
     readable="",
     erasure=Erasure("messages", _UNMARKED),
@@ -192,7 +192,7 @@ CHECKPOINTS = Store(
     name="checkpoints",
     path="state/checkpoint-0",
     holds="agents' states, records of effects, and business keys",
-    version=14,
+    version=15,
     files=journal(),
     readable="",
     erasure=Erasure(
