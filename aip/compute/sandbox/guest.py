@@ -559,7 +559,7 @@ class GuestTurn:
         self.sender = about.sender
         self.run = about.run
         self.idempotency_key = about.idempotency_key
-        self.for_model, self.work = about.for_model, about.work
+        self.for_model, self.work, self.is_for_outsider = about.for_model, about.work, about.is_for_outsider
         self.keys = keys or TurnKeys(about.idempotency_key, None)
         self.is_durable = about.is_durable
         self.refuses_ungoverned, self.repeated_tools = about.refuses_ungoverned, about.repeated_tools

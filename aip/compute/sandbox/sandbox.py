@@ -377,6 +377,7 @@ def _about(ctx: Context, restored: Any) -> wire.About:
         getattr(turn_of(ctx), "repeated_tools", ()),
         getattr(turn_of(ctx), "for_model", False),
         getattr(turn_of(ctx), "work", ""),
+        getattr(turn_of(ctx), "is_for_outsider", False),
     )
 
 

@@ -77,6 +77,7 @@ class About(msgspec.Struct, frozen=True, array_like=True):
     repeated_tools: tuple[str, ...] = ()
     for_model: bool = False  # See `Envelope.for_model`.
     work: str = ""  # See `Actions.work`.
+    is_for_outsider: bool = False  # Whether the person is an end user or a buyer.
 
 
 class Begin(Frame, frozen=True):

@@ -61,7 +61,6 @@ from ...errors import (
 )
 from ...runtime.agent_error import CURE, without_places
 from ...runtime.current_turn import current_turn
-from ...runtime.guard.credential import is_outsider
 from ...runtime.state.doubt import doubt_id
 
 TOOLS_MAX = 128  # The limit of OpenAI's endpoint. Models already choose badly among far fewer tools.
@@ -455,6 +454,6 @@ def error_text(error: AIPError) -> str:
 
 def _without_staff(error: AIPError) -> str:
     """Return an error's message. A model that talks to an end user is not told who has denied a call."""
-    envelope, by = getattr(current_turn(), "envelope", None), str(error.details.get("by", ""))
-    is_hidden = by and is_outsider(getattr(envelope, "credential", ""))
+    by = str(error.details.get("by", ""))
+    is_hidden = by and getattr(current_turn(), "is_for_outsider", False)
     return error.message.replace(by, "a person", 1) if is_hidden else error.message

@@ -40,7 +40,7 @@ from ..envelope import WAITED_S_MAX, Envelope, Kind, Part, ProgressUpdate
 from ..guard import question
 from ..guard.authority import Authority
 from ..guard.conversations import HASH_CHARS, conversation_key, conversation_of
-from ..guard.credential import person_of
+from ..guard.credential import is_outsider, person_of
 from ..guard.question import Question
 from ..guard.sessions import agent_session
 from ..outages import RESTARTS, outside_cause
@@ -532,6 +532,10 @@ class CellTurn:
     @property
     def for_model(self) -> bool:
         return self.envelope.for_model
+
+    @property
+    def is_for_outsider(self) -> bool:
+        return is_outsider(self.envelope.credential)
 
     def authority(self, *, is_awaited: bool = False) -> Authority:
         """Return the authority of the work that this turn starts.
