@@ -10,6 +10,7 @@ the bank that keeps the projects' balances. If a task is auctioned for dollars (
 
 from __future__ import annotations
 
+import functools
 import hashlib
 from decimal import Decimal
 from typing import Any, ClassVar
@@ -23,17 +24,17 @@ from aip.actors.records.running import find, sockets_of
 
 from .agent import Agent, Context
 from .base.formats.amounts import dollars
-from .base.ids import project_of
+from .base.ids import project_of, unversioned
 from .economy.bank import USD_MICRO_MAX
 from .errors import InvalidPayload
 from .governance.projects import DEFAULT
 from .orchestration.plan import BID, USD_MICRO
 from .runtime import codec
-from .runtime.state.shared_keys import shared_address
+from .runtime.state.shared_keys import KEYS_OF_PLANS, shared_address
 from .runtime.terms import Terms
 from .runtime.turns.actions import cell_turn
 from .runtime.turns.effect_doubts import for_one_requester
-from .runtime.turns.effect_ledger import sharing
+from .runtime.turns.effect_ledger import check_rivals, sharing
 from .storage.settings import Home
 
 BIDS_MAX = 10_000  # The number of bids that each agent remembers. The oldest are dropped first.
@@ -75,7 +76,22 @@ class Offer(Agent):
 
     async def _has_acted(self, ctx: Context) -> bool:
         """Return whether the bank's books answer this call, as the ledger does for an effect."""
-        return await self._bank.has_paid(self.config.offer, _buyer(ctx), await _key(ctx))
+        return await self._has_paid(ctx, ctx.idempotency_key)
+
+    async def _has_paid(self, ctx: Context, key: str) -> bool:
+        return await self._bank.has_paid(self.config.offer, _buyer(ctx), await self._key_at_bank(ctx, key))
+
+    async def _key_at_bank(self, ctx: Context, key: str) -> str:
+        """Return the bank's key for an idempotency key. It belongs to this agent, or to all that share such a key's record.
+
+        It names no version of the code. A sale that is stored under the address of a version keeps that key.
+        """
+        turn = cell_turn(ctx)
+        mark, versions = await sharing(turn, key), turn.cell.locator.versions(ctx.agent)
+        owners = [shared_address(version, mark) for version in versions] if mark else versions
+        owner = owners[0] if owners[0].startswith(KEYS_OF_PLANS) else unversioned(owners[0])
+        keys = [f"{address} {key}" for address in dict.fromkeys((owner, *versions, *owners))]
+        return await self._bank.used_key(self.config.offer, _buyer(ctx), keys) or keys[0]
 
     async def handle(self, capability: str, arguments: dict[str, Any], ctx: Context) -> Any:
         """Buy one call of the offered agent. Every capability name except `bid` maps to the offer's single capability."""
@@ -85,13 +101,13 @@ class Offer(Agent):
         most = min(
             int(self.config.price_max.scaleb(6)), self._bids.get(_work(capability, arguments), USD_MICRO_MAX)
         )
-        async with for_one_requester(turn), ctx.reserve(usd_micro=most) as held:
+        await check_rivals(turn, capability, ctx.idempotency_key, functools.partial(self._has_paid, ctx))
+        async with ctx.reserve(usd_micro=most) as held:
             held.settle(usd_micro=0)  # A call that fails costs nothing.
             order = Order(
                 offer=self.config.offer,
                 buyer=_buyer(ctx),
-                key=await _key(ctx),
-                former_key=f"{ctx.agent} {ctx.idempotency_key}",
+                key=await self._key_at_bank(ctx, ctx.idempotency_key),
                 timeout_s=ctx.remaining_s,
                 arguments=arguments,
                 by=ctx.principal.id,
@@ -99,9 +115,10 @@ class Offer(Agent):
                 price_max=-1 if turn.review and turn.review.answer else most,
                 depth=int(ctx.labels.get(DEPTH, "0")),
             )
-            turn.keys.effects_begun += 1  # A purchase whose answer is lost stays in the totals.
-            sold = await self._bank.purchase(order)
-            held.settle(usd_micro=sold["usd_micro"])
+            async with for_one_requester(turn, functools.partial(self._has_acted, ctx)):
+                turn.keys.effects_begun += 1  # A purchase whose answer is lost stays in the totals.
+                sold = await self._bank.purchase(order)
+                held.settle(usd_micro=sold["usd_micro"])
         return sold["answer"]
 
     async def _bid(self, asked: dict[str, Any], ctx: Context) -> Any:
@@ -120,12 +137,6 @@ class Offer(Agent):
             del self._bids[next(iter(self._bids))]
         self._bids[_work(asked.get("capability"), asked.get("arguments"))] = price
         return {"price": {USD_MICRO: price}}
-
-
-async def _key(ctx: Context) -> str:
-    """Return the purchase's key at the bank. It belongs to this agent, or to all that share the record of such a key."""
-    mark = await sharing(cell_turn(ctx), ctx.idempotency_key)
-    return f"{shared_address(ctx.agent, mark) if mark else ctx.agent} {ctx.idempotency_key}"
 
 
 def _buyer(ctx: Context) -> str:

@@ -119,7 +119,6 @@ class Sales:
         timeout_s: float = 60.0,
         depth: int = 0,
         credential: str = "",
-        former_key: str = "",
     ) -> Sold:
         """Call `offer` (PROJECT/NAME) for the project `buyer`. Return the answer and its cost.
 
@@ -128,8 +127,6 @@ class Sales:
         """
         if depth >= DEPTH_MAX:
             raise UsageError(f"too many nested sales: the limit is {DEPTH_MAX}")
-        if former_key and self._was_used(_name(buyer, offer, former_key)):
-            key = former_key
         sale = await self.sale(offer, account_of(buyer), arguments, key, min(timeout_s, TIMEOUT_S_MAX), depth)
         alike = await self._of_same_effect(sale)
         tenant, counted = self.projects.page().project(buyer).tenant, None
@@ -301,8 +298,13 @@ class Sales:
     async def _has_paid(self, offer: str, buyer: str, key: str) -> bool:
         return bool(self._books.paid(self.attempt(_name(buyer, offer, key))))
 
-    def _was_used(self, name: str) -> bool:
-        return f"{name}.1" in self._books.held or self._books.paid(f"{name}.1") is not None
+    @handles(BankClient.used_key)
+    async def _used_key(self, offer: str, buyer: str, keys: list[str]) -> str:
+        books, ids = self._books, {key: self.attempt(_name(buyer, offer, key)) for key in keys}
+        live = [key for key, id in ids.items() if id in books.held or books.paid(id)]
+        # A failed sale keeps its key, under which the seller may have acted.
+        failed = [key for key, id in ids.items() if not id.endswith(".1")]
+        return next(iter(live + failed), "")
 
     @handles(BankClient.give_up)
     async def _give_up(self, offer: str, buyer: str, key: str) -> None:

@@ -42,7 +42,6 @@ class Order(_Order):
     by: str
     price_max: NotRequired[int]
     depth: NotRequired[int]
-    former_key: NotRequired[str]  # The key that an earlier release gave this order. It holds if it was used.
     # A client's order has not passed the guard as a message yet, so the bank checks it with this credential.
     credential: NotRequired[str]
 
@@ -122,6 +121,10 @@ class BankClient(OnDemandClient):
     @idempotent
     async def give_up(self, offer: str, buyer: str, key: str) -> None:
         """Abort a sale whose buyer has stopped waiting for the answer."""
+
+    @idempotent
+    async def used_key(self, offer: str, buyer: str, keys: list[str]) -> str:
+        """Return the first of `keys` that has a sale, if any. One that is paid or in progress precedes one that has failed."""
 
     @idempotent
     async def has_paid(self, offer: str, buyer: str, key: str) -> bool:

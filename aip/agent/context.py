@@ -99,9 +99,11 @@ class Context:
         """
         from ..runtime.state.repeat_table import in_utc, key_text
 
-        return (ids.ACROSS_RUNS if across_runs else f"{self._turn.idempotency_key}:key:") + key_text(
-            in_utc(parts)
-        )
+        text = key_text(in_utc(parts))
+        if not across_runs:
+            return f"{self._turn.idempotency_key}:key:{text}"
+        self._turn.keys.once_parts[text] = parts
+        return ids.ACROSS_RUNS + text
 
     def once(self, *parts: str | int | UUID | date | Enum, name: str = "") -> str:
         """Build a business key, under which an effect happens once in the project, whoever asks (docs/guides/effects.md).

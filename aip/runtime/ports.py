@@ -502,5 +502,8 @@ class Locator(Protocol):
     def hosts(self, cell: str, address: str) -> bool:
         """Return whether the cell is in this agent's pool, and so may send messages in its name."""
 
+    def versions(self, address: str) -> list[str]:
+        """Return an agent's addresses under all known versions of its type, beginning with `address`."""
+
     def precedes(self, cell: str, address: str) -> bool:
         """Return whether `cell` runs an older version of the agent at `address`, and so may hand over that version's messages."""

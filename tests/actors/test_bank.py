@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import itertools
 import random
 import time
@@ -546,16 +547,11 @@ async def test_repeats_of_a_paid_key_may_overlap(client: Client, shop) -> None:
 
 
 async def test_a_rule_counts_the_purchase_of_an_agent_once_for_its_key(
-    client: Client, shop, monkeypatch, tmp_path
+    client: Client, buyer, tmp_path
 ) -> None:
-    await client.pay(OWNER, "project:beta", 10)
-    monkeypatch.setattr(offers, "find", lambda home: home)
-    monkeypatch.setattr(offers, "sockets_of", lambda record: Path(client.made.site.sockets))
-    monkeypatch.setattr(offers, "project_of", lambda address: "beta")
-    echo = aip.testing.configured(offers.Offer, "echo", offer="default/echo", price_max="0.000009")
     (folder := tmp_path / "rules").mkdir()
     (folder / "rules.yaml").write_text(f"base: laptop\nrules: [{{capability: work, {FULL}}}]")
-    async with aip.testing.platform(echo, policy=folder) as p:
+    async with aip.testing.platform(buyer, policy=folder) as p:
         assert [await p.call("echo/1", "work", n=3, fields={"idempotency_key": "a"}) for _ in range(2)] == [
             3,
             3,
@@ -563,6 +559,69 @@ async def test_a_rule_counts_the_purchase_of_an_agent_once_for_its_key(
         with pytest.raises(Denied):
             await p.call("echo/1", "work", n=1, fields={"idempotency_key": "b"})
     assert (await client.ask("statement", project="beta"))["usd_micro"] == 6
+
+
+@pytest.fixture
+async def buyer(client: Client, shop, monkeypatch):
+    """An `Offer` agent of the project beta, which has 10 to spend."""
+    await client.pay(OWNER, "project:beta", 10)
+    monkeypatch.setattr(offers, "find", lambda home: home)
+    monkeypatch.setattr(offers, "sockets_of", lambda record: Path(client.made.site.sockets))
+    monkeypatch.setattr(offers, "project_of", lambda address: "beta")
+    return aip.testing.configured(offers.Offer, "echo", offer="default/echo", price_max="0.000009")
+
+
+@pytest.mark.parametrize("is_key_versioned", [False, True])
+async def test_a_purchase_is_paid_once_across_versions_of_its_agent(
+    client: Client, buyer, is_key_versioned
+) -> None:
+    old, new = (f"echo@{digit * 12}" for digit in "12")
+    if is_key_versioned:  # An earlier release has stored the sale.
+        order = {"offer": "default/echo", "buyer": "beta", "arguments": {"n": 3}, "by": "", "timeout_s": 60}
+        await client.bank.purchase(order | {"key": f"{old}/1 a"})
+    # Only a sale under a version's address needs that version to be known.
+    for kinds in [[old, new]] if is_key_versioned else [[old], [new]]:
+        async with aip.testing.platform(*(dataclasses.replace(buyer, name=kind) for kind in kinds)) as p:
+            assert await p.call(f"{kinds[-1]}/1", "work", n=3, fields={"idempotency_key": "a"}) == 3
+    assert (await client.ask("statement", project="beta"))["usd_micro"] == 6
+
+
+@pytest.mark.parametrize("has_paid", [False, True])
+async def test_a_purchase_that_is_cut_off_stays_its_persons_and_one_that_fails_does_not(
+    client: Client, buyer, has_paid
+) -> None:
+    purchase = BankClient.purchase
+
+    async def broken(bank: BankClient, order: Any) -> None:
+        if not has_paid:
+            raise NoFunds("the account is empty")
+        await purchase(bank, order)
+        raise PlatformUnavailable("the answer is lost")
+
+    async with aip.testing.platform(buyer) as p:
+
+        def buy(user: str) -> Awaitable[int]:
+            fields = {"idempotency_key": "across-runs:a"}
+            return p.as_user(user, app="shop").call("echo/1", "work", n=3, fields=fields)
+
+        with patch.object(BankClient, "purchase", broken), pytest.raises(AIPError, match=r"empty|lost"):
+            await buy("ada")
+        owner, other = ("ada", "bob") if has_paid else ("bob", "ada")
+        if not has_paid:
+            assert await buy(owner) == 3
+        with pytest.raises(aip.errors.AlreadyDone):
+            await buy(other)
+        assert await buy(owner) == 3
+    assert (await client.ask("statement", project="beta"))["usd_micro"] == 6
+
+
+async def test_a_purchase_is_refused_if_the_time_in_its_key_has_paid_in_utc(buyer) -> None:
+    async with aip.testing.platform(buyer) as p:
+        await p.call("echo/1", "work", n=3, fields={"idempotency_key": "across-runs:2027-04-01T00:30Z"})
+        with pytest.raises(aip.errors.AlreadyDone, match="in UTC"):
+            await p.call(
+                "echo/1", "work", n=3, fields={"idempotency_key": "across-runs:2027-04-01T02:30+02:00"}
+            )
 
 
 async def test_an_ambiguous_offer_sells_nothing_until_it_names_its_plan(

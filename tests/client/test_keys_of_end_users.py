@@ -1,14 +1,17 @@
 """What an end user's model reads when its tool finds a key taken, and that the conversation goes on (E2, E15)."""
 
 import re
+import threading
 
 import pytest
 from test_exact_values import until
 
 import aip
+from aip.runtime.turns import once
 from aip.testing import ScriptedModel, application, tool_call
 
 PAID: list[str] = []
+IS_PACKING, IS_PACKED = threading.Event(), threading.Event()
 STAFF = aip.Approval("role:approver")
 
 
@@ -28,6 +31,13 @@ class Support(aip.LLMAgent):
         """Send an order again."""
         await ctx.effect("ship", PAID.append, order)
         return "shipped"
+
+    @aip.capability(effect=True, once_per="order")
+    def pack(self, order: str) -> str:
+        """Pack an order."""
+        IS_PACKING.set()
+        IS_PACKED.wait(60)
+        return "packed"
 
 
 def repeat_or_call(request: dict) -> object:
@@ -114,3 +124,16 @@ def test_the_model_is_not_told_who_has_denied_a_call(platform):
     turn = (ada := Chat(platform, "ada")).send("replace A4")
     decide(platform, False, comment="it has arrived")
     assert ada.answer(turn) == "refused: a person denied this: it has arrived"
+
+
+def test_asking_again_for_a_request_that_works_for_long_does_not_block_it_either(platform, monkeypatch):
+    monkeypatch.setattr(once, "AT_WORK_S_MAX", 0.1)
+    first = (ada := Chat(platform, "ada")).send("pack A5")
+    assert IS_PACKING.wait(60)
+    try:
+        turn = (again := Chat(platform, "ada")).send("pack A5")
+        until(lambda: (view := platform.message(turn))["state"] == "done" or "sleep" in str(view))
+    finally:
+        IS_PACKED.set()
+    assert "is still at work" in again.answer(turn)
+    assert ada.answer(first) == again.ask("pack A5") == "packed"

@@ -44,6 +44,7 @@ from ...base.ids import (
     project_of,
     record_name,
     type_of,
+    unversioned,
 )
 from ...errors import AIPError, NotFound, PlatformUnavailable, UsageError
 from ..addresses import AddressBook, Service
@@ -211,6 +212,12 @@ class Placement:
         This uses the cell's name, since a removed cell may still send frames.
         """
         return self.membership.types.get(type_of(address)) == pool_of(cell_id)
+
+    def versions(self, address: str) -> list[str]:
+        """Return an agent's addresses under all known versions of its type, beginning with `address`."""
+        (kind, _, key), membership, plain = address.partition("/"), self.membership, unversioned(address)
+        kinds = dict.fromkeys((kind, *membership.predecessors.get(kind, ()), *membership.types))
+        return [version for other in kinds if unversioned(version := f"{other}/{key}") == plain]
 
     def precedes(self, cell_id: str, address: str) -> bool:
         """Return whether the cell runs a version of the agent at `address` that an upgrade has replaced, or its twin."""

@@ -1,4 +1,4 @@
-"""Spells the times in a business key. Keys last for good, so a request also looks for those that were stored otherwise. No I/O.
+"""Spells the times in business keys and shared keys. They last, so a request also looks for other spellings. No I/O.
 
     a part of the key is             the key has it     another spelling of its instant
     a datetime with a zone           in UTC             is the same key, since it was once stored with its offset
@@ -10,12 +10,13 @@ Only the author knows whether a text means the same as its rival. So a rival sto
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta, timezone
+from urllib.parse import unquote
 
 from ..marks import TIME
-from ..state.repeat_table import business_text
+from ..state.repeat_table import business_text, key_text
 
 _ODD_HOURS = (-9.5, -3.5, -2.5, 3.5, 4.5, 5.5, 5.75, 6.5, 8.75, 9.5, 10.5, 12.75, 13.75)
 _ZONES = [timezone(timedelta(hours=hours)) for hours in (*range(-12, 15), *_ODD_HOURS)]
@@ -29,15 +30,26 @@ def spellings(parts: Sequence[object]) -> tuple[str, ...]:
     return tuple(dict.fromkeys(map(business_text, (*in_zones, parts))))
 
 
-def rivals(parts: Sequence[object]) -> tuple[str, ...]:
+def rivals(
+    parts: Sequence[object], text_of: Callable[[Sequence[object]], str] = business_text
+) -> tuple[str, ...]:
     """Return the texts that a key would have if the times in its texts were in UTC."""
     if not any(isinstance(part, str) and _in_utc(part) != part for part in parts):
         return ()
     parts = [_in_zone(part, UTC) for part in parts]
     return tuple(
-        business_text([_in_utc(part, zero) if isinstance(part, str) else part for part in parts])
+        text_of([_in_utc(part, zero) if isinstance(part, str) else part for part in parts])
         for zero in ("", "Z")
     )
+
+
+def rival_keys(key: str, known_parts: Mapping[str, Sequence[object]]) -> list[str]:
+    """Return the rivals of an idempotency key. `known_parts` has the parts of the texts from `ctx.key`, which may be digests."""
+    keys = [_in_utc(key, zero) for zero in ("", "Z")]
+    for text in (text for text in key.split(":") if "%" in text or text in known_parts):
+        parts = known_parts.get(text) or [*map(unquote, text.split("/"))]
+        keys += [key.replace(text, rival) for rival in rivals(parts, key_text)]
+    return [rival for rival in dict.fromkeys(keys) if rival != key]
 
 
 def as_instant(value: object) -> object:

@@ -144,7 +144,7 @@ class TurnKeys:
         self.followed: tuple[Followed, ...] = ()  # The acts under shared keys since the last update.
         self.has_effect = False  # Whether an effect of this attempt or of a callee has ended well.
         self.reports: dict[str, list[str]] = {}  # The callees' reports that are not taken yet, by call.
-        # The parts of each key from `ctx.once`, whose text may be only their digest.
+        # The parts of each key from `ctx.once` or across runs, whose text may be only their digest.
         self.once_parts: dict[str, Sequence[object]] = {}
         self.steps_run = 0  # How many steps this attempt has performed rather than replayed.
         # The calls of a framework's tools that the code has cancelled in this attempt, by name and arguments.

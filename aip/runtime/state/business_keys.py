@@ -17,7 +17,7 @@ A result goes to its own person, and to operators, triggers and schedules. An *o
 only that another person's request has had the key, and no refusal shows an outsider an id, a time or a command.
 
 An effect's record lies in the claim, and so `effect_table.py` decides about it as about any other. Durable work has the claim
-count its acts, and those of the agents that it calls.
+count its acts, and those of the agents that it calls. So does an effect for the acts that its action makes through AIP.
 
 A holder whose approval is denied never runs again, so a waiting request has to guess whether the holder's work has ended. No
 payment depends on that guess: a claim passes on only while nothing has happened under it, and each act first checks its holder.
@@ -62,6 +62,12 @@ if TYPE_CHECKING:
 
 SLEEP_S_MAX = 300.0  # A request sleeps for a tenth of the claim's age, and at most so long.
 ACTS_MAX = 16  # With so many acts, a claim stops counting, and counts as having acted for good.
+# The reason, the cause and the cure of a refusal by a rival (`durable/key_spellings.py`).
+BY_RIVAL = (
+    "other_spelling",
+    "has acted under a key that has the same time in UTC",
+    "write the time in UTC, as in at.astimezone(UTC); if that was another act, add what tells them apart to the key",
+)
 # No generation of the archive has a name that begins with such a byte.
 _CLAIMS, _DETAILS, _OWNERS = b"\xf0", b"\xf1", b"\xf2"
 _ID_BYTES = 16
@@ -76,7 +82,7 @@ class State(Enum):
     AT_WORK = "at work"  # An attempt of the holder is running.
     WAITING = "waiting"  # The holder's work waits for a person, a time or a retry.
     IN_DOUBT = "in doubt"  # The holder has ended, and its effect has no outcome.
-    HALF_DONE = "half done"  # The holder's durable work has acted, and has ended without a result.
+    HALF_DONE = "half done"  # The holder's work has acted, and has ended without a result.
     DONE = "done"
     GONE = "gone"  # It is done, and its result has expired or was erased.
 
@@ -94,7 +100,7 @@ class Asks(Enum):
 STEPS: dict[State, dict[Asks, Step | None]] = {
     State.FREE: {Asks.ANYTHING: Step.ACT},
     State.OWN: {Asks.ANYTHING: Step.ACT},
-    State.AT_WORK: {Asks.ANYTHING: None},
+    State.AT_WORK: {Asks.HOLDS_CHAT: Step.REFUSE, Asks.ANYTHING: None},
     State.WAITING: {Asks.HOLDS_CHAT: Step.REFUSE, Asks.ANYTHING: None},
     # The effect's record holds an equal request.
     State.IN_DOUBT: {Asks.STRANGER: Step.REFUSE, Asks.EQUAL: Step.ACT, Asks.ANYTHING: Step.REFUSE},
@@ -116,7 +122,9 @@ def state_of(
         return State.OWN
     if claim.work and is_open:
         return State.WAITING
-    return State.HALF_DONE if claim.acts else State.IN_DOUBT if claim.status else State.FREE
+    if claim.status and (claim.is_effect or not claim.acts):
+        return State.IN_DOUBT
+    return State.HALF_DONE if claim.acts else State.FREE
 
 
 def is_equal(claim: Claim, asked: Claim) -> bool:
@@ -139,17 +147,14 @@ def decide(state: State, claim: Claim, asked: Claim, holds_chat: bool = False) -
 def refusal(take: TakeClaim, claim: Claim, state: State) -> AlreadyDone:
     """Return the error of a request whose step is `REFUSE`."""
     hint = f"to have it happen again, release the key: aip effects release {take.name} VALUE"
-    if state is State.WAITING:
-        why, what = (
-            "waiting",
-            "has asked first, and waits for an approval or another event. It goes on by itself",
-        )
+    if state in (State.WAITING, State.AT_WORK):
+        doing = "is still at work" if state is State.AT_WORK else "waits for an approval or another event"
+        why, what = "waiting", f"has asked first, and {doing}. It goes on by itself"
         hint = "ask again when that request has ended"
     elif claim.is_of_other:  # It must not show whether the arguments are the holder's.
         why, what = "other_person", "has done it" if claim.status == "done" else "has begun it"
     elif claim.is_rival:
-        why, what = "other_spelling", "has acted under a key that has the same time in UTC"
-        hint = "write the time in UTC, as in at.astimezone(UTC); if that was another act, add what tells them apart to the key"
+        why, what, hint = BY_RIVAL
     elif state is State.HALF_DONE or (state is State.IN_DOUBT and not take.claim.is_effect):
         why, what = "half_done", "has acted, and has ended without a result"
         again = f"repeat its call under the idempotency key that `aip effects holder {take.name} VALUE` shows"

@@ -58,10 +58,10 @@ from .acts import acting, acts_of, plain_acts_of
 from .audit_note import PREFIX, audit_note
 from .call_order import in_order
 from .chat_charges import note_charge
-from .claimed_acts import note_act
+from .claimed_acts import note_act, with_claims
 from .client_call import before_call
 from .effect_doubts import describe_doubt
-from .effect_ledger import sharing
+from .effect_ledger import check_rivals, sharing
 from .recorded_costs import durable_acts_of, refused_as_before
 from .repeats import (
     before_update,
@@ -163,7 +163,7 @@ class Actions:
         if turn.may_record_call and kind_of(target, capability) == "call":
             await before_call(turn)
         envelope = turn.new_envelope(Kind.CALL, target, capability, arguments, timeout_s, key)
-        envelope = with_labels(turn, envelope)
+        envelope = with_labels(turn, with_claims(turn, envelope))
         follow = functools.partial(turn.cell.follow, listener=turn.hear)
         try:
             answer = (
@@ -197,7 +197,9 @@ class Actions:
         await before_call(turn)
         envelope = turn.new_envelope(Kind.CALL, turn.agent, capability, arguments, timeout_s, key)
         envelope = with_labels(
-            turn, envelope, action is not None and not (function and function.only_delegates)
+            turn,
+            with_claims(turn, envelope),
+            action is not None and not (function and function.only_delegates),
         )
 
         async def call(act: Callable[[], Awaitable[Any]] | None, sent: Envelope = envelope) -> bytes:
@@ -372,7 +374,9 @@ class Actions:
             await before_call(turn)
         last_move = None
         for move in range(MOVES_MAX + 1):
-            envelope = turn.new_envelope(Kind.STREAM, target, capability, arguments, timeout_s, key)
+            envelope = with_claims(
+                turn, turn.new_envelope(Kind.STREAM, target, capability, arguments, timeout_s, key)
+            )
             envelope = redirected(envelope, last_move)
             waiting: AbstractContextManager[None] = nullcontext()
             if acts and asked:
@@ -601,6 +605,7 @@ class Actions:
         )
         is_read = only_reads(request)
         if not is_read:
+            await check_rivals(turn, connector, key)
             await note(connector)
         try:
             return await turn.cell.services.effects.perform(

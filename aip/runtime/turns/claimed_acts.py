@@ -1,14 +1,18 @@
 """Counts an act in the claims of the durable work under which it happens (`state/business_keys.py`).
 
-Such work names its claim in a label, which its calls inherit. A claim with an act never passes on to other work.
+Such work names its claim in a label, which its calls inherit. A claim with an act never passes on to other work. The claim of
+an effect counts the acts that its action makes through AIP, since `EffectFailed` cannot speak for those.
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
+from contextvars import ContextVar
 
 from ...errors import AIPError
+from ..envelope import Envelope
+from ..guard.approval import with_label
 from ..ports import Claim, ClaimChange, NoteAct
 from ..state.shared_keys import business_parts
 from .turn import CellTurn, person_detail
@@ -17,6 +21,8 @@ LABEL = (
     "aip:once:"  # The beginning of the label's name. Its value is the holder's address and the marked key.
 )
 ACTED = "once.acted"
+# The marked keys of the `ctx.effect`s in whose actions the code runs. Other turns inherit the value, so each key has its turn.
+_AROUND: ContextVar[tuple[tuple[CellTurn, str], ...]] = ContextVar("aip_claims_around", default=())
 
 
 async def change(turn: CellTurn, asked: ClaimChange) -> Claim:
@@ -30,7 +36,40 @@ def claims_of(turn: CellTurn) -> list[str]:
     envelope = turn.whole.envelope
     labels = (value.partition(" ") for name, value in envelope.labels if name.startswith(LABEL))
     # A tell inherits its sender's labels, but begins a chain of its own.
-    return [key for holder, _, key in labels if holder in envelope.chain or key == turn.whole.business_key]
+    keys = [key for holder, _, key in labels if holder in envelope.chain or key == turn.whole.business_key]
+    return keys + _around(turn)
+
+
+def _around(turn: CellTurn) -> list[str]:
+    return [key for owner, key in _AROUND.get() if owner is turn.whole]
+
+
+def labelled(envelope: Envelope, holder: str, key: str) -> Envelope:
+    """Return a message with the label of a claim, or without it if `holder` is empty."""
+    return with_label(envelope, LABEL + business_parts(key)[0], holder and f"{holder} {key}")
+
+
+def with_claims(turn: CellTurn, call: Envelope) -> Envelope:
+    """Return a call with the labels of the effects in whose actions it is made."""
+    for key in _around(turn):
+        call = labelled(call, turn.agent, key)
+    return call
+
+
+@contextmanager
+def counting(turn: CellTurn, key: str) -> Iterator[None]:
+    """Enclose the action of the effect with the business key `key`, and count its acts in that key's claim."""
+    outer, is_whole = _AROUND.get(), key == turn.business_key
+    if is_whole:  # The label also covers code in a sandbox, whose requests come in other asyncio tasks.
+        turn.envelope = labelled(turn.envelope, turn.agent, key)
+    else:
+        _AROUND.set((*outer, (turn.whole, key)))
+    try:
+        yield
+    finally:
+        _AROUND.set(outer)
+        if is_whole:
+            turn.envelope = labelled(turn.envelope, "", key)
 
 
 async def note_act(turn: CellTurn, *, syncs: bool = True, keys: list[str] | None = None) -> list[NoteAct]:

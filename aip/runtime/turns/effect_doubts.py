@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import json
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from typing import Any
 
 import msgspec
 
-from ...errors import AIPError, EffectInDoubt
+from ...errors import AIPError, EffectInDoubt, Undelivered
 from .. import codec
 from ..envelope import Kind
 from ..guard.approval import Grants, digest
@@ -19,7 +19,7 @@ from ..state import effect_table
 from ..state.doubt import SCHEMA_BYTES_MAX, Doubt, report
 from ..state.effect_table import Outcome, Record, State, Step
 from ..transcripts.transcript import StepsDiverged
-from .effect_ledger import asked_by, find, request_of_work, sharing
+from .effect_ledger import asked_by, request_of_work, sharing
 from .rules import capability_of
 from .turn import CellTurn, EffectReview
 
@@ -100,18 +100,29 @@ async def describe_doubt(turn: CellTurn, connector: str, request: Any, error: Ef
 
 
 @asynccontextmanager
-async def for_one_requester(turn: CellTurn) -> AsyncIterator[None]:
-    """Enclose a call whose result another store keeps under its key, as the bank does, without knowing who has asked."""
+async def for_one_requester(turn: CellTurn, has_result: Callable[[], Awaitable[bool]]) -> AsyncIterator[None]:
+    """Enclose a call whose result another store keeps under its key, as the bank does, without knowing who has asked.
+
+    The requester is recorded before the call, and keeps the key unless the call has certainly left no result.
+    """
     name, request = turn.envelope.capability, asked_by(turn, request_of_work(turn), None)
     key = f"aip.requester:{turn.idempotency_key}{await sharing(turn, turn.idempotency_key)}"
-    record = effect_table.read(await find(turn, key))
+    ledger, where = turn.cell.checkpoints, (turn.agent, turn.activation.incarnation, key)
+    record = effect_table.read(await turn.unless_fenced(ledger.begin_effect(*where, name, False, request)))
     if effect_table.decide(record, request).step is Step.REFUSE:
         raise refusal_by(record, request, name)
-    yield
-    with suppress(AIPError):  # The call has succeeded, and its result must not be lost.
-        await find(
-            turn, key, effect_table.ended(request, Outcome.RETURNED, codec.encode(True)) or b"", syncs=True
-        )
+    # If the ledger cannot be written, the record stays open, and so stays its requester's.
+    try:
+        yield
+    except AIPError as error:
+        with suppress(AIPError):
+            if not (isinstance(error, Undelivered) or await has_result()):
+                await ledger.end_effect(*where, None)
+        raise
+    if record.state is not State.DONE:
+        first = request if record.state is State.NEW else record.request
+        with suppress(AIPError):
+            await ledger.end_effect(*where, effect_table.ended(first, Outcome.RETURNED, codec.encode(True)))
 
 
 async def consult(turn: CellTurn, doubt: Doubt, was_asked: bool) -> Record | None:

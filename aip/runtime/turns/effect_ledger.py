@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Awaitable, Callable
 from typing import Any
 
 from ...base.ids import ACROSS_RUNS, is_standing, key_as_written, name_in_plan, plain_type
+from ...errors import AlreadyDone
 from .. import codec, marks
 from ..durable.arguments import digest_of
+from ..durable.key_spellings import rival_keys
 from ..ports import EffectGrant, EffectRequest
 from ..state import effect_table
+from ..state.business_keys import BY_RIVAL
 from ..state.repeat_table import KEYLESS, id_of
 from ..state.shared_keys import BUSINESS, SHARED, is_further_replica
 from ..transcripts.transcript import party
@@ -38,6 +42,25 @@ async def sharing(turn: CellTurn, key: str) -> str:
         return SHARED + await turn.cell.services.plan_name(turn.agent.partition("/")[2].partition(".")[0])
     # Each replica starts and stops by itself, so the effects of `on_start` and `on_stop` are its own.
     return SHARED if is_further_replica(turn.agent) and not turn.is_lifecycle else ""
+
+
+async def check_rivals(
+    turn: CellTurn, name: str, key: str, is_used: Callable[[str], Awaitable[bool]] | None = None
+) -> None:
+    """Raise `AlreadyDone` if a shared key is new, and a rival of it has acted. `is_used` asks another store than the ledger."""
+
+    async def has_record(key: str) -> bool:
+        return (await find(turn, f"{name}:{key}{await sharing(turn, key)}")).status != "go"
+
+    if BUSINESS in key or (key.startswith(turn.idempotency_key) and not key.startswith(ACROSS_RUNS)):
+        return
+    is_used = is_used or has_record
+    for rival in rival_keys(key, turn.keys.once_parts):
+        if await is_used(rival) and not await is_used(key):
+            why, what, hint = BY_RIVAL
+            raise AlreadyDone(
+                f"{name} happens once under this key: an earlier request {what}", hint=hint, why=why
+            )
 
 
 def marks_of(turn: CellTurn, arguments: Any, **options: Any) -> marks.Summary:

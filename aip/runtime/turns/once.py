@@ -305,9 +305,11 @@ async def _take(turn: CellTurn, request: Request, asked: Claim, cancels: bool) -
 def _holds_chat(turn: CellTurn, claim: Claim, asked: Claim) -> bool:
     """Return whether a chat turn waits for the request. Only such a turn has the label `RECEIPTS`, which its calls inherit.
 
-    Code that asks twice in one turn expects both results, and so its second request may wait.
+    Code that asks twice in one turn expects both results, and so its second request may wait. So may a retry of the holder.
     """
-    return RECEIPTS in turn.labels and (claim.root != asked.root or turn.for_model)
+    return (
+        RECEIPTS in turn.labels and claim.work != asked.work and (claim.root != asked.root or turn.for_model)
+    )
 
 
 async def _has_steps(turn: CellTurn, works: Sequence[str]) -> bool:

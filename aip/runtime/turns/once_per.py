@@ -5,16 +5,12 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any
 
-import msgspec
-
 from .. import codec
-from ..envelope import Envelope
-from ..guard.approval import Grants
 from ..state.effect_table import Record, State, Step
 from ..state.shared_keys import business_parts
 from ..terms import Function, Terms
 from . import once
-from .claimed_acts import LABEL, note_act
+from .claimed_acts import labelled, note_act
 from .own_effect import of_call
 from .repeats import report
 from .review import Review
@@ -70,7 +66,7 @@ async def _hold(
     async def begin_as_holder() -> bytes:
         turn.business_key = taken.key if is_recorded or not is_effect else ""
         if not is_effect:
-            turn.envelope = _labelled(turn, taken.key)
+            turn.envelope = labelled(turn.envelope, turn.agent, taken.key)
         return await begin()
 
     answer = await review.run(begin_as_holder)
@@ -79,13 +75,6 @@ async def _hold(
             await note_act(turn, keys=[taken.key])
         taken.result = turn.streamed or answer
     return answer
-
-
-def _labelled(turn: CellTurn, key: str) -> Envelope:
-    """Return the turn's message with the label of its claim. The label of approvals must stay last."""
-    labels, label = [*turn.envelope.labels], (LABEL + business_parts(key)[0], f"{turn.agent} {key}")
-    labels.insert(len(labels) - bool(Grants.of(turn.envelope)), label)
-    return msgspec.structs.replace(turn.envelope, labels=tuple(labels))
 
 
 async def _has_own_record(turn: CellTurn, terms: Terms, review: Review, taken: once.Taken) -> bool:

@@ -55,8 +55,9 @@ from ..state.shared_keys import BUSINESS
 from ..transcripts import typed_values
 from ..unknown_outcome import UNKNOWN, leaves_unknown, was_never_sent
 from ..waits import WAITS
+from .claimed_acts import counting
 from .effect_doubts import approvers_of, doubt_of, refusal_by
-from .effect_ledger import asked_by, count, find, request_of_call, sharing
+from .effect_ledger import asked_by, check_rivals, count, find, request_of_call, sharing
 from .repeats import keyed_effect
 from .rules import capability_of, judge_effect
 from .turn import CURRENT, CellTurn, NoteRaised, person_detail
@@ -137,6 +138,7 @@ class OwnEffect:
         """Take the effect through its steps. `note_raised` is awaited if the action raises, and may have acted."""
         turn, self._note_raised = self._turn, note_raised
         turn.check_may_act(self._name, self._own_key)
+        await check_rivals(turn, self._name, self._own_key)
         await turn.cell.services.know_budget(turn.envelope.budget)
         await self._admit()
         turn.keys.effects_begun += 1
@@ -292,7 +294,8 @@ class OwnEffect:
         """Run the action, and record its outcome."""
         turn, handled = self._turn, sys.exception()
         try:
-            result = await self._in_time(action, timeout_s)
+            with counting(turn, self._own_key) if BUSINESS in self._own_key else nullcontext():
+                result = await self._in_time(action, timeout_s)
         except GeneratorExit:
             raise
         except asyncio.CancelledError as cancelled:

@@ -20,6 +20,7 @@ from dataclasses import dataclass
 from pydantic import BaseModel
 
 import aip
+from aip.models.input.model_tools import error_text
 
 
 class Books(BaseModel):
@@ -93,6 +94,15 @@ class Till(aip.Agent):
     @aip.capability(durable=True)
     async def cancel_order(self, ctx: aip.Context) -> None:
         await self.refund(1, ctx)
+
+    @aip.capability(effect=True, once_per="order")
+    async def ship(self, order: str, ctx: aip.Context) -> None:
+        await ctx.effect("bank", {"usd": 3})
+        raise aip.EffectFailed("out of stock")
+
+    @aip.capability
+    async def denial(self) -> str:
+        return error_text(aip.errors.ApprovalDenied("user:eve denied this", by="user:eve"))
 """
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 paid: list[int] = []
@@ -171,3 +181,16 @@ async def test_work_happens_once_for_its_business_key(p):
         assert await p.call("till/t1", "rent", month=month) == 900
         assert await p.call("till/t1", "bonus", order="A") == "A"
     assert (paid, len(p.approvals)) == ([900, 7], 1)
+
+
+async def test_the_model_of_an_end_user_is_not_told_who_has_denied_a_call(p):
+    assert await p.as_user("ada", app="shop").call("till/a", "denial") == "refused: a person denied this"
+    assert await p.call("till/a", "denial") == "refused: user:eve denied this"
+
+
+async def test_an_effect_that_has_acted_and_fails_keeps_its_business_key(p):
+    paid.clear()
+    for error in aip.EffectFailed, aip.errors.AlreadyDone:
+        with pytest.raises(error):
+            await p.call("till/a", "ship", order="A1")
+    assert paid == [3]
