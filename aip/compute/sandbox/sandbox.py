@@ -378,6 +378,7 @@ def _about(ctx: Context, restored: Any) -> wire.About:
         getattr(turn_of(ctx), "for_model", False),
         getattr(turn_of(ctx), "work", ""),
         _limited(turn_of(ctx)),
+        getattr(turn_of(ctx), "is_for_outsider", False),
     )
 
 

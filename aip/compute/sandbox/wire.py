@@ -78,6 +78,7 @@ class About(msgspec.Struct, frozen=True, array_like=True):
     for_model: bool = False  # See `Envelope.for_model`.
     work: str = ""  # See `Actions.work`.
     limited: dict[str, str] = {}  # The limit that a call as a method would bypass, by capability.
+    is_for_outsider: bool = False  # Whether the person is an end user or a buyer.
 
 
 class Begin(Frame, frozen=True):

@@ -59,10 +59,10 @@ from .acts import acting, acts_of, plain_acts_of
 from .audit_note import PREFIX, audit_note
 from .call_order import in_order
 from .chat_charges import note_charge
-from .claimed_acts import note_act
+from .claimed_acts import note_act, with_claims
 from .client_call import before_call
 from .effect_doubts import describe_doubt
-from .effect_ledger import sharing
+from .effect_ledger import check_rivals, sharing
 from .recorded_costs import durable_acts_of, spend_once
 from .repeats import (
     before_update,
@@ -167,7 +167,7 @@ class Actions:
         is_tool = key and (key in turn.keys.model_calls or levels_below(target) is not None)
         is_counted = bool(is_tool) and await is_counted_by_callee(turn, target, capability, key)
         envelope = turn.new_envelope(Kind.CALL, target, capability, arguments, timeout_s, key)
-        envelope = with_labels(turn, counted(envelope, is_counted))
+        envelope = with_labels(turn, with_claims(turn, counted(envelope, is_counted)))
         follow = functools.partial(turn.cell.follow, listener=turn.hear)
         try:
             answer = (
@@ -203,7 +203,9 @@ class Actions:
         envelope = turn.new_envelope(Kind.CALL, turn.agent, capability, arguments, timeout_s, key)
         envelope = counted(envelope, is_counted)
         envelope = with_labels(
-            turn, envelope, action is not None and not (function and function.only_delegates)
+            turn,
+            with_claims(turn, envelope),
+            action is not None and not (function and function.only_delegates),
         )
 
         async def call(act: Callable[[], Awaitable[Any]] | None, sent: Envelope = envelope) -> bytes:
@@ -378,7 +380,9 @@ class Actions:
             await before_call(turn)
         last_move = None
         for move in range(MOVES_MAX + 1):
-            envelope = turn.new_envelope(Kind.STREAM, target, capability, arguments, timeout_s, key)
+            envelope = with_claims(
+                turn, turn.new_envelope(Kind.STREAM, target, capability, arguments, timeout_s, key)
+            )
             envelope = redirected(envelope, last_move)
             waiting: AbstractContextManager[None] = nullcontext()
             if acts and asked:
@@ -608,6 +612,7 @@ class Actions:
         )
         is_read = only_reads(request)
         if not is_read:
+            await check_rivals(turn, connector, key)
             await note(connector)
         try:
             return await turn.cell.services.effects.perform(
