@@ -39,7 +39,7 @@ class File:
 
     Args:
         name: The file name, such as `invoice.pdf`. Folders, brackets and control characters are removed.
-        data: The file's bytes, or a text to be saved as UTF-8.
+        data: The file's bytes, or a text to be saved as UTF-8. The attribute `data` has the bytes.
 
     Raises:
         InvalidPayload: The file is larger than 25 MiB.

@@ -141,9 +141,11 @@ class BrokerChat:
                     trunk = same[0]
             turn = Turn("", prompt, now, is_detailed=chats.has_model_loop(record.manifest), run=run)
             if place is not None:
-                turn.request = chat_branches.request_again(place, prompt)
+                turn.request = chat_branches.request_again(place, prompt, given)
             elif trunk and given:
-                turn.request = chat_branches.request_again(chat_branches.place_in(trunk, given), prompt)
+                turn.request = chat_branches.request_again(
+                    chat_branches.place_in(trunk, given), prompt, given
+                )
             elif not conversation and (same := _sent_before(messages, sender, message.key, now)):
                 turn.request = chat_branches.request_before(same[1], now)
             if place is None:

@@ -6,7 +6,7 @@ import functools
 import logging
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Mapping, Sequence
-from contextlib import AbstractContextManager, aclosing
+from contextlib import AbstractContextManager
 from datetime import UTC, date, datetime, timedelta
 from typing import (
     TYPE_CHECKING,
@@ -27,6 +27,7 @@ from ..errors import AIPError, EventTimeout, InvalidPayload, UsageError
 from ..runtime.codec import has_objects, unmarked
 from ..runtime.new_message import SCHEDULED_AT
 from ..runtime.terms import check_once_name, seconds_of, timer_of
+from .answers import answer_reader, each_read
 from .effects import EffectOptions, bound_function, check_name, check_undoable, is_transaction, perform
 from .references import AgentRef as AgentRef, CapabilityRef as CapabilityRef, ModelRef as ModelRef
 from .reservation import Reservation, whole_amounts
@@ -194,8 +195,8 @@ class Context:
             Refused: A kill order, policy, budget or circuit breaker forbids the call.
             Undelivered: No answer came, as with `DeadlineExceeded` and `AgentLost`. The work may have happened.
         """
-        read = _reader(result_type, capability)
-        return read(await self._call(target, capability, arguments, timeout_s, idempotency_key))
+        read = answer_reader(self._turn, result_type, capability)
+        return await read(await self._call(target, capability, arguments, timeout_s, idempotency_key))
 
     async def _call(
         self,
@@ -227,10 +228,14 @@ class Context:
         The call is checked by the guard, charged, limited in time and traced. Its time limit is the rest of this turn, or the
         capability's `timeout_s`. `idempotency_key` and `result_type` are as for `call`.
         """
-        turn, given, read = _unbroken(self._turn), sent(arguments or {}), _reader(result_type, capability)
+        turn, given, read = (
+            _unbroken(self._turn),
+            sent(arguments or {}),
+            answer_reader(self._turn, result_type, capability),
+        )
         check_undoable(turn, idempotency_key)
         call = functools.partial(turn.call_own, capability, given)
-        return read(
+        return await read(
             await (
                 call(idempotency_key)
                 if idempotency_key
@@ -329,8 +334,8 @@ class Context:
         result_type: Any = None,
     ) -> AsyncIterator[Any]:
         """Like `call`, but iterate over the parts of the answer as they arrive. Close the iterator to cancel the call."""
-        target, read = target and ids.escaped(target), _reader(result_type, capability)
-        return _each_read(
+        target, read = target and ids.escaped(target), answer_reader(self._turn, result_type, capability)
+        return each_read(
             _unbroken(self._turn).stream(target, capability, sent(arguments or {}), timeout_s), read
         )
 
@@ -930,20 +935,6 @@ def sent(value: T) -> T:
 
         check_sent(value)
     return value
-
-
-def _reader(result_type: Any, capability: str) -> Callable[[Any], Any]:
-    if result_type is None:
-        return unmarked
-    from ..runtime.transcripts.result_types import reader
-
-    return reader(result_type, capability)
-
-
-async def _each_read(parts: Any, read: Callable[[Any], Any]) -> AsyncIterator[Any]:
-    async with aclosing(parts):
-        async for part in parts:
-            yield read(part)
 
 
 def _unbroken(turn: Turn) -> Turn:

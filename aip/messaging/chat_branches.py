@@ -62,13 +62,13 @@ class Place(NamedTuple):
         )
 
 
-def place_in(chat: Chat, given: Sequence[Exchange]) -> Place:
-    """Find the branch that matches the longest prefix of a history. The latest branch wins a tie."""
+def place_in(chat: Chat, given: Sequence[Exchange], *, is_earliest: bool = False) -> Place:
+    """Find the branch that matches the longest prefix of a history. The latest branch wins a tie, or else the earliest."""
     shown = [(squeezed(exchange.prompt), squeezed(exchange.answer)) for exchange in given]
     # Maps a stored turn's index to the partial matches that end at that turn. Each match is a pair: the number of exchanges
     # matched in `given`, and the number of stored turns that they span.
     reached: dict[int, list[tuple[int, int]]] = {}
-    best, waited = (0, -1, 0), set[int]()
+    matches, waited = [(0, -1, 0)], set[int]()
     interrupted = {place - turn.back for place, turn in enumerate(chat.turns) if turn.opened_by}
     for place, turn in enumerate(chat.turns):
         before, prompt, here = place - turn.back, squeezed(turn.prompt), []
@@ -76,7 +76,7 @@ def place_in(chat: Chat, given: Sequence[Exchange]) -> Place:
             waited.add(place)
         if turn.opened_by:
             reached[place] = [(count, length + 1) for count, length in reached.get(before, ())]
-            best = max([best, *((count, place, length) for count, length in reached[place])])
+            matches += ((count, place, length) for count, length in reached[place])
             continue
         # Compare only the prompt if the client may have altered the answer. When a turn waits, as for an approval, clients add
         # a notice to its answer. They may also put the outcome of that wait before the next turn's answer.
@@ -88,11 +88,11 @@ def place_in(chat: Chat, given: Sequence[Exchange]) -> Place:
                 and (is_noted or _begins(turn, shown[count][1], place in interrupted))
             ):
                 here.append((count + 1, length + 1))
-                best = max(best, (count + 1, place, length + 1))
+                matches.append((count + 1, place, length + 1))
             elif count and turn.state != DONE and turn.state not in OPEN:
                 here.append((count, length + 1))
         reached[place] = here
-    count, after, length = best
+    count, after, length = max(matches, key=(lambda match: (match[0], -match[1])) if is_earliest else None)
     hidden = chat.branch(after)[:-length]
     return Place(chat, after, count, length if any(chat.turns[at].state == DONE for at in hidden) else 0)
 
@@ -154,10 +154,11 @@ def first_again(chat: Chat, turn: Turn, is_left: bool, now: float) -> Place | No
     )
 
 
-def request_again(place: Place, prompt: str) -> str:
+def request_again(place: Place, prompt: str, given: Sequence[Exchange] = ()) -> str:
     """Return the `request` of a new turn at `place`, or "" if its prompt is a new one.
 
     The turn answers a request again if it replaces a turn with the same prompt, or else one at its own position, as an edit does.
+    A history `given` that seems to lack its oldest turns may also be the whole beginning of a conversation that repeats itself.
     """
     turns = place.chat.turns
     kept = {turns[at].request or turns[at].id for at in place.chat.branch(place.after)}
@@ -167,7 +168,11 @@ def request_again(place: Place, prompt: str) -> str:
         if (request := turn.request or turn.id) not in kept and not (turn.is_given or turn.opened_by)
     ]
     is_equal, is_sibling, _, request = max(replaced, default=(False, False, 0, ""))
-    return request if is_equal or is_sibling else ""
+    if is_equal or is_sibling:
+        return request
+    return (
+        request_again(place_in(place.chat, given, is_earliest=True), prompt) if given and place.reach else ""
+    )
 
 
 def request_before(earlier: Turn, now: float) -> str:

@@ -240,6 +240,9 @@ def test_the_same_request_in_the_next_turn_is_new_work(platform, web, ref, desk,
     for count in 1, 2:
         send(protocol, web, desk, ref, *["pay"] * count)
         assert settled(platform, ref) == (0, count)
+    for _ in range(2):  # This history is also the end of the conversation.
+        send(protocol, web, desk, ref, "pay", "pay", is_again=True)
+        assert settled(platform, ref, approves=False) == (1, 2)
 
 
 @pytest.mark.parametrize("desk", ["capability", "innereffect", "callee"])

@@ -282,6 +282,13 @@ class Relay(aip.Agent):
         return aip.File(file.name, file.data) if isinstance(file, aip.File) else file
 
     @aip.capability(durable=True)
+    async def read_label(self, ctx: aip.Context) -> list[str]:
+        files = [await ctx.call("relay/b", "print", result_type=aip.File)]
+        await ctx.sleep(0.01)
+        files.append(await ctx.call_own("print", result_type=aip.File))
+        return [file.text() for file in files]
+
+    @aip.capability(durable=True)
     async def durable_print(self, ctx: aip.Context) -> aip.File:
         file = await ctx.effect("print", printed)
         await ctx.sleep(0.01)

@@ -4,11 +4,12 @@ import json
 
 import pytest
 from pydantic import BaseModel
+from test_doubts_for_people import PLAN as CHAT_PLAN
 from test_equal_requests import until
 
 import aip
 from aip.runtime.turns import repeats
-from aip.testing import application
+from aip.testing import ScriptedModel, application, tool_call
 
 charged: list[str] = []
 failing: set[str] = set()
@@ -258,3 +259,29 @@ def test_replicas_do_not_book_each_others_effect(tmp_path):
         until(lambda: app.platform.run(run)["finished_at_s"])
         with pytest.raises(aip.errors.UsageError, match="may be counted twice"):
             app.platform.result(run)
+
+
+class Clerk(aip.LLMAgent):
+    model = "writer"
+    State = Books
+
+    @aip.capability(effect=True, once_per="month")
+    def refund(self, month: str) -> str:
+        """Pay a month back."""
+        return "refunded"
+
+    @aip.capability(durable=True)
+    async def sell(self, ctx: aip.Context) -> str:
+        """Charge and book a new order."""
+        await ctx.effect("charge", charge, "a new order")
+        await ctx.update(Books.add, 900)
+        return "booked"
+
+
+def test_a_tool_books_its_own_charge_after_another_tool_was_answered_from_its_record():
+    refund = tool_call("refund", month="May")
+    model = ScriptedModel("writer", refund, "Done.", refund, tool_call("sell"), "Done.")
+    with application(model, plan={**CHAT_PLAN, "agents": {"clerk": Clerk}, "untrusted": "allow"}) as app:
+        for prompt in "Refund May", "Refund May, and sell me another":
+            app.platform.call("help.clerk/ada", "ask", {"prompt": prompt})
+        assert model.requests[-1]["messages"][-1]["content"] == "booked"

@@ -230,6 +230,10 @@ def test_an_effect_returns_a_file(hosts, work):
     assert (file, ACTS) == (File("label.txt", "Zoë"), ["printed"])
 
 
+def test_an_agent_reads_the_file_that_another_returns(hosts):
+    assert answer_of(hosts["local"], hosts["local"].send("shop.relay/a", {}, "read_label")) == ["Zoë"] * 2
+
+
 def test_the_fields_that_a_model_leaves_out_of_its_output_stay_unset():
     value, problems = Output(Contact).parsed('{"email": "a"}')
     read = converter(Contact, "a test")(codec.decode_exact(codec.encode_exact(value)))

@@ -341,7 +341,9 @@ def _followed(turn: CellTurn) -> list[Followed]:
     """Return what the next update of the turn or a callee follows. Work with a business key happens once as a whole."""
     if judge(Repeat.SECOND_UPDATE, {Fact.KEYED: turn.whole.business_key}) is Verdict.ACT:
         return []
-    return [*_in_label(turn.envelope, FOLLOWS, Followed), *turn.keys.followed]
+    # A model's tool that has made an effect of its own books that, and not what an earlier tool has done.
+    is_apart = turn.envelope.for_model and turn.keys.has_effect
+    return [*([] if is_apart else _in_label(turn.envelope, FOLLOWS, Followed)), *turn.keys.followed]
 
 
 def _follow(turn: CellTurn, act: Followed) -> None:

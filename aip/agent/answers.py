@@ -1,0 +1,42 @@
+"""Gives the answer of another agent the `result_type` that the calling agent has asked for."""
+
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import aclosing
+from typing import Any
+
+from ..runtime.codec import unmarked
+from .turn import Turn
+
+Read = Callable[[Any], Awaitable[Any]]
+
+
+async def _plain(answer: Any) -> Any:
+    return unmarked(answer)
+
+
+def answer_reader(turn: Turn, result_type: Any, capability: str) -> Read:
+    """Return the function that converts an answer. Raises `UsageError` for an unusable type, before any call is made."""
+    if result_type is None:
+        return _plain
+    from pydantic import TypeAdapter
+
+    from ..file import SCHEME
+    from ..runtime.transcripts.result_types import reader
+    from .files import load_files
+
+    convert = reader(result_type, capability)
+    has_files = SCHEME in repr(TypeAdapter(result_type).core_schema)
+
+    async def read(answer: Any) -> Any:
+        value = convert(answer)
+        if has_files:  # An agent gets only the links of the files in an answer.
+            await load_files(turn, value)
+        return value
+
+    return read
+
+
+async def each_read(parts: Any, read: Read) -> AsyncIterator[Any]:
+    async with aclosing(parts):
+        async for part in parts:
+            yield await read(part)
