@@ -101,6 +101,8 @@ STEPS = (
 )  # The host calls that are recorded as steps of durable work.
 _CURRENT: contextvars.ContextVar[GuestTurn | None] = contextvars.ContextVar("aip_guest_turn", default=None)
 TURNS.append(_CURRENT)
+# The number of the host call in whose action the code runs.
+_WITHIN = contextvars.ContextVar[int | None]("aip_within", default=None)
 
 
 def run(descriptor: int, playback: Playback | None = None) -> None:
@@ -471,6 +473,7 @@ class Guest:
                 raise
 
     async def _act(self, number: int, action: Callable[[], Any]) -> None:
+        _WITHIN.set(number)
         try:
             if inspect.iscoroutinefunction(action):
                 result = await action()
@@ -599,8 +602,9 @@ class GuestTurn:
             arguments = [str.__str__(part) if isinstance(part, str) else part for part in arguments]
         data = codec.encode(arguments, is_exact=verb in SENDING)
         return wire.HostCall(
-            self.number, number, self.part, verb, data, self.narrowed, scope.name, scope.single, origin
-        )
+            self.number, number, self.part, verb, data, self.narrowed, scope.name, scope.single, origin,
+            within=_WITHIN.get(),
+        )  # fmt: skip
 
     def _host_call(self, verb: str, *arguments: Any) -> Awaitable[Any]:
         return self._guest.host_call(self, verb, arguments)

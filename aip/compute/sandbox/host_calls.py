@@ -45,6 +45,7 @@ Any unsettled budget reservation then counts as spent.
 from __future__ import annotations
 
 import asyncio
+import contextvars
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from contextlib import aclosing, contextmanager
 from typing import Annotated, Any, TypeVar
@@ -78,6 +79,7 @@ from ...runtime.guard.question import Question
 from ...runtime.terms import WAIT_S_MAX, Approval, Function
 from ...runtime.transcripts.transcript import StepsDiverged
 from ...runtime.turns.actions import URI_CHARS_MAX
+from ...runtime.turns.claimed_acts import AROUND
 from ...runtime.unknown_outcome import UNKNOWN
 from . import wire
 from .limits import (
@@ -270,6 +272,7 @@ class HostCalls:
         self._tasks: dict[int, asyncio.Task[None]] = {}
         self._actions: dict[int, asyncio.Future[wire.Acted]] = {}
         self._effects: set[int] = set()  # The numbers of the actions that are effects.
+        self._claims: dict[int | None, Any] = {}  # The claims that count the acts within each action.
         self._nexts: dict[int, asyncio.Event] = {}
         self._argument_bytes = 0
         self._number = 0
@@ -313,13 +316,15 @@ class HostCalls:
             self._effects.add(call.number)
             self._actions[call.number] = asyncio.get_running_loop().create_future()
         self._argument_bytes += len(call.arguments)
-        task = self._tasks[call.number] = asyncio.ensure_future(self._serve(call))
+        (context := contextvars.copy_context()).run(AROUND.set, self._claims.get(call.within, ()))
+        task = self._tasks[call.number] = context.run(asyncio.ensure_future, self._serve(call))
         task.add_done_callback(lambda _: self._served(call))
 
     def _served(self, call: wire.HostCall) -> None:
         del self._tasks[call.number]
         self._actions.pop(call.number, None)
         self._effects.discard(call.number)
+        self._claims.pop(call.number, None)
         self._timers.discard(call.number)
         self._nexts.pop(call.number, None)
         self._argument_bytes -= len(call.arguments)
@@ -494,6 +499,7 @@ class HostCalls:
         done = self._actions.setdefault(call.number, asyncio.get_running_loop().create_future())
 
         async def action() -> Any:
+            self._claims[call.number] = AROUND.get()
             await self._send(wire.Act(call.number))
             acted = await done
             if acted.error is not None:

@@ -177,6 +177,7 @@ class HostCall(Frame, frozen=True):
     scope: Annotated[str, Meta(max_length=1_024)] = ""
     single: bool = False
     origin: Origin | None = None  # Set if the call is a step of durable work.
+    within: Number | None = None  # The number of the host call whose action makes this one.
 
 
 class Drop(Frame, frozen=True):

@@ -22,7 +22,7 @@ LABEL = (
 )
 ACTED = "once.acted"
 # The marked keys of the `ctx.effect`s in whose actions the code runs. Other turns inherit the value, so each key has its turn.
-_AROUND: ContextVar[tuple[tuple[CellTurn, str], ...]] = ContextVar("aip_claims_around", default=())
+AROUND: ContextVar[tuple[tuple[CellTurn, str], ...]] = ContextVar("aip_claims_around", default=())
 
 
 async def change(turn: CellTurn, asked: ClaimChange) -> Claim:
@@ -41,7 +41,7 @@ def claims_of(turn: CellTurn) -> list[str]:
 
 
 def _around(turn: CellTurn) -> list[str]:
-    return [key for owner, key in _AROUND.get() if owner is turn.whole]
+    return [key for owner, key in AROUND.get() if owner is turn.whole]
 
 
 def labelled(envelope: Envelope, holder: str, key: str) -> Envelope:
@@ -59,15 +59,15 @@ def with_claims(turn: CellTurn, call: Envelope) -> Envelope:
 @contextmanager
 def counting(turn: CellTurn, key: str) -> Iterator[None]:
     """Enclose the action of the effect with the business key `key`, and count its acts in that key's claim."""
-    outer, is_whole = _AROUND.get(), key == turn.business_key
-    if is_whole:  # The label also covers code in a sandbox, whose requests come in other asyncio tasks.
+    outer, is_whole = AROUND.get(), key == turn.business_key
+    if is_whole:  # The action is the whole turn.
         turn.envelope = labelled(turn.envelope, turn.agent, key)
     else:
-        _AROUND.set((*outer, (turn.whole, key)))
+        AROUND.set((*outer, (turn.whole, key)))
     try:
         yield
     finally:
-        _AROUND.set(outer)
+        AROUND.set(outer)
         if is_whole:
             turn.envelope = labelled(turn.envelope, "", key)
 

@@ -101,6 +101,14 @@ class Till(aip.Agent):
         raise aip.EffectFailed("out of stock")
 
     @aip.capability
+    async def ship_by_key(self, order: str, ctx: aip.Context) -> None:
+        async def ship() -> None:
+            await ctx.effect("bank", {"usd": 3})
+            raise aip.EffectFailed("out of stock")
+
+        await ctx.effect("deliver", ship, key=ctx.once(order))
+
+    @aip.capability
     async def denial(self) -> str:
         return error_text(aip.errors.ApprovalDenied("user:eve denied this", by="user:eve"))
 """
@@ -188,9 +196,10 @@ async def test_the_model_of_an_end_user_is_not_told_who_has_denied_a_call(p):
     assert await p.call("till/a", "denial") == "refused: user:eve denied this"
 
 
-async def test_an_effect_that_has_acted_and_fails_keeps_its_business_key(p):
+@pytest.mark.parametrize("capability", ["ship", "ship_by_key"])
+async def test_an_effect_that_has_acted_and_fails_keeps_its_business_key(p, capability):
     paid.clear()
     for error in aip.EffectFailed, aip.errors.AlreadyDone:
         with pytest.raises(error):
-            await p.call("till/a", "ship", order="A1")
+            await p.call("till/a", capability, order="A1")
     assert paid == [3]
