@@ -72,7 +72,8 @@ def is_known(cause: str) -> bool:
 def unknown(cause: str) -> UsageError:
     """Return the error for a cause that is not known, and that no listed message has."""
     related = [known for known in CAUSES if known.startswith(f"{cause.partition('.')[0]}.")]
+    words = ", ".join(related or dict.fromkeys(known.partition(".")[0] for known in CAUSES))
     return UsageError(
         f"no message has failed with the cause {cause!r:.60}, and AIP has no error with that code",
-        hint=f"`aip messages failed` lists the causes; they begin with {', '.join(related or (*_WITHOUT_CODE, *_CODES))}",
+        hint=f"`aip messages failed` lists the causes; they begin with {words}",
     )

@@ -11,6 +11,7 @@ import aip
 from aip.base.ids import check_address, child_key, escaped, key_as_written, served_key
 from aip.cli.agents import split_target
 from aip.client import local
+from aip.runtime.addresses import AddressBook
 from aip.runtime.work_filter import AgentPattern
 
 RUN = "r-0123456789abcdefgh"
@@ -74,6 +75,7 @@ def test_a_state_under_an_unescaped_address_is_kept_and_a_trigger_reaches_it(tmp
         )
     with aip.embed(plan, home=tmp_path / "home") as platform, monkeypatch.context() as earlier:
         earlier.setattr(local, "escaped", str)
+        earlier.setattr(AddressBook, "check_key_fits", lambda *_: None)
         assert platform.call(f"{name.rpartition('.')[2]}/{ADA}", "greet") == ADA
     with aip.embed(plan, home=tmp_path / "home") as platform:
         assert platform.call(f"{name}/{ADA}", "count") == 1

@@ -14,6 +14,7 @@ IN_FILE = {
     ("aip/agent/context.py", "timeout_s"),  # It is a parameter of `ctx.effect`.
     ("aip/runtime/delivery/calls.py", "timeout_s"),  # It is a parameter of a call.
     ("aip/runtime/durable/step_request.py", "aip.question"),  # It is the name of a step.
+    ("aip/client/deployment/model_settings.py", "model_calls"),  # It is a unit of a budget.
     ("aip/cli/policy/draft.py", "mode: log"),  # It is a key of a rule.
     (
         "aip/operations/cluster/ignored.py",

@@ -23,7 +23,7 @@ from aip.actors.runs.people import roles_of
 from aip.agent.context import Principal
 from aip.base.principals import AS_SENT, is_same
 from aip.cli.doctor import doctor
-from aip.errors import Denied, UsageError
+from aip.errors import UsageError
 from aip.gateway.access.auth import AuthMiddleware, Refusals
 from aip.gateway.app import application
 from aip.gateway.settings import Limits
@@ -40,7 +40,7 @@ from aip.orchestration.platform_ledger import (
     plan_account,
     pseudonym,
 )
-from aip.runtime.guard.approvers import approving_role, check_not_excluded
+from aip.runtime.guard.approvers import approving_role, may_decide
 from aip.storage.settings import Home
 from aip.storage.settings.file import SettingsInvalid
 
@@ -294,8 +294,7 @@ def test_approvers_exclusion_roles_and_budgets_ignore_capitals_in_an_address(hom
     assert approving_role([written], ada, ()) == written
     assert roles_of(ProjectStore(home), "", "user:owner", {written: ["editor"]}, ada) == {"editor"}
     assert pseudonym(ada) == pseudonym(written)
-    with pytest.raises(Denied):
-        check_not_excluded(written, ada)
+    assert not may_decide([], written, ada, ())
 
 
 @pytest.mark.parametrize(

@@ -7,6 +7,7 @@ import aip.testing
 from aip.runtime.envelope import Envelope, Kind
 from aip.runtime.guard.credential import Claims
 from aip.runtime.guard.question import encode_answers
+from aip.runtime.turns.repeats import SHARED_CALL
 from aip.testing.local_platform import CREDENTIALS
 
 
@@ -54,6 +55,7 @@ async def test_call_inherits_fields_from_the_causing_message() -> None:
     assert told.pop("deadline_max") > 0
     assert told == {
         **inherited,
+        "labels": (("task", "t"), (SHARED_CALL, "1")),  # The call has a key of its author's.
         "kind": Kind.CALL,
         "sender": "relay/a",
         "recipient": "relay/b",
@@ -68,4 +70,5 @@ async def test_call_inherits_fields_from_the_causing_message() -> None:
         "log_level": 0,
         "for_model": False,
         "hops": 0,
+        "is_counted": False,
     }

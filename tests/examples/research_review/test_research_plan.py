@@ -150,7 +150,7 @@ def test_one_reviewer_who_objects_brings_a_person_in() -> None:
 
     run = Rehearsal(objects)
     assert run.end is None
-    run.tell(inp.Decide("approve", Decision(True), Decider("ada")))
+    run.tell(inp.Decide("approve", Decision(True), Decider("bob")))
     assert run.capabilities().count("report.publish") == 1
 
 

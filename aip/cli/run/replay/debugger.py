@@ -5,9 +5,11 @@ from __future__ import annotations
 import bdb
 import contextlib
 import functools
+import inspect
 import pdb
 import sys
 from collections.abc import Callable, Iterator
+from types import CodeType, FrameType
 from typing import Any
 
 from ....agent import Agent
@@ -37,40 +39,51 @@ class Debugger:
             setattr(kind, name, self._watched(getattr(kind, name), how))
 
     def _watched(self, method: Callable[..., Any], kind: str) -> Callable[..., Any]:
-        is_authors = not method.__module__.startswith("aip.")
+        code = (
+            None
+            if method.__module__.startswith("aip.")
+            else getattr(inspect.unwrap(method), "__code__", None)
+        )
         if kind == "sync":
 
             @functools.wraps(method)
             def watched(*args: Any, **kwargs: Any) -> Any:
-                with self._watching(is_authors):
+                with self._watching(code):
                     return method(*args, **kwargs)
 
         elif kind == "async":
 
             @functools.wraps(method)
             async def watched(*args: Any, **kwargs: Any) -> Any:
-                with self._watching(is_authors):
+                with self._watching(code):
                     return await method(*args, **kwargs)
 
         else:
 
             @functools.wraps(method)
             async def watched(*args: Any, **kwargs: Any) -> Any:
-                with self._watching(is_authors):
+                with self._watching(code):
                     async for part in method(*args, **kwargs):
                         yield part
 
         return watched
 
     @contextlib.contextmanager
-    def _watching(self, is_authors: bool) -> Iterator[None]:
-        if self._at_entry and is_authors and not self.stopped:
+    def _watching(self, code: CodeType | None) -> Iterator[None]:
+        """Enclose a capability. `code` is its function's, unless that is AIP's own."""
+        if self._at_entry and code and not self.stopped:
             self.stopped = True
             # A synchronous capability runs in a thread, where signal handlers cannot be set.
             debugger = pdb.Pdb(skip=["aip.*"], nosigint=True)
             debugger.reset()
-            # Stop at the next function call, which is the capability.
-            sys.settrace(debugger.trace_dispatch)
+
+            def at_entry(frame: FrameType, event: str, argument: Any) -> Any:
+                if frame.f_code is not code:
+                    return None
+                sys.settrace(debugger.trace_dispatch)
+                return debugger.trace_dispatch(frame, event, argument)
+
+            sys.settrace(at_entry)
         try:
             yield
         except bdb.BdbQuit:

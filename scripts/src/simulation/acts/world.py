@@ -70,6 +70,9 @@ class Spending:
     async def spend(self, account: str, amounts: Mapping[str, int], person: str = "") -> None:
         self.unhold(account, {}, amounts)
 
+    def limits(self, account: str, unit: str) -> bool:
+        return False
+
     async def hold(self, account: str, amounts: Mapping[str, int], person: str = "") -> None:
         """Grant the amounts, since the account has no limit."""
 
