@@ -308,7 +308,9 @@ def test_a_gate_holds_the_run_until_a_person_decides(decision: str, state: str, 
     world = World(plan(task("g", agent=None, gate=APPROVAL)), inputs={"what": "the report"})
     assert world.issued(cmd.OpenGate)[0].question == "Publish the report?"
     assert (world.states(), world.state) == ({"g": "waiting"}, "held")
-    world.tell(inp.Decide("g", Decision(decision == "approve", "looked at it"), Decider("ada")))
+    world.tell(
+        inp.Decide("g", Decision(decision == "approve", "looked at it"), Decider("ada", is_owner=True))
+    )
     assert (world.states(), world.state) == ({"g": state}, run)
     assert view(world.machine)["tasks"]["g"]["gate"]["by"] == "ada"
 
@@ -349,7 +351,7 @@ def test_a_role_may_decide_a_gate_and_the_journal_says_which() -> None:
 
 def test_a_denied_gate_is_named_as_such_and_decided_once() -> None:
     world = World(plan(task("g", gate=APPROVAL), task("other")), inputs={"what": "it"})
-    world.tell(inp.Decide("g", Decision(False), Decider("ada")))
+    world.tell(inp.Decide("g", Decision(False), Decider("ada", is_owner=True)))
     assert world.error("g").code == "gate.denied"
     world.tell(
         inp.Decide("g", Decision(True), Decider("bob")), inp.Decide("nothing", Decision(True), Decider("bob"))
@@ -372,7 +374,7 @@ def test_a_run_is_not_held_while_other_work_goes_on() -> None:
     assert world.state == "running"
     world.succeed("a")
     assert world.state == "held"
-    world.tell(inp.Decide("g", Decision(True), Decider("ada")))
+    world.tell(inp.Decide("g", Decision(True), Decider("ada", is_owner=True)))
     assert world.state == "running"
     assert names(list(world.open.values())) == ["b"]
 

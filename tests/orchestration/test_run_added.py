@@ -99,7 +99,7 @@ def test_features_of_a_plans_tasks_hold_for_added_ones():
         one.succeed("votes", {"vote": "yes"}, unit)
     ends = {"p": "succeeded", "each": "succeeded", "ask": "waiting", "never": "skipped", "votes": "succeeded"}
     assert one.states() == ends
-    one.tell(inp.Decide("ask", Decision(True), Decider("ada")))
+    one.tell(inp.Decide("ask", Decision(True), Decider("ada", is_owner=True)))
     assert one.state == "succeeded"
 
 

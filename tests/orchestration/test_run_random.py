@@ -299,7 +299,7 @@ def _act(world: World, rng: random.Random) -> None:
     acts: list[inp.Input] = [
         inp.Pause("ada"),
         inp.Resume("ada"),
-        inp.Decide(rng.choice(names), Decision(rng.choice([True, False])), Decider("ada")),
+        inp.Decide(rng.choice(names), Decision(rng.choice([True, False])), Decider("ada", is_owner=True)),
     ]
     if rng.random() < 0.1:
         acts += [
@@ -317,7 +317,11 @@ def _push_on(world: World, rng: random.Random) -> None:
         reason = world.machine.run.reason
         world.tell(inp.Cancel("ada") if "not enough" in reason else inp.Resume("ada"))
     elif waiting and rng.random() < 0.5:
-        world.tell(inp.Decide(rng.choice(waiting), Decision(rng.choice([True, False])), Decider("ada")))
+        world.tell(
+            inp.Decide(
+                rng.choice(waiting), Decision(rng.choice([True, False])), Decider("ada", is_owner=True)
+            )
+        )
     else:
         world.wait(rng.choice([0.5, 2.0, 11.0]))
 

@@ -315,7 +315,7 @@ def test_a_gate_of_the_plan_excludes_its_requester_and_is_on_record() -> None:
     gate = Gate(Template("Publish?"), (), None, "deny", exclude_requester=True)
     world = World(plan(task("publish", agent=None, capability=None, gate=gate)))
     assert short_view(world.machine.run)["gates"][0]["excluded"] == "ada"
-    world.tell(msg.Decide("publish", Decision(True), Decider("ada")))
+    world.tell(msg.Decide("publish", Decision(True), Decider("ada", is_owner=True)))
     assert (world.state, "requested this" in world.refusals[0].error.message) == ("held", True)
     decide(world, "publish")
     (record,) = audited(world)

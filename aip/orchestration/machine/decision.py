@@ -228,7 +228,8 @@ def wait_of(run: Run, task: TaskRun) -> AnyWait:
     if gate.schema is not None:
         return QuestionWait(**about, schema=dict(gate.schema))
     excluded = requester_of(run) if gate.exclude_requester else ""
-    return ApprovalWait(**about, excluded=excluded, allows_requester=gate.exclude_requester is False)
+    allows = gate.exclude_requester is False or msgspec.UNSET
+    return ApprovalWait(**about, excluded=excluded, allows_requester=allows)
 
 
 def requester_of(run: Run) -> str:

@@ -317,7 +317,7 @@ class _Simulation:
                     self._note(command.at_s, msg.Tick())
                 case msg.OpenGate():
                     waited_s = self._model.decision_s(self._tasks[command.task], self._rng)
-                    decision = msg.Decide(command.task, Decision(True), Decider("simulation"))
+                    decision = msg.Decide(command.task, Decision(True), Decider("simulation", is_owner=True))
                     self._note(self._now_s + waited_s, decision)
                 case _:
                     pass

@@ -372,7 +372,7 @@ class Review:
             asked = msgspec.structs.replace(
                 asked,
                 rule=rule,
-                allows_requester=needed.exclude_requester is False,
+                allows_requester=needed.exclude_requester is False or msgspec.UNSET,
                 key=self._effect_key,
                 address=self._sent.recipient,
                 totals=self._totals(),

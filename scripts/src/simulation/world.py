@@ -311,7 +311,11 @@ class World:
                 for task in run.machine.run.order:
                     if task.state is TaskState.WAITING:
                         run.driver.submit(
-                            inp.Decide(task.name, Decision(self.rng.choice([True, False])), Decider("ada"))
+                            inp.Decide(
+                                task.name,
+                                Decision(self.rng.choice([True, False])),
+                                Decider("ada", is_owner=True),
+                            )
                         )
                         break
 
