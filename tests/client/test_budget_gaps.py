@@ -3,7 +3,7 @@
 from contextlib import nullcontext
 
 import pytest
-from children_kit import call, opened, until
+from children_kit import call, opened, runs, until
 from click.testing import CliRunner
 
 from aip.cli.framework.session import Session
@@ -115,9 +115,17 @@ def test_a_message_whose_share_is_forgotten_fails_with_the_cure(shop, monkeypatc
     assert ["`ctx.split`" in error["hint"] for error in errors] == [True] * 4
 
 
-@pytest.mark.parametrize("budget", [{"tool_calls": 5}, {"per_day": {"tool_calls": 5}}])
-def test_a_limit_of_tool_calls_is_refused_with_a_model_that_searches_at_its_vendor(shop, budget):
+@pytest.mark.parametrize(
+    ("budget", "depth"),
+    [({"per_day": {"tool_calls": 5}}, 0), *(({"tool_calls": 5}, depth) for depth in range(3))],
+)
+def test_a_limit_of_tool_calls_is_refused_with_a_model_that_searches_at_its_vendor(shop, budget, depth):
     model = {"base_url": "http://127.0.0.1:9/v1", "model": "gpt-4o", "api": "responses", "web_search": True}
     models = {"writer": model | {"prices": {"input": 1, "output": 1}}}
+    plan = shop.plan(
+        {"look": call("look")}, models=models, **({} if depth else {"limits": {"budget": budget}})
+    )
+    for _ in range(depth):
+        plan = shop.plan({"inner": runs(plan, budget=budget)}, limits={"budget": budget})
     with pytest.raises(PlanInvalid, match="limit of `tool_calls` cannot hold"):
-        shop.platform.submit(shop.plan(models=models, limits={"budget": budget}), {})
+        shop.submit(plan, shop.order())

@@ -323,13 +323,15 @@ def _spec(
                 home, run, inner, text, name, folder, code, (*outer, path), owner, before, is_local
             )
         if not problem and task.budget:
+            from .model_settings import uncounted_searches
+
             # The task's budget limits the child run, which needs a share of it for each plan that it runs in turn.
             inner = stored_plan(plans[task.plan].plan_source, plans[task.plan].plan_file)
             problems += [
                 Problem.at("plan.subplan", nested.position, *short)
-                for nested in inner.tasks.values()
+                for nested in (*inner.tasks.values(), *inner.closing.values())
                 if nested.plan and (short := _missing_share(nested, task.budget))
-            ]
+            ] + uncounted_searches(inner, task.budget)
     here, root, serves = outer[-1].parent, outer[0].parent, plan.serves
     is_in_place = False
     if bundle.application_folder is not None:

@@ -20,7 +20,7 @@ _EXTRA = frozenset({"reasoning", "seed", "headers", "extra_body", "done_reasons"
 # The price components that a vendor bills on top of input and output tokens.
 _DEARER = ("cache_write", "tiers", "request")
 _UNCOUNTED_SEARCHES = (
-    "its vendor runs its web searches, so the plan's limit of `tool_calls` cannot hold",
+    "its vendor runs its web searches, so a limit of `tool_calls` cannot hold",
     "give the agent a search tool instead, or limit `model_calls` in place of `tool_calls`",
 )
 
@@ -35,8 +35,6 @@ def with_prices(
     `kept` maps model names to settings from an earlier version of the run, which are used instead of the catalogue.
     """
     agents, problems = dict(plan.agents), []
-    budgets = [plan.limits.budget, *(task.budget for task in (*plan.tasks.values(), *plan.closing.values()))]
-    limits_tools = any(unit_of(limit) == "tool_calls" for budget in budgets for limit in budget)
     for model in models_of(plan.agents.values()):
         try:
             config = kept.get(model.name) or with_listed(model.config, now_s)
@@ -50,9 +48,19 @@ def with_prices(
                     replace(_problem(model, *fault), code="plan.value")
                     for fault in _unsupported_settings(config)
                 )
-            if limits_tools and (config.get("web_search") or traits_of(str(config.get("model"))).searches):
-                problems.append(replace(_problem(model, *_UNCOUNTED_SEARCHES), code="plan.value"))
-    return replace(plan, agents=agents), problems
+    budgets = [plan.limits.budget, *(task.budget for task in (*plan.tasks.values(), *plan.closing.values()))]
+    return replace(plan, agents=agents), problems + uncounted_searches(plan, *budgets)
+
+
+def uncounted_searches(plan: Plan, *budgets: Mapping[str, Any]) -> list[Problem]:
+    """Return a problem for each of the plan's models that searches at its vendor, if a budget limits `tool_calls`."""
+    limits_tools = any(unit_of(limit) == "tool_calls" for budget in budgets for limit in budget)
+    return [
+        replace(_problem(model, *_UNCOUNTED_SEARCHES), code="plan.value")
+        for model in models_of(plan.agents.values())
+        if limits_tools
+        and (model.config.get("web_search") or traits_of(str(model.config.get("model"))).searches)
+    ]
 
 
 def _refused(model: AgentSpec) -> list[Problem]:
