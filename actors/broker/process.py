@@ -418,6 +418,7 @@ class Broker(Process):
                 conversation=message.conversation,
                 causes=message.as_cause,
                 chat=message.chat,
+                repeats=message.repeats,
             )
             (checked,) = self.store.guard.checked([copy])
             if message.planned and isinstance(checked, Message):
