@@ -42,6 +42,7 @@ from aip.governance.policy import approval
 from aip.governance.policy.decision import Decision, Reason, is_fault
 from aip.governance.policy.enforcement import denied
 from aip.governance.policy.input import Input
+from aip.governance.policy.own_calls import UNKNOWN
 from aip.governance.policy.plan_rules import BookWithPlan
 from aip.governance.policy.rules import (
     WRITE_RULE,
@@ -73,6 +74,8 @@ if TYPE_CHECKING:
 
 CACHED_MAX = 4_096  # The maximum number of entries in each cache, at about 1 KB each.
 BOOKS_MAX = 256  # The maximum number of cached rule books that combine a plan's rules with the policy's.
+# The policy obligations that need no action, since the platform always fulfils them.
+MET = frozenset({"isolation", "record_before", "notice"})
 MODEL = "model-agent"
 OUTSIDE = frozenset({"tool-server", "remote-agent", "offer"})
 KNOWLEDGE, SEARCH = "knowledge", "search_knowledge"  # A document search reads external text; it never writes.
@@ -159,6 +162,7 @@ class CallRules:
         self._with_plan: dict[tuple[str, bool], tuple[RuleBook, Needs | None]] = {}
         self._trusts_roles = config_of(data).get("trust_roles_of_principals") is not False
         self._decisions: dict[Hashable, Decision] = {}
+        self._free_calls: set[Hashable] = set()  # The facts of the calls that may be made as a method.
 
     def _in_force(self, envelope: Envelope | None) -> tuple[RuleBook, Needs | None]:
         """Return (the rules for a message, a description of the stored state that those rules read).
@@ -216,6 +220,23 @@ class CallRules:
             return "the rules that read its earlier calls"
         is_listed = concern.is_source or concern.writes or concern.writes_for_plan
         return "the rules on untrusted text" if is_listed and not self._agent(call.recipient)[1] else ""
+
+    def policy_on(self, call: Envelope) -> str:
+        policy, call = self._policy, msgspec.structs.replace(call, kind=Kind.CALL)
+        if (facts := policy.facts(call, policy.clock(), is_counted=True)) in self._free_calls:
+            return ""
+        decision = policy.decide(input := policy.input(call, facts), call.id)
+        duties = [duty for duty in decision.obligations if duty.get("kind") not in MET]
+        if duties and call.sender == call.recipient:
+            # A label that all of the agent's answers get is also on the answer of the running capability.
+            of_all = policy.decide(msgspec.structs.replace(input, capability=UNKNOWN), call.id).obligations
+            duties = [duty for duty in duties if duty.get("kind") != "label" or duty not in of_all]
+        if duties or not decision.allow:
+            return "the policy"
+        if len(self._free_calls) >= CACHED_MAX:
+            self._free_calls.clear()
+        self._free_calls.add(facts)
+        return ""
 
     def effect_reads(self, effect: Envelope) -> EffectReads:
         book, needs = self._in_force(effect)

@@ -92,6 +92,7 @@ from ..ipc.platform_keys import credentials_of
 from ..records.health import BEAT_S
 from .call_rules import (
     LIKE_SEARCH,
+    MET,
     NO_FINDINGS,
     SEARCH,
     CallRules,
@@ -112,8 +113,6 @@ LOOK_EVERY_S = 0.2  # The interval for polling the policy's version while the pr
 FIRST_LOOK_EVERY_S = 0.1
 # How long to wait for the first policy. In a new data directory, the policy is first checked.
 FIRST_S = 60.0
-# The policy obligations that need no action here, since the platform always fulfils them.
-MET = frozenset({"isolation", "record_before", "notice"})
 SILENT = frozenset({"smtp", "file"})  # Connectors whose results contain no external text.
 RULED_MAX = 4_096  # The maximum number of cached effect rulings, at about 500 bytes each.
 # The capability that starts an agent. The policy sees it as a `spawn` only if the sender is an agent, not a person.

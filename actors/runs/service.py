@@ -214,11 +214,15 @@ class ServiceAgent(Agent):
         self, capability: str, arguments: dict[str, Any], ctx: Context
     ) -> AsyncGenerator[Any]:
         run, agent, cause = self.run, self.config["agent"], _message()
+
+        def report(fraction: float | None, text: str) -> None:
+            run.cell.router.send(cause.origin, ProgressUpdate(cause.id, fraction, text))
+
         try:
             envelope = run.passed_on(cause, agent)
             for moves in count():
                 try:
-                    async with aclosing(run.cell.dispatch_stream(envelope)) as parts:
+                    async with aclosing(run.cell.dispatch_stream(envelope, report)) as parts:
                         async for part in parts:
                             yield codec.decode_exact(part)
                     return

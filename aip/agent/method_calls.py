@@ -4,6 +4,7 @@
     has `effect`, `approval` or `once_per`     always: it is *guarded*
     has a `cost`                               in work that has a budget
     is named by a rule                         if the rule would deny, hold, count or remember the call; in a sandbox, always
+    is limited by the policy itself            if the policy would deny, hold or label the call
 
 Such a function runs directly only outside a turn, or as a part of an authorised call, such as `super()`.
 """

@@ -33,6 +33,8 @@ from .unknown_outcome import UNKNOWN
 if TYPE_CHECKING:
     from .ports import RunningTurn
 
+LOOP_WAIT_S = 60.0  # How long a thread waits for the loop, which may have stopped.
+
 T = TypeVar("T")
 
 LEFT_MAX = 64  # The maximum number of abandoned threads. Each keeps its stack and its objects in memory.
@@ -109,6 +111,16 @@ class Tasks:
             action(*arguments)
         else:
             self._loop.call_soon_threadsafe(action, *arguments)
+
+    def result_of(self, function: Callable[..., T], *arguments: Any) -> T:
+        """Return the result of `function`, which must run on the cell's loop. Any other thread waits for it."""
+        if self._loop is None or self._loop is asyncio._get_running_loop():
+            return function(*arguments)
+
+        async def call() -> T:
+            return function(*arguments)
+
+        return asyncio.run_coroutine_threadsafe(call(), self._loop).result(LOOP_WAIT_S)
 
     async def stop(self) -> None:
         """Cancel all but the current task, and return when they have ended."""

@@ -15,6 +15,7 @@ from fastapi import FastAPI
 from fastapi.testclient import TestClient
 from langchain.agents import create_agent
 from langchain_core.tools import tool
+from pydantic import BaseModel
 from pydantic_ai import Agent as PydanticAgent
 
 sys.path.append(str(Path(__file__).parents[1] / "models"))
@@ -25,6 +26,7 @@ import aip
 from aip.adapters import current_context, langgraph, openai_agents, pydantic_ai
 
 paid: list[str] = []
+booked: list[str] = []
 declined: set[str] = set()
 wordings = itertools.count()
 
@@ -82,6 +84,14 @@ class Message(aip.LLMAgent):
         return await ctx.send("till/1", {"ref": ref}, "pay")
 
 
+class Topic(aip.LLMAgent):
+    model = "writer"
+
+    @aip.capability
+    async def pay(self, ref: str, ctx: aip.Context) -> str:
+        return await ctx.send("topic/expenses", {"ref": ref})
+
+
 class Reworded(aip.LLMAgent):
     """The model never gives the same reason twice, but the effect is equal."""
 
@@ -101,17 +111,56 @@ class Code(aip.Agent):
         yield await ctx.effect("transfer", pay, ref) if verb == "pay" else f"Hello, {ref}."
 
 
+class Books(BaseModel):
+    refs: list[str] = []
+
+    def add(self, ref: str) -> None:
+        self.refs.append(ref)
+
+
+async def charge(ref: str) -> str:
+    """Charge the rent."""
+    return await current_context().effect("transfer", pay, ref, key=f"rent-{ref}")
+
+
+class Ledger(aip.LLMAgent):
+    model = "writer"
+    State = Books
+
+    @aip.capability
+    async def charge(self, ref: str, ctx: aip.Context) -> str:
+        return await ctx.effect("transfer", pay, ref, key=f"rent-{ref}")
+
+    @aip.capability(approval=aip.Approval("role:operator"))
+    def confirm(self, ref: str) -> None: ...
+
+    @aip.capability
+    async def book(self, ref: str, ctx: aip.Context) -> None:
+        await ctx.update(Books.add, ref)
+        booked.append(ref)
+
+
+Charging = pydantic_ai.agent_of(PydanticAgent(tools=[charge]), model="writer")
 PydanticAi = pydantic_ai.agent_of(PydanticAgent(tools=[pay]), model="writer")
 Listed = pydantic_ai.agent_of(PydanticAgent(tools=[pay_in_effect]), model="writer")
 LangGraph = langgraph.agent_of(lambda model, tools: create_agent(model, [tool(pay)]), model="writer")
 AgentsSdk = openai_agents.agent_of(agents.Agent("desk", tools=[agents.function_tool(pay)]), model="writer")
-OF_TEAMS = ("Capability", "InnerEffect", "Callee", "Message", "PydanticAi", "LangGraph", "AgentsSdk")
+OF_TEAMS = ("Capability", "InnerEffect", "Callee", "Message", "Topic", "PydanticAi", "LangGraph", "AgentsSdk")
 TOOLS = {name.lower(): {"use": f"{__name__}:{name}"} for name in OF_TEAMS}
 TOOLS["other"] = {"use": "aip:LLMAgent", "config": {"model": "writer", "tools": ["till.pay"]}}
 DESKS = TOOLS | {name.lower(): {"use": f"{__name__}:{name}"} for name in ("Reworded", "Code", "Listed")}
 DESKS["lead"] = {
     "use": f"{__name__}:Capability",
     "config": {"team": [*TOOLS, "till.pay"]},
+}
+BOOKING = ["ledger.confirm", "ledger.book"]
+BOOKERS = {
+    "own-tools": {"use": f"{__name__}:Ledger"},
+    "agents-tools": {
+        "use": "aip:LLMAgent",
+        "config": {"model": "writer", "tools": ["ledger.charge", *BOOKING]},
+    },
+    "function": {"use": f"{__name__}:Charging", "config": {"tools": BOOKING}},
 }
 
 
@@ -142,9 +191,12 @@ def platform(tmp_path_factory):
             "untrusted": "allow",
             "repeat_framework_tools": ["pay_in_effect"],
             "models": {"writer": {"base_url": model.url, "model": "m"}},
-            "agents": DESKS | {"till": {"use": f"{__name__}:Till"}},
+            "agents": DESKS
+            | BOOKERS
+            | {name.lower(): {"use": f"{__name__}:{name}"} for name in ("Till", "Ledger")},
         }
         with aip.embed(plan, home=tmp_path_factory.mktemp("repeats") / "home") as platform:
+            platform.subscribe("topic/expenses", "shop.till/1", "pay")
             yield platform
 
 
@@ -266,3 +318,17 @@ def test_a_team_repeats_an_act_of_its_turn_only_with_an_approval(platform, ref, 
     assert settled(platform, ref, approves=False) == (1, 1)
     platform.send("shop.lead/1", {"prompt": f"{members} {ref}"}, "ask")
     assert settled(platform, ref) == (1, 3)
+
+
+@pytest.mark.parametrize("desk", BOOKERS)
+@pytest.mark.parametrize("calls", ["charge+book", "charge+confirm+book"])
+def test_a_model_does_not_book_the_charge_of_other_work(platform, ref, desk, calls):
+    def has_ended(id: str) -> bool:
+        for approval in platform.approvals():
+            platform.decide_approval(approval["id"])
+        return bool(platform.message(id)["ended_at"])
+
+    for _ in range(2):
+        id = platform.send(f"shop.{desk}/1", {"prompt": f"{calls} {ref}"}, "ask")
+        until(lambda id=id: has_ended(id))
+        assert (paid.count(ref), booked.count(ref)) == (1, 1), platform.message(id)["error"]

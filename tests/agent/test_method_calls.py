@@ -3,12 +3,14 @@
 import asyncio
 import functools
 import json
+import shutil
 from dataclasses import dataclass
 
 import pytest
 
 import aip
 from aip.errors import UsageError
+from aip.governance.policy import rollout
 from aip.testing import ScriptedModel, configured, platform, tool_call
 
 LARGE = aip.Approval("role:operator", when="usd > 50")
@@ -258,6 +260,44 @@ async def test_a_method_call_cannot_pass_a_default_a_sum_or_the_memory_of_a_rule
     async with carts(tmp_path, **rule) as p:
         with pytest.raises(UsageError, match="called as a method, which bypasses the rule"):
             await p.call("cart/a", "coupon", percent=10, how=how)
+
+
+DISCOUNTS = {"kinds": ["call"], "types": ["*"], "capabilities": ["discount", "discount_now"]}
+ASKS = {"approvers": ["role:operator"], "question": "May it?", "expires": "1h", "scope": "once"}
+OWN_REGO = """
+denials contains {"rule": "own.discount", "text": "no discounts"} if startswith(input.capability, "discount")
+"""
+
+
+@pytest.fixture(scope="module", params=["approval", "label", "rego"])
+def policy(request, tmp_path_factory):
+    """The shipped policy, with a limit on discounts that is no rule."""
+    folder = shutil.copytree(rollout.shipped(), tmp_path_factory.mktemp("policy") / "own")
+    data = json.loads((folder / "data.json").read_text())
+    config, rates = data["aip"]["config"], folder / "aip" / "rates.rego"
+    if request.param == "approval":
+        config["approvals"].append(DISCOUNTS | ASKS)
+    elif request.param == "label":
+        config["catalogue"].append(
+            config["catalogue"][0] | {"types": ["*"], "capabilities": DISCOUNTS["capabilities"]}
+        )
+    else:
+        rates.write_text(rates.read_text() + OWN_REGO)
+    (folder / "data.json").write_text(json.dumps(data))
+    return folder
+
+
+@pytest.mark.parametrize("how", ["method", "thread", "another instance"])
+async def test_a_method_call_is_refused_only_where_the_policy_limits_it(policy, how):
+    async with platform(Cart, policy=policy) as p:
+        assert await p.call("cart/a", "coupon", percent=0, how="cost") == 0
+        with pytest.raises(UsageError, match="called as a method, which bypasses the policy"):
+            await p.call("cart/a", "coupon", percent=10, how=how)
+
+
+async def test_the_label_of_all_answers_of_an_agent_refuses_no_method_call():
+    async with platform(configured(Cart, "secrets")) as p:
+        assert await p.call("secrets/a", "coupon", percent=10, how="method") == 10
 
 
 async def test_a_rule_that_only_logs_refuses_no_method_call(tmp_path):

@@ -53,6 +53,12 @@ async def hand_on(ctx: aip.Context, month: str, way: str, capability: str, *step
     other = f"account/{len(steps[0])}-{capability}-{steps[0][:4]}"
     if way == "own":
         await ctx.call_own(capability, arguments)
+    elif way in ("stream", "service", "reading", "leaving"):
+        async for _ in ctx.stream("pm." * (way == "service") + other, f"{capability}_in_parts", arguments):
+            if way == "reading":
+                await ctx.update(Books.add, 900)
+            elif way == "leaving":
+                break
     elif way == "send":
         await ctx.send(other, arguments, capability)
     else:
@@ -99,6 +105,14 @@ class Account(Bank):
     @aip.capability
     async def collect_plainly(self, month: str, steps: list[str], ctx: aip.Context) -> None:
         await take(ctx, month, steps)
+
+    @aip.capability(durable=True)
+    async def collect_in_parts(self, month: str, steps: list[str], ctx: aip.Context):
+        yield await take(ctx, month, steps) or "taken"
+
+    @aip.capability
+    async def collect_plainly_in_parts(self, month: str, steps: list[str], ctx: aip.Context):
+        yield await take(ctx, month, steps) or "taken"
 
 
 PLAN = {"apiVersion": "aip/v3", "metadata": {"name": "pm"}, "agents": {"account": Account, "bank": Bank}}
@@ -149,7 +163,8 @@ def test_two_agents_share_a_called_effect_but_not_their_own(collect):
     assert collect("bank/a.debit", "book", account="b") == 1
 
 
-WAYS = [f"in {way} {capability}" for way in ("call", "own") for capability in ("collect", "collect_plainly")]
+KINDS = ("collect", "collect_plainly")
+WAYS = [f"in {way} {capability}" for way in ("call", "own", "stream") for capability in KINDS]
 CHARGES = [
     "charge",
     "once",
@@ -159,6 +174,7 @@ CHARGES = [
     "in keyed collect_plainly plain",
 ]
 CHARGES += [f"{way} {act}" for way in WAYS for act in ("charge", "once", "per", "in-call-collect-once")]
+CHARGES += [f"in {way} {capability} once" for way in ("service", "leaving") for capability in KINDS]
 BOOKINGS = ["book", *(f"{way} book" for way in WAYS), "in call collect in-call-collect_plainly-book"]
 
 
@@ -175,6 +191,16 @@ def test_no_booking_follows_the_charge_of_other_work_in_any_agent(collect, reque
 @pytest.mark.parametrize("booking", BOOKINGS[1:])
 def test_a_booking_in_another_agent_is_refused_by_itself(collect, booking):
     assert [collect("charge", booking) for _ in range(2)] == [0, 1]
+
+
+@pytest.mark.parametrize("capability", KINDS)
+def test_a_booking_is_refused_while_the_stream_of_its_charge_is_read(collect, capability):
+    assert [collect(f"in reading {capability} once") for _ in range(2)] == [0, 1]
+
+
+def test_one_booking_may_follow_a_charge_that_two_callees_have_asked_for(collect):
+    steps = ("in call collect bank/main.debit", "in stream collect_plainly bank/main.debit", "book")
+    assert [collect(*steps) for _ in range(2)] == [0, 1]
 
 
 def test_a_booking_under_the_key_of_its_charge_is_made_once(collect):

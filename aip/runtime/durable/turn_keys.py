@@ -112,6 +112,7 @@ class TurnKeys:
         "model_calls",
         "once_parts",
         "refusal",
+        "report_log",
         "reports",
         "steps_run",
         "task",
@@ -144,6 +145,7 @@ class TurnKeys:
         self.followed: tuple[Followed, ...] = ()  # The acts under shared keys since the last update.
         self.has_effect = False  # Whether an effect of this attempt or of a callee has ended well.
         self.reports: dict[str, list[str]] = {}  # The callees' reports that are not taken yet, by call.
+        self.report_log: Any = None  # The `Acts` that keep the reports if the capability is AIP's own.
         # The parts of each key from `ctx.once`, whose text may be only their digest.
         self.once_parts: dict[str, Sequence[object]] = {}
         self.steps_run = 0  # How many steps this attempt has performed rather than replayed.

@@ -191,6 +191,9 @@ class Judge(Protocol):
         `arguments` returns the validated arguments. Without them, each condition is taken to hold.
         """
 
+    def policy_on(self, call: Envelope) -> str:
+        """Return "the policy" if that would deny, hold or label `call` apart from its rules, or else an empty text."""
+
     def effect_reads(self, effect: Envelope) -> EffectReads:
         """Return the arguments that rules read when they judge `effect`, which an agent performs itself."""
 

@@ -347,7 +347,9 @@ class Cell:
             now = self.clock()
             self.guard.settle(envelope, now, now - started, error)
 
-    async def dispatch_stream(self, envelope: Envelope) -> AsyncGenerator[bytes]:
+    async def dispatch_stream(
+        self, envelope: Envelope, listener: Listener | None = None
+    ) -> AsyncGenerator[bytes]:
         """Yield the parts of a stream as they arrive. Ending the iteration early cancels the stream at its source."""
         if self.needs_successor(envelope.recipient):
             envelope = await self._readdressed(envelope)
@@ -358,7 +360,7 @@ class Cell:
         self.audit.admitted(envelope)
         call = self.calls.open(envelope, now)
         self.ticker.wake()
-        call.parts, call.wake = deque(), asyncio.Event()
+        call.parts, call.wake, call.listener = deque(), asyncio.Event(), listener
         error: AIPError | None = None
         ended, needs_receipt = False, receipt_check(dict(envelope.labels))
         try:

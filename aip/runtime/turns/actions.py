@@ -68,12 +68,14 @@ from .repeats import (
     before_update,
     carried,
     check_method_call,
+    following,
     has_clients_key,
     keyed_effect,
     note_call,
     note_effect,
     note_kind,
     only_reads,
+    stream_key,
     with_labels,
 )
 from .rules import judge_tell, label_untrusted
@@ -374,22 +376,28 @@ class Actions:
             asked, key = acts.ask(id, f"call {capability}"), f"{turn.idempotency_key}:aip.stream.{id}"
         if not is_placed(target):
             target = await turn.find(target, capability, key)
-        if turn.may_record_call and kind_of(target, capability) == "call":
+        is_call, last_move, noted_as, listener = kind_of(target, capability) == "call", None, "", None
+        if turn.may_record_call and is_call:
             await before_call(turn)
-        last_move = None
         for move in range(MOVES_MAX + 1):
             envelope = turn.new_envelope(Kind.STREAM, target, capability, arguments, timeout_s, key)
             envelope = redirected(envelope, last_move)
+            if is_call:
+                noted_as = noted_as or stream_key(turn, target, envelope.payload)
+                envelope, listener = following(turn, envelope, noted_as)
             waiting: AbstractContextManager[None] = nullcontext()
             if acts and asked:
                 envelope = acts.labelled(envelope, asked)
                 waiting = acts.waiting(asked, OpenCall(target, capability, envelope.payload, key))
             try:
                 with waiting:
-                    async with aclosing(turn.cell.dispatch_stream(envelope)) as parts:
+                    async with aclosing(turn.cell.dispatch_stream(envelope, listener)) as parts:
                         async for part in parts:
                             falls_back = False
+                            if turn.keys.reports:
+                                await note_call(turn, capability, noted_as, target)
                             yield codec.decode_exact(part)
+                await note_call(turn, capability, noted_as, target)
                 return
             # The target has moved to new code. No part was yielded yet, so retrying is safe.
             except Upgraded as moved:

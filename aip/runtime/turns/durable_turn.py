@@ -45,7 +45,16 @@ from .clean_up import cancel_recorded_calls
 from .client_call import before_act, before_call
 from .recorded_costs import RecordedHold, durable_acts_of
 from .repeated_tools import audited, hold, once_per_of, result_on_record
-from .repeats import key_for_caller, leave_kind, note_call, note_effect, note_kind, only_reads
+from .repeats import (
+    key_for_caller,
+    leave_kind,
+    note_call,
+    note_effect,
+    note_kind,
+    only_reads,
+    report_tool,
+    stream_key,
+)
 from .turn import DIVERGED, CellTurn, PartTurn
 
 if TYPE_CHECKING:
@@ -300,6 +309,8 @@ class DurableTurn:
                         await hold(turn, asked, unknown)
                     asked.raised = error
                     raise
+                finally:
+                    report_tool(turn, capability, key)
 
             return await self._caller(asked).call_own(
                 capability, _raw(asked), key, tool and run, needs, function
@@ -390,6 +401,10 @@ class DurableTurn:
             following = functools.partial(self._code.ask, asked.origin, lambda *_: anext(parts, None))
             while (part := await following()) is not None:
                 yield codec.decode_exact(part)
+        if asked.kind == "call":
+            await note_call(
+                self.turn, capability, stream_key(self.turn, asked.target, asked.payload), asked.target
+            )
 
     async def effect(
         self,

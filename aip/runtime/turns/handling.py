@@ -49,6 +49,7 @@ from .repeats import (
     key_for_caller,
     key_of_kind,
     leave_kind,
+    log_of_reports,
     note_kind,
     report,
     under_first_account,
@@ -293,7 +294,8 @@ async def _check_twin_has_begun(turn: CellTurn, sent: bytes) -> None:
 async def _load_acts(turn: CellTurn) -> None:
     """Read the log of the turn's work, if it may have one. The turns of a reentrant agent still begin in their order (O1)."""
     activation, envelope = turn.activation, turn.envelope
-    acts = acts_of(turn) if envelope.capability in activation.logging and envelope.idempotency_key else None
+    has_log = envelope.capability in activation.logging and envelope.idempotency_key
+    acts = log_of_reports(turn) if has_log else None
     if acts is None and not activation.loading:
         return
     queue = activation.loading = activation.loading or deque()
@@ -385,6 +387,8 @@ async def _run_method(turn: CellTurn, spec: Capability, method: Any, arguments: 
     else:
         result = await turn.in_thread(lambda: method(**arguments))
     result = spec.promised(result)
+    if turn.envelope.kind == Kind.STREAM:
+        report(turn)
     return turn.reply(await answer_with_files(Actions(turn), result) if spec.gives_files(result) else result)
 
 
@@ -399,13 +403,16 @@ async def _send_parts(turn: CellTurn, promised: Callable[[Any], Any], parts: Any
     number, yielded, needs_receipt = 0, 0, receipt_check(turn.labels)
     passes_on = hasattr(type(turn.instance), "_passes_on")
     passages = None if passes_on else PassageWriter.of(cell.live_text, envelope, cell.limits)
-    turn.wake = asyncio.Event()
+    turn.wake, told = asyncio.Event(), turn.keys.followed
     try:
         async with aclosing(parts):  # Run the generator's cleanup within this turn.
             async for part in parts:
                 if envelope.kind != Kind.STREAM:
                     number += 1
                     continue
+                if turn.keys.followed is not told:
+                    report(turn, told)
+                    told = turn.keys.followed
                 encoded = codec.encode_exact(value := promised(part), cell.limits)
                 is_deferred = passages is not None and is_summary(value)
                 for data in passages.parts(value, encoded) if passages else (encoded,):

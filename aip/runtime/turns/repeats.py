@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -57,6 +58,7 @@ from .turn import REPORT, CellTurn
 
 if TYPE_CHECKING:
     from ...agent import Capability
+    from ..delivery.calls import Listener
 
 OCCASIONS = "aip:occasion"  # The occasions of the calls that have led here, in JSON.
 FOLLOWS = "aip:follows"  # The `Followed` acts that the callers have made since their last update, in JSON.
@@ -359,11 +361,42 @@ async def note_effect(turn: CellTurn, name: str, key: str | None, callee: str = 
         _follow(turn, Followed(name, "", (work_of(turn), *ids_as_twin(turn, turn.sent)), *marks))
 
 
+def log_of_reports(turn: CellTurn) -> Acts | None:
+    """Return the work's log. Durable work of AIP's own, such as a model's turn, has one for its callees' reports alone."""
+    turn = turn.whole
+    if (acts := acts_of(turn)) or turn.is_authors or not (turn.running and turn.running.durable):
+        return acts
+    acts = turn.keys.report_log = turn.keys.report_log or Acts(turn, True)
+    acts.writes_ahead = True
+    return acts
+
+
+def stream_key(turn: CellTurn, callee: str, payload: bytes) -> str:
+    """Return the key under which a stream's reports are noted. A replay does not know the stream's idempotency key."""
+    return f"{turn.idempotency_key}:{id_of(party(callee), codec.identity(payload))}"
+
+
+def following(turn: CellTurn, stream: Envelope, key: str) -> tuple[Envelope, Listener]:
+    """Return a stream's request with the acts that it follows, and the listener that takes its reports for `key`."""
+    listener = partial(turn.hear, id=REPORT + id_of(stream.capability, key))
+    return approval.with_label(stream, FOLLOWS, _as_label(_followed(turn))), listener
+
+
+def report_tool(turn: CellTurn, name: str, key: str) -> None:
+    """Report for a framework's tool, which acts in its caller's turn, and which a replay does not run again."""
+    for act in turn.keys.followed:
+        turn.hear(None, _line(name, key, act))
+
+
+def _line(name: str, key: str, act: Followed | None) -> str:
+    return f"{REPORT}{id_of(name, key)}={msgspec.json.encode(act).decode()}"
+
+
 async def note_call(turn: CellTurn, name: str, key: str, callee: str) -> None:
     """Take the report of a call that has succeeded. The work's log keeps it, since a replay does not make the call again."""
-    if not key or not (turn.keys.reports or turn.whole.acts):
+    if not key or not (turn.keys.reports or turn.whole.acts or turn.keys.report_log):
         return
-    id, acts = REPORT + id_of(name, key), acts_of(turn)
+    id, acts = REPORT + id_of(name, key), log_of_reports(turn)
     logged = acts.earlier.results.get(id, b"") if acts else b""
     lines = "\n".join(turn.keys.reports.pop(id, ())).encode() or logged
     if acts and lines != logged:
@@ -375,13 +408,14 @@ async def note_call(turn: CellTurn, name: str, key: str, callee: str) -> None:
             _follow(turn, act._replace(older_mark=""))
 
 
-def report(turn: CellTurn, *, is_replayed: bool = False) -> None:
+def report(turn: CellTurn, told: Sequence[Followed] = (), *, is_replayed: bool = False) -> None:
     """Tell the calling agent what its next update follows. `is_replayed` says that other work has made this call's result.
 
     Each act has a line of its own, since a service cuts long reports. None stands for the call itself, if it has had an effect.
+    A stream also reports before a part, since its reader may update at once. It then leaves out what it has `told` already.
     """
     call, terms = turn.envelope, turn.running
-    if not (call.chain and call.idempotency_key and call.kind == Kind.CALL):
+    if not (call.chain and (call.kind == Kind.STREAM or (call.idempotency_key and call.kind == Kind.CALL))):
         return
     keys, name = turn.keys, call.capability
     acts: list[Followed | None] = (
@@ -389,17 +423,19 @@ def report(turn: CellTurn, *, is_replayed: bool = False) -> None:
     )
     if (keys.has_effect or keys.effects_begun or (terms and terms.acts_once)) and SHARED_CALL in turn.labels:
         acts.append(None)
-    for act in acts:
-        turn.tell_caller(f"{REPORT}{id_of(name, call.idempotency_key)}={msgspec.json.encode(act).decode()}")
+    for act in (act for act in acts if act not in told):
+        turn.tell_caller(_line(name, call.idempotency_key, act))
 
 
 async def before_update(turn: CellTurn, update: str) -> None:
     """Take the marks of the effects and calls that a new update follows, and refuse it if other work holds one."""
-    for act in _followed(turn):
+    for act in (followed := _followed(turn)):
         has_older = act.older_mark and act in turn.keys.followed
         first = await take(turn, act.older_mark, None) if has_older else None
         first = first or (await take(turn, act.mark, Mark(act.works[0])) if act.mark else Mark())
-        is_second = first is not None and first.holder not in act.works
+        # Several callees may have asked for one effect, and this update is then still its first.
+        works = [work for other in followed if other.mark == act.mark for work in other.works]
+        is_second = first is not None and first.holder not in works
         if is_second and (
             error := stop(Repeat.SECOND_UPDATE, update=update, name=act.name, capability=act.capability)
         ):

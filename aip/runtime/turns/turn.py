@@ -52,6 +52,7 @@ if TYPE_CHECKING:
 
     from ...agent import Context
     from ...storage.settings import Limits
+    from ..delivery.calls import Listener
     from ..delivery.live_text import LiveText
     from ..delivery.router import Router
     from ..durable.playback import Player
@@ -148,7 +149,9 @@ class CellPort(Protocol):
         function: Function | None = None,
     ) -> bytes: ...
     async def dispatch_tell(self, envelope: Envelope) -> None: ...
-    def dispatch_stream(self, envelope: Envelope) -> AsyncGenerator[bytes]: ...
+    def dispatch_stream(
+        self, envelope: Envelope, listener: Listener | None = None
+    ) -> AsyncGenerator[bytes]: ...
     def note_refusal(self, envelope: Envelope, refusal: AIPError) -> None: ...
     def postpone(self, message: str, since: float, until: float, behind: tuple[str, ...] = ()) -> None: ...
     def in_queue(self, message: str) -> AbstractContextManager[None]: ...
@@ -469,9 +472,13 @@ class CellTurn:
         """
         if has_cost and self.envelope.budget:
             return "its `cost`"
-        if (judge := self.cell.guard.judge) is None or not judge.applies(self.envelope):
+        if (judge := self.cell.guard.judge) is None:
             return ""
-        return judge.rule_on(self.as_call(f"{kind}/any" if kind else self.agent, capability), arguments)
+        call = self.as_call(f"{kind}/any" if kind else self.agent, capability)
+        rule = judge.rule_on(call, arguments) if judge.applies(self.envelope) else ""
+        if rule or self.activation.instance is None or not self.is_authors:
+            return rule
+        return self.cell.tasks.result_of(judge.policy_on, call)
 
     async def load_rules(self) -> None:
         if (judge := self.cell.guard.judge) is not None:
@@ -512,11 +519,11 @@ class CellTurn:
         self.cell.router.send(self.envelope.origin, Part(self.envelope.id, 0, data))
         return codec.encode(1)
 
-    def hear(self, fraction: float | None, text: str) -> None:
-        """Take a callee's progress report, which may tell of its effects."""
+    def hear(self, fraction: float | None, text: str, id: str = "") -> None:
+        """Take a callee's progress report, which may tell of its effects. It is kept under `id`, or else under its call's."""
         if text.startswith(REPORT):
             call, _, line = text.partition("=")
-            self.keys.reports.setdefault(call, []).append(line)
+            self.keys.reports.setdefault(id or call, []).append(line)
 
     def tell_caller(self, text: str) -> None:
         self.cell.router.send(self.envelope.origin, ProgressUpdate(self.envelope.id, None, text))
