@@ -104,8 +104,7 @@ class WaitRequest(_Wait, frozen=True, kw_only=True):
     totals: tuple[RuleTotal, ...] = ()  # The totals of the rules that can require approval for this call.
     # The call's digest, if a rule requires the approval. A denial is tied to this digest, so it outlasts a rule change.
     ruled_call: str = ""
-    # True if `exclude_requester: false` was written (`guard/approvers.py`), and otherwise not stored.
-    allows_requester: bool | msgspec.UnsetType = msgspec.UNSET
+    allows_requester: bool = False  # Whether `exclude_requester: false` was written (`guard/approvers.py`).
 
     def typed(self) -> AnyWait:
         """Return the wait that this form stores. It is an approval only if it has no mark of another type."""

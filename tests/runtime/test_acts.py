@@ -384,7 +384,7 @@ async def test_two_callers_under_one_key_cannot_share_an_effect(capability):
     async with accounts() as p:
         for _ in range(2):
             await attempt(p, program, capability=capability)
-        with pytest.raises(StepsDiverged, match="by account/ada and by account/bob"):
+        with pytest.raises(StepsDiverged, match="by two agents"):
             await attempt(p, program, agent="account/bob", capability=capability)
     assert book == ["fee"]
 

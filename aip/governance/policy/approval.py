@@ -90,7 +90,7 @@ def approval_needed(
         scope=obligation.scope,
         rule=obligation.rule,
         excluded=excluded,
-        allows_requester=allows_requester or msgspec.UNSET,
+        allows_requester=allows_requester,
         key=effect_key,
         totals=totals,
     )

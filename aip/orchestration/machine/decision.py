@@ -228,8 +228,7 @@ def wait_of(run: Run, task: TaskRun) -> AnyWait:
     if gate.schema is not None:
         return QuestionWait(**about, schema=dict(gate.schema))
     excluded = requester_of(run) if gate.exclude_requester else ""
-    allows = gate.exclude_requester is False or msgspec.UNSET
-    return ApprovalWait(**about, excluded=excluded, allows_requester=allows)
+    return ApprovalWait(**about, excluded=excluded, allows_requester=gate.exclude_requester is False)
 
 
 def requester_of(run: Run) -> str:

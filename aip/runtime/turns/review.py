@@ -372,7 +372,7 @@ class Review:
             asked = msgspec.structs.replace(
                 asked,
                 rule=rule,
-                allows_requester=needed.exclude_requester is False or msgspec.UNSET,
+                allows_requester=needed.exclude_requester is False,
                 key=self._effect_key,
                 address=self._sent.recipient,
                 totals=self._totals(),
