@@ -58,14 +58,13 @@ def test_a_call_and_a_message_share_a_key(platform, charged):
     assert charged() == ["A", "B", "C", "E", "E"]
 
 
-def test_two_people_keep_keys_of_their_own_for_messages(platform, charged, monkeypatch, caplog):
+def test_two_accounts_of_the_machine_share_their_keys_for_messages(platform, charged, monkeypatch):
     for person in ("user:ada", "user:bob"):
         monkeypatch.setattr("aip.client.local_calls.whoami", lambda person=person: person)
         assert ended(
             platform, platform.send("shop.till/main", {"order": "A"}, "charge", idempotency_key="1")
         )["answer"]
-    assert charged() == ["A", "A"]
-    assert "user:bob sends under an idempotency key, and the platform runs as" in caplog.text
+    assert charged() == ["A"]
 
 
 @pytest.mark.parametrize(("how", "expected"), [("within a run", "AABBC"), ("across runs", "ABC")])

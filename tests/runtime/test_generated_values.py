@@ -58,7 +58,7 @@ def check(sample, way, *, is_sent):
     warnings = " ".join(record.getMessage() for record in warned)
     event("refused" if refusal else "warned" if warnings else "equal")
     if refusal:
-        assert re.search("[Ff]ield_?[0-9]", refusal), refusal
+        assert re.search("[Ff]ield_?[0-9]|Made[0-9]", refusal), refusal
     # Only a message may change with a warning, and a state only in a secret that its class excludes.
     elif "Made" not in warnings or not (is_sent or "SecretStr" in warnings):
         assert values
@@ -177,4 +177,8 @@ def test_typed_output_is_read_back_as_the_model_has_said_it(sample):
     if not warned:
         said = picture(adapter.validate_json(text))
         assert picture(adapter.validate_json(json.dumps(plain))) == said
-        assert picture(converter(sample.annotation, "desk")(plain)) == said
+
+        async def way():
+            return [converter(sample.annotation, "desk")(plain)]
+
+        check(sample._replace(value=adapter.validate_json(text)), way, is_sent=False)

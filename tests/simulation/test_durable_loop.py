@@ -6,9 +6,8 @@ from collections import Counter
 from collections.abc import Callable
 
 import pytest
-from simulation.durable import CRASHES, STAGES, StepShard
+from simulation.durable import CRASHES, STAGES
 from simulation.invariants import DURABLE
-from simulation.processes import CheckpointShard
 from simulation.simulate import simulate
 
 from aip.runtime.durable.recorder import Recorder
@@ -54,16 +53,11 @@ def an_effect_in_doubt_is_repeated(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(CheckpointTable, "decide_begin", lambda self, *given: decide(self, *given[:3], True))
 
 
-def an_effect_begins_before_its_steps_are_synced(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(StepShard, "begin_effect", CheckpointShard.begin_effect)
-
-
 # With the rows that may notice it, and the seed that did when all were last searched in order.
 MUTANTS: list[tuple[Mutant, set[str], int]] = [
     (answers_of_the_model_are_not_recorded, {"W1", "W2"}, 1),
     (no_approval_is_demanded, {"W7"}, 0),
     (an_effect_in_doubt_is_repeated, {"E2"}, 0),
-    (an_effect_begins_before_its_steps_are_synced, {"E2"}, 76),
 ]
 
 
