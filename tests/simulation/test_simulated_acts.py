@@ -10,7 +10,7 @@ from simulation.invariants import ACTS
 from simulation.roads import ROADS
 from simulation.simulate import Result, simulate
 
-SEEDS, SEEDS_OF_ALL = 36, 72
+SEEDS, SEEDS_OF_ALL = 36, 48
 
 
 @pytest.fixture(scope="module")

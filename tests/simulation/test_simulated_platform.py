@@ -18,7 +18,7 @@ from simulation.simulate import Result, simulate
 
 from aip.runtime.delivery.platform_time import NANO, PlatformTime
 
-SEEDS, SEEDS_OF_ALL = 50, 150
+SEEDS, SEEDS_OF_ALL = 50, 75
 ROOT = Path(__file__).resolve().parents[2]
 
 

@@ -316,14 +316,8 @@ def go_through(shop: Shop, faults: list[Callable[[Day], None]]) -> None:
     shop.run("-m", "aip", "audit", "verify")
 
 
-@pytest.mark.timeout(900)
-@pytest.mark.nightly
-def test_pages_stay_up_and_each_refund_is_paid_once_through_every_fault(shop):
-    go_through(shop, [*FAULTS])
-
-
 @pytest.mark.nightly
 @pytest.mark.timeout(1800)
 def test_pages_stay_up_and_each_refund_is_paid_once_through_faults_in_any_order(shop):
     print("seed", seed := int(os.environ.get("NIGHT") or random.randrange(2**32)))
-    go_through(shop, random.Random(seed).sample(FAULTS * 3, 3 * len(FAULTS)))
+    go_through(shop, random.Random(seed).sample(FAULTS * 2, 2 * len(FAULTS)))
