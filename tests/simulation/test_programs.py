@@ -21,7 +21,7 @@ from aip.runtime.turns import own_effect
 def test_no_program_acts_wrongly_and_the_unchanged_ones_finish(seeds: int) -> None:
     results = [
         simulate(seed, family="branches", shrinks=False)
-        for seed in (*range(seeds), 420, 813, 3250, 3889, 4326, 7585, 9791)
+        for seed in (*range(seeds), 23, 420, 813, 3250, 3889, 4326, 7585, 9791)
     ]
     assert [(one.seed, one.violations) for one in results if one.violations] == []
     assert sum(one.outcomes["done"] for one in results) > 0.6 * seeds
