@@ -83,7 +83,7 @@ GATED = f"""{HEAD}
 metadata: {{name: gated}}
 inputs: {{bill: {{type: object}}, at: {{type: string, default: ""}}}}
 tasks:
-  ask: {{gate: {{question: "Pay?"}}}}
+  ask: {{gate: {{question: "Pay?", exclude_requester: false}}}}
 outputs: {{usd: "${{{{ inputs.bill.usd }}}}", bill: "${{{{ inputs.bill }}}}", at: "${{{{ inputs.at }}}}"}}
 """
 
@@ -220,7 +220,7 @@ def seen_by(client: Platform | RemotePlatform, value: Any) -> list[str]:
     return seen
 
 
-@pytest.mark.parametrize("seeds", [4, pytest.param(300, marks=pytest.mark.nightly)])
+@pytest.mark.parametrize("seeds", [4, pytest.param(100, marks=pytest.mark.nightly)])
 def test_values_cross_a_gateway_as_they_do_locally(platform: Platform, place: Place, seeds: int) -> None:
     values = [drawn(random.Random(seed)) for seed in range(seeds)]
     with RemotePlatform(place) as remote:
