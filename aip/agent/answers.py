@@ -22,7 +22,7 @@ def answer_reader(turn: Turn, result_type: Any, capability: str) -> Read:
 
     from ..file import SCHEME
     from ..runtime.transcripts.result_types import reader
-    from .files import load_files
+    from .file_values import load_files
 
     convert = reader(result_type, capability)
     has_files = SCHEME in repr(TypeAdapter(result_type).core_schema)

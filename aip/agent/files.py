@@ -7,12 +7,11 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import Any
 
-import msgspec
-
 from ..errors import AIPError, InvalidPayload
-from ..file import LEFT_OUT, File, from_base64, in_utf8, is_link, load, opened, with_links
-from ..runtime import codec, marks
+from ..file import LEFT_OUT, File, from_base64, in_utf8, is_link, opened, with_links
+from ..runtime import codec
 from .context import Context, Turn
+from .file_values import linked, load_files
 from .folders import workspace_of
 
 BARE_BYTES_MIN = (
@@ -23,26 +22,6 @@ BARE_BYTES_MIN = (
 # The maximum length of one line of progress text. It leaves a margin below the 500 characters at which `ctx.progress`
 # truncates.
 LINE_CHARS_MAX = 480
-
-
-def _linked(value: Any) -> tuple[bytes, list[File]]:
-    """Encode a value with each file replaced by its link. Return the encoded bytes and the files."""
-    files = []
-
-    def plain(item: Any) -> Any:
-        if not isinstance(item, File):
-            return codec.plain(item)
-        files.append(item)
-        return item.link
-
-    try:
-        return msgspec.msgpack.encode(marks.marked(value, plain), enc_hook=plain), files
-    except TypeError as error:
-        raise InvalidPayload(f"a value that may contain files cannot be serialised: {error}") from None
-
-
-def files_in(value: Any) -> list[File]:
-    return _linked(value)[1]
 
 
 def bytes_as_links(arguments: Any) -> tuple[Any, list[File]]:
@@ -80,24 +59,12 @@ def bytes_as_links(arguments: Any) -> tuple[Any, list[File]]:
     return shown(arguments, "file"), files
 
 
-async def load_files(turn: Turn, value: Any) -> None:
-    """Load the content of the files in `value` that are so far just links.
-
-    Files count as untrusted input. So any file in `value`, linked or inline, marks the turn as having read untrusted input.
-    """
-    for file in files_in(value):
-        if is_link(file):
-            load(file, *(await turn.read_file(file.link, True))[:2])
-        else:
-            await turn.reads_untrusted()
-
-
 async def answer_with_files(turn: Turn, answer: Any, is_effect: bool = False) -> Any:
     """If the caller is an agent, store the files in `answer` and replace them with links, to keep their bytes out of journals.
 
     Other callers get the files themselves.
     """
-    encoded, files = _linked(answer)
+    encoded, files = linked(answer)
     try:
         if not await turn.is_called_by_agent():
             await load_files(turn, list(filter(is_link, files)))

@@ -55,7 +55,7 @@ def an_effect_in_doubt_is_repeated(patch: pytest.MonkeyPatch) -> None:
 
 # With the rows that may notice it, and the seed that did when all were last searched in order.
 MUTANTS: list[tuple[Mutant, set[str], int]] = [
-    (answers_of_the_model_are_not_recorded, {"W1", "W2"}, 1),
+    (answers_of_the_model_are_not_recorded, {"W1", "W2", "internal"}, 1),  # The replay may stop as diverged.
     (no_approval_is_demanded, {"W7"}, 0),
     (an_effect_in_doubt_is_repeated, {"E2"}, 0),
 ]

@@ -29,7 +29,8 @@ from typing import Any, Literal, TextIO
 
 from ...agent import Agent, Capability, Context, Principal, manifest, unknown_capability
 from ...agent.effects import is_transaction
-from ...agent.files import answer_with_files, load_files
+from ...agent.file_values import load_files
+from ...agent.files import answer_with_files
 from ...agent.method_calls import admitted
 from ...base.system.log_taps import keep_enabled, printed_record, tap, without_log_files
 from ...errors import (

@@ -13,7 +13,8 @@ from typing import Any, cast
 import msgspec
 
 from ...agent import Agent, Capability, Context, unknown_capability
-from ...agent.files import answer_with_files, load_files
+from ...agent.file_values import load_files
+from ...agent.files import answer_with_files
 from ...agent.method_calls import admitted
 from ...agent.reservation import whole_amounts
 from ...errors import ApprovalNeeded, Cancelled, DeadlineExceeded

@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from ...agent.files import bytes_as_links, files_in
+from ...agent.file_values import files_in
+from ...agent.files import bytes_as_links
 from ...errors import (
     AgentFailed,
     AIPError,
