@@ -30,8 +30,6 @@ from aip.actors.records.running import find
 from ..base.ids import escaped, is_channel, stored_key
 from ..base.system.database_health import problem_of, refuse_if_stalled
 from ..errors import AIPError, PlatformUnavailable, UsageError
-from ..messaging import causes
-from ..messaging.addresses import is_url
 from ..runtime.failure_selection import Selection
 from ..runtime.new_message import MADE_UP
 from ..storage import stores
@@ -870,6 +868,8 @@ class Platform(LocalConnection, PlatformAPI):
         return self._failures(self._selection(cause, agent, since_s, until_s))
 
     def _selection(self, cause: str, agent: str, since_s: float, until_s: float) -> Selection:
+        from ..messaging import causes
+
         if not (causes.is_known(cause) or self._failures(Selection(cause))):
             raise causes.unknown(cause)
         return Selection(cause, agent, since_s, until_s)
@@ -948,6 +948,8 @@ class Platform(LocalConnection, PlatformAPI):
         return self.get(self.broker.subscriptions(topic))
 
     def _subscriber(self, to: str) -> str:
+        from ..messaging.addresses import is_url
+
         return to if is_channel(to) or is_url(to) else self._full(to)
 
     # Money and councils ---------------------------------------------------------------------------------------------
