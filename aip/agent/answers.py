@@ -18,18 +18,14 @@ def answer_reader(turn: Turn, result_type: Any, capability: str) -> Read:
     """Return the function that converts an answer. Raises `UsageError` for an unusable type, before any call is made."""
     if result_type is None:
         return _plain
-    from pydantic import TypeAdapter
-
-    from ..file import SCHEME
-    from ..runtime.transcripts.result_types import reader
+    from ..runtime.transcripts.result_types import has_files, reader
     from .file_values import load_files
 
     convert = reader(result_type, capability)
-    has_files = SCHEME in repr(TypeAdapter(result_type).core_schema)
 
     async def read(answer: Any) -> Any:
         value = convert(answer)
-        if has_files:  # An agent gets only the links of the files in an answer.
+        if has_files(result_type):  # An agent gets only the links of the files in an answer.
             await load_files(turn, value)
         return value
 

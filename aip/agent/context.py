@@ -98,13 +98,12 @@ class Context:
         Raises:
             UsageError: No part is given, or a part has a type whose string form may differ in the next attempt.
         """
+        from ..runtime.durable.key_spellings import noted_text
         from ..runtime.state.repeat_table import in_utc, key_text
 
-        text = key_text(in_utc(parts))
         if not across_runs:
-            return f"{self._turn.idempotency_key}:key:{text}"
-        self._turn.keys.once_parts[text] = parts
-        return ids.ACROSS_RUNS + text
+            return f"{self._turn.idempotency_key}:key:{key_text(in_utc(parts))}"
+        return ids.ACROSS_RUNS + noted_text(parts, key_text, self._turn.keys.hidden_rivals)
 
     def once(self, *parts: str | int | UUID | date | Enum, name: str = "") -> str:
         """Build a business key, under which an effect happens once in the project, whoever asks (docs/guides/effects.md).
@@ -121,9 +120,10 @@ class Context:
         Raises:
             UsageError: No part is given, or a part is empty or has another type.
         """
-        from ..runtime.state.repeat_table import business_text, in_utc
+        from ..runtime.durable.key_spellings import noted_text
+        from ..runtime.state.repeat_table import business_text
 
-        self._turn.keys.once_parts[text := business_text(in_utc(parts))] = parts
+        text = noted_text(parts, business_text, self._turn.keys.hidden_rivals)
         return f"{ids.ONCE}{name and check_once_name(name)}/{text}"
 
     @property

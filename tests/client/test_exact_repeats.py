@@ -6,7 +6,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 from pydantic import BaseModel
-from test_exact_values import answer_of, approve, release_without_marks
+from test_exact_values import answer_of, approve, release_without_marks, until
 
 import aip
 from aip.errors import AIPError, AlreadyDone, ApprovalNeeded
@@ -18,6 +18,7 @@ from aip.testing import application
 NEW_YORK, TORONTO = ZoneInfo("America/New_York"), ZoneInfo("America/Toronto")
 EVENING = datetime(2027, 3, 31, 20, 30, tzinfo=NEW_YORK)
 ACTS: list[object] = []
+OPEN = ("accepted", "working")
 
 
 class Patch(BaseModel):
@@ -30,7 +31,51 @@ def act(what: object) -> int:
     return len(ACTS)
 
 
+class Tally(BaseModel):
+    count: int = 0
+
+    def add(self) -> None:
+        self.count += 1
+        act("an update")
+
+
+class Clerk(aip.Agent):
+    State = Tally
+
+    @aip.capability(effect=True)
+    def effect(self) -> None:
+        act("an effect")
+
+    @aip.capability
+    async def plain(self, ctx: aip.Context) -> None:
+        await ctx.effect("act", act, "a plain effect")
+
+    @aip.capability(durable=True)
+    async def durable(self, ctx: aip.Context) -> None:
+        await ctx.effect("act", act, "a step")
+
+    @aip.capability
+    async def plain_update(self, ctx: aip.Context) -> None:
+        await ctx.update(Tally.add)
+
+    @aip.capability(durable=True)
+    async def durable_update(self, ctx: aip.Context) -> None:
+        await ctx.update(Tally.add)
+
+    @aip.capability
+    async def relay(self, ctx: aip.Context) -> None:
+        await ctx.call("clerk/far", "effect")
+
+
 class Diary(aip.Agent):
+    @aip.capability
+    async def pass_on(self, text: str, carrier: str, callee: str, ctx: aip.Context) -> str:
+        key = ctx.key(text, across_runs=True) if len(text) > 200 else text
+        if carrier == "message":
+            return await ctx.send("clerk/a", {}, callee, idempotency_key=key)
+        await ctx.call("clerk/a", callee, idempotency_key=key)
+        return ""
+
     @aip.capability(effect=True)
     def effect(self, patch: Patch, id: str) -> int:
         return act(patch)
@@ -78,7 +123,7 @@ class Diary(aip.Agent):
 
 @pytest.fixture(scope="module")
 def running():
-    plan = {"apiVersion": "aip/v3", "metadata": {"name": "shop"}, "agents": {"diary": Diary}}
+    plan = {"apiVersion": "aip/v3", "metadata": {"name": "shop"}, "agents": {"diary": Diary, "clerk": Clerk}}
     with application(plan=plan) as app:
         yield app.platform
 
@@ -183,6 +228,27 @@ def test_a_text_with_an_offset_is_refused_if_its_time_in_utc_has_acted(platform,
         call(EVENING)
     assert refused.value.details["why"] == "other_spelling"
     assert call(EVENING.replace(day=2)) == call(EVENING.replace(day=2)) == 2
+
+
+@pytest.mark.parametrize("form", ["at {}", "a long key {} " + "x" * 200], ids=["plain", "hashed"])
+@pytest.mark.parametrize("callee", ["effect", "plain", "durable", "plain_update", "durable_update", "relay"])
+@pytest.mark.parametrize("carrier", ["call", "message"])
+def test_a_key_that_is_passed_on_is_refused_if_its_time_in_utc_has_acted(platform, carrier, callee, form):
+    def ask(at: datetime) -> None:
+        arguments = {"text": f"{carrier} {form.format(at)}", "carrier": carrier, "callee": callee}
+        if id := platform.call("shop.diary/a", "pass_on", arguments):
+            view = until(lambda: (view := platform.message(id))["state"] not in OPEN and view)
+            if view["state"] != "done":
+                raise AlreadyDone(view["error"]["message"])
+
+    ask(EVENING.astimezone(UTC))
+    once = len(ACTS)
+    with pytest.raises(AlreadyDone, match="the same time in UTC"):
+        ask(EVENING)
+    assert len(ACTS) == once > 0
+    ask(EVENING.replace(day=3))
+    ask(EVENING.replace(day=3))
+    assert len(ACTS) == 2 * once
 
 
 def test_a_text_with_an_offset_waits_for_its_time_in_utc_and_acts_if_that_does_not(platform):

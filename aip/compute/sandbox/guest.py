@@ -604,7 +604,7 @@ class GuestTurn:
         data = codec.encode(arguments, is_exact=verb in SENDING)
         return wire.HostCall(
             self.number, number, self.part, verb, data, self.narrowed, scope.name, scope.single, origin,
-            within=_WITHIN.get(),
+            within=_WITHIN.get(), hidden_rivals=dict(self.keys.hidden_rivals),
         )  # fmt: skip
 
     def _host_call(self, verb: str, *arguments: Any) -> Awaitable[Any]:

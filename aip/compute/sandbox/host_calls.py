@@ -396,6 +396,7 @@ class HostCalls:
         if verb is None:
             raise UsageError(f"{call.verb!r} is not a host call of a sandboxed agent")
         ORIGIN.set(call.origin)
+        turn_of(ctx).keys.hidden_rivals.update(call.hidden_rivals)
         with turn_of(ctx).keys.within(Scope(call.scope, call.single)):
             return await verb(self, ctx, call)
 

@@ -13,6 +13,7 @@ number, which their sender chooses.
 from __future__ import annotations
 
 import struct
+from collections.abc import Sequence
 from typing import Annotated, Any, Literal
 
 import msgspec
@@ -179,6 +180,7 @@ class HostCall(Frame, frozen=True):
     single: bool = False
     origin: Origin | None = None  # Set if the call is a step of durable work.
     within: Number | None = None  # The number of the host call whose action makes this one.
+    hidden_rivals: dict[Name, Annotated[Sequence[Name], Meta(max_length=2)]] = {}  # The guest's `TurnKeys.hidden_rivals`.
 
 
 class Drop(Frame, frozen=True):

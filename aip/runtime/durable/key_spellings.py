@@ -16,7 +16,7 @@ from datetime import UTC, datetime, timedelta, timezone
 from urllib.parse import unquote
 
 from ..marks import TIME
-from ..state.repeat_table import business_text, key_text
+from ..state.repeat_table import business_text, in_utc, key_text
 
 _ODD_HOURS = (-9.5, -3.5, -2.5, 3.5, 4.5, 5.5, 5.75, 6.5, 8.75, 9.5, 10.5, 12.75, 13.75)
 _ZONES = [timezone(timedelta(hours=hours)) for hours in (*range(-12, 15), *_ODD_HOURS)]
@@ -43,12 +43,27 @@ def rivals(
     )
 
 
-def rival_keys(key: str, known_parts: Mapping[str, Sequence[object]]) -> list[str]:
-    """Return the rivals of an idempotency key. `known_parts` has the parts of the texts from `ctx.key`, which may be digests."""
+def noted_text(
+    parts: Sequence[object], text_of: Callable[[Sequence[object]], str], hidden: dict[str, Sequence[str]]
+) -> str:
+    """Return a key's text. If that is a digest, which does not show its rivals, add them to `hidden`."""
+    if (text := text_of(in_utc(parts))).startswith("#") and (others := rivals(parts, text_of)):
+        hidden[text] = others
+    return text
+
+
+def rival_texts(text: str, hidden: Mapping[str, Sequence[str]]) -> tuple[str, ...]:
+    """Return the rivals of a text from `ctx.key` or `ctx.once`."""
+    return tuple(hidden.get(text) or rivals([*map(unquote, text.split("/"))], key_text))
+
+
+def rival_keys(key: str, hidden: Mapping[str, Sequence[str]]) -> list[str]:
+    """Return the rivals of an idempotency key."""
+    if not (hidden or "%" in key or TIME.search(key)):
+        return []
     keys = [_in_utc(key, zero) for zero in ("", "Z")]
-    for text in (text for text in key.split(":") if "%" in text or text in known_parts):
-        parts = known_parts.get(text) or [*map(unquote, text.split("/"))]
-        keys += [key.replace(text, rival) for rival in rivals(parts, key_text)]
+    for text in (text for text in key.split(":") if "%" in text or text in hidden):
+        keys += [key.replace(text, rival) for rival in rival_texts(text, hidden)]
     return [rival for rival in dict.fromkeys(keys) if rival != key]
 
 

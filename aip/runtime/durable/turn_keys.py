@@ -107,10 +107,10 @@ class TurnKeys:
         "has_begun_tools",
         "has_effect",
         "has_ended_waits",
+        "hidden_rivals",
         "key",
         "misuse",
         "model_calls",
-        "once_parts",
         "refusal",
         "report_log",
         "reports",
@@ -146,8 +146,8 @@ class TurnKeys:
         self.has_effect = False  # Whether an effect of this attempt or of a callee has ended well.
         self.reports: dict[str, list[str]] = {}  # The callees' reports that are not taken yet, by call.
         self.report_log: Any = None  # The `Acts` that keep the reports if the capability is AIP's own.
-        # The parts of each key from `ctx.once` or across runs, whose text may be only their digest.
-        self.once_parts: dict[str, Sequence[object]] = {}
+        # The rivals of each key whose text is only a digest (`key_spellings.py`).
+        self.hidden_rivals: dict[str, Sequence[str]] = {}
         self.steps_run = 0  # How many steps this attempt has performed rather than replayed.
         # The calls of a framework's tools that the code has cancelled in this attempt, by name and arguments.
         self.cancelled_tools: dict[tuple[str, bytes], bool] = {}

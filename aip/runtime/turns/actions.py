@@ -246,7 +246,7 @@ class Actions:
         if turn.envelope.labels:
             await turn.cell.services.note_started(turn.envelope, capability)
         envelope = turn.new_envelope(Kind.TELL, target, capability, arguments, None, key)
-        for label in carried(turn):
+        for label in carried(turn, key):
             envelope = with_label(envelope, *label)
         if turn.has_rules():
             judge_tell(turn, envelope)
@@ -346,7 +346,7 @@ class Actions:
             causes=work_ids(cause.labels, turn.run),
             given_key=sendable(given_key),
             chat=turn.labels.get(CHAT, ""),
-            repeats=carried(turn) if is_new_work else (),
+            repeats=carried(turn, given_key, is_new_work),
         )
         if not (new.timer and new.timer.cancels):
             await turn.stand_for_twin(target)  # A durable message does not inherit this turn's labels.

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Awaitable, Callable
+import json
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
 from ...base.ids import ACROSS_RUNS, is_standing, key_as_written, name_in_plan, plain_type
@@ -18,6 +19,8 @@ from ..state.repeat_table import KEYLESS, id_of
 from ..state.shared_keys import BUSINESS, SHARED, is_further_replica
 from ..transcripts.transcript import party
 from .turn import CellTurn
+
+RIVALS = "aip:rivals"  # The label with the rivals of the digests in a key, in JSON.
 
 
 async def count(turn: CellTurn, key: str, at_least: int, *, syncs: bool = True) -> int:
@@ -52,15 +55,28 @@ async def check_rivals(
     async def has_record(key: str) -> bool:
         return (await find(turn, f"{name}:{key}{await sharing(turn, key)}")).status != "go"
 
-    if BUSINESS in key or (key.startswith(turn.idempotency_key) and not key.startswith(ACROSS_RUNS)):
-        return
+    # Within one piece of work a time has one spelling, so only the work's own key counts in a key that is derived from it.
+    own = turn.idempotency_key
+    shared = own if key.startswith(own) and not key.startswith(ACROSS_RUNS) else key
     is_used = is_used or has_record
-    for rival in rival_keys(key, turn.keys.once_parts):
-        if await is_used(rival) and not await is_used(key):
+    for rival in () if BUSINESS in key else rival_keys(shared, hidden_rivals(turn)):
+        if await is_used(rival + key[len(shared) :]) and not await is_used(key):
             why, what, hint = BY_RIVAL
             raise AlreadyDone(
                 f"{name} happens once under this key: an earlier request {what}", hint=hint, why=why
             )
+
+
+def hidden_rivals(turn: CellTurn) -> dict[str, Sequence[str]]:
+    """Return the rivals of the digests in the keys that the turn has made, or was given."""
+    given = turn.labels.get(RIVALS)
+    return json.loads(given) | turn.keys.hidden_rivals if given else turn.keys.hidden_rivals
+
+
+def rivals_label(turn: CellTurn, key: str) -> str:
+    """Return the label `RIVALS` for a call or a message under `key`."""
+    of_key = {text: rivals for text, rivals in hidden_rivals(turn).items() if text in key}
+    return json.dumps(of_key) if of_key else ""
 
 
 def marks_of(turn: CellTurn, arguments: Any, **options: Any) -> marks.Summary:

@@ -45,6 +45,7 @@ from .recorded_costs import durable_acts_of, has_paid_cost
 from .repeats import (
     check_kind,
     check_replay,
+    check_rival_work,
     has_clients_key,
     held,
     key_for_caller,
@@ -236,6 +237,7 @@ async def _begin(
             await note_act(turn)
             return turn.reply(codec.decode_exact(happened.result))
         await _check_twin_has_begun(turn, sent)
+        await check_rival_work(turn, terms)
         await _bind_clients_key(turn, spec)
         answer = await _attempt(turn, instance, spec, terms, sent)
         await leave_kind(turn, key_for_caller(turn))

@@ -10,7 +10,6 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
-from urllib.parse import unquote
 from uuid import UUID
 
 import msgspec
@@ -28,7 +27,7 @@ from .. import codec
 from ..backoff import Backoff
 from ..delivery.calls import RECEIPTS
 from ..durable.arguments import digest_of
-from ..durable.key_spellings import as_instant, rivals, spellings
+from ..durable.key_spellings import as_instant, rival_texts, rivals, spellings
 from ..guard.approval import in_durable_work
 from ..guard.conversations import conversation_owner
 from ..guard.credential import is_outsider
@@ -132,8 +131,7 @@ def of_effect(turn: CellTurn, effect: str, key: str, arguments: bytes) -> Reques
         works,
         True,
         turn.whole.recorder is not None,
-        # A sandbox sends only the key's text.
-        rivals=rivals(turn.keys.once_parts.get(value) or [*map(unquote, value.split("/"))]),
+        rivals=rival_texts(value, turn.keys.hidden_rivals),
     )
 
 

@@ -46,13 +46,13 @@ from ..state.repeat_table import (
 )
 from ..state.shared_keys import IN_PROJECT
 from ..terms import Approval, Terms
-from ..transcripts.transcript import party
+from ..transcripts.transcript import id_of_work, party
 from ..unknown_outcome import UNKNOWN
 from ..waits import WAITS
 from . import once
 from .acts import Acts, acting, acts_of, ids_as_twin, is_repeated_by_caller, work_of
 from .effect_doubts import consult, doubt_of
-from .effect_ledger import count, find, request_of_call, request_of_work, sharing
+from .effect_ledger import RIVALS, check_rivals, count, find, rivals_label, request_of_call, request_of_work, sharing
 from .rules import capability_of
 from .turn import REPORT, CellTurn
 
@@ -66,7 +66,7 @@ TEAM = "aip:team"  # The turn of the outermost model, while only models have cal
 SHARED_CALL = (
     "aip:shared-call"  # Other work can have the key of this call, so its caller asks if it has had an effect.
 )
-CARRIED = (OCCASIONS, FOLLOWS, ANSWER)
+CARRIED = (OCCASIONS, FOLLOWS, ANSWER, RIVALS)
 CARRIED_MAX = 16  # How many of the latest occasions and followed acts count, since each costs a request.
 BEGUN = " begun"  # The end of the key of a mark that is left before acting.
 QUESTION = (
@@ -232,7 +232,7 @@ def with_labels(turn: CellTurn, call: Envelope, is_tool: bool = False) -> Envelo
     if not (key := call.idempotency_key):
         return call
     name, known = call.capability, turn.labels
-    labels = {TEAM: "", ANSWER: _answer_of(turn) if ANSWER in known else ""}
+    labels = {TEAM: "", ANSWER: _answer_of(turn) if ANSWER in known else "", RIVALS: rivals_label(turn, key)}
     occasions = _in_label(call, OCCASIONS, Occasion)
     if tasks := turn.keys.graph_tasks():
         occasions += repeat_table.in_node(turn.idempotency_key, tasks, name, _arguments_of(call.payload))
@@ -249,9 +249,10 @@ def with_labels(turn: CellTurn, call: Envelope, is_tool: bool = False) -> Envelo
     return call
 
 
-def carried(turn: CellTurn) -> tuple[tuple[str, str], ...]:
-    """Return the labels about repeats for a tell or a durable message that `turn` sends as new work."""
-    labels = {**turn.labels, FOLLOWS: _as_label(_followed(turn))}
+def carried(turn: CellTurn, key: str, is_new_work: bool = True) -> tuple[tuple[str, str], ...]:
+    """Return the labels about repeats for a tell or a durable message that `turn` sends under `key`."""
+    labels = {**turn.labels, FOLLOWS: _as_label(_followed(turn))} if is_new_work else {}
+    labels[RIVALS] = rivals_label(turn, key)
     return tuple((name, labels[name]) for name in CARRIED if labels.get(name))
 
 
@@ -478,6 +479,24 @@ async def check_replay(turn: CellTurn) -> None:
         await _bind_key(turn, f"{turn.envelope.capability} {DURABLE}", only_looks=True)
 
 
+async def check_rival_work(turn: CellTurn, terms: Terms) -> None:
+    """Raise `AlreadyDone` if the turn's key is new, and work has begun under a rival of it. An effect asks for its own record."""
+    envelope, cell, name = turn.envelope, turn.cell, turn.envelope.capability
+
+    async def has_begun(key: str) -> bool:
+        asked = msgspec.structs.replace(envelope, idempotency_key=key)
+        work = id_of_work(asked, cell.services.acting_for(envelope), turn.run, turn.agent, turn.sent)
+        if await _has_mark(turn, f"{name} {kind_of(terms)}", [_work_under_key(turn, key) + BEGUN]):
+            return True
+        if terms.durable and (first_begun := getattr(cell.steps, "first_begun", None)):
+            return bool(await first_begun([work]))
+        log = cell.checkpoints.read_acts(turn.agent, turn.activation.incarnation, log_key(name, work), "")
+        return bool(await turn.unless_fenced(log))
+
+    if envelope.idempotency_key and turn.is_authors and not (terms.effect or terms.once_per):
+        await check_rivals(turn, name, envelope.idempotency_key, has_begun)
+
+
 async def _bind_key(turn: CellTurn, name: str, only_looks: bool = False) -> None:
     if not ((is_clients := has_clients_key(turn)) or turn.is_authors or ONCE_PER in name):
         return
@@ -496,10 +515,10 @@ async def _bind_key(turn: CellTurn, name: str, only_looks: bool = False) -> None
         acts.earlier.unlogged = UNLOGGED
 
 
-def _work_under_key(turn: CellTurn) -> str:
+def _work_under_key(turn: CellTurn, key: str = "") -> str:
     """Return a name for the turn's work that is the same for all arguments under one key."""
     item = turn.labels.get("attempt", "").rpartition(".")[0]
-    return id_of(item, turn.cell.services.acting_for(turn.envelope), turn.idempotency_key)
+    return id_of(item, turn.cell.services.acting_for(turn.envelope), key or turn.idempotency_key)
 
 
 async def check_method_call(turn: CellTurn, capability: str, payload: bytes) -> None:

@@ -117,6 +117,11 @@ class Till(aip.Agent):
         await ctx.effect("deliver", ship, key=ctx.once(order))
 
     @aip.capability
+    async def book_at(self, at: str, lasts: str, ctx: aip.Context) -> None:
+        text = at + "x" * 200
+        await ctx.effect("bank", {"usd": 4}, key=ctx.once(text) if lasts == "once" else ctx.key(text, across_runs=True))
+
+    @aip.capability
     async def denial(self) -> str:
         return error_text(aip.errors.ApprovalDenied("user:eve denied this", by="user:eve"))
 """
@@ -179,6 +184,15 @@ async def test_the_second_work_that_books_one_effect_is_refused(p, capability):
     await p.call("till/books", capability, key=capability)
     with pytest.raises(aip.errors.UsageError, match="may be counted twice"):
         await p.call("till/books", capability, key=capability)
+
+
+@pytest.mark.parametrize("lasts", ["once", "across runs"])
+async def test_a_hashed_key_is_refused_if_its_time_in_utc_has_acted(p, lasts):
+    paid.clear()
+    await p.call("till/a", "book_at", at="2027-04-01T00:30:00+00:00", lasts=lasts)
+    with pytest.raises(aip.errors.AlreadyDone, match="the same time in UTC"):
+        await p.call("till/a", "book_at", at="2027-03-31T20:30:00-04:00", lasts=lasts)
+    assert paid == [4]
 
 
 async def test_a_transaction_is_refused(p):
