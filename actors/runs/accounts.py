@@ -11,9 +11,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from contextlib import suppress
-from functools import lru_cache
 
 from aip.base.formats.amounts import UNPRICED_USD_MICRO
 from aip.errors import AIPError, ErrorRecord, NotFound, to_record
@@ -34,10 +33,6 @@ from ..ipc.request import handles
 from .budget import Pool, RunLedger
 
 REPORT_AGAIN_S = 0.2
-SHARE_GONE = (
-    "a share of the budget no longer limits the work that was published under it, since the service keeps only later shares; "
-    "let the subscriber call `ctx.split`, or give the service a budget `per_day`"
-)
 
 
 class RunAccounts:
@@ -47,13 +42,11 @@ class RunAccounts:
         plan: Plan,
         driver: RunDriver,
         tenant: str,
-        warn: Callable[[str], None],
         *,
         has_database: bool = False,
     ) -> None:
-        """`warn` writes to the run's log. With `has_database`, a hold waits for its commit, since the disk may be lost."""
+        """With `has_database`, a hold waits for its commit, since the disk may be lost."""
         self._has_database = has_database
-        self._warn_once = lru_cache(warn)
         self._tenant = tenant
         self._refused: set[str] = set()  # The units for which the plan's budget refused the last call.
         self.changed = asyncio.Event()  # Set when the limits or the spending change.
@@ -112,12 +105,11 @@ class RunAccounts:
     def payer(self, agent: str, callers_account: str) -> str:
         """Return the account that pays for a call which a service forwards to `agent`.
 
-        A topic reaches its subscribers in this way, also from within the service. So a share of this run stays the payer.
+        A topic reaches its subscribers in this way, also from within the service. So a share of this run stays the payer,
+        and pays for nothing once the service has forgotten it.
         """
-        if self._open_share(callers_account):
-            return callers_account
         if callers_account.startswith(f"{self._id}/") and callers_account.count("/") > 1:
-            self._warn_once(SHARE_GONE)
+            return callers_account
         return account_of(self._id, agent) if self.has_budget else ""
 
     def update(self, plan: Plan) -> None:

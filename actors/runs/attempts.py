@@ -41,7 +41,7 @@ from aip.runtime.guard.authority import Authority
 from aip.runtime.guard.credential import NOBODY, Credential, CredentialInvalid, is_named
 from aip.runtime.guard.question import encode_answers, questions_in
 from aip.runtime.guard.sessions import with_data
-from aip.runtime.new_message import SCHEDULED_AT
+from aip.runtime.new_message import AFTER_TASKS, AFTER_TASKS_MAX, SCHEDULED_AT
 from aip.runtime.waits import CANCEL
 
 from ..clients.resolver import RegistryResolver
@@ -168,6 +168,7 @@ class RunAttempts:
             labels = {**labels, PLAN_RULES: rules} if rules or PLAN_RULES in labels else labels
         run, credential = active.run, active.people.credential(ends_at, task.spec.may)
         authority = Authority(active.spec.project, credential, run, account, run, tuple(labels.items()))
+        needs = [] if dispatch.cancels else [need.name for need in task.needs[:AFTER_TASKS_MAX]]
         envelope = active.cell.request(
             f"run/{active.run}",
             active.next_sequence(),
@@ -180,6 +181,7 @@ class RunAttempts:
                 ("task", of_task),
                 ("attempt", attempt),
                 *causes_label(active.spec.causes),
+                *(((AFTER_TASKS, " ".join((run, *needs))),) if needs else ()),
                 *(((UNDOABLE, of_task),) if task.spec.compensate else ()),
                 *(((SCHEDULED_AT, active.spec.scheduled_at),) if active.spec.scheduled_at else ()),
                 *(((CANCEL, "1"),) if dispatch.cancels else ()),

@@ -165,7 +165,6 @@ class ActiveRun:
             self.plan,
             self.driver,
             self.spec.project,
-            self._family.warn,
             has_database=self.site.home.has_database,
         )
         self._council_gates = CouncilGates(self, self.driver, self.spec.project)

@@ -219,8 +219,9 @@ def repeated(chat: Chat, turn: Turn) -> list[str]:
     Only answers at the same position in the conversation count. A turn may have started background work, whose effects are
     unknown. Such work is assumed to perform every effect of the other answer.
     """
-    if not (called := _names(turn)):
+    if not turn.effects:  # A record or a business key has answered its calls.
         return []
+    called = _names(turn)
     place = next(at for at, other in enumerate(chat.turns) if other is turn)
     replaced = (
         other

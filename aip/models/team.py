@@ -31,7 +31,6 @@ from ..runtime.agent_error import note_cure
 from ..runtime.envelope import WAITED_S_MAX
 from ..runtime.guard.credential import CAPABILITIES_FORM, PATTERNS_MAX
 from ..runtime.transcripts.transcript import party
-from ..runtime.turns.services import IS_NEW_SHARE
 from .ask_limits import CheckedCall
 from .input.model_tools import DOC_CHARS_MAX, Found, Reference, chosen
 
@@ -53,10 +52,6 @@ ASK = "ask"
 NOT_HANDED = (
     "\n\n[The agent that asks you has attachments that it did not hand on with this request. If you need one, do not guess "
     "its content: answer that the request must contain the file's link.]"
-)
-BUDGET_RENEWED = (
-    "the `budget` of this team or of a member no longer counts what the children have spent, since the run has not kept "
-    "that share; for a limit that lasts, give the task a `budget`, or the service a budget `per_day`"
 )
 
 
@@ -176,7 +171,7 @@ class Children:
         amounts, part = budget.amounts(), ""
         if team.members and amounts:
             part = f"team-{_mark(turn_of(ctx).keys.numbered(TEAM))}"
-            ctx = await _share(ctx, part, amounts, has_begun=bool(_recorded_steps(ctx)))
+            ctx = await ctx.split(part, **amounts)
         return cls(team, ctx, amounts, part)
 
     @contextmanager
@@ -224,8 +219,7 @@ class Children:
         kind, own_key = await _type_of(ctx, name), child_key(ctx.run, name, team.levels - 1, mark)
         halves = {unit: -(-amount // 2) for unit, amount in self._budget.items()}
         if amounts := halves | terms.budget.amounts():
-            has_begun = turn_of(ctx).keys.scope().name in _recorded_steps(ctx)
-            ctx = await _share(ctx, f"child-{mark}", amounts, has_begun=has_begun)
+            ctx = await ctx.split(f"child-{mark}", **amounts)
         if terms.may is not None:
             ctx = ctx.only(f"{name}.{capability}", *terms.may)
         losses = 0
@@ -291,19 +285,6 @@ async def _type_of(ctx: Context, name: str) -> str:
             hint="list the members in `tools` instead of `team`, or change the agent's `isolation`",
         )
     return type_of(await find(name, "aip.start"))
-
-
-async def _share(ctx: Context, name: str, amounts: Mapping[str, int], *, has_begun: bool) -> Context:
-    """Split off a share of the budget. Warn if an earlier attempt `has_begun` its work, but the ledger has forgotten it."""
-    share = await ctx.split(name, **amounts)
-    if has_begun and IS_NEW_SHARE.get():
-        ctx.log.warning(BUDGET_RENEWED)
-    return share
-
-
-def _recorded_steps(ctx: Context) -> frozenset[str]:
-    """Return the words in the names of the steps that earlier attempts have begun."""
-    return getattr(getattr(turn_of(ctx), "recording", None), "words", frozenset())
 
 
 def _mark(*about: str) -> str:

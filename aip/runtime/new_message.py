@@ -20,6 +20,9 @@ GIVEN_KEY = "aip:key"
 CHAT = "aip.chat"
 # The label of all work for a chat turn: the id of the first turn that has answered the person's request, a space, and its own id.
 ANSWER = "aip:answer"
+# The label of the work of a task that depends on others: its run and their names, with spaces (`turns/bookings.py`).
+AFTER_TASKS = "aip:after"
+AFTER_TASKS_MAX = 64
 # The label of the work of a timer, a cron trigger or a schedule: its planned time, as RFC 3339.
 SCHEDULED_AT = "aip.scheduled_at"
 # A message to these capabilities of a conversation's agent opens a turn.

@@ -24,8 +24,10 @@ met(demand) if {
 	person in demand.approvers
 }
 
+# The requester may have approved only as the one who confirms. An approval in a role has that role in `input.approved`.
 met(demand) if {
 	some person in input.approved
+	person != input.principal.id
 	some role in config.members.principals[person]
 	concat(":", ["role", role]) in demand.approvers
 }

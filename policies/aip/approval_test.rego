@@ -19,6 +19,11 @@ test_nor_a_call_of_the_same_name if asked(object.union(post, {"kind": "call"})) 
 
 test_who_has_the_role_has_met_it if asked(object.union(post, {"approved": ["user:eve"]})) == set()
 
+test_a_requester_with_the_role_has_not_met_it_by_a_confirmation if {
+	confirmed := {"approved": ["role:user", "user:eve"], "principal": {"id": "user:eve"}}
+	asked(object.union(post, confirmed)) == {"May this go out?"}
+}
+
 test_who_is_named_has_met_it if asked(object.union(post, {"approved": ["user:root"]})) == set()
 
 test_anybody_else_has_not if asked(object.union(post, {"approved": ["user:ada"]})) == {"May this go out?"}

@@ -92,6 +92,23 @@ class Topic(aip.LLMAgent):
         return await ctx.send("topic/expenses", {"ref": ref})
 
 
+class Queue(aip.LLMAgent):
+    model = "writer"
+
+    @aip.capability(durable=True)
+    async def pay(self, ref: str, ctx: aip.Context) -> str:
+        await ctx.send("queue/expenses", {"ref": ref})
+        return await ctx.step("count", pay, ref)  # The queue's reader would pay.
+
+
+class Once(aip.LLMAgent):
+    model = "writer"
+
+    @aip.capability(effect=True, once_per="ref")
+    def pay(self, ref: str) -> str:
+        return pay(ref)
+
+
 class Reworded(aip.LLMAgent):
     """The model never gives the same reason twice, but the effect is equal."""
 
@@ -109,6 +126,12 @@ class Code(aip.Agent):
     async def ask_stream(self, prompt: str, ctx: aip.Context):
         verb, _, ref = prompt.partition(" ")
         yield await ctx.effect("transfer", pay, ref) if verb == "pay" else f"Hello, {ref}."
+
+
+async def ship(ref: str) -> str:
+    """Charge for an order, and ship it."""
+    await current_context().effect("transfer", pay, ref)
+    raise aip.EffectFailed("out of stock")
 
 
 class Books(BaseModel):
@@ -141,6 +164,7 @@ class Ledger(aip.LLMAgent):
 
 
 Charging = pydantic_ai.agent_of(PydanticAgent(tools=[charge]), model="writer")
+Shipping = pydantic_ai.agent_of(PydanticAgent(tools=[ship]), model="writer")
 PydanticAi = pydantic_ai.agent_of(PydanticAgent(tools=[pay]), model="writer")
 Listed = pydantic_ai.agent_of(PydanticAgent(tools=[pay_in_effect]), model="writer")
 LangGraph = langgraph.agent_of(lambda model, tools: create_agent(model, [tool(pay)]), model="writer")
@@ -148,7 +172,9 @@ AgentsSdk = openai_agents.agent_of(agents.Agent("desk", tools=[agents.function_t
 OF_TEAMS = ("Capability", "InnerEffect", "Callee", "Message", "Topic", "PydanticAi", "LangGraph", "AgentsSdk")
 TOOLS = {name.lower(): {"use": f"{__name__}:{name}"} for name in OF_TEAMS}
 TOOLS["other"] = {"use": "aip:LLMAgent", "config": {"model": "writer", "tools": ["till.pay"]}}
-DESKS = TOOLS | {name.lower(): {"use": f"{__name__}:{name}"} for name in ("Reworded", "Code", "Listed")}
+DESKS = TOOLS | {
+    name.lower(): {"use": f"{__name__}:{name}"} for name in ("Reworded", "Code", "Listed", "Queue")
+}
 DESKS["lead"] = {
     "use": f"{__name__}:Capability",
     "config": {"team": [*TOOLS, "till.pay"]},
@@ -193,7 +219,8 @@ def platform(tmp_path_factory):
             "models": {"writer": {"base_url": model.url, "model": "m"}},
             "agents": DESKS
             | BOOKERS
-            | {name.lower(): {"use": f"{__name__}:{name}"} for name in ("Till", "Ledger")},
+            | {"shipping": {"use": f"{__name__}:Shipping", "once_per": {"ship": "ref"}}}
+            | {name.lower(): {"use": f"{__name__}:{name}"} for name in ("Till", "Ledger", "Once")},
         }
         with aip.embed(plan, home=tmp_path_factory.mktemp("repeats") / "home") as platform:
             platform.subscribe("topic/expenses", "shop.till/1", "pay")
@@ -202,7 +229,7 @@ def platform(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def web(platform):
-    site, served = FastAPI(), [f"shop.{name}" for name in DESKS]
+    site, served = FastAPI(), [f"shop.{name}" for name in (*DESKS, "once")]
     site.mount("/aip", aip.routes(platform.home, app="shop", user=lambda: "ada", agents=served))
     with TestClient(site) as web:
         yield web
@@ -303,6 +330,19 @@ def test_an_act_that_has_certainly_failed_is_made_by_the_regenerated_answer(plat
     for count in 0, 1:
         openai(web, f"shop.{desk}", ref, [f"pay {ref}"], [], bool(count))
         assert settled(platform, ref) == (0, count)
+
+
+def test_an_answer_that_a_business_key_has_kept_from_acting_is_not_called_a_repeat(platform, web, ref):
+    answers = [openai(web, "shop.once", ref, [f"pay {ref}"], [], is_again).text for is_again in (False, True)]
+    assert (settled(platform, ref), "once more" in answers[1]) == ((0, 1), False)
+
+
+def test_a_frameworks_tool_that_has_paid_and_then_fails_keeps_its_key(platform, ref):
+    for _ in range(2):
+        id = platform.send("shop.shipping/1", {"prompt": f"ship {ref}"}, "ask")
+        until(lambda id=id: platform.message(id)["state"] not in ("accepted", "working"))
+        platform.cancel_message(id) if not platform.message(id)["ended_at"] else None
+    assert paid.count(ref) == 1
 
 
 TEAMS = [f"{name}+{name}" for name in TOOLS]

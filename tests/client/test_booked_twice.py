@@ -8,7 +8,7 @@ from test_doubts_for_people import PLAN as CHAT_PLAN
 from test_equal_requests import until
 
 import aip
-from aip.runtime.turns import repeats
+from aip.runtime.turns import bookings
 from aip.testing import ScriptedModel, application, tool_call
 
 charged: list[str] = []
@@ -99,6 +99,10 @@ async def take(ctx: aip.Context, month: str, steps: list[str]) -> None:
 class Account(Bank):
     State = Books
 
+    @aip.capability
+    async def balance(self, ctx: aip.Context) -> int:
+        return (await ctx.state()).usd
+
     @aip.capability(durable=True)
     async def collect(self, month: str, steps: list[str], ctx: aip.Context) -> None:
         await take(ctx, month, steps)
@@ -133,14 +137,19 @@ def collect(request, app):
 
     def run(*steps: str, account: str = "t1", month: str = request.node.name) -> int:
         message = app.platform.send(f"pm.account/{account}", {"month": month, "steps": steps}, request.param)
-        try:
-            if "confirm" in steps:
-                app.wait_for(message, "held")
-                app.platform.decide_approval(app.platform.approvals(id=message)[0]["id"])
-            app.wait_for(message)
-        except aip.errors.UsageError as error:
-            refusals.append(error.message)
-        assert all(refusal.startswith("the update 'add' follows the effect") for refusal in refusals)
+
+        def has_ended() -> bool:
+            for approval in app.platform.approvals(id=message):
+                is_booking = approval["question"].startswith("This update follows")
+                refusals.extend([approval["question"]] * is_booking)
+                app.platform.decide_approval(approval["id"], approve=not is_booking)
+            return bool(app.platform.message(message)["ended_at"])
+
+        before = len(refusals)
+        until(has_ended)
+        if (error := app.platform.message(message)["error"]) and len(refusals) == before:
+            assert error["message"].startswith("the update 'add' follows the effect")
+            refusals.append(error["message"])
         return len(refusals)
 
     return run
@@ -215,6 +224,90 @@ def test_a_message_does_not_book_the_charge_of_other_work(app, collect):
     assert "may be counted twice" in app.platform.message(refused["message"])["error"]["message"]
 
 
+@pytest.mark.parametrize("capability", KINDS)
+@pytest.mark.parametrize(
+    "own", [("plain", "book"), ("confirm", "book"), ("plain", "in call collect book")], ids="-".join
+)
+def test_a_person_lets_work_book_its_own_charge_after_the_effect_of_other_work(app, request, capability, own):
+    asked = []
+    for _ in range(2):
+        id = app.platform.send(
+            "pm.account/t1", {"month": request.node.name, "steps": ["once", *own]}, capability
+        )
+
+        def has_ended(id=id) -> bool:
+            for approval in app.platform.approvals(id=id):
+                asked.append(approval["question"].startswith("This update follows"))
+                app.platform.decide_approval(approval["id"])
+            return bool(app.platform.message(id)["ended_at"])
+
+        until(has_ended)
+        assert app.platform.message(id)["state"] == "done"
+    assert asked.count(True) == 1
+    assert sum(app.platform.call(f"pm.account/{key}", "balance") for key in ("t1", "4-collect-book")) == 1800
+
+
+def run_of_tasks(app, tmp_path, **tasks) -> int:
+    """Run these tasks one after the other, deny each booking that is held, and return how many were."""
+    names, held = list(tasks), []
+    plan = {"apiVersion": "aip/v3", "kind": "Plan", "metadata": {"name": "rent"}}
+    plan["agents"] = {
+        "account": {"use": f"{__name__}:Account", "key": "books"},
+        "bank": {"use": f"{__name__}:Bank"},
+    }
+    plan["tasks"] = {
+        name: task | {"needs": names[at - 1 : at] if at else []}
+        for at, (name, task) in enumerate(tasks.items())
+    }
+    (tmp_path / "rent.yaml").write_text(json.dumps(plan))
+    run = app.platform.submit(tmp_path / "rent.yaml", {})
+
+    def has_ended() -> bool:
+        for approval in app.platform.approvals(id=run):
+            held.append(approval["question"])
+            app.platform.decide_approval(approval["id"], approve=False)
+        return bool(app.platform.run(run)["finished_at_s"])
+
+    until(has_ended)
+    assert all(question.startswith("This update follows") for question in held)
+    assert (app.platform.run(run)["state"] == "succeeded") == (not held)
+    return len(held)
+
+
+def steps_task(month: str, *steps: str) -> dict:
+    return {"agent": "account", "capability": "collect", "with": {"month": month, "steps": list(steps)}}
+
+
+def charging_tasks(month: str) -> dict[str, dict]:
+    of_bank = {"agent": "bank", "with": {"month": month}}
+    return {
+        "once_per": of_bank | {"capability": "debit_once"},
+        "item": of_bank | {"capability": "debit_once", "for_each": [month], "with": {"month": "${{ item }}"}},
+        "across_runs": of_bank | {"capability": "debit", "key": f"across-runs:{month}"},
+        "once": steps_task(month, "once"),
+        "callee": steps_task(month, "per"),
+    }
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize("booking", ["book", "in call collect_plainly book"])
+@pytest.mark.parametrize("road", charging_tasks(""))
+def test_a_later_task_books_a_charge_in_one_run_only(app, tmp_path, road, booking):
+    month = f"{road}-{len(booking)}"
+    charge, book = charging_tasks(month)[road], steps_task(month, booking)
+    assert run_of_tasks(app, tmp_path, charge=charge) == 0  # This run has paid, and has booked nothing.
+    assert [run_of_tasks(app, tmp_path, charge=charge, book=book) for _ in range(2)] == [0, 1]
+    assert charged.count(month) == 1
+
+
+def test_a_task_books_a_new_charge_after_an_earlier_task_was_answered_from_its_record(app, tmp_path):
+    welcome = charging_tasks("welcome")["once_per"]
+    for _ in range(2):
+        assert run_of_tasks(app, tmp_path, welcome=welcome, sell=steps_task("sold", "plain", "book")) == 0
+        apart = {"charge": steps_task("sold", "plain"), "book": steps_task("sold", "book")}
+        assert run_of_tasks(app, tmp_path, welcome=welcome, **apart) == 0
+
+
 def test_a_call_that_only_reads_is_not_refused(collect):
     assert [collect("bank/main.read", "book") for _ in range(2)] == [0, 0]
 
@@ -231,11 +324,11 @@ def test_work_whose_effect_has_failed_does_not_count(collect, request):
 
 @pytest.mark.parametrize("steps", [("plain", "book"), ("charge",), ("book", "charge")], ids="-".join)
 def test_work_without_an_update_after_a_shared_key_makes_no_further_request(collect, steps, monkeypatch):
-    def take(turn, key, own, take=repeats.take, **options):
+    def take(turn, key, own, take=bookings.take, **options):
         assert not key.startswith("aip.followed:")
         return take(turn, key, own, **options)
 
-    monkeypatch.setattr(repeats, "take", take)
+    monkeypatch.setattr(bookings, "take", take)
     assert [collect(*steps) for _ in range(2)] == [0, 0]
 
 

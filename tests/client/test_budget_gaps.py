@@ -55,10 +55,6 @@ def test_a_service_is_refused_for_each_limit_that_its_scheduled_plan_lacks(
         shop.platform.cancel(shop.platform.submit(plan, {}))
 
 
-def logged(shop, run):
-    return "\n".join(line["text"] for line in shop.platform.logs(run))
-
-
 def handed_out(shop, way, **more):
     """Send four messages that each cost 10 under a share of 25. Return the run, its ledger and the errors of the messages."""
     platform, name = shop.platform, shop.order()
@@ -79,16 +75,14 @@ def handed_out(shop, way, **more):
 
 @pytest.mark.parametrize("way", ["topic/{}", "spender/bob"])
 def test_a_share_limits_what_is_sent_or_published_under_it(shop, way):
-    run, ledger, errors = handed_out(shop, way)
+    _, ledger, errors = handed_out(shop, way)
     assert (ledger, [error["code"] for error in errors]) == (["burn"] * 2, ["refused.budget"] * 2)
-    assert "no longer limits" not in logged(shop, run)
 
 
 @pytest.mark.parametrize("way", ["topic/{}", "spender/bob"])
 def test_a_share_outlasts_the_rest_of_its_service(shop, way):
-    run, ledger, errors = handed_out(shop, way, after="5s")
+    _, ledger, errors = handed_out(shop, way, after="5s")
     assert (ledger, [error["code"] for error in errors]) == (["burn"] * 2, ["refused.budget"] * 2)
-    assert "no longer limits" not in logged(shop, run)
 
 
 @pytest.mark.parametrize("own", [{}, {"budget": {"fuel": 500}}])
@@ -101,18 +95,28 @@ def test_the_shares_of_a_task_outlast_the_rest_of_its_run(shop, own):
     assert (shop.ended(run)["state"], shop.ledger(order)) == ("succeeded", ["burn"] * 3)
 
 
-def test_the_service_pays_and_warns_once_if_it_has_forgotten_the_share_of_published_work(shop, monkeypatch):
+@pytest.mark.parametrize("way", ["topic/{}", "spender/bob"])
+def test_a_message_whose_share_is_forgotten_fails_with_the_cure(shop, monkeypatch, way):
     monkeypatch.setattr("aip.orchestration.machine.run_events.SHARES_KEPT_MAX", 0)
-    run, ledger, errors = handed_out(shop, "topic/{}", after="5s")
-    assert (ledger, errors) == (["burn"] * 4, [])
-    assert logged(shop, run).count("no longer limits") == 1
-
-
-def test_a_message_whose_share_is_forgotten_fails_with_the_cure(shop, monkeypatch):
-    monkeypatch.setattr("aip.orchestration.machine.run_events.SHARES_KEPT_MAX", 0)
-    _, ledger, errors = handed_out(shop, "spender/bob", after="5s")
+    _, ledger, errors = handed_out(shop, way, after="5s")
     assert ledger == []
     assert ["`ctx.split`" in error["hint"] for error in errors] == [True] * 4
+
+
+def test_work_whose_share_is_forgotten_stops_before_it_spends_again(shop, monkeypatch):
+    monkeypatch.setattr("aip.orchestration.machine.run_events.SHARES_KEPT_MAX", 0)
+    platform, name = shop.platform, shop.order()
+    run = platform.submit(
+        shop.plan(name=name, agents=SPENDER, limits={"budget": {"fuel": 1000}}, untrusted="allow"), {}
+    )
+    shop.reaches(run, "serving")
+    id = platform.send(f"{name}.spender/ada", {"order": name}, "burn_across_a_rest")
+    until(lambda: len(shop.ledger(name)) == 2)
+    shop.leaves(run)
+    platform.send_event(name)
+    error = until(lambda: platform.message(id)["error"])
+    assert ("is forgotten" in error["message"], shop.ledger(name)) == (True, ["burn"] * 2)
+    platform.cancel(run)
 
 
 @pytest.mark.parametrize(

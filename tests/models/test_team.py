@@ -160,17 +160,14 @@ def restart_ledger(p: Any) -> None:
 @pytest.mark.parametrize(
     "config", [{"team": {"worker": {"budget": {"tokens": 10**4}}}}, {"budget": {"tokens": 10**5}}]
 )
-async def test_a_team_warns_if_its_share_has_been_forgotten(
-    config: Any, is_restarted: bool, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_a_team_stops_if_its_share_has_been_forgotten(config: Any, is_restarted: bool) -> None:
     async with team(**config) as p:
-        for _ in range(2):
-            assert "no longer counts" not in caplog.text
-            with pytest.raises(ApprovalNeeded):
-                await ask(p, "worker refund large")
-            if is_restarted:
-                restart_ledger(p)
-    assert ("no longer counts" in caplog.text) == is_restarted
+        with pytest.raises(ApprovalNeeded):
+            await ask(p, "worker refund large")
+        if is_restarted:
+            restart_ledger(p)
+        with pytest.raises(aip.AIPError, match="is forgotten" if is_restarted else "needs the approval"):
+            await ask(p, "worker refund large")
 
 
 async def test_a_restart_does_not_renew_the_budget_of_an_ask_for_its_own_model_calls() -> None:

@@ -180,7 +180,9 @@ class HostCall(Frame, frozen=True):
     single: bool = False
     origin: Origin | None = None  # Set if the call is a step of durable work.
     within: Number | None = None  # The number of the host call whose action makes this one.
-    hidden_rivals: dict[Name, Annotated[Sequence[Name], Meta(max_length=2)]] = {}  # The guest's `TurnKeys.hidden_rivals`.
+    hidden_rivals: dict[
+        Name, Annotated[Sequence[Name], Meta(max_length=2)]
+    ] = {}  # The guest's `TurnKeys.hidden_rivals`.
 
 
 class Drop(Frame, frozen=True):

@@ -107,6 +107,8 @@ class TurnKeys:
         "has_begun_tools",
         "has_effect",
         "has_ended_waits",
+        "has_own_act",
+        "has_updated",
         "hidden_rivals",
         "key",
         "misuse",
@@ -144,6 +146,10 @@ class TurnKeys:
         self.has_begun_tools: asyncio.Task[bool | AIPError] | None = None
         self.followed: tuple[Followed, ...] = ()  # The acts under shared keys since the last update.
         self.has_effect = False  # Whether an effect of this attempt or of a callee has ended well.
+        self.has_own_act = (
+            False  # Whether an effect or a call under a key of this work has followed the last update.
+        )
+        self.has_updated = False
         self.reports: dict[str, list[str]] = {}  # The callees' reports that are not taken yet, by call.
         self.report_log: Any = None  # The `Acts` that keep the reports if the capability is AIP's own.
         # The rivals of each key whose text is only a digest (`key_spellings.py`).

@@ -26,6 +26,7 @@ from ..state.repeat_table import Fact, unlisted
 from ..terms import OF_FUNCTIONS, Approval, Function, Terms, result_in
 from ..transcripts import typed_values
 from ..transcripts.transcript import AGAIN
+from ..turns.claimed_acts import counting
 from ..turns.handling import perform
 from ..turns.once_per import once_per
 from ..turns.own_effect import of_call
@@ -178,7 +179,8 @@ class OwnTurn(CellTurn):
         await self._count()
 
         async def action() -> object:
-            answers.append(await self._act())
+            with counting(self._caller, self.business_key):  # The tool acts through its caller's context.
+                answers.append(await self._act())
             match record := codec.decode(answers[0]):
                 case [_, {"raised": packed}]:
                     raise typed_values.unpack_error(packed)

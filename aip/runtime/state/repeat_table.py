@@ -77,6 +77,7 @@ class Fact(Enum):
     APPROVED = auto()  # A person has approved this repeat.
     LOCAL = auto()  # Both come from accounts of the platform's own machine.
     HAPPENED = auto()  # The first has certainly acted.
+    UNCLEAR = auto()  # The update may book another act than the one that other work has booked.
     ANYTHING = auto()
 
 
@@ -107,6 +108,8 @@ VERDICTS = {
     },
     Repeat.SECOND_UPDATE: {
         Fact.KEYED: Verdict.ACT,
+        Fact.APPROVED: Verdict.ACT,
+        Fact.UNCLEAR: Verdict.HOLD,
         Fact.ANYTHING: Verdict.STOP,
     },
     Repeat.OTHER_ARGUMENTS: {
@@ -199,7 +202,7 @@ def unlisted(tools: Sequence[str], patterns: Sequence[str]) -> list[str]:
 
 
 class Mark(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What the ledger keeps of the first to ask for a mark. It is stored as a map, which tells it from an effect's record."""
+    """The ledger's note of the first request for a mark. It is stored as a map, which tells it from an effect's record."""
 
     holder: str = ""  # The digest of a piece of work, an attempt, a call or a sender.
     act: str = ""  # The digest of the act that has taken the mark, and that alone may give it up.
@@ -299,8 +302,9 @@ class Followed(NamedTuple):
     capability: str = ""  # The outermost capability that has led to it, which `once_per` would cure.
     works: tuple[str, ...] = ()  # The ids of the work that has made it, the present one first.
     mark: str = ""  # The key of that mark; "" if other work is known to have made the effect.
-    older_mark: str = (
-        ""  # The key under which earlier releases have kept the mark, in the agent's own ledger.
+    older_mark: str = ""  # The key of that mark in the agent's own ledger, as earlier releases have it.
+    is_unclear: bool = (
+        False  # Whether the work has made other acts too, or an earlier task has made this one.
     )
 
 
@@ -316,6 +320,16 @@ def followed_marks(agent: str, name: str, key: str, sharing: str, is_call: bool)
     )
     older = "" if is_call or key.startswith(ONCE) else f"aip.followed:{id_of(name, key, '')}{sharing}"
     return f"aip.followed:{id_of(name, key, keeper)}{IN_PROJECT}", older
+
+
+def task_mark(run: str, number: int) -> str:
+    """Return the key of a mark that lists a task of `run` as its `act`, and the run that has made that task's effect first."""
+    return f"aip.task:{run}#{number}{IN_PROJECT}"
+
+
+def run_mark(run: str) -> str:
+    """Return the key of the mark that the first run takes which books the effects of `run` in a later task."""
+    return run and f"aip.followed:{run}{IN_PROJECT}"
 
 
 # Kinds of capabilities --------------------------------------------------------------------------------------------------

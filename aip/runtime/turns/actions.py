@@ -47,16 +47,27 @@ from ..envelope import WAITED_S_MAX, Envelope, Kind, ProgressUpdate, redirected,
 from ..guard import question
 from ..guard.approval import with_label
 from ..guard.credential import MAY, condition, end_after
-from ..new_message import CHAT, Timer
+from ..new_message import CHAT, NewMessage, Timer
 from ..outages import note_callee
 from ..ports import Act, Logged
-from ..state.repeat_table import id_of, is_shared
+from ..state.repeat_table import Fact, id_of, is_shared
 from ..state.version_routing import MOVES_MAX
 from ..terms import Approval, Function
+from ..transcripts.transcript import StepsDiverged
 from ..waits import WAITS
 from . import own_effect, updates
 from .acts import acting, acts_of, plain_acts_of
 from .audit_note import PREFIX, audit_note
+from .bookings import (
+    before_update,
+    following,
+    log_of_reports,
+    note_call,
+    note_effect,
+    note_update,
+    only_reads,
+    stream_key,
+)
 from .call_order import in_order
 from .chat_charges import note_charge
 from .claimed_acts import note_act, with_claims
@@ -64,21 +75,8 @@ from .client_call import before_call
 from .effect_doubts import describe_doubt
 from .effect_ledger import check_rivals, sharing
 from .recorded_costs import durable_acts_of, spend_once
-from .repeats import (
-    before_update,
-    carried,
-    check_method_call,
-    following,
-    has_clients_key,
-    keyed_effect,
-    note_call,
-    note_effect,
-    note_kind,
-    only_reads,
-    stream_key,
-    with_labels,
-)
-from .rules import judge_tell, label_untrusted
+from .repeats import carried, check_method_call, has_clients_key, held, keyed_effect, note_kind, with_labels
+from .rules import capability_of, judge_tell, label_untrusted
 from .tool_calls import beyond_own_call, count_call, counted, is_counted_by_callee, is_limited
 from .turn import CURRENT, CellTurn, PartTurn, is_placed
 
@@ -88,10 +86,6 @@ OWN_CALL_S_MAX = 3_600.0  # The timeout of an agent's call to itself, in a turn 
 URI_CHARS_MAX = 2_000  # Browsers reject longer URIs.
 # The maximum number of sub-budgets that `ctx.split` creates in one turn. More suggests a loop that should reuse one.
 PARTS_MAX = 256
-SHARE_RENEWED = (
-    "the share %r of the budget is full again, since its ledger has not kept it; "
-    "for a limit that lasts, give the task a `budget`, or write a rule with a `total`"
-)
 LIMIT_RENEWED = (
     "%s sleeps past the %g s of its call, and that limit begins anew when it wakes; "
     "for a deadline that lasts, race the call against ctx.sleep with ctx.first"
@@ -346,13 +340,22 @@ class Actions:
             causes=work_ids(cause.labels, turn.run),
             given_key=sendable(given_key),
             chat=turn.labels.get(CHAT, ""),
-            repeats=carried(turn, given_key, is_new_work),
+            repeats=carried(turn, given_key, is_new_work and not is_channel(target)),
         )
+        if not (is_new_work and is_channel(target)):
+            return await self._submit(new)
+        # AIP does not see what the reader of a queue or a URL does, so the message itself counts as the act.
+        facts = {Fact.DECLARED: capability_of(turn)[1].may_repeat, Fact.KEYED: turn.whole.business_key}
+        async with held(turn, f"send {to}", key, facts, lambda: digest_of(codec.decode(content))):
+            return await self._submit(new)
+
+    async def _submit(self, new: NewMessage) -> str:
+        turn, services = self.turn, self.turn.cell.services
         if not (new.timer and new.timer.cancels):
-            await turn.stand_for_twin(target)  # A durable message does not inherit this turn's labels.
+            await turn.stand_for_twin(new.recipient)  # A durable message does not inherit this turn's labels.
             # A memory's consolidation is no act of the turn: it is safe to repeat, and never reports back.
             if not (new.capability == "consolidate" and is_well_known(new.recipient)):
-                await services.note_started(cause, new.capability or "an agent")
+                await services.note_started(turn.envelope, new.capability or "an agent")
         return await services.send(new)
 
     async def stream(
@@ -431,7 +434,7 @@ class Actions:
         turn.check_in_order()
         async with acting(turn, key, f"update {name}", has_failed=_is_final) as logged:
             if logged is not None:
-                turn.keys.followed = ()
+                note_update(turn)
                 return codec.decode(logged)
             await before_update(turn, name)
             result = await action()
@@ -783,7 +786,10 @@ class Actions:
         account = turn.envelope.budget or self._unpaid_account()
         # All attempts at a piece of work get the same sub-budget name, so that a retry does not get a fresh budget.
         work = hashlib.sha256(f"{turn.agent}\0{turn.idempotency_key}".encode()).hexdigest()[:12]
-        part = f"{account}/{name}.{work}"
+        # The log has the share of an earlier attempt, whose agent may have had the address of another release.
+        acts, id = log_of_reports(turn), f"aip.split.{account}/{name}"
+        logged = acts.earlier.results.get(id, b"").decode() if acts else ""
+        part = logged or f"{account}/{name}.{work}"
         if part not in turn.parts and len(turn.parts) >= PARTS_MAX:
             raise UsageError(f"{turn.agent} cannot split its budget more than {PARTS_MAX} times in one turn")
         if (limits := turn.parts.get(part, amounts)) != amounts:
@@ -792,11 +798,15 @@ class Actions:
                 hint="within one task a name stands for one part of the budget: choose another name for the new part",
             )
         turn.parts[part] = amounts
-        is_new = await turn.cell.services.split(account, part, amounts)
-        if is_new and (acts := durable_acts_of(turn)):
-            if (id := f"aip.split.{name}") in acts.earlier.results:
-                Context(cast(Any, turn)).log.warning(SHARE_RENEWED, name)
-            await acts.keep(id, b"")
+        if await turn.cell.services.split(account, part, amounts) and logged:
+            raise turn.keys.broken(
+                StepsDiverged(
+                    f"the share {name!r} of the budget is forgotten, so this work might spend it a second time",
+                    hint="a retry goes on with a full share; a task's `budget` or a rule's `total` lasts for good",
+                )
+            )
+        if acts and not logged:
+            await acts.keep(id, part.encode())
         return Actions(PartTurn(turn, msgspec.structs.replace(turn.envelope, budget=part)))
 
     def _unpaid_account(self) -> str:

@@ -41,20 +41,12 @@ from ..transcripts.transcript import (
 from ..waits import CANCEL, OF_DURABLE_WORK, WAITS, cancelled, combined
 from .actions import SENT, Actions
 from .acts import ids_as_twin
+from .bookings import note_call, note_effect, note_update, only_reads, report_tool, stream_key
 from .clean_up import cancel_recorded_calls
 from .client_call import before_act, before_call
 from .recorded_costs import RecordedHold, durable_acts_of
 from .repeated_tools import audited, hold, once_per_of, result_on_record
-from .repeats import (
-    key_for_caller,
-    leave_kind,
-    note_call,
-    note_effect,
-    note_kind,
-    only_reads,
-    report_tool,
-    stream_key,
-)
+from .repeats import key_for_caller, leave_kind, note_kind
 from .turn import DIVERGED, CellTurn, PartTurn
 
 if TYPE_CHECKING:
@@ -484,7 +476,7 @@ class DurableTurn:
         result = await self._step(
             asked, lambda _, __, function: self._actions.update(name, key, function), action
         )
-        self.keys.followed = ()  # A replayed update has had its check in an earlier attempt.
+        note_update(self.turn)  # A replayed update has had its check in an earlier attempt.
         return result
 
     async def sleep(self, name: str, duration_s: float) -> None:

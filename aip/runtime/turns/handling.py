@@ -37,6 +37,7 @@ from ..waits import CANCEL, cancelled
 from . import once
 from .actions import Actions
 from .acts import acts_of, ids_as_twin
+from .bookings import log_of_reports, note_task, report
 from .claimed_acts import note_act
 from .once_per import once_per
 from .own_effect import of_call, of_capability
@@ -51,9 +52,7 @@ from .repeats import (
     key_for_caller,
     key_of_kind,
     leave_kind,
-    log_of_reports,
     note_kind,
-    report,
     under_first_account,
     under_given_key,
 )
@@ -196,6 +195,9 @@ async def _cancel(turn: CellTurn, instance: Agent, spec: Capability | None, term
             if (acts := acts_of(turn)) is not None:
                 await acts.load()
                 error.details[HAS_CLEANED_UP] = await _cancel_calls(turn, acts.cancelled_calls())
+        if terms.once_per:  # The work may hold its key for an approval that is now withdrawn.
+            async with once.claimed(turn, once.of_call(turn, spec, terms), cancels=True):
+                raise error
         raise error
     if instance.keeps_conversation:
         turn.restore_labels()
@@ -242,6 +244,7 @@ async def _begin(
         answer = await _attempt(turn, instance, spec, terms, sent)
         await leave_kind(turn, key_for_caller(turn))
         report(turn)
+        await note_task(turn, turn.business_key)
         if (acts := turn.acts) is None:
             return answer
         # An effect whose outcome is recorded does not run again, and so comes to none of its acts.

@@ -232,7 +232,7 @@ async def claimed(turn: CellTurn, request: Request, *, cancels: bool = False) ->
         yield taken
     except BaseException as raised:
         if taken.record is None and not cell.tasks.ends(raised, turn.task):
-            waits = _goes_on(turn, turn.stopped or raised)
+            waits = _goes_on(turn, turn.stopped or raised) and not (cancels and turn.recorder is None)
             await shield(cell.tasks.start(_leave(turn, leave(None, waits, cell.clock() + GRACE_S * waits))))
         raise
     else:

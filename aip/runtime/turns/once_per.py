@@ -10,9 +10,9 @@ from ..state.effect_table import Record, State, Step
 from ..state.shared_keys import business_parts
 from ..terms import Function, Terms
 from . import once
+from .bookings import note_task, report
 from .claimed_acts import labelled, note_act
 from .own_effect import of_call
-from .repeats import report
 from .review import Review
 from .start_report import before_start
 from .turn import CellTurn
@@ -44,7 +44,8 @@ async def once_per(
             async def recorded() -> bytes:
                 if taken.refusal is not None:
                     raise taken.refusal
-                report(turn, is_replayed=business_parts(taken.key)[1] not in request.works)
+                report(turn, is_replayed=(is_replayed := business_parts(taken.key)[1] not in request.works))
+                await note_task(turn, taken.key, is_replayed=is_replayed)
                 return turn.reply(as_reply(codec.decode_exact(record.result)))
 
             # A rule that denies the call still does, and then tells nothing of the key. No approval or sum is used.

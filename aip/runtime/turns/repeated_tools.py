@@ -30,8 +30,9 @@ from ..state.effect_table import ENDINGS, Outcome
 from ..state.repeat_table import REPEATABLE_TOOLS, Fact, Mark, Verdict, unlisted
 from .claimed_acts import counted as in_claims
 from .effect_doubts import consult, new_doubt
+from .marks_and_holds import take
 from .own_effect import about, fenced, has_failed
-from .repeats import note_kind, take
+from .repeats import note_kind
 from .turn import CellTurn, person_detail
 
 REPEATED = "tool.repeated"

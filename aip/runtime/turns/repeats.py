@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -19,11 +18,11 @@ from ...migrations.client_keys import UNLOGGED, is_of_earlier_release, key_of_me
 from .. import codec
 from ..agent_error import may_have_acted
 from ..durable.arguments import digest_of
-from ..envelope import Envelope, Kind
+from ..envelope import Envelope
 from ..executor import ADMIT_EFFECT
 from ..guard import approval
 from ..guard.credential import is_local
-from ..new_message import ANSWER, GIVEN_KEY
+from ..new_message import AFTER_TASKS, ANSWER, GIVEN_KEY
 from ..ports import ANY_REQUEST
 from ..state import effect_table, repeat_table
 from ..state.act_log import log_key
@@ -33,7 +32,6 @@ from ..state.repeat_table import (
     EFFECT,
     ONCE_PER,
     Fact,
-    Followed,
     Mark,
     Occasion,
     Placed,
@@ -45,50 +43,38 @@ from ..state.repeat_table import (
     stop,
 )
 from ..state.shared_keys import IN_PROJECT
-from ..terms import Approval, Terms
+from ..terms import Terms
 from ..transcripts.transcript import id_of_work, party
 from ..unknown_outcome import UNKNOWN
 from ..waits import WAITS
 from . import once
 from .acts import Acts, acting, acts_of, ids_as_twin, is_repeated_by_caller, work_of
+from .bookings import FOLLOWS, booking_labels
 from .effect_doubts import consult, doubt_of
-from .effect_ledger import RIVALS, check_rivals, count, find, rivals_label, request_of_call, request_of_work, sharing
+from .effect_ledger import (
+    RIVALS,
+    check_rivals,
+    count,
+    find,
+    request_of_call,
+    request_of_work,
+    rivals_label,
+    sharing,
+)
+from .marks_and_holds import as_label, demand_approval, in_label, take
 from .rules import capability_of
-from .turn import REPORT, CellTurn
+from .turn import CellTurn
 
 if TYPE_CHECKING:
     from ...agent import Capability
-    from ..delivery.calls import Listener
 
 OCCASIONS = "aip:occasion"  # The occasions of the calls that have led here, in JSON.
-FOLLOWS = "aip:follows"  # The `Followed` acts that the callers have made since their last update, in JSON.
 TEAM = "aip:team"  # The turn of the outermost model, while only models have called each other.
-SHARED_CALL = (
-    "aip:shared-call"  # Other work can have the key of this call, so its caller asks if it has had an effect.
-)
-CARRIED = (OCCASIONS, FOLLOWS, ANSWER, RIVALS)
-CARRIED_MAX = 16  # How many of the latest occasions and followed acts count, since each costs a request.
+CARRIED = (OCCASIONS, FOLLOWS, AFTER_TASKS, ANSWER, RIVALS)
 BEGUN = " begun"  # The end of the key of a mark that is left before acting.
 QUESTION = (
     "This repeats an act of the same turn, an earlier answer or a graph's node. Is it meant to happen again?"
 )
-APPROVERS = ("role:operator",)  # The same default as for a rule that names no approvers.
-
-
-async def take(turn: CellTurn, key: str, own: Mark | None, *, syncs: bool = False) -> Mark | None:
-    """Return the mark `key`, which becomes `own` if nobody holds it. None stands for no mark, or an erased one."""
-    return repeat_table.mark_in(
-        await find(turn, key, msgspec.msgpack.encode(own) if own else b"", syncs=syncs)
-    )
-
-
-def _in_label[T](envelope: Envelope, name: str, kind: type[T]) -> list[T]:
-    text = next((value for label, value in envelope.labels if label == name), "")
-    return msgspec.json.decode(text, type=list[kind]) if text else []  # type: ignore[valid-type]
-
-
-def _as_label(items: Sequence[Any]) -> str:
-    return msgspec.json.encode([*dict.fromkeys(items)][-CARRIED_MAX:]).decode() if items else ""
 
 
 # The key of a turn ------------------------------------------------------------------------------------------------------
@@ -233,7 +219,7 @@ def with_labels(turn: CellTurn, call: Envelope, is_tool: bool = False) -> Envelo
         return call
     name, known = call.capability, turn.labels
     labels = {TEAM: "", ANSWER: _answer_of(turn) if ANSWER in known else "", RIVALS: rivals_label(turn, key)}
-    occasions = _in_label(call, OCCASIONS, Occasion)
+    occasions = in_label(call, OCCASIONS, Occasion)
     if tasks := turn.keys.graph_tasks():
         occasions += repeat_table.in_node(turn.idempotency_key, tasks, name, _arguments_of(call.payload))
     if is_tool or call.for_model or levels_below(call.recipient) is not None:
@@ -241,17 +227,16 @@ def with_labels(turn: CellTurn, call: Envelope, is_tool: bool = False) -> Envelo
         team = labels[TEAM] = known.get(TEAM) or id_of(turn.run, party(turn.agent), _work_under_key(turn))
         occasions += repeat_table.in_turn(turn.idempotency_key, team, key, *act)
         occasions += repeat_table.in_answer(known.get(ANSWER, ""), *act)
-    # A callee's update happens once for its key, so under a shared key it cannot count twice.
     is_shared = repeat_table.is_shared(turn.idempotency_key, key)
-    labels |= {OCCASIONS: _as_label(occasions), FOLLOWS: "" if is_shared else _as_label(_followed(turn))}
-    for label, value in (labels | {SHARED_CALL: "1"} if is_shared else labels).items():
+    labels |= {OCCASIONS: as_label(occasions), **booking_labels(turn, is_shared)}
+    for label, value in labels.items():
         call = call if known.get(label, "") == value else approval.with_label(call, label, value)
     return call
 
 
 def carried(turn: CellTurn, key: str, is_new_work: bool = True) -> tuple[tuple[str, str], ...]:
     """Return the labels about repeats for a tell or a durable message that `turn` sends under `key`."""
-    labels = {**turn.labels, FOLLOWS: _as_label(_followed(turn))} if is_new_work else {}
+    labels = {**turn.labels, **booking_labels(turn)} if is_new_work else {}
     labels[RIVALS] = rivals_label(turn, key)
     return tuple((name, labels[name]) for name in CARRIED if labels.get(name))
 
@@ -274,14 +259,14 @@ async def held(
     turn: CellTurn, name: str, key: str, facts: dict[Fact, Any], arguments: Callable[[], bytes] | None = None
 ) -> AsyncIterator[None]:
     """Enclose an act, but raise `ApprovalNeeded` if it is a repeat that nobody has approved. Only an effect has `arguments`."""
-    of_call, taken = _in_label(turn.envelope, OCCASIONS, Occasion), dict[str, int]()
+    of_call, taken = in_label(turn.envelope, OCCASIONS, Occasion), dict[str, int]()
     if judge(Repeat.OCCASION, facts) is Verdict.HOLD and (
         occasions := of_call + _occasions(turn, name, arguments)
     ):
         is_recorded = arguments and await _has_record(turn, name, key)
         occasions = occasions if judge(Repeat.OCCASION, {Fact.KEYED: is_recorded}) is Verdict.HOLD else []
         if repeated := [other for other in occasions if not await _is_first(turn, other, name, key, taken)]:
-            _demand(turn, name, repeated, repeated[0] in of_call)
+            demand_approval(turn, name, repeated, QUESTION, repeated[0] in of_call)
     try:
         yield
     except Exception as error:
@@ -304,146 +289,12 @@ async def _is_first(turn: CellTurn, occasion: Occasion, name: str, key: str, tak
     return is_first
 
 
-def _demand(turn: CellTurn, name: str, repeated: Sequence[Occasion], is_of_call: bool) -> None:
-    """One approval covers all acts of an occasion, since an effect cannot wait for another that it contains."""
-    call, marks = turn.envelope, [occasion.digest[: approval.DIGEST_CHARS] for occasion in repeated]
-    mark = next(filter(approval.Grants.of(call).approvers, marks), "")
-    if judge(Repeat.OCCASION, {Fact.APPROVED: mark}) is Verdict.HOLD:
-        spec, terms = capability_of(turn)
-        # The arguments of any other turn may be a conversation's prompt, which an approver must not see.
-        is_shown = is_of_call or terms.effect
-        given = codec.decode(call.payload) if is_shown else {}
-        approval.demand(
-            Approval(*(terms.approval.approvers if terms.approval else APPROVERS), question=QUESTION),
-            call if is_shown else msgspec.structs.replace(call, capability=name),
-            spec.with_defaults(given) if spec and is_shown else given,
-            None,
-            mark=marks[0],
-        )
-    if turn.review is not None:
-        turn.review.note_used(mark)
-
-
 def _has_not_acted(error: Exception) -> bool:
     """pydantic-ai's `ModelRetry` does not count, since it also stands for the error of an MCP tool."""
     is_certain = (
         isinstance(error, EffectFailed | Refused) or getattr(error, "details", {}).get(UNKNOWN) is False
     )
     return is_certain and not isinstance(error, WAITS) and not may_have_acted(error)
-
-
-# Updates that follow an effect ------------------------------------------------------------------------------------------
-
-
-def only_reads(request: Any) -> bool:
-    """Return whether a request to a connector changes nothing."""
-    return isinstance(request, dict) and "url" in request and request.get("method", "GET") in ("GET", "HEAD")
-
-
-def _followed(turn: CellTurn) -> list[Followed]:
-    """Return what the next update of the turn or a callee follows. Work with a business key happens once as a whole."""
-    if judge(Repeat.SECOND_UPDATE, {Fact.KEYED: turn.whole.business_key}) is Verdict.ACT:
-        return []
-    # A model's tool that has made an effect of its own books that, and not what an earlier tool has done.
-    is_apart = turn.envelope.for_model and turn.keys.has_effect
-    return [*([] if is_apart else _in_label(turn.envelope, FOLLOWS, Followed)), *turn.keys.followed]
-
-
-def _follow(turn: CellTurn, act: Followed) -> None:
-    act = act._replace(capability=turn.envelope.capability)
-    turn.keys.followed = tuple(dict.fromkeys((*turn.keys.followed, act)))[-CARRIED_MAX:]
-
-
-async def note_effect(turn: CellTurn, name: str, key: str | None, callee: str = "") -> None:
-    """Remember an effect that has succeeded, or a callee's, if other work can have its key."""
-    turn.keys.has_effect, turn = True, turn.whole
-    if key and repeat_table.is_shared(turn.idempotency_key, key):
-        marks = repeat_table.followed_marks(
-            callee or turn.agent, name, key, await sharing(turn, key), bool(callee)
-        )
-        _follow(turn, Followed(name, "", (work_of(turn), *ids_as_twin(turn, turn.sent)), *marks))
-
-
-def log_of_reports(turn: CellTurn) -> Acts | None:
-    """Return the work's log. Durable work of AIP's own, such as a model's turn, has one for its callees' reports alone."""
-    turn = turn.whole
-    if (acts := acts_of(turn)) or turn.is_authors or not (turn.running and turn.running.durable):
-        return acts
-    acts = turn.keys.report_log = turn.keys.report_log or Acts(turn, True)
-    acts.writes_ahead = True
-    return acts
-
-
-def stream_key(turn: CellTurn, callee: str, payload: bytes) -> str:
-    """Return the key under which a stream's reports are noted. A replay does not know the stream's idempotency key."""
-    return f"{turn.idempotency_key}:{id_of(party(callee), codec.identity(payload))}"
-
-
-def following(turn: CellTurn, stream: Envelope, key: str) -> tuple[Envelope, Listener]:
-    """Return a stream's request with the acts that it follows, and the listener that takes its reports for `key`."""
-    listener = partial(turn.hear, id=REPORT + id_of(stream.capability, key))
-    return approval.with_label(stream, FOLLOWS, _as_label(_followed(turn))), listener
-
-
-def report_tool(turn: CellTurn, name: str, key: str) -> None:
-    """Report for a framework's tool, which acts in its caller's turn, and which a replay does not run again."""
-    for act in turn.keys.followed:
-        turn.hear(None, _line(name, key, act))
-
-
-def _line(name: str, key: str, act: Followed | None) -> str:
-    return f"{REPORT}{id_of(name, key)}={msgspec.json.encode(act).decode()}"
-
-
-async def note_call(turn: CellTurn, name: str, key: str, callee: str) -> None:
-    """Take the report of a call that has succeeded. The work's log keeps it, since a replay does not make the call again."""
-    if not key or not (turn.keys.reports or turn.whole.acts or turn.keys.report_log):
-        return
-    id, acts = REPORT + id_of(name, key), log_of_reports(turn)
-    logged = acts.earlier.results.get(id, b"") if acts else b""
-    lines = "\n".join(turn.keys.reports.pop(id, ())).encode() or logged
-    if acts and lines != logged:
-        await acts.keep(id, lines)
-    for line in lines.splitlines():
-        if (act := msgspec.json.decode(line, type=Followed | None)) is None:
-            await note_effect(turn, name, key, callee)
-        else:
-            _follow(turn, act._replace(older_mark=""))
-
-
-def report(turn: CellTurn, told: Sequence[Followed] = (), *, is_replayed: bool = False) -> None:
-    """Tell the calling agent what its next update follows. `is_replayed` says that other work has made this call's result.
-
-    Each act has a line of its own, since a service cuts long reports. None stands for the call itself, if it has had an effect.
-    A stream also reports before a part, since its reader may update at once. It then leaves out what it has `told` already.
-    """
-    call, terms = turn.envelope, turn.running
-    if not (call.chain and (call.kind == Kind.STREAM or (call.idempotency_key and call.kind == Kind.CALL))):
-        return
-    keys, name = turn.keys, call.capability
-    acts: list[Followed | None] = (
-        [Followed(name)] if is_replayed else [] if turn.business_key else [*keys.followed]
-    )
-    if (keys.has_effect or keys.effects_begun or (terms and terms.acts_once)) and SHARED_CALL in turn.labels:
-        acts.append(None)
-    for act in (act for act in acts if act not in told):
-        turn.tell_caller(_line(name, call.idempotency_key, act))
-
-
-async def before_update(turn: CellTurn, update: str) -> None:
-    """Take the marks of the effects and calls that a new update follows, and refuse it if other work holds one."""
-    for act in (followed := _followed(turn)):
-        has_older = act.older_mark and act in turn.keys.followed
-        first = await take(turn, act.older_mark, None) if has_older else None
-        first = first or (await take(turn, act.mark, Mark(act.works[0])) if act.mark else Mark())
-        # Several callees may have asked for one effect, and this update is then still its first.
-        works = [work for other in followed if other.mark == act.mark for work in other.works]
-        is_second = first is not None and first.holder not in works
-        if is_second and (
-            error := stop(Repeat.SECOND_UPDATE, update=update, name=act.name, capability=act.capability)
-        ):
-            raise turn.keys.broken(error)
-    turn.keys.followed = ()
 
 
 # Kinds of capabilities --------------------------------------------------------------------------------------------------

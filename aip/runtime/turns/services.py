@@ -10,7 +10,6 @@ import hashlib
 import re
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Protocol
 
 import msgspec
@@ -32,8 +31,6 @@ _ONE_MESSAGE = {"messages": 1}
 STARTED_CHARS_MAX = 100  # The length limit for the name of background work that a chat turn starts.
 # How many reports of started background work a cell remembers, so that it does not send the broker the same report twice.
 NOTED_MAX = 1_000
-# Whether the ledger had to open the share of this asyncio task's latest `ctx.split`.
-IS_NEW_SHARE = ContextVar("aip_is_new_share", default=False)
 
 
 class TurnServices:
@@ -281,8 +278,7 @@ class TurnServices:
         return self._effects
 
     async def split(self, account: str, part: str, limits: Mapping[str, int]) -> bool:
-        IS_NEW_SHARE.set(is_new := await self._budgets_of(account).split(account, part, limits))
-        return is_new
+        return await self._budgets_of(account).split(account, part, limits)
 
     def _budgets_of(self, account: str) -> Budgets:
         if self.budgets is None:

@@ -21,9 +21,10 @@ from ..journal.log import JournalFailed
 from ..ports import Act, Logged
 from .activation import State
 from .acts import Acts, logs_of_callers, plain_acts_of
+from .bookings import before_update, note_update
 from .claimed_acts import counted
 from .client_call import before_act
-from .repeats import before_update, key_for_caller
+from .repeats import key_for_caller
 from .turn import CellTurn
 
 AGAIN_S = 1.0  # The pause before a commit with an unknown outcome is repeated.
@@ -47,7 +48,7 @@ async def update(
     if acts and asked:
         await acts.admit(asked)
         if id in acts.earlier.results:
-            turn.keys.followed = ()
+            note_update(turn)
             await acts.write()
             return codec.decode(acts.earlier.results[id])
         if id not in acts.earlier.made:
