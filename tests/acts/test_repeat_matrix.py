@@ -341,7 +341,8 @@ def test_a_frameworks_tool_that_has_paid_and_then_fails_keeps_its_key(platform, 
     for _ in range(2):
         id = platform.send("shop.shipping/1", {"prompt": f"ship {ref}"}, "ask")
         until(lambda id=id: platform.message(id)["state"] not in ("accepted", "working"))
-        platform.cancel_message(id) if not platform.message(id)["ended_at"] else None
+        if not platform.message(id)["ended_at"]:
+            platform.cancel_message(id)
     assert paid.count(ref) == 1
 
 

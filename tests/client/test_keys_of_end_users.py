@@ -1,4 +1,4 @@
-"""What an end user's model reads when its tool finds a key taken, and that the conversation goes on (E2, E15)."""
+"""An end user's model learns only that its tool's key is taken, and the conversation goes on (E2, E15)."""
 
 import re
 import threading

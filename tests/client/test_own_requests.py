@@ -1,4 +1,4 @@
-"""Nobody approves their own request, on any road and in any role, and anybody may withdraw it."""
+"""A requester may withdraw their request, but not approve it, on any road and in any role."""
 
 import json
 

@@ -1,6 +1,6 @@
 """Determines who may decide a pending approval or question (`transitions.py`), for both tasks and messages.
 
-Nobody approves their own request, whatever their role, and anybody may withdraw it. The first row that fits decides:
+A requester may withdraw their request, but not approve it, whatever their role. The first row that fits decides:
 
     the request                                                         may its requester approve it?
     has `exclude_requester: true`                                       no

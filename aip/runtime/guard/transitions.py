@@ -54,7 +54,7 @@ class Verdict(Enum):
 
 
 class Next(Enum):
-    """What happens to the waiting work after a verdict."""
+    """The next step of waiting work after a verdict."""
 
     GRANTED = auto()  # The work is retried with the permissions that the approver gave.
     ANSWERED = auto()  # The work is retried with the answer, which is None if the person declined.

@@ -113,7 +113,7 @@ Place = tuple[int, int]
 
 
 class EarlierActs:
-    """What the earlier attempts at a piece of work have done, and which of those acts an attempt still owes.
+    """The acts of the earlier attempts at a piece of work, and those among them that an attempt still owes.
 
     An act is *owed* until the attempt asks for it, or for something that an earlier attempt has asked for after it. So code may
     skip what it knows to be done, if it then comes to the same wait. The acts of concurrent asyncio tasks have no order. Such an

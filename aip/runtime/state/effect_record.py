@@ -38,7 +38,7 @@ class State(Enum):
 
 
 class Record(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
-    """What the ledger knows of one key. `request` is that of the try which has made the record."""
+    """The ledger's record of one key. `request` is that of the try which has made the record."""
 
     state: State
     request: EffectRequest = ANY_REQUEST
