@@ -41,7 +41,7 @@ class Address(pydantic.BaseModel):
     floor: int | None = None
 
 class Office(aip.Agent):
-    @aip.capability(approval=aip.Approval("role:admin", question="Send this parcel?"))
+    @aip.capability(approval=aip.Approval("role:admin", question="Send this parcel?", exclude_requester=False))
     def ship(
         self, to: Address, speed: Literal["slow", "express"], insured: bool, items: list[str], order: int, note: str,
         label: aip.File,
@@ -57,7 +57,7 @@ class Office(aip.Agent):
     async def collect(self, ctx: aip.Context) -> None:
         await ctx.wait_for_event("parcel:arrived")
 
-    @aip.capability(approval=aip.Approval("role:admin"))
+    @aip.capability(approval=aip.Approval("role:admin", exclude_requester=False))
     def refund(self, photo: aip.File, day: datetime.date) -> None: ...
 
     @aip.capability(effect=True)
@@ -226,10 +226,11 @@ def office(payables: Payables, people: Any, tmp_path_factory: pytest.TempPathFac
         (place / "plan.yaml").write_text(json.dumps(plan))
         platform.submit(place / "plan.yaml", {})
         admin = people("adam", Role.ADMIN)
-        for capability, arguments in (("ship", PARCEL), ("seat", {}), ("wire", {"to": "bank"}), ("book", {})):
+        for capability, arguments in (("ship", PARCEL), ("seat", {}), ("book", {})):
             admin.http.post(
                 "/v1/messages", json={"target": "office/a", "capability": capability, "message": arguments}
             )
+        people("olga", Role.OPERATOR).sdk.send("office/a", {"to": "bank"}, capability="wire")
         admin.sdk.send("office/a", {}, capability="collect")
         payables.ask()
         kinds = {"approval", "question", "doubt", "budget", "failed"}
@@ -238,7 +239,7 @@ def office(payables: Payables, people: Any, tmp_path_factory: pytest.TempPathFac
 
     def clear() -> None:
         for row in admin.sdk.approvals(all=True, kinds=["approval", "question", "event", "doubt", "budget"]):
-            if row["kind"] == "doubt" and row["capability"] == "wire" and row["requested_by"] == "user:adam":
+            if row["kind"] == "doubt" and row["capability"] == "wire" and row["requested_by"] == "user:olga":
                 admin.sdk.resolve_effect(row["id"], True)
             elif row["worker"] in ("office", "inbox.clerk"):
                 payables.platform.cancel_message(row["message"])

@@ -25,7 +25,8 @@ holder is a repeat, and `VERDICTS` says what becomes of it:
 No verdict hands out a result or skips an act, since only a key proves that two acts are one.
 
 A new rule needs a member of `Repeat`, its row in `VERDICTS`, and the key of its mark. `turns/repeats.py` and
-`turns/bookings.py` ask the ledger and carry the verdict out. Ledgers have stored every key that is derived here, so no derivation may change. This module does no I/O.
+`turns/bookings.py` ask the ledger and carry the verdict out. Ledgers have stored every key that is derived here, so no
+derivation may change. This module does no I/O.
 """
 
 from __future__ import annotations
