@@ -369,7 +369,9 @@ def test_a_team_repeats_an_act_of_its_turn_only_with_an_approval(platform, ref, 
 def test_a_model_does_not_book_the_charge_of_other_work(platform, ref, desk, calls):
     def has_ended(id: str) -> bool:
         for approval in platform.approvals():
-            platform.decide_approval(approval["id"])
+            platform.decide_approval(
+                approval["id"], approve="This update follows" not in approval["question"]
+            )
         return bool(platform.message(id)["ended_at"])
 
     for _ in range(2):

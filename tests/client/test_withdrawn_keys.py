@@ -37,7 +37,7 @@ def test_the_key_is_free_while_the_work_goes_on(order):
     ) as app:
         platform = app.platform
         first = platform.send("shop.till/a", {"order": order}, "give_up")
-        until(lambda: "never" in str(platform.message(first)["waits"]))
+        until(lambda: "never" in str(platform.message(first)["error"]))
         second = platform.send("shop.till/payer", {"order": order}, order)
         (approval,) = until(lambda: platform.approvals(id=second))
         platform.decide_approval(approval["id"])

@@ -44,7 +44,7 @@ class Clerk(aip.LLMAgent):
             await asyncio.sleep(0.05)
         return "It is on its way."
 
-    @aip.capability(effect=True, approval=aip.Approval("role:admin"))
+    @aip.capability(effect=True, approval=aip.Approval("role:admin", exclude_requester=False))
     async def refund(self, flag: str) -> str:
         return "It is refunded."
 

@@ -34,7 +34,7 @@ def lucky(usd):
     return usd
 
 class Treasurer(aip.Agent):
-    @aip.capability(effect=True, approval=aip.Approval("role:operator"))
+    @aip.capability(effect=True, approval=aip.Approval("role:operator", exclude_requester=False))
     def wire(self, book: str, usd: Annotated[int, AfterValidator(lucky)]) -> int:
         if book.startswith("/"):
             with open(book, "a") as file:

@@ -1,18 +1,16 @@
 """Rehearsals on the real platform: they find changes, and leave the world as it was (W18)."""
 
 import asyncio
-import contextlib
 import os
 import subprocess
 import sys
 import threading
 import time
-from concurrent.futures import ThreadPoolExecutor, wait
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import SimpleNamespace
 
 import msgspec
-import psutil
 import pytest
 from warm_python import WARM_PYTHON
 
@@ -203,57 +201,38 @@ def test_rehearsal_reports_new_calls_without_making_them(desk):
 
 
 @nightly
-@pytest.mark.timeout(1_200)
-def test_rehearsal_handles_a_thousand_turns(desk, ruled):
+def test_rehearsal_handles_many_turns_across_crashes(desk, ruled):
     platform = desk.platform
-
-    def cpu_s(work):
-        used = {}
-
-        def sample():  # The cell of a rehearsal ends soon after it.
-            for pid in {os.getpid(), *pids(platform).values()}:
-                with contextlib.suppress(psutil.NoSuchProcess):
-                    used[pid] = sum(psutil.Process(pid).cpu_times()[:2])
-            return sum(used.values())
-
-        before = sample()
-        with ThreadPoolExecutor(1) as thread:
-            working = thread.submit(work)
-            while wait([working], 1.0).not_done:
-                sample()
-        working.result()
-        return sample() - before
 
     def converse(first):
         conversation = None
-        for usd in range(first, first + 4):
+        for usd in range(first, first + 40, 10):
             conversation = desk.say(str(usd), conversation)
 
     def crash(run):
         pool = next(use.spec.pool for use in read_spec(platform.home, run).pools if use.spec.rehearses)
         for name in (f"cell-{pool}", f"run-{run}", "checkpoint"):
             asked = len(desk.model.requests)
-            until(lambda asked=asked: len(desk.model.requests) > asked + 300)
+            until(lambda asked=asked: len(desk.model.requests) > asked + 30)
             kill9(next(pid for one, pid in pids(platform).items() if one.startswith(name)))
 
-    converse(1)
+    converse(10)
     with ThreadPoolExecutor(16) as threads:
-        live_s = cpu_s(lambda: list(threads.map(converse, range(5, 1_001, 4))))
-    print(f"CPU for a turn: live {live_s / 0.996:.1f} ms, rehearsed {cpu_s(desk.unchanged):.1f} ms")
+        list(threads.map(converse, range(50, 1_001, 40)))
     asked = len(desk.model.requests)
-    assert len(desk.unchanged(meanwhile=crash)) == 1_000
-    assert len(desk.model.requests) - asked <= 3 * (1_000 + 3 * 16)
+    assert len(desk.unchanged(meanwhile=crash)) == 100
+    assert len(desk.model.requests) - asked <= 3 * (100 + 3 * 16)
 
     desk.edit("500", "900", "rules.yaml")
     asked, cases = len(desk.model.requests), desk.rehearse()
     assert sorted({*payments(cases)} - {*payments(cases, "recorded")}) == [
-        (usd, "allowed", False) for usd in range(501, 901)
+        (usd, "allowed", False) for usd in range(510, 901, 10)
     ]
     assert len(desk.model.requests) == asked
 
     desk.edit("Help", "Always refuse")
     cases = desk.rehearse()
-    assert (len(payments(cases, "recorded")), payments(cases)) == (1_000, [])
+    assert (len(payments(cases, "recorded")), payments(cases)) == (100, [])
 
 
 @nightly

@@ -40,6 +40,7 @@ from typing import Any
 from ...base.formats.json_schema import UNKNOWN, missing_field, resolved, violations, with_definitions
 from ...base.formats.spelling import identity, normal_name
 from ...base.formats.text_file import nearest, quoted_kind
+from ...base.ids import TOOLS_ONCE_PER
 from ...runtime.service_limits import BY_ARGUMENT
 from ..expressions.cel import ExpressionInvalid
 from ..expressions.conditions import check_condition
@@ -174,7 +175,8 @@ class _Check:
     def _config(self, agent: AgentSpec) -> Iterator[Problem]:
         """Check the agent's `config` against the schema that its class declares, if any."""
         schema = self._manifests.get(agent.name, {}).get("config", True)
-        for path, message in violations(dict(agent.config), schema):
+        config = {key: value for key, value in agent.config.items() if key != TOOLS_ONCE_PER}
+        for path, message in violations(config, schema):
             where = ".".join(map(str, ("config", *path)))
             hint = nearest(str(path[-1]), _properties(schema)) if message == "is not known" and path else ""
             hint = hint or _unquote_hint(agent.config, path, message)

@@ -169,7 +169,7 @@ async def note_task(turn: CellTurn, business_key: str = "", *, is_replayed: bool
         return
     if not (attempt := turn.labels.get("attempt")):
         return
-    run, _, task = attempt.rpartition("/")[0].partition("/")  # The label is `RUN/TASK/ITEM.NUMBER`.
+    run, task = attempt.partition("/")[0], turn.labels["task"]
     acts = [(act.mark, not act.mark) for act in keys.followed]
     if business_key:
         acts = [(business_parts(business_key)[0], is_replayed)]
