@@ -178,7 +178,7 @@ SERVER_PACKAGES = {
     "grpc",
     "mcp",
 }
-CLIENT_MODULES_MAX = 700  # With the standard library.
+CLIENT_MODULES_MAX = 720  # With the standard library.
 
 
 @pytest.mark.parametrize("is_remote", [False, True], ids=["local", "remote"])

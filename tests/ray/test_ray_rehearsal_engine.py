@@ -401,6 +401,7 @@ def test_rehearsal_covers_teams_knowledge_and_attachments(desk):
         "plan.yaml",
     )
     desk.edit("\nmodels:", "\nuntrusted: allow\nmodels:", "plan.yaml")
+    desk.edit("effect=True", "effect=True, may_repeat=True")
     desk.say("5", files=[File("note.txt", "a broken shade")])
     desk.platform.call(
         f"{desk.name}.clerk/any", "ask", {"prompt": "6", "files": [File("note.txt", "a broken foot")]}

@@ -167,6 +167,7 @@ def test_the_outside_ledger_stays_empty_for_each_pattern_of_the_adapters(desk, b
     desk.plan.with_name("nesting_kit.py").write_text((ADAPTERS / "nesting_kit.py").read_text())
     desk.edit(CLERK, PATTERNS.replace("BANK", bank.url))
     desk.edit("model: small", "model: small, serves: ['*']", "plan.yaml")
+    desk.edit("\nmodels:", "\nuntrusted: allow\nmodels:", "plan.yaml")
     serve(desk)
     programs = [generated(seed) for seed in range(len(KINDS))]
     for kind, rounds in programs:
