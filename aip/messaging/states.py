@@ -51,6 +51,7 @@ from ..runtime.guard.credential import is_local
 from ..runtime.guard.question import questions_in
 from ..runtime.new_message import Timer
 from ..runtime.planned_times import Dropped
+from ..runtime.settlement import Open
 from ..runtime.waits import LOGIN_FIELD, ApprovalWait, WaitRequest, approval_in
 from .addresses import unversioned
 from .event_ids import is_trigger
@@ -287,6 +288,19 @@ class MessageProgress(msgspec.Struct, frozen=True, array_like=True, gc=False):
     earlier: tuple[str, ...] = ()
     owed: tuple[float, ...] = ()
     dropped: Dropped | None = None
+
+
+def kind_of(progress: MessageProgress, is_dead_letter: bool = False) -> Open:
+    """Return the kind of thing that a message is to an ending (`runtime/settlement.py`)."""
+    if progress.state in ENDED:
+        return Open.DEAD_LETTER if is_dead_letter else Open.STRANDED if progress.dropped else Open.RESULT
+    if progress.before:
+        return Open.RESTORED
+    if any(wait.kind == "doubt" for wait in progress.waits):
+        return Open.DOUBT
+    if progress.state in (State.HELD, State.ASKING):
+        return Open.APPROVAL
+    return Open.TIMER if progress.state is State.SCHEDULED and not progress.is_stalled else Open.MESSAGE
 
 
 def unheld(progress: MessageProgress) -> MessageProgress:
