@@ -51,7 +51,7 @@ def repeated_effect(home: Home, run_id: str, retry: ev.RunRetried) -> MadeEffect
     starts = [start for start in starts if start.task in again]
     for effect in effects_of(home, run, starts):
         task, unit = run.tasks[effect["task"]], effect["unit"]
-        if run.retry_scope.is_undone(task):
+        if run.retry_scope.is_unit_undone(task, unit):
             continue
         phases = task.units.phases if task.units else bytearray()
         is_done = DONE in (phases if unit is None else phases[unit : unit + 1])
@@ -87,7 +87,11 @@ def skipped_effect(home: Home, run_id: str) -> tuple[MadeEffect | None, bool]:
     if not any(map(run.retry_scope.is_undone, run.order)):
         return None, False
     effects = list(effects_of(home, run, starts))
-    undone = [effect for effect in effects if run.retry_scope.is_undone(run.tasks[effect["task"]])]
+    undone = [
+        effect
+        for effect in effects
+        if run.retry_scope.is_unit_undone(run.tasks[effect["task"]], effect["unit"])
+    ]
     for effect in undone:
         task = run.tasks[effect["task"]]
         units = [start.unit for start in starts if start.task == task.name]

@@ -38,6 +38,7 @@ def retry_effects(home: Home, run_id: str, task: str, *, all: bool, fresh: bool)
         effect
         for effect in effects_of(home, run, [start for start in starts if start.task in again])
         if not (effect["task"] == task and effect["unit"] in finished)
+        and not run.retry_scope.is_unit_undone(run.tasks[effect["task"]], effect["unit"])
     ]
     why_not_kept = run.retry_scope.why_not_continued(task, only_failed) or next(
         _repeated_anyway(named, effects), ""

@@ -215,7 +215,7 @@ class OutputRule:
 
 @dataclass(frozen=True, slots=True)
 class Compensation:
-    """The call that undoes a task that has succeeded, if the run fails or is cancelled later. It may be called more than once."""
+    """The call that undoes a task's finished work, if the run fails or is cancelled. It may be called more than once."""
 
     agent: str | None
     capability: str
@@ -388,3 +388,34 @@ def why_not_across_runs(task: TaskSpec, key: str) -> tuple[str, str] | None:
         )
         return message, f"remove `{ACROSS_RUNS}` from the key, or `compensate` from the task"
     return None
+
+
+def reads_items(task: TaskSpec) -> bool:
+    """Return whether the task's compensation reads a value from which its `for_each` makes the items."""
+    if task.for_each is None or task.compensate is None:
+        return False
+    read, sources = _paths(task.compensate.arguments), _paths(task.for_each)
+    overlaps = any(path[: len(source)] == source[: len(path)] for path in read for source in sources)
+    return overlaps or task.for_each.source in task.compensate.arguments.source.values()
+
+
+def why_not_undone_by_item(task: TaskSpec) -> tuple[str, str] | None:
+    """Return (message, hint) if the task's compensation gets the list of all items, and not which of them have finished."""
+    if task.compensate is None or not reads_items(task):
+        return None
+    if any(path[:3] == ("tasks", task.name, "output") for path in _paths(task.compensate.arguments)):
+        return None
+    return (
+        f"the compensation of {task.name} reads the whole list of its `for_each`, so it would undo items that have not finished",
+        f"pass it `${{{{ tasks.{task.name}.outputs }}}}`, which has null for each unfinished item, and let it skip those",
+    )
+
+
+def _paths(template: Template) -> list[tuple[object, ...]]:
+    """Return the paths of the inputs and results that a template reads. `outputs` is another name for a task's `output`."""
+    paths = (reference.path for parsed in template.expressions for reference in parsed.references)
+    return [
+        (*path[:2], "output", *path[3:]) if path[0] == "tasks" and path[2] == "outputs" else path
+        for path in paths
+        if path[0] != "run"
+    ]

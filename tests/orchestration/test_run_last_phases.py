@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from run_kit import ONCE, PERMANENT, QUICK, TRANSIENT, World, closing, plan, task, undo
 
-from aip.errors import ErrorRecord
+from aip.errors import EffectInDoubt, ErrorRecord, to_record
 from aip.orchestration.expressions.expression import Template
 from aip.orchestration.machine import run_events as ev, run_messages as cmd, run_messages as inp
 from aip.orchestration.plan import OnExceeded, Plan
@@ -206,11 +206,90 @@ def test_map_task_is_compensated_once_with_all_outputs() -> None:
     assert [one.arguments for one in world.dispatched if one.task == "m.compensate"] == [{"ids": [0, 1]}]
 
 
-def test_a_half_failed_map_task_says_that_its_items_stay() -> None:
-    world = World(plan(task("m", for_each=[1, 2, 3], compensate=undo(), retry=ONCE)))
-    world.run_through(lambda one: PERMANENT if one.unit == 2 else one.unit)
-    assert "m.compensate" not in started(world)
-    assert "does not undo the items that succeeded (2 of 3)" in world.finish.error.hint
+def batch(with_: Any = None, **fields: Any) -> Plan:
+    with_ = with_ or {"ids": "${{ tasks.m.outputs }}"}
+    mapped = task("m", for_each=["a", "b", "c", "d"], compensate=undo(with_), retry=ONCE, **fields)
+    return plan(mapped, concurrency=1)
+
+
+def third_fails(one: cmd.Dispatch) -> Any:
+    return PERMANENT if (one.task, one.unit) == ("m", 2) else one.unit
+
+
+def undone_with(world: World) -> list[Any]:
+    return [one.arguments for one in world.dispatched if one.task == "m.compensate"]
+
+
+def test_a_failed_map_task_undoes_its_finished_items() -> None:
+    world = World(batch())
+    world.run_through(third_fails)
+    assert undone_with(world) == [{"ids": [0, 1, None, None]}]
+    assert (world.state, "not_undone" in world.finish.error.details) == ("failed", False)
+
+
+def test_a_cancelled_map_task_undoes_an_item_that_finishes_in_time() -> None:
+    world = World(batch())
+    world.tell(inp.Cancel("ada"))
+    world.succeed("m", "receipt")
+    world.run_through()
+    assert (undone_with(world), world.state) == ([{"ids": ["receipt", None, None, None]}], "cancelled")
+
+
+def test_a_map_task_without_a_finished_item_is_not_undone() -> None:
+    world = World(batch())
+    world.run_through(fails("m"))
+    assert started(world) == ["m"]
+
+
+def test_other_compensations_see_no_output_of_a_failed_map_task() -> None:
+    first = task("a", compensate=undo({"ids": "${{ tasks.m.outputs }}"}))
+    world = World(plan(first, task("m", "a", for_each=[1, 2, 3], compensate=undo(), retry=ONCE)))
+    world.run_through(third_fails)
+    undoing = [(one.task, one.arguments) for one in world.dispatched[-2:]]
+    assert undoing == [("m.compensate", {}), ("a.compensate", {"ids": None})]
+
+
+@pytest.mark.parametrize(
+    ("with_", "result"),
+    [
+        ({"all": ["a", "b", "c", "d"]}, 1),
+        ({"all": ["a", "b", "c", "d"], "ids": "${{ tasks.m.output }}"}, None),
+    ],
+)
+def test_a_compensation_that_cannot_tell_the_finished_items_is_left_to_a_person(with_, result) -> None:
+    world = World(batch(with_))
+    world.run_through(lambda one: PERMANENT if one.unit == 2 else result)
+    assert (undone_with(world), world.finish.error.details["not_undone"]) == ([], ["m"])
+
+
+@pytest.mark.parametrize("own_key", [None, Template("${{ item }}")])
+@pytest.mark.parametrize(
+    "retry", [inp.RetryFrom("m", "ada", only_failed=True), inp.ResumeChild("run/r", "2", {})]
+)
+def test_a_retry_runs_undone_items_under_new_keys(retry, own_key) -> None:
+    world = World(batch(idempotency_key=own_key))
+    world.run_through(third_fails)
+    before = {one.idempotency_key for one in world.dispatched}
+    del world.dispatched[:]
+    world.tell(retry)
+    world.run_through(third_fails)
+    assert started(world) == ["m", "m", "m", "m.compensate"]
+    assert before.isdisjoint(one.idempotency_key for one in world.dispatched)
+
+
+@pytest.mark.parametrize("name", ["b.compensate", "last"])
+def test_work_in_doubt_at_the_end_of_a_run_waits_for_its_verdict(name) -> None:
+    tasks = task("a", compensate=undo()), task("b", "a", compensate=undo()), task("c", "b", retry=ONCE)
+    world = World(plan(*tasks, closing=(closing("last", retry=ONCE),)))
+    for done in ("a", "b", "c", "b.compensate", "a.compensate", "last"):
+        if done == name:
+            world.fail(name, to_record(EffectInDoubt("unknown", doubt="e-1")))
+            world.crash()
+            assert (world.open, world.states()[f"{name}.doubt-1"]) == ({}, "waiting")
+            world.tell(inp.Resolved("e-1"))
+            assert world.dispatched[-1].idempotency_key == world.dispatched[-2].idempotency_key
+        world.fail(done, PERMANENT) if done == "c" else world.succeed(done)
+    assert (world.state, "not_undone" in world.finish.error.details) == ("failed", False)
 
 
 def test_retry_reruns_compensated_tasks() -> None:

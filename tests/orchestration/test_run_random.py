@@ -160,7 +160,10 @@ class Watch:
                     assert (name, generation[name], item) not in tallied, "counted twice"
                     tallied[name, generation[name], item] = tally.decision is not None
                 case ev.TaskEnded(task=name, state=state):
-                    if state is TaskState.SUCCEEDED and self.specs[name].role is Role.WORK:
+                    spec, now = self.specs[name], (name, generation[name])
+                    done = [key for key in tallied if tallied[key]] if spec.vote else finished
+                    has_items = spec.for_each is not None and any(key[:2] == now for key in done)
+                    if (state is TaskState.SUCCEEDED or has_items) and spec.role is Role.WORK:
                         succeeded.append(name)
                     if self.specs[name].vote is not None and state is TaskState.SUCCEEDED:
                         self._check_decided(

@@ -77,13 +77,16 @@ class TooManyGates(Refused):
 def needed_of_people(run: Run, attempt: Attempt, error: ErrorRecord) -> dict[str, AnyWait]:
     """Return the approval requests and questions in `error` that block the attempt, keyed by the task name of their gate.
 
-    The result is empty if the attempt has simply failed. Compensation and `finally` tasks never wait for a person, but a task
-    that cleans up cancelled work may. If there are too many requests, or they are too large, some are left for a later attempt.
+    The result is empty if the attempt has simply failed. Compensation and `finally` tasks wait only for the verdict on an
+    effect in doubt, while a task that cleans up cancelled work may ask for anything. If there are too many requests, or they are
+    too large, some are left for a later attempt.
+
     Raises `TooManyGates` if this work has already asked people `APPROVALS_MAX` times.
     """
-    may_wait = run.phase is Role.WORK or attempt.task.cleans is not None
-    if run.ending is not None or not may_wait or attempt.task.is_lost:
+    if run.ending is not None or attempt.task.is_lost:
         return {}
+    may_ask = run.phase is Role.WORK or attempt.task.cleans is not None
+    requests = (wait for wait in waits_in(error, run.id) if may_ask or isinstance(wait, DoubtWait))
     needed, limit = dict[str, AnyWait](), ""
     gates = (run.order[number] for number in run.unit_gates.get((attempt.task.number, attempt.unit), ()))
     # A gate is skipped, and no longer counts, once a person has retried its task.
@@ -93,7 +96,7 @@ def needed_of_people(run: Run, attempt: Attempt, error: ErrorRecord) -> dict[str
     last_gates = {(asked.digest, asked.approvers): gate for gate, asked in before}
     waiting = [asked for gate, asked in before if not gate.state.terminal]
     count, new = sum(not isinstance(asked, ExternalEventWait) for _, asked in before), 0
-    for request in filter(_can_be_asked, waits_in(error, run.id)):
+    for request in filter(_can_be_asked, requests):
         gate, is_for_person = (
             last_gates.get((request.digest, request.approvers)),
             not isinstance(request, ExternalEventWait),

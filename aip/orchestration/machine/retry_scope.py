@@ -34,10 +34,9 @@ class RetryScope(NamedTuple):
 
         These tasks keep their recorded steps, unless the retry sets `fresh`.
         """
-        again = self.again_from(name)
-        return tuple(
-            task.name for task in again if task.error and task.error.code == DIVERGED and not task.spec.plan
-        )
+        undone = self.undone()
+        again = (task for task in self.again_from(name) if not task.spec.plan and task not in undone)
+        return tuple(task.name for task in again if task.error and task.error.code == DIVERGED)
 
     def why_not_continued(self, name: str, only_failed: bool) -> str:
         """Return why a retry of the task `name` cannot keep its idempotency keys and its completed steps, or "" if it can."""
@@ -54,6 +53,17 @@ class RetryScope(NamedTuple):
         """Return whether the task's compensation has succeeded."""
         undo = self.tasks.get(task.name + COMPENSATION_SUFFIX)
         return undo is not None and undo.state is TaskState.SUCCEEDED
+
+    def is_unit_undone(self, task: TaskRun, unit: int | None) -> bool:
+        """Return whether a compensation has undone what a unit of the task has done. None stands for any of its units.
+
+        The compensation of a `for_each` leaves out the unfinished items, whatever they have done before they stopped.
+        """
+        if not self.is_undone(task):
+            return False
+        if unit is not None:
+            return task.is_finished(unit)
+        return task.units is not None and all(map(task.is_finished, range(task.units.count)))
 
     def undone(self) -> list[TaskRun]:
         return [

@@ -62,9 +62,10 @@ A plan without tasks is a service. Its run is in the state SERVING from the firs
 kill order can end it. While it serves, `update` can switch it to another plan.
 
 The end of a run. The main work is over once all tasks under `tasks:` have ended. If that work has failed or was cancelled, the
-succeeded tasks are undone by their `compensate` calls. These compensations run one at a time, the latest task first, each with
-its retries. A failed compensation is recorded, and the others continue. Then the tasks of `finally` run, whatever happened
-before. A killed run has neither compensations nor `finally`.
+succeeded tasks, and the finished items of the others, are undone by their `compensate` calls. These compensations run one at a
+time, the latest task first, each with its retries. A failed compensation is recorded, and the others continue. One whose effect
+is in doubt waits for the verdict. Then the tasks of `finally` run, whatever happened before. A killed run has neither
+compensations nor `finally`.
 
 A cancelled or killed run ends as CANCELLED or KILLED. Otherwise, if a task failed, the run ends as FAILED with the first such
 error. Otherwise, if a task was cancelled, the run ends as CANCELLED. In all other cases it ends as SUCCEEDED, the only state
@@ -306,10 +307,10 @@ class RunMachine:
     def files(self) -> dict[str, str]:
         """Return the files in the tasks' results (`output.files`). If names collide, the task that succeeded last wins."""
         files: dict[str, str] = {}
-        for number in self.run.successes:
+        for number in self.run.ended_tasks:
             task = self.run.order[number]
             rule = task.spec.output
-            if rule is not None and rule.files and not task.expired:
+            if rule is not None and rule.files and task.state is TaskState.SUCCEEDED and not task.expired:
                 for result in self._step.scopes.results(task):
                     files |= {} if result is None else result[rule.files]
         return files
@@ -762,11 +763,7 @@ class RunMachine:
                 self._count_votes(task, item)
         if task.units is not None and not task.units.running:
             if task.is_lost:
-                error, done = task.first_error, task.units.done
-                if error and done and task.spec.compensate and task.votes is None:
-                    left = f"`compensate` does not undo the items that succeeded ({done:,} of {task.units.count:,})"
-                    error = msgspec.structs.replace(error, hint="; ".join(filter(None, [left, error.hint])))
-                self._step.end(task, TaskState.FAILED, error)
+                self._step.end(task, TaskState.FAILED, task.first_error)
             elif task.units.ended:
                 self._step.end(task, TaskState.SUCCEEDED)
             elif self.run.ending:

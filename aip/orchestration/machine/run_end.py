@@ -6,11 +6,13 @@ from typing import Any
 
 from ...errors import AIPError, BudgetExceeded, ErrorRecord, to_record
 from ...runtime import codec
+from ...runtime.settlement import Ending, Fate, Open, settle
 from ..artifact import ArtifactRef
 from ..budget import task_of
 from ..plan import OnExceeded, Role
 from . import run_events as ev, run_messages as msg
 from .run_lifecycle import RunState
+from .run_state import Run
 from .run_step import RunStep
 
 CANCEL_GRACE_S = 10.0  # Long enough for agents to clean up, short enough for a person to wait.
@@ -71,7 +73,7 @@ def end_phase(step: RunStep) -> None:
             except AIPError as failed:
                 # A run whose outputs cannot be evaluated has failed, and is compensated like any other failed run.
                 state, error = RunState.FAILED, to_record(failed)
-        undo = [] if state is RunState.SUCCEEDED else run.to_compensate()
+        undo = [] if state is RunState.SUCCEEDED else _to_compensate(run, state)
         if undo or clean_ups or step.has_messages:
             step.emit(ev.CompensationBegan(step.now_s, undo, state, error, clean_ups, step.has_messages))
             step.has_messages = False
@@ -83,6 +85,17 @@ def end_phase(step: RunStep) -> None:
         _begin_closing(step, *run.verdict)
     else:
         _finish(step)
+
+
+def _to_compensate(run: Run, state: RunState) -> list[str]:
+    """Return the tasks whose finished work is undone when the run ends in `state`, the latest first."""
+    tasks = (run.order[number] for number in reversed(run.ended_tasks))
+    settled = settle(
+        Ending.CANCELLATION if state is RunState.CANCELLED else Ending.FAILURE,
+        (task for task in tasks if task.spec.compensate is not None),
+        lambda task: Open.FINISHED_ITEM if task.has_finished_work else Open.UNFINISHED_ITEM,
+    )
+    return [task.name for task in settled[Fate.COMPENSATE]]
 
 
 def _clean_ups(step: RunStep) -> tuple[tuple[str, int], ...]:

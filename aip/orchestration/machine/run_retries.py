@@ -6,7 +6,7 @@
     FollowChild   a child that a person has retried        the task that has failed for that child
 
 The tasks that depend on these run again too, and so do the tasks that a compensation has undone. After `ResumeChild` and
-`FollowChild`, a task that has not succeeded keeps its idempotency keys, so it repeats no effect.
+`FollowChild`, a task that has neither succeeded nor been undone keeps its idempotency keys, so it repeats no effect.
 """
 
 from __future__ import annotations
@@ -68,7 +68,8 @@ def going_on(
     run: Run, tasks: Sequence[str], by: str, now_s: float, *, follows: bool = False
 ) -> ev.RunRetried:
     """Return the event with which the run goes on from `tasks`, with the keys of all work that has not succeeded."""
-    again = run.retry_scope.again_from(*tasks)
+    undone = run.retry_scope.undone()
+    again = (task for task in run.retry_scope.again_from(*tasks) if task not in undone)
     continued = tuple(
         task.name for task in again if task.state is not TaskState.SUCCEEDED and task.spec.gate is None
     )

@@ -112,7 +112,8 @@ class Run:
         self.phase = Role.WORK
         # The state and error that the plan's main tasks ended with, before any compensation or `finally`; None until then.
         self.verdict: tuple[RunState, ErrorRecord | None] | None = None
-        self.successes: list[int] = []  # Numbers of tasks, in the order in which they succeeded.
+        self.verdict_at_s: float | None = None
+        self.ended_tasks: list[int] = []  # Numbers of tasks, in the order in which they ended.
         self.generation = 1  # Each retry by a person begins a new generation.
         self.lease_last = 0
         self.in_flight: dict[int, Attempt] = {}  # The attempts in flight, by lease.
@@ -206,11 +207,6 @@ class Run:
         if error is None or not left:
             return error
         return msgspec.structs.replace(error, details={**error.details, "not_undone": left})
-
-    def to_compensate(self) -> list[str]:
-        """Return the succeeded tasks that have a compensation, the latest first."""
-        tasks = [self.order[number] for number in reversed(self.successes)]
-        return [task.name for task in tasks if task.spec.compensate is not None]
 
     def open_clean_ups(self) -> list[TaskRun]:
         if self.phase is not Role.UNDO:
@@ -351,7 +347,7 @@ class Run:
         if self.open_count or self.in_flight:
             self._corrupt(f"phase {phase} began before the work had ended", event)
         self.phase = phase
-        self.verdict = (event.state, event.error)
+        self.verdict, self.verdict_at_s = (event.state, event.error), self.verdict_at_s or event.at_s
         self.ending = None
 
     def _run_finished(self, event: ev.RunFinished) -> None:
@@ -457,7 +453,7 @@ class Run:
             task.generation -= task.name in continued
         for task in [other for other in again if other.adder is not None and other.adder.number in numbers]:
             self._withdraw(task)
-        self.successes = [number for number in self.successes if number not in numbers]
+        self.ended_tasks = [number for number in self.ended_tasks if number not in numbers]
         for task in again:
             task.count_needs()
         self.ending = None
@@ -487,7 +483,7 @@ class Run:
             del self.tasks[task.name]
             self._reset(task)
             self.open_count -= 1
-        self.phase, self.verdict = Role.WORK, None
+        self.phase, self.verdict, self.verdict_at_s = Role.WORK, None, None
 
     def _reset(self, task: TaskRun) -> None:
         """Remove the task from all of the run's counters, as if it had not started."""
@@ -676,8 +672,8 @@ class Run:
         task.finished_at_s = event.at_s
         self.open_count -= 1
         self._close_gate(task)
-        if state is TaskState.SUCCEEDED and task.spec.role is Role.WORK:
-            self.successes.append(task.number)
+        if task.spec.role is Role.WORK:
+            self.ended_tasks.append(task.number)
         for dependant in task.dependants:
             dependant.need_ended(state)
         self._settle(task)

@@ -12,7 +12,7 @@ vote has one per item and voter.
     DELAYED             ACTIVE, FAILED
     DONE, FAILED        final until a person retries the task; an `only_failed` retry keeps the finished units
 
-Besides the plan's tasks, a run has generated tasks. They collect bids (`assign: {mode: market}`), undo a succeeded task, clean
+Besides the plan's tasks, a run has generated tasks. They collect bids (`assign: {mode: market}`), undo finished work, clean
 up an interrupted unit, or ask for an approval. They are executed like any other task, with attempts and retries. A generated
 task is named after the task that it serves, plus a suffix such as `.approval`. Names in a plan cannot contain a dot, so the
 names never collide.
@@ -360,6 +360,21 @@ class TaskRun:
                 item * votes.voters + voter for item in votes.decided_items() for voter in range(votes.voters)
             ]
         return kept if len(kept) < units.count else []
+
+    def is_finished(self, unit: int) -> bool:
+        """Return whether the item to which `unit` belongs has its result. That of a vote is the decision."""
+        if self.units is None or unit >= self.units.count:
+            return False
+        if self.votes is None:
+            return self.units.phases[unit] == DONE
+        tally = self.votes.tallies[unit // self.votes.voters]
+        return tally is not None and tally.decision is not None
+
+    @property
+    def has_finished_work(self) -> bool:
+        """Whether the task has succeeded, or some of its items have."""
+        items = self.votes.decided if self.votes else self.units.done if self.units else 0
+        return self.state is TaskState.SUCCEEDED or (self.spec.for_each is not None and items > 0)
 
     # Units and votes
 

@@ -12,6 +12,8 @@ recorded values only, so it has the same content after a crash.
     succeeded                    a gate             the person's decision
     failed, skipped, cancelled   any                null
 
+A failed or cancelled `for_each` shows its list to its own compensation only, with null for each item that has not finished.
+
 The agent of the task NAME may add tasks to the run. `tasks.NAME.added` maps their names to their `output` and `status`, once
 they have ended. Dependants of NAME also wait for the added tasks, and so see all of them.
 
@@ -37,11 +39,11 @@ from ...storage.settings import Limits
 from .. import vote
 from ..artifact import ArtifactRef
 from ..expressions.expression import EFFORT, Template
-from ..plan import OutputRule, Role, Vote, why_not_across_runs
+from ..plan import OutputRule, Role, Vote, reads_items, why_not_across_runs, why_not_undone_by_item
 from .run_events import Value
 from .run_lifecycle import TaskState
 from .run_state import Run
-from .run_tasks import TaskRun
+from .run_tasks import COMPENSATION_SUFFIX, TaskRun
 
 # The maximum length of an idempotency key. Receivers store these keys to recognise repeats, so they must be short.
 IDEMPOTENCY_KEY_CHARS_MAX = 512
@@ -104,7 +106,10 @@ class Scopes:
                 base = self._scope({need.name: self._seen(need) for need in task.needs if need.name in names})
             # `compensate` and `finally` tasks start after all ordinary tasks have ended, so they can read any task.
             else:
-                base = self._scope({name: self._seen(self._run.tasks[name]) for name in sorted(names)})
+                tasks, undone = self._run.tasks, task.name.removesuffix(COMPENSATION_SUFFIX)
+                if undone != task.name and tasks[undone].state is not TaskState.SUCCEEDED:
+                    self._refuse_undoing_all(tasks[undone])
+                base = self._scope({name: self._seen(tasks[name], name == undone) for name in sorted(names)})
                 assert self._run.verdict is not None
                 state, error = self._run.verdict
                 base["run"] |= {
@@ -113,6 +118,22 @@ class Scopes:
                 }
             self._bases[task.number] = base
         return base
+
+    def _refuse_undoing_all(self, task: TaskRun) -> None:
+        """Raise `InvalidPayload` if the compensation of a half-finished task could not tell which items to undo.
+
+        The check of a plan refuses most such compensations, but a run keeps the plan that an earlier release has accepted.
+        """
+        reason, spec = why_not_undone_by_item(task.spec), task.spec
+        if reason is None and reads_items(spec):
+            outputs = enumerate(self.output(task, is_for_undoing=True))
+            if any(output is None and task.is_finished(item * spec.voter_count) for item, output in outputs):
+                reason = (
+                    f"a finished item of {task.name} has returned null, so its compensation would take it for unfinished",
+                    f"undo the finished items by hand, and let {spec.capability} return a result",
+                )
+        if reason is not None:
+            raise InvalidPayload(reason[0], hint=reason[1], position=str(spec.position))
 
     def unit(self, task: TaskRun, unit: int, attempt: int) -> dict[str, Any]:
         """Return the expression variables for an attempt.
@@ -157,9 +178,9 @@ class Scopes:
         run = {"id": self._run.id, "plan": self._run.plan.name, "attempt": 1}
         return {"inputs": self._inputs, "run": run, "tasks": tasks}
 
-    def _seen(self, task: TaskRun) -> dict[str, Any]:
+    def _seen(self, task: TaskRun, is_for_undoing: bool = False) -> dict[str, Any]:
         """Return the value of `tasks.NAME` for this task."""
-        output = self.output(task)
+        output = self.output(task, is_for_undoing)
         seen = {"output": output, "status": str(task.state)}
         if task.spec.for_each is not None:
             seen["outputs"] = output
@@ -239,13 +260,13 @@ class Scopes:
         values = task.units.values[item * voters : (item + 1) * voters]
         return [None if value is None else codec.unmarked(self.open(value)) for value in values]
 
-    def output(self, task: TaskRun) -> Any:
+    def output(self, task: TaskRun, is_for_undoing: bool = False) -> Any:
         if task.expired:
             raise ResultExpired(
                 f"the result of {task.name} was deleted after its output.ttl",
                 hint=f"retry from {task.name}, and set a longer output.ttl",
             )
-        if task.state is not TaskState.SUCCEEDED:
+        if task.state is not TaskState.SUCCEEDED and not is_for_undoing:
             return None
         spec = task.spec
         if spec.gate is not None:
@@ -267,10 +288,11 @@ class Scopes:
         assert task.votes is not None
         decisions: list[dict[str, Any] | None] = []
         for item, tally in enumerate(task.votes.tallies):
-            assert tally is not None, f"task {task.name} has succeeded without a tally of item {item}"
             # An item's vote can be undecided although the task succeeded, if `allow_failures` tolerated that failure.
-            undecided = tally.decision is None
-            decisions.append(None if undecided else vote.output(tally, self.answers(task, item), rule))
+            if tally is None or tally.decision is None:
+                decisions.append(None)
+            else:
+                decisions.append(vote.output(tally, self.answers(task, item), rule))
         return decisions
 
     def plan_outputs(self) -> dict[str, Any]:

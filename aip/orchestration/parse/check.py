@@ -57,6 +57,7 @@ from ..plan import (
     TaskSpec,
     When,
     why_not_across_runs,
+    why_not_undone_by_item,
 )
 from .agents import ANY_TOOL, MODEL_AGENTS, TOOL_SERVER, servers_without_owner
 from .problem import PROBLEMS_MAX, Problem, quoted
@@ -302,6 +303,8 @@ class _Check:
         if how.agent is not None and manifest is not None:
             yield from self._call(call, how.agent, manifest["capabilities"])
         yield from self._references(how.arguments, f"{call.name}.with", how.position, None)
+        if reason := why_not_undone_by_item(task):
+            yield Problem.at("check.config", how.position, *reason)
 
     def _market(self, task: TaskSpec, market: Market) -> Iterator[Problem]:
         """Check that at least one agent can bid, and that every bidder can do the task."""

@@ -64,7 +64,7 @@ from .reader import (
 
 GATE_FIELDS = frozenset({"gate", "needs", "if", "when", "rates"})
 CALL_FIELDS = frozenset({"agent", "capability", "assign", "heartbeat", "may"})
-# The default timeout of compensations and `finally` tasks, so that a run always ends.
+# The default timeout of compensations and `finally` tasks, so that none of their attempts hangs.
 LAST_TIMEOUT_S = 300.0
 # The default time for a bid: long enough to assess the work, and short enough that a lost bidder causes little delay.
 BID_TIMEOUT_S = 5.0
@@ -684,7 +684,8 @@ COMPENSATE = map_of(
         "with": Key(
             _ARGUMENTS,
             "The capability gets these arguments. They are evaluated after all work has ended, so they may "
-            "refer to any task, to `run.state` and to `run.error`.",
+            "refer to any task, to `run.state` and to `run.error`. The task's own `outputs` have null for each "
+            "unfinished item.",
         ),
         "retry": Key(
             RETRY, "These settings replace those of `defaults.retry` for the call that undoes the task."
@@ -815,7 +816,7 @@ TASK = map_of(
         ),
         "compensate": Key(
             COMPENSATE,
-            "This call undoes the task if the run fails or is cancelled after the task has succeeded.",
+            "This call undoes the task if the run fails or is cancelled after the task, or one of its items, has succeeded.",
         ),
     },
     v.NOT_YET["task"],
