@@ -27,7 +27,7 @@ class Kind(IntEnum):
     KEYS_FILED = 8  # Idempotency keys of ended runs have moved to the run catalog.
     REMOVAL = 9
     REMOVED = 10  # The removal is complete.
-    TO_FORGET = 11  # Ended services and expired conversations whose agents' state is still to be deleted.
+    TO_FORGET = 11  # Expired conversations whose agents' state is still to be deleted.
     FORGOTTEN = 12
     CODE_REMOVED = 13  # Agent types and pools were removed.
     # Journals may have records of kind 14, which are ignored.

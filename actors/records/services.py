@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from aip.migrations.agent_keys import former_addresses
 from aip.migrations.stored_code import has_v1_code
-from aip.orchestration.machine.run_lifecycle import BY_KILL_ORDER
+from aip.orchestration.machine.run_lifecycle import BY_KILL_ORDER, ENDED
 from aip.orchestration.stored_runs import last_view
 from aip.runtime.addresses import Service
 from aip.storage.settings import Home
@@ -46,3 +46,11 @@ def rests_paused(home: Home, run: str) -> bool:
         and view["state"] == "paused"
         and view.get("moved_by") not in (BY_KILL_ORDER, "budget")
     )
+
+
+def rests_ended(home: Home, run: str) -> bool:
+    """Return whether the run had ended when it last left its process."""
+    try:
+        return (view := last_view(home, run)) is not None and view["state"] in ENDED
+    except ValueError:
+        return False  # The view is torn.

@@ -1,16 +1,34 @@
-"""Ends a service that has pending messages. Its agents keep running until the broker has delivered the clean-up calls."""
+"""Settles what a cancelled run or an ended service leaves outside its own journal.
+
+The broker withdraws its backlog and its timers (`broker/ended_services.py`). The run asks for that before it answers the
+cancellation, after each restart, and once more before it reports its end. Only that report frees a service's names, so no crash
+lets the next submission meet the backlog. A service's agents keep running until the broker has delivered the clean-up calls.
+
+A service's states wait for its next run, and so must their data labels, which are stored under the id of a run.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import time
 from collections.abc import Callable
 
-from aip.errors import AIPError
+from msgspec.structs import replace
+
+from aip.errors import AIPError, PlatformUnavailable
+from aip.governance.session_labels import SessionLabels
+from aip.orchestration.machine.run_lifecycle import RunState
+from aip.orchestration.machine.run_state import Run
+from aip.runtime.guard.sessions import kept_sessions
+from aip.runtime.journal.disk_space import with_room
+from aip.runtime.settlement import Ending, Fate, Open, fate
 from aip.storage import stores
 from aip.storage.settings import Home
 
 from ..clients.broker import BrokerClient
 from ..ipc.peers import Peers
+from ..records.pool import service_pool_name
 from ..records.run_spec import RunSpec
 
 # The timeout for requests to the broker. It is short, since a person is waiting for the cancellation.
@@ -36,6 +54,39 @@ async def has_open_messages(peers: Peers, home: Home, spec: RunSpec) -> bool:
             return await BrokerClient(peers).has_work_of(spec.run)
     except AIPError, TimeoutError:
         return True
+
+
+async def withdraw_backlog(peers: Peers, home: Home, spec: RunSpec, run: Run) -> None:
+    """Withdraw the backlog and the timers of a run that was cancelled, or of a service that ends in any way.
+
+    What compensations and `finally` tasks have sent stays. This waits for as long as the broker is away.
+    """
+    if not (run.has_ended or run.ending or run.verdict) or not stores.has_messages(home, spec.project):
+        return
+    state = run.state if run.has_ended else run.outcome()[0]
+    ending = Ending.CANCELLATION if state is RunState.CANCELLED or spec.serves else Ending.FAILURE
+    if fate(ending, Open.MESSAGE) is not Fate.WITHDRAW:
+        return
+    until_s, pause_s = run.verdict_at_s or run.finished_at_s or time.time(), LOOK_S
+    while True:
+        with contextlib.suppress(PlatformUnavailable):
+            await with_room(lambda: BrokerClient(peers).withdraw_work_of(spec.run, until_s))
+            return
+        await asyncio.sleep(pause_s)
+        pause_s = min(2 * pause_s, LOOK_S_MAX)
+
+
+def carry_labels(store: SessionLabels, spec: RunSpec, *, has_ended: bool) -> None:
+    """Give a service's new run the data labels of the states that it inherits, or keep them once it has ended."""
+    if not (spec.serves and store.count()):
+        return
+    own, kept = f"{spec.run}/", kept_sessions(service_pool_name(spec.project, spec.plan))
+    source, target = (own, kept) if has_ended else (kept, own)
+    named = ((fact.session.removeprefix(source), fact) for fact in store.since(0) if fact.session.startswith(source))
+    # The sessions of callers have a slash, and those of a module end with its process.
+    store.merge(
+        replace(fact, session=target + name) for name, fact in named if "/" not in name and not name.endswith(" module")
+    )
 
 
 async def end_messages(peers: Peers, run: str, since_s: float, tell: Callable[[str], None]) -> None:

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
+from ..base.ids import levels_below, served_parts
 from ..errors import AIPError, Cancelled, DeadlineExceeded, PlatformUnavailable, to_record
 from ..runtime.backoff import asked_in
 from ..runtime.journal.records import Record
@@ -260,11 +261,18 @@ class Delivery:
             self.write(approvals.expire(self._messages, id, first, now))
             if asked := first.approval:
                 self._note("approval.decided", id, {**views.audited(message, asked), "decision": "expired"})
-        elif message.timer and message.timer.repeats and message.run and self._has_ended(message.run):
+        elif self._ends_with_run(message) and self._has_ended(message.run):
             self.cancel(id)
         else:
             self.write(*timers.go_off(self._messages, id, now, self._rng))
         self.serve(message.line)
+
+    def _ends_with_run(self, message: Message) -> bool:
+        """Return whether a message is a timer that repeats or that a service has set, and so never fires after its run."""
+        if message.timer is None or not message.run:
+            return False
+        is_of_service = bool(served_parts(message.sender)[0]) and levels_below(message.sender) is None
+        return message.timer.repeats or (is_of_service and self._messages.is_set(message.id))
 
     def _send_owed(self, ids: Iterable[str]) -> None:
         """Let those of these timers that owe times send the next ones, if their earlier messages have ended."""

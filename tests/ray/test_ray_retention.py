@@ -48,7 +48,7 @@ def test_a_run_is_removed_on_request_and_its_key_is_free_only_then(
     assert list(platform.watch(again))[-1]["state"] == "succeeded"
 
 
-def test_a_service_cannot_be_removed_and_its_states_end_with_it(platform: Platform, tmp_path: Path) -> None:
+def test_a_service_cannot_be_removed_and_its_states_are_deleted_only_by_name(platform: Platform, tmp_path: Path) -> None:
     aip = CommandLine(platform.home)
     (tmp_path / "agents.py").write_text(AGENTS)
     (tmp_path / "plan.yaml").write_text(HEAD % "diaries")
@@ -58,4 +58,9 @@ def test_a_service_cannot_be_removed_and_its_states_end_with_it(platform: Platfo
     aip("run", "rm", run, code=2)
     assert platform.call("diaries.diary/ada", "note", {"text": "private"})
     platform.cancel(run)
-    until(lambda: aip.entries(run, "run.agents_forgotten"))
+    aip("agents", "forget", "diaries", code=2)
+    again = platform.submit(tmp_path / "plan.yaml", {})
+    assert len(platform.call("diaries.diary/ada", "note", {"text": "private"})) == 3
+    platform.cancel(again)
+    aip("agents", "forget", "diaries", "--yes")
+    assert aip.entries("diaries", "service.forgotten")

@@ -56,6 +56,9 @@ def cancel(address: RunAddress, reason: str) -> None:
     Durable work that has started runs its `finally` blocks first, followed by the plan's compensations and `finally` tasks.
     Meanwhile the run is `compensating`, and `aip run show` prints what it is waiting for. `aip kill run/RUN` ends a run without
     any of this.
+
+    The backlog and the timers of the run are withdrawn before this command returns. A service's states stay, and return with
+    its next submission; `aip agents forget` deletes them.
     """
 
     def action(platform: PlatformAPI, run_id: str) -> str:

@@ -10,7 +10,8 @@
     work caused by any of the above             the session of its cause, through any number of agents (`Envelope.conversation`)
 
 Some data labels are stored for a service's whole run, and apply to all conversations of the service. An example is a label that
-a shared agent got at its start. If a session's name begins with a run's id, the session ends with that run.
+a shared agent got at its start. If a session's name begins with a run's id, the session ends with that run. The labels of
+a service's states go on to its next run, as the states do (`actors/runs/service_end.py`).
 """
 
 from __future__ import annotations
@@ -95,6 +96,11 @@ def state_session(agent: str) -> str:
     """Return the name under which the data labels of an agent's checkpointed state, such as a chat history, are stored."""
     run, _, name = agent.partition("/")[2].partition(".")
     return f"{run}/{name}" if RUN.match(run) else unversioned(agent)
+
+
+def kept_sessions(service: str) -> str:
+    """Return the prefix of the sessions that keep the labels of a service's states between its runs. `service` is its pool."""
+    return f"service:{service}/"
 
 
 def turn_mark(message: str) -> str:

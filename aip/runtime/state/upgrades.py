@@ -35,7 +35,7 @@ from .checkpoint_records import FinalRecord, ReturnRecord, SuccessionRecord, Tak
 from .effect_archive import EffectArchive
 from .passivated_agents import BEFORE, STATE
 from .shared_keys import KEYS_OF_PLANS
-from .version_routing import ALL, Succession, Watch
+from .version_routing import ALL, Succession, Watch, run_of
 
 # An upgrade becomes final this long after it has reached all agents. Their older states are kept until then.
 RETURN_S = 86_400.0
@@ -64,6 +64,8 @@ class Upgrades:
         effect since, or if an earlier upgrade is still in its canary phase.
         """
         versions = self._succession
+        if run_of(versions.in_charge(successor)) != run_of(successor):
+            return None  # A later run of the service has these agents now.
         upgrade = versions.upgrades.get(successor)
         is_successor = successor not in versions.successors and all(
             versions.in_charge(old) == successor for old in older

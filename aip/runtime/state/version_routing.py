@@ -8,6 +8,10 @@ all earlier versions directly, newest first. So returning to older code is an up
 The update of a service may give two agents of one type different successors. So in a service each agent of the plan has its own
 successor, by name (`TYPE/RUN.NAME`), and `TYPE/RUN` applies only to spawned agents.
 
+A service's agents outlast its run in the same way: those of its next run are their successors. Each run also succeeds a *role*
+for each of its agents, which names the service and no run. So the role leads to the last run that has had the agent, even if
+retention has removed that run since.
+
 An upgrade may begin as a canary, with a *share* of the agents. A hash of the agent's key decides, so the same agents go first
 in each upgrade, and an agent in the first 10 % is also in the first 50 %. All others stay with the previous version, whichever
 version a message names:
@@ -31,6 +35,11 @@ ALL = 100  # The share of a full upgrade, in percent.
 # The maximum number of versions that a message tries. An agent may be upgraded again while a message follows it, but rarely
 # this often.
 MOVES_MAX = 3
+
+
+def role(service: str, name: str) -> str:
+    """Return the name that stands for an agent of the service with the pool `service`, in all its runs."""
+    return f"{service}:{name}"
 
 
 def goes_first(key: str, share: int) -> bool:
@@ -65,8 +74,8 @@ class Succession:
     def __init__(
         self, successors: Mapping[str, str] | None = None, upgrades: Mapping[str, Upgrade] | None = None
     ) -> None:
-        # Maps each older `TYPE` or `TYPE/RUN` to the version that replaces it. Entries with the same successor are ordered
-        # newest first.
+        # Maps each older `TYPE`, `TYPE/RUN` or role to the version that replaces it. Entries with the same successor are
+        # ordered newest first.
         self.successors = dict(successors or {})
         self.upgrades = dict(upgrades or {})  # Keyed by successor.
         self._index()
@@ -104,26 +113,23 @@ class Succession:
 
     def forget(self, runs: Container[str]) -> None:
         """Drop the successor entries for the agents of these runs."""
-        gone = [old for old in self.successors if _key(old).partition(".")[0] in runs]
+        gone = [old for old, new in self.successors.items() if run_of(new) in runs]
         for old in gone:
             del self.successors[old]
         if gone:
             self._index()
 
     def _index(self) -> None:
-        self._predecessors = {
-            successor: tuple(old for old, new in self.successors.items() if new == successor)
-            for successor in self.successors.values()
-        }
+        self._predecessors: dict[str, list[str]] = {}
+        self._roles = {old: new for old, new in self.successors.items() if ":" in old}
+        versions = [(old, new) for old, new in self.successors.items() if old not in self._roles]
+        for old, new in versions:
+            self._predecessors.setdefault(new, []).append(old)
         # The ids of the runs in which each agent has its own upgrade, as in a service. Such an upgrade is stored under the
         # agent's name, `TYPE/RUN.NAME`.
-        self._by_name = {
-            of_run.partition(".")[0]
-            for successor in self._predecessors
-            if "." in (of_run := successor.partition("/")[2])
-        }
+        self._by_name = {run_of(name) for pair in versions for name in pair if "." in _key(name)}
         self.in_runs: dict[str, dict[str, None]] = {}  # The types that each type has replaced within a run.
-        for old, new in self.successors.items():
+        for old, new in versions:
             if "/" in new:
                 self.in_runs.setdefault(type_of(new), {})[type_of(old)] = None
         # Maps each previous version to the canary that runs beside it.
@@ -141,13 +147,23 @@ class Succession:
         """Return the types whose agents this successor takes over, newest first."""
         return self._predecessors.get(successor, ())
 
+    def of_service(self, service: str = "") -> set[str]:
+        """Return the versions of a service's agents in all its runs, or by default those of all services."""
+        newest = (new for name, new in self._roles.items() if service in ("", name.partition(":")[0]))
+        return {version for new in newest for version in (new, *self.older(new))}
+
+    def without_services(self, runs: Sequence[str]) -> list[str]:
+        """Return those of `runs` whose agents end with them."""
+        of_services = set(map(run_of, self.of_service()))
+        return [run for run in runs if run not in of_services]
+
     def in_charge(self, kind: str) -> str:
         """Return the version that runs the agents of this type, or that will run them all once its canary is promoted."""
         return self.successors.get(kind, kind)
 
     def successor(self, agent: str) -> str:
         """Return the address of this agent under the version that replaces it; "" if it is not replaced."""
-        if not self.successors:
+        if not self._predecessors:
             return ""
         current = self._lineage(agent)
         successor = self.successors.get(current, current)
@@ -158,7 +174,7 @@ class Succession:
 
     def predecessors(self, agent: str) -> Sequence[str]:
         """Return the addresses of this agent under the versions that it replaces, newest first."""
-        if not self.successors:
+        if not self._predecessors:
             return ()
         current = self._lineage(agent)
         older = self._predecessors.get(current, ())
@@ -173,5 +189,11 @@ def _key(agent: str) -> str:
     return agent.partition("/")[2]
 
 
+def run_of(version: str) -> str:
+    """Return RUN from `TYPE/RUN` or `TYPE/RUN.NAME`, and "" for a plain type."""
+    return _key(version).partition(".")[0]
+
+
 def _namesake(agent: str, other: str) -> str:
-    return f"{type_of(other)}/{_key(agent)}"
+    run, key = run_of(other), _key(agent)
+    return f"{type_of(other)}/{run}.{key.partition('.')[2]}" if run else f"{type_of(other)}/{key}"
