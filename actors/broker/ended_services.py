@@ -84,7 +84,9 @@ class EndedServices:
 
         # The newest come first, so that no queue advances to a message that is about to end.
         found = [entry for entry in messages.listed() if is_meant(*entry)]
-        for batch in batched(settle(Ending.CANCELLATION, found, _kind_of)[Fate.WITHDRAW], AT_ONCE, strict=False):
+        for batch in batched(
+            settle(Ending.CANCELLATION, found, _kind_of)[Fate.WITHDRAW], AT_ONCE, strict=False
+        ):
             for id in (message.id for message, _ in batch):
                 if id not in messages or not is_meant(*messages.get(id)):
                     continue
@@ -146,4 +148,6 @@ def _is_for(message: Message, spec: RunSpec) -> bool:
 
 
 def _is_public(address: str, spec: RunSpec) -> bool:
-    return bool(spec.serves) and type_of(address).partition("@")[2] == service_pool_name(spec.project, spec.plan)
+    return bool(spec.serves) and type_of(address).partition("@")[2] == service_pool_name(
+        spec.project, spec.plan
+    )

@@ -82,10 +82,16 @@ def carry_labels(store: SessionLabels, spec: RunSpec, *, has_ended: bool) -> Non
         return
     own, kept = f"{spec.run}/", kept_sessions(service_pool_name(spec.project, spec.plan))
     source, target = (own, kept) if has_ended else (kept, own)
-    named = ((fact.session.removeprefix(source), fact) for fact in store.since(0) if fact.session.startswith(source))
+    named = (
+        (fact.session.removeprefix(source), fact)
+        for fact in store.since(0)
+        if fact.session.startswith(source)
+    )
     # The sessions of callers have a slash, and those of a module end with its process.
     store.merge(
-        replace(fact, session=target + name) for name, fact in named if "/" not in name and not name.endswith(" module")
+        replace(fact, session=target + name)
+        for name, fact in named
+        if "/" not in name and not name.endswith(" module")
     )
 
 

@@ -45,7 +45,9 @@ class ServiceStates:
         only_clients("delete a service's states")
         pool, succession = service_pool_name(project, plan), self._table.succession
         if not (lineages := succession.of_service(pool)):
-            raise NotFound(f"no service {plan!r} has left states", hint="`aip run list` shows the plans' names")
+            raise NotFound(
+                f"no service {plan!r} has left states", hint="`aip run list` shows the plans' names"
+            )
         await self._refuse_if_running(pool, plan)
         groups = {lineage(f"{name}.") for name in lineages}
         count = sum(1 for _ in self._table.store.of_lineages(groups, STATE))
@@ -55,7 +57,9 @@ class ServiceStates:
         await self._shard.feed.record("service.forgotten", plan, detail)
         if succession.of_service(pool) != lineages:
             self._shard.feed.note("service.forgetting_void", plan, detail)
-            raise UsageError(f"nothing was deleted, since {plan} was submitted meanwhile", hint="cancel it first")
+            raise UsageError(
+                f"nothing was deleted, since {plan} was submitted meanwhile", hint="cancel it first"
+            )
         await self._forget(sorted({group.partition("/")[2] for group in groups}))
         await asyncio.to_thread(self._forget_labels, kept_sessions(pool))
         await self._purge()
@@ -63,7 +67,9 @@ class ServiceStates:
 
     async def _refuse_if_running(self, pool: str, plan: str) -> None:
         until = self._shard.clock() + LEAVES_WITHIN_S
-        while running := [service.run for service in (await self._members()).services if service.pool == pool]:
+        while running := [
+            service.run for service in (await self._members()).services if service.pool == pool
+        ]:
             if self._shard.clock() > until:
                 raise UsageError(
                     f"the states of {plan} cannot be deleted while the service runs",

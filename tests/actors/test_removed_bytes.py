@@ -112,6 +112,7 @@ def test_a_removed_service_leaves_no_byte(app: TestApplication, how: str) -> Non
     assert {"state/checkpoint-0", "state/steps"} <= files_with(home)
     platform.cancel(run, "the service is over")
     until(lambda: platform.run(run)["state"] == "cancelled")
+    typed(app, "agents", "forget", "shop", "--yes")
     if how == "run rm":
         typed(app, "run", "rm", run, "--yes")
     elif how == "gc":

@@ -147,3 +147,26 @@ def test_the_cell_of_replaced_code_ends_soon_after_its_last_agent() -> None:
     pool.reported(cell, 0, is_accepting=False)
     assert pool.resize(61.1 + REPLACED_IDLE_S, 4)
     assert not pool.wanted
+
+
+# Later runs of a service
+
+RUNS = RUN, "r-01mad4b0m391kak8ht", "r-01mad4c0m391kak8ht"
+
+
+def test_the_next_run_inherits_by_name_and_an_earlier_one_takes_nothing_back() -> None:
+    table, kinds = CheckpointTable(), (f"book@{OLD}", f"ledger@{NEW}", f"book@{OLD}")
+    first = updated(spec(RUN, a=f"draft@{OLD}"), spec(a=kinds[0]))
+    for run, kind, state in zip(RUNS, kinds, (b"x", b"xx", b"xxx"), strict=True):
+        succeed(table, first if run == RUN else spec(run, a=kind))
+        succeed(table, first)
+        table = CheckpointTable.restore(table.snapshot())
+        assert visit(table, f"{kind}/{served_key(run, 'a', 'ada')}", b"x") == state
+    assert table.succession.without_services([*RUNS, "r-other"]) == ["r-other"]
+
+
+def test_one_class_in_two_pools_keeps_its_spawned_agents_apart() -> None:
+    table = CheckpointTable()
+    succeed(table, spec(RUN, a=f"book@{OLD}", b=f"book@{NEW}"))
+    spawned = [f"book@{pool}/{RUN}.a:ada.1-1" for pool in (OLD, NEW)]
+    assert [visit(table, address, b"x") for address in spawned] == [b"x", b"x"]

@@ -9,8 +9,9 @@ import pytest
 from click.testing import CliRunner
 from test_embedded import until
 
-from aip.cli.main import aip as command_line
+from aip.actors.runs.run import ActiveRun
 from aip.cli.framework.session import Session
+from aip.cli.main import aip as command_line
 from aip.errors import PlanInvalid
 from aip.governance.session_labels import SessionLabels
 from aip.storage import stores
@@ -92,7 +93,9 @@ class Wallet(aip.Agent):
 
 def plan(name="shop", tasks=None, agent="wallet"):
     agents = {agent: {"use": "wallets:Wallet", **({} if tasks else {"message_limits": {"concurrency": 1}})}}
-    return {"apiVersion": "aip/v3", "kind": "Plan", "metadata": {"name": name}, "agents": agents} | ({"tasks": tasks} if tasks else {})
+    return {"apiVersion": "aip/v3", "kind": "Plan", "metadata": {"name": name}, "agents": agents} | (
+        {"tasks": tasks} if tasks else {}
+    )
 
 
 def task(capability, **more):
@@ -134,6 +137,9 @@ class Shop:
 
     def states(self, ids):
         return [self.platform.message(id)["state"] for id in ids]
+
+    def remove(self, run):
+        assert self.typed("run", "rm", run).exit_code == 0
 
     def typed(self, *words):
         return CliRunner().invoke(command_line, words, obj=Session(home=self.platform.home))
@@ -179,18 +185,20 @@ def test_a_cancellation_withdraws_backlog_and_timers_before_it_returns(shop):
     assert shop.ledger == [99, 19]
 
 
-def test_a_restart_completes_a_withdrawal(shop, monkeypatch):
-    async def never(*_, **__):
-        await asyncio.Event().wait()
-
-    ids, run = backlog(shop), shop.platform.runs()[0]["run"]
-    with monkeypatch.context() as broken:
-        broken.setattr("aip.actors.runs.run.withdraw_backlog", lambda *_: asyncio.sleep(0))
-        broken.setattr("aip.actors.runs.attempts.end_messages", never)
+def test_a_restart_completes_a_withdrawal_before_the_service_is_deployed_again(shop, monkeypatch):
+    shop.platform.pause(run := shop.platform.runs()[0]["run"])
+    ids = [shop.platform.send(f"shop.wallet/{claim}", {"claim": claim}, "pay") for claim in range(5)]
+    with monkeypatch.context() as cut_off:
+        cut_off.setattr("aip.actors.runs.run.has_open_messages", lambda *_: asyncio.sleep(0))
+        cut_off.setattr("aip.actors.runs.run.withdraw_backlog", lambda *_: asyncio.sleep(0))
+        stopped = []
+        cut_off.setattr(ActiveRun, "_keep_labels", lambda _: stopped.append(run) or asyncio.Event().wait())
         shop.platform.cancel(run)
-        assert "refused" not in shop.states(ids[1:10])
+        until(lambda: stopped)
+        assert "refused" not in shop.states(ids)
     shop.app.skip(1)
-    until(lambda: shop.states(ids) == ["refused"] * 12 + ["cancelled"])
+    shop.app.wait_for(shop.platform.send("shop.wallet/bob", {"claim": 99}, "pay"))
+    assert (shop.states(ids), shop.ledger) == (["refused"] * 5, [99])
 
 
 def test_a_cancelled_run_takes_back_what_it_has_sent_but_not_what_its_compensation_sends(shop):
@@ -198,7 +206,7 @@ def test_a_cancelled_run_takes_back_what_it_has_sent_but_not_what_its_compensati
     order = task("order", **{"with": {"to": "shop.wallet/bob"}})
     undo = {"capability": "order", "with": {"to": "shop.wallet/eve"}}
     run = shop.submit(name="job", tasks={"a": order | {"compensate": undo}, "b": task("hang", needs=["a"])})
-    until(lambda: shop.platform.run(run)["tasks"]["b"]["state"] == "running")
+    until(lambda: shop.platform.run(run)["tasks"].get("b", {}).get("state") == "running")
     ids = [row["message"] for row in shop.platform.messages()]
     shop.platform.cancel(run)
     assert Counter(shop.states(ids)) == {"refused": 2, "cancelled": 1}
@@ -216,13 +224,14 @@ def test_states_and_effects_return_with_each_submission_even_after_their_run_is_
     own, child = call("shop.wallet/ada", "addresses", {})
     assert (shop.add(500), shop.add(7, "shop.wallet/bob"), shop.add(3, child)) == (500, 7, 3)
     call("shop.wallet/ada", "charge", {"who": "ann"}, idempotency_key="invoice 1")
-    shop.platform.remove_run(shop.cancel())
+    shop.remove(shop.cancel())
     shop.submit()
     assert shop.add(1) == 501
     shop.cancel()
     shop.submit(agent="purse")
     assert shop.add(0, "shop.purse/ada") == 0
     shop.cancel()
+    shop.submit()
     shop.app.skip(1)
     assert (shop.add(1), shop.add(0, "shop.wallet/bob")) == (502, 7)
     stored = [call("shop.wallet/eve", "add_at", {"address": old, "amount": 0}) for old in (own, child)]
@@ -237,7 +246,7 @@ def test_the_labels_of_a_state_return_with_it(shop):
     with closing(SessionLabels(stores.LABELS.at(shop.platform.home))) as labels:
         labels.add(f"{run}/wallet:ada state", ("secret",), 0.0)
         shop.cancel()
-        shop.platform.remove_run(run)
+        shop.remove(run)
         run = shop.submit()
         assert (shop.add(0), labels.seen(f"{run}/wallet:ada state")) == (500, ("secret",))
 
@@ -246,13 +255,16 @@ def test_states_are_deleted_only_after_a_cancellation_and_a_confirmation(shop, m
     shop.add(500)
     with monkeypatch.context() as hasty:
         hasty.setattr("aip.actors.shard.service_states.LEAVES_WITHIN_S", 0.0)
-        assert "while the service runs" in str(shop.typed("agents", "forget", "shop", "--yes").exception)
+        assert "while the service runs" in shop.typed("agents", "forget", "shop", "--yes").output
     shop.cancel()
-    assert "confirmation is required" in str(shop.typed("agents", "forget", "shop").exception)
+    assert "confirmation is required" in shop.typed("agents", "forget", "shop").output
     assert json.loads(shop.typed("agents", "forget", "shop", "--dry-run", "-o", "json").stdout)["states"] == 1
     assert "1 state deleted" in shop.typed("agents", "forget", "shop", "--yes").output
-    assert "no service 'shop'" in str(shop.typed("agents", "forget", "shop", "--yes").exception)
-    assert shop.typed("audit", "query", "--kind", "service.forgotten", "-o", "json").stdout.count('"states"') == 1
+    assert "no service 'shop'" in shop.typed("agents", "forget", "shop", "--yes").output
+    assert (
+        shop.typed("audit", "query", "--kind", "service.forgotten", "-o", "json").stdout.count('"states"')
+        == 1
+    )
     shop.submit()
     assert shop.add(1) == 1
 

@@ -174,3 +174,15 @@ def test_moved_conversations_outlast_the_control_node_and_a_backup(office: Offic
     office.answer_all(held)
     assert not stores.PARTITIONS.at(office.home).exists()
     assert sorted(office.ledger.read_text().splitlines()) == sorted(f"held {one}" for one in PEOPLE)
+
+
+@pytest.mark.nightly
+@pytest.mark.timeout(600)
+def test_a_cancellation_withdraws_the_waiting_turns_of_every_partition(office: Office) -> None:
+    office.up(3)
+    held = office.hold_all()
+    with connect(office.home) as platform:
+        platform.cancel(platform.runs()[0]["run"])
+        assert [platform.message(turn["turn"])["state"] for turn in held.values()] == ["refused"] * len(
+            PEOPLE
+        )

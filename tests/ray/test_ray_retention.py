@@ -21,6 +21,10 @@ class Diary(aip.Agent):
     async def note(self, ctx: aip.Context, text: str) -> str:
         await ctx.checkpoint({"text": text})
         return text * 2_000
+
+    @aip.capability
+    async def restored(self, ctx: aip.Context) -> dict | None:
+        return ctx.restored
 """
 HEAD = "apiVersion: aip/v3\nkind: Plan\nmetadata: {name: %s}\nagents: {diary: {use: 'agents:Diary'}}\n"
 
@@ -48,7 +52,9 @@ def test_a_run_is_removed_on_request_and_its_key_is_free_only_then(
     assert list(platform.watch(again))[-1]["state"] == "succeeded"
 
 
-def test_a_service_cannot_be_removed_and_its_states_are_deleted_only_by_name(platform: Platform, tmp_path: Path) -> None:
+def test_a_service_cannot_be_removed_and_its_states_are_deleted_only_by_name(
+    platform: Platform, tmp_path: Path
+) -> None:
     aip = CommandLine(platform.home)
     (tmp_path / "agents.py").write_text(AGENTS)
     (tmp_path / "plan.yaml").write_text(HEAD % "diaries")
@@ -60,7 +66,6 @@ def test_a_service_cannot_be_removed_and_its_states_are_deleted_only_by_name(pla
     platform.cancel(run)
     aip("agents", "forget", "diaries", code=2)
     again = platform.submit(tmp_path / "plan.yaml", {})
-    assert len(platform.call("diaries.diary/ada", "note", {"text": "private"})) == 3
+    assert platform.call("diaries.diary/ada", "restored", {}) == {"text": "private"}
     platform.cancel(again)
-    aip("agents", "forget", "diaries", "--yes")
-    assert aip.entries("diaries", "service.forgotten")
+    assert aip.json("agents", "forget", "diaries", "--yes")["states"] == 1

@@ -66,6 +66,7 @@ class Upgrades:
         versions = self._succession
         if run_of(versions.in_charge(successor)) != run_of(successor):
             return None  # A later run of the service has these agents now.
+        older = [old for old in older if versions.may_pass_on(old, successor)]
         upgrade = versions.upgrades.get(successor)
         is_successor = successor not in versions.successors and all(
             versions.in_charge(old) == successor for old in older
@@ -291,7 +292,7 @@ class Upgrades:
         if among is None:
             # Without an upgrade, an agent is outdated only if its saves are ignored (`StoredAgent.forgets`). Such agents are
             # never paged out, so the search can skip those on disk.
-            among = self._agents.held(sleepers_too=bool(self._succession.successors))
+            among = self._agents.held(sleepers_too=self._succession.has_predecessors)
         for agent in among:
             if self._agents.forgets(agent) or self._succession.successor(agent) or self.predecessors(agent):
                 stored = self._agents.get(agent)

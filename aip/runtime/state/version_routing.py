@@ -28,7 +28,7 @@ from hashlib import blake2b
 
 import msgspec
 
-from ...base.ids import lineage, name_in_plan, type_of
+from ...base.ids import base_type, lineage, name_in_plan, type_of
 from .canary import Tally
 
 ALL = 100  # The share of a full upgrade, in percent.
@@ -127,7 +127,9 @@ class Succession:
             self._predecessors.setdefault(new, []).append(old)
         # The ids of the runs in which each agent has its own upgrade, as in a service. Such an upgrade is stored under the
         # agent's name, `TYPE/RUN.NAME`.
-        self._by_name = {run_of(name) for pair in versions for name in pair if "." in _key(name)}
+        self._by_name = {
+            run_of(name) for pair in self.successors.items() for name in pair if "." in _key(name)
+        }
         self.in_runs: dict[str, dict[str, None]] = {}  # The types that each type has replaced within a run.
         for old, new in versions:
             if "/" in new:
@@ -151,6 +153,21 @@ class Succession:
         """Return the versions of a service's agents in all its runs, or by default those of all services."""
         newest = (new for name, new in self._roles.items() if service in ("", name.partition(":")[0]))
         return {version for new in newest for version in (new, *self.older(new))}
+
+    def may_pass_on(self, older: str, successor: str) -> bool:
+        """Return whether `successor` may take over the agents of `older`, which only a role can forbid.
+
+        A role passes agents on from one run to a later one, and spawned agents only within their type. The rest is an update's.
+        """
+        if (last := self._roles.get(older)) is None or last == successor:
+            return True
+        return run_of(last) != run_of(successor) and (
+            "." in _key(last) or base_type(last) == base_type(successor)
+        )
+
+    @property
+    def has_predecessors(self) -> bool:
+        return bool(self._predecessors)
 
     def without_services(self, runs: Sequence[str]) -> list[str]:
         """Return those of `runs` whose agents end with them."""
