@@ -21,6 +21,7 @@ from aip.storage.settings.file import FILE
 # Each test has agents of its own, and each idle cell costs some percent of a core: with the usual minutes they would pile up.
 LIMITS = "limits: {idle_passivate_s: 15, idle_pool_s: 15}"
 _shared: list[Platform] = []  # The session's platform, once a test has needed it.
+_emptied: set[str] = set()
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -60,6 +61,18 @@ def _unpaid_examples() -> None:
         for name in "support.refund", "clerk.pay":
             with suppress(NotFound, UsageError):
                 platform.release_business_key(name, "A17")
+
+
+@pytest.fixture(autouse=True)
+def _empty_services() -> None:
+    """Delete the states of the services that earlier tests have cancelled, since the next plan of the same name gets them."""
+    for platform in filter(Platform.answers, _shared):
+        newest = {row["plan"]: row for row in reversed(platform.runs())}
+        for row in newest.values():
+            if row["state"] == "cancelled" and row["run"] not in _emptied:
+                _emptied.add(row["run"])
+                with suppress(NotFound, UsageError):
+                    platform.get(platform.shard.forget_service("", row["plan"], "user:tests"))
 
 
 @pytest.fixture
