@@ -194,7 +194,7 @@ class Succession:
         if not self._predecessors:
             return ()
         current = self._lineage(agent)
-        older = self._predecessors.get(current, ())
+        older = self.older(current)
         if canary := self._trials.get(current):
             older = (canary, *(old for old in self._predecessors[canary] if old != current))
         if not older or self.successor(agent):
