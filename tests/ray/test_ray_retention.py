@@ -23,8 +23,11 @@ class Diary(aip.Agent):
         return text * 2_000
 
     @aip.capability
-    async def restored(self, ctx: aip.Context) -> dict | None:
-        return ctx.restored
+    async def restored(self) -> dict | None:
+        return self.at_start
+
+    async def on_start(self, ctx: aip.Context) -> None:
+        self.at_start = ctx.restored
 """
 HEAD = "apiVersion: aip/v3\nkind: Plan\nmetadata: {name: %s}\nagents: {diary: {use: 'agents:Diary'}}\n"
 
