@@ -102,6 +102,7 @@ MERGED: Mapping[Request[..., Any], Merge] = {
     B.take_resolved: lambda *_: None,
     B.is_open: lambda parts, _: max(parts, key=(None, False, True).index),
     B.has_work_of: lambda parts, _: any(parts),
+    B.withdraw_work_of: lambda *_: None,
     B.end_work_of: lambda parts, _: {id: state for part in parts for id, state in part.items()},
     B.erase_messages: _sum,
     B.erase_conversations: _sum,

@@ -349,16 +349,20 @@ class BrokerClient(OnDemandClient):
 
     @idempotent
     async def has_work_of(self, run: str) -> bool:
-        """Return whether the service `run` has an unfinished clean-up, or an unfinished message that would need a clean-up.
+        """Return whether the service `run` has an unfinished clean-up, or an unfinished message that may come to need one.
 
         A clean-up is an extra message. It lets an agent tidy up after its durable work was cancelled.
         """
 
     @idempotent
+    async def withdraw_work_of(self, run: str, until_s: float) -> None:
+        """Durably end the backlog and the timers that an ending run has had until `until_s`."""
+
+    @idempotent
     async def end_work_of(self, run: str, since_s: float) -> dict[str, str]:
         """Cancel the unfinished durable work of the service `run`, which starts a clean-up message for each piece of work.
 
-        Messages that need no clean-up are left alone. Return `{message id: state}` for the clean-up messages that are
+        Its backlog until `since_s` is withdrawn too. Return `{message id: state}` for the clean-up messages that are
         unfinished, or have failed since `since_s`.
         """
 

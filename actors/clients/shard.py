@@ -136,6 +136,10 @@ class ShardClient(Client):
         """Durably let a service's agent go on with its own state or a twin's. Raises `NotFound` and `UsageError`."""
 
     @at_most_once
+    async def forget_service(self, project: str, plan: str, by: str, dry_run: bool = False) -> int:
+        """Durably delete the agents of an ended service, and return how many had a state. Raises `NotFound` and `UsageError`."""
+
+    @at_most_once
     async def begin(self, intents: list[Intent], /) -> list[Granted]:
         """Durably record the intent to perform effects.
 

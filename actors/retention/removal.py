@@ -1,4 +1,4 @@
-"""Removes ended runs and idle conversations, and forgets the agents of services that have ended.
+"""Removes ended runs and idle conversations. The states of a service outlast its runs.
 
 A removal has these steps:
 
@@ -303,42 +303,17 @@ class Remover:
         for run in runs:
             store.release(run)
 
-    # Deleting the agents of ended services and conversations
-
     async def forget_agents(self) -> None:
-        """Delete the stored agents of ended services and expired conversations.
-
-        A service is skipped while its agents are in memory or a message to them is pending.
-        """
+        """Delete the agents of expired conversations that were still in memory at their removal."""
         root = self._root
-        waiting = list(root.declarations.to_forget)
-        if not waiting:
+        if not (waiting := list(root.declarations.to_forget)):
             return
+        # An earlier release has also listed ended services. Their agents go with their runs.
         marks = [name for name in waiting if not name.startswith("r-")]
-        services = [name for name in waiting if name not in marks and not self._is_at_work(name)]
-        stopped = [run for run in services if not await root.has_agents(run)]
-        messages = await used_by_messages(root) if stopped else InUse()
-        pending = messages.runs | messages.recipients
-        free = [run for run in stopped if run not in pending and not self._is_at_work(run)]
-        runs = [run for run in free if await asyncio.to_thread(_is_over, root.home, run)]
-        held = (await root.shard.forget(runs, marks))["held"] if runs or marks else []
-        for run in runs:
-            root.note("run.agents_forgotten", run, {})
-        if done := [name for name in (*free, *marks) if name not in held]:
+        held = (await root.shard.forget(conversations=marks))["held"]
+        if done := [name for name in waiting if name not in held]:
             root.write(Kind.FORGOTTEN, msgspec.msgpack.encode(done))
             self.is_purge_due = True
-
-
-def _is_over(home: Home, run: str) -> bool:
-    """Return whether `run`, a service's run, has ended and each of its tasks has succeeded or was skipped.
-
-    After any other outcome, a person may still retry a `finally` task. That retry needs the stored state of the service's
-    agents.
-    """
-    view = end_of(home, run)
-    return view is not None and all(
-        task["state"] in ("succeeded", "skipped") for task in view["tasks"].values()
-    )
 
 
 def _empty(home: Home, run: str) -> None:

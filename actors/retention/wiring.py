@@ -7,8 +7,6 @@ import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
-import msgspec
-
 from aip.base.system.listing import run_ids
 from aip.base.system.private_file import write_private
 from aip.errors import AIPError, PlatformUnavailable
@@ -32,7 +30,7 @@ from ..clients.registry import RegistryClient
 from ..clients.rule_memory import RuleMemoryClient
 from ..clients.shard import ShardClient
 from ..ipc.request import handles
-from ..records.declarations import Declarations, Kind
+from ..records.declarations import Declarations
 from ..records.pool import Pool
 from .catalog import CatalogKeeper
 from .code import CodeRemover
@@ -40,8 +38,6 @@ from .removal import Remover, Root
 from .sweep import Sweeper
 
 LOOK_EVERY_S = 5.0
-# The delay between a service's end and deleting its agents, which have usually stopped by then.
-FORGET_AFTER_S = 1.0
 # The delay between startup and the first removal of expired data. Startup work goes first. But waiting the usual hour is too
 # long, since a platform on a laptop may stop sooner.
 FIRST_SWEEP_S = 60.0
@@ -92,17 +88,11 @@ class Retention:
         self.code = CodeRemover(root, self.keeper, self._has_cells, self._follow_declarations, process.site)
         self._sweeper = Sweeper(root, self.keeper, self.remover, self.code)
         self._may_remove = asyncio.Event()
-        self._has_work = asyncio.Event()
         self._swept_s: float | None = None
         # The last problem of each kind that was written to the audit log.
         self._problems: dict[str, str] = {}
         # No cell of a removed pool had this generation or a higher one.
         self.next_generation = 0
-
-    def service_ended(self, run: str) -> None:
-        """Schedule the deletion of the stored agents of the ended service `run`. They are deleted once they have stopped."""
-        self._root.write(Kind.TO_FORGET, msgspec.msgpack.encode([run]))
-        self._has_work.set()
 
     async def keep(self) -> None:
         await self._try("catalog", self.keeper.catch_up())
@@ -119,10 +109,7 @@ class Retention:
             if now >= (started_s + min(FIRST_SWEEP_S, every_s) if swept_s is None else swept_s + every_s):
                 await self._try("sweep", self._sweep())
                 self._swept_s = time.monotonic()
-            with suppress(TimeoutError):
-                await asyncio.wait_for(self._has_work.wait(), LOOK_EVERY_S)
-                self._has_work.clear()
-                await asyncio.sleep(FORGET_AFTER_S)
+            await asyncio.sleep(LOOK_EVERY_S)
 
     async def _sweep(self) -> None:
         problems = (await self._sweeper.sweep()).problems

@@ -367,8 +367,6 @@ class Runs:
         if state in ENDED and self.pools.served_by(run):
             await self.schedules.follow(run, has_ended=True)
         if run in self._active:
-            if state in ENDED and self.pools.served_by(run):
-                self.retention.service_ended(run)
             # A run that had failed earlier reports that again each time it is woken, such as to remove expired results.
             if failure and failure.since_s >= self._active[run].at:
                 self.write(Kind.RUN_FAILED, msgspec.msgpack.encode(failure))

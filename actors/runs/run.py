@@ -25,6 +25,7 @@ import msgspec
 
 from aip.base.formats.amounts import unit_name
 from aip.base.ids import PLAN_RULES, record_name
+from aip.base.shield import shield
 from aip.errors import AIPError, BudgetExceeded, UsageError, from_record
 from aip.governance.kill import ENDING, KillOrder
 from aip.governance.kill.check import refusal
@@ -75,6 +76,7 @@ from ..ipc.peers import NotOpen, Peers
 from ..ipc.request import handlers_of, handles
 from ..records.deployed_types import may_be_durable
 from ..records.run_spec import Addresses, RunSpec, folder, plans_of, read_spec, spec_version
+from ..records.services import rests_ended
 from .accounts import RunAccounts
 from .attempts import RunAttempts
 from .council_gates import CouncilGates
@@ -90,7 +92,7 @@ from .service import (
     refuse_begun_before,
     service_types,
 )
-from .service_end import has_open_messages
+from .service_end import carry_labels, has_open_messages, withdraw_backlog
 from .service_update import successions
 from .shared import Shared
 from .spending import SpendReporter
@@ -172,7 +174,7 @@ class ActiveRun:
         self.people = self._people_of(self.spec)
         self._open_cell()
         self._opened.callback(self.driver.close)
-        await self._succeed(self.spec)
+        await self._succeed(self.spec, has_ended=self._had_ended)
         if weighs_reputation(self.plan):
             await self._read_reputation()
         self.methods = handlers_of(self, self._attempts, self._family, self.accounts, self._council_gates)
@@ -185,6 +187,7 @@ class ActiveRun:
         self.spec = spec = read_spec(home, self.run)
         self.plan = plan_of(home, spec)
         hold_new_run(home, spec)
+        self._had_ended = bool(spec.serves) and rests_ended(home, self.run)
         # The weights are earlier runs' task durations. Without them, ready tasks are ordered by how many tasks depend on each.
         self._weights, unreadable = (
             (None, {})
@@ -254,21 +257,25 @@ class ActiveRun:
         policy = self.policy
         return RunPeople(self.site.home, spec, policy.credentials, policy.members, self.kill_check.epoch)
 
-    async def _succeed(self, spec: RunSpec) -> None:
-        """Register the run's agents as successors of those from its older code, so that they inherit their states."""
-        shard = ShardClient(self.peers)
-        await asyncio.gather(*(shard.succeed(new, older) for new, older in successions(spec)))
+    async def _succeed(self, spec: RunSpec, has_ended: bool = False) -> None:
+        """Register the run's agents as successors of those from its older code and runs, so that they inherit their states."""
+        shard, pairs = ShardClient(self.peers), successions(spec, has_ended)
+        await asyncio.gather(*(shard.succeed(new, older) for new, older in pairs if older))
 
     def begin(self) -> None:
         """Accept a new run, or continue one that has a journal."""
         with self._at_work:
             self._recover()
         self.check_kill_order()
+        self.task(self._withdraw_backlog())
         self._reporting = self.task(self._report_spending())
         if self._reputation:
             self.task(self._follow_reputation())
         if not self.machine.is_restored:
             self.task(self._start_replicas())
+
+    async def _withdraw_backlog(self) -> None:
+        await withdraw_backlog(self.peers, self.site.home, self.spec, self.machine.run)
 
     def _recover(self) -> None:
         step = self.driver.recover(
@@ -283,6 +290,7 @@ class ActiveRun:
         self.machine.is_unplaced = self._attempts.is_unplaced
         self.machine.run.requester = self.people.requester
         if step is None:
+            carry_labels(self.policy.labels.store, self.spec, has_ended=False)
             source = self.spec.plan_source.decode()
             inputs = self.values.store_if_large(self.spec.inputs)
             # A run that was still queued in a restored backup is accepted with its original submission time. Like the other
@@ -516,6 +524,8 @@ class ActiveRun:
         if self.driver.over:  # Otherwise the attempts belong to a retry.
             self.driver.cancel_attempts()
         await self.driver.durable()
+        await self._withdraw_backlog()
+        await with_room(self._keep_labels)
         await with_room(lambda: asyncio.to_thread(self._write_view))
         if not self.driver.over:
             remove_file(self._view_path())
@@ -536,6 +546,9 @@ class ActiveRun:
         if not self.driver.over or self.machine.run.finished_at_s != finished_at_s:
             return  # The run was retried meanwhile. If it has ended again, that end is reported by its own call.
         await self._report_end(str(command.state), self.machine.next_expiry_s() or 0.0)
+
+    async def _keep_labels(self) -> None:
+        carry_labels(self.policy.labels.store, self.spec, has_ended=True)
 
     async def _report_end(self, state: str, wake_at: float) -> None:
         self._is_leaving = True
@@ -566,10 +579,11 @@ class ActiveRun:
         # A run that is stopped by a kill order or a restore is passivated sooner, to free its slots.
         if self.kill_order() is not None or self.machine.is_restored:
             idle_s = min(idle_s, LINGER_S)
+        waits = run.wakes_at_s is not None or (run.verdict is not None and run.waiting_count)
         at_work = driver.attempts or driver.inbox or self.cell.host.turns or self.ledger.holds
         if (
             at_work
-            or not (run.state in RESTING or run.wakes_at_s is not None or self.machine.is_restored)
+            or not (run.state in RESTING or waits or self.machine.is_restored)
             or driver.due_s - time.time() < idle_s
             or driver.is_ahead
             or self._gate.is_closed
@@ -879,6 +893,8 @@ class ActiveRun:
             "cancel",
         ):
             await asyncio.wait([self.task(self.feed.flush(durable=True))], timeout=1.0)
+        if verb == "cancel":
+            await shield(self.task(self._withdraw_backlog()))
         if verb == "pause" and self.spec.serves and self.machine.run.state is RunState.PAUSED:
             await self._orchestrator.service_paused(self.run, True)
         if verb == "retry":

@@ -20,9 +20,11 @@ from pathlib import Path
 
 import msgspec
 
-from aip.base.ids import WORKSPACE, is_well_known
+from aip.base.ids import WORKSPACE, base_type, is_well_known
+from aip.runtime.state.version_routing import role
 from aip.storage.settings import Home
 
+from ..records.pool import service_pool_name
 from ..records.run_spec import RunSpec, address_of, renamed
 
 # The number of older versions per agent that a run's specification lists. The checkpoint shard normally knows all versions. The
@@ -64,16 +66,26 @@ def updated(known: RunSpec, new: RunSpec) -> RunSpec:
     )
 
 
-def successions(spec: RunSpec) -> Iterator[tuple[str, list[str]]]:
+def successions(spec: RunSpec, has_ended: bool = False) -> Iterator[tuple[str, list[str]]]:
     """Yield the address prefix of each of the run's agents, with the prefixes of the older versions whose state it inherits.
 
-    See `aip/runtime/state/version_routing.py`.
+    Until it has ended, a service also inherits from its earlier runs. See `aip/runtime/state/version_routing.py`.
     """
-    for name, older in spec.earlier.items():
-        if name in spec.types:
-            yield f"{spec.types[name]}/{spec.run}.{name}", [f"{kind}/{spec.run}.{name}" for kind in older]
-    for kind, older in spec.predecessors.items():
-        yield f"{kind}/{spec.run}", [f"{old}/{spec.run}" for old in older]
+    stateful = {
+        name: kind for name, kind in spec.types.items() if spec.serves and not name.startswith("models.")
+    }
+    pools = [service_pool_name(spec.project, spec.plan)] if spec.serves and not has_ended else []
+    for name, kind in stateful.items():
+        older = [
+            f"{old}/{spec.run}.{name}" for old in spec.earlier.get(name, spec.predecessors.get(kind, ()))
+        ]
+        yield f"{kind}/{spec.run}.{name}", [*older, *(role(pool, name) for pool in pools)]
+    # Agents that were spawned at run time have no name in the plan, so their role is their type.
+    models = {kind for name, kind in spec.types.items() if name not in stateful}
+    deployed = (kind for use in spec.pools for kind in use.spec.types if kind not in models)
+    for kind in dict.fromkeys((*spec.predecessors, *stateful.values(), *deployed)):
+        older = [f"{old}/{spec.run}" for old in spec.predecessors.get(kind, ())]
+        yield f"{kind}/{spec.run}", [*older, *(role(pool, f"type={base_type(kind)}") for pool in pools)]
 
 
 def older_types(spec: RunSpec) -> dict[str, list[str]]:

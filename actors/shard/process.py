@@ -70,6 +70,7 @@ from ..ipc.request import handlers_of, handles
 from .abandoned_calls import AbandonedCalls
 from .canary_watch import TrialWatch
 from .doubts import ShardDoubts
+from .service_states import ServiceStates
 from .step_store import StepStore
 from .twins import ShardTwins
 
@@ -116,6 +117,9 @@ class CheckpointShard(Process):
         self._doubts = ShardDoubts(self, self._table, self._keep, self._journal.durable, self._members)
         self._twins = ShardTwins(
             self, self._table, self._keep, self._journal.durable, self._members, self._retire_each
+        )
+        self.methods |= handlers_of(
+            ServiceStates(self, self._table, self._forget_agents, self._journal.purge, self._members)
         )
         self._calls = AbandonedCalls(self, self._steps, self._members)
         self.methods |= handlers_of(self._steps, self._trials, self._doubts, self._twins, self._calls)
@@ -301,6 +305,9 @@ class CheckpointShard(Process):
     @handles(ShardClient.forget)
     async def _forget(self, runs: Sequence[str] = (), conversations: Sequence[str] = ()) -> Forgotten:
         _only("forgotten agents", OrchestratorClient.process)
+        return await self._forget_agents(self._table.succession.without_services(runs), conversations)
+
+    async def _forget_agents(self, runs: Sequence[str], conversations: Sequence[str] = ()) -> Forgotten:
         self._twins.before_forgetting(runs)  # This comes first, so that an expired conversation is found.
         before = len(self._table)
         records, held = self._table.decide_forget(runs, conversations)

@@ -1,4 +1,4 @@
-"""The commands `aip agents list | find | show | history | call | choose | erase | announce | withdraw` and `aip upgrade`."""
+"""The commands of `aip agents`, and `aip upgrade`."""
 
 from __future__ import annotations
 
@@ -357,6 +357,36 @@ def choose(session: Session, address: str, keep: str, project: str) -> None:
             session.say(text.line(f"next  {conflicts[0].command} --keep own|twin"))
 
     show_value(session, rows, render)
+
+
+@agents.command(
+    "forget",
+    examples="""
+    aip agents forget shop --dry-run
+    aip agents forget shop --yes
+    """,
+)
+@click.argument("service", metavar="SERVICE")
+@click.option("--project", metavar="NAME", default="", help="The service's project, if it is not your own.")
+@click.option("--dry-run", is_flag=True, help="Only count the states.")
+@click.option("--yes", is_flag=True, help="Do not ask first.")
+def forget(session: Session, service: str, project: str, dry_run: bool, yes: bool) -> None:
+    """Delete the states and the records of effects that a cancelled service has left, so that it starts empty next time.
+
+    SERVICE is the name of its plan. The audit log records the deletion. Business keys and memories stay.
+    """
+    from .audit.retention import confirm
+
+    project = "" if project == "default" else project
+    with session.local_platform() as platform:
+        count = platform.get(platform.shard.forget_service(project, service, person(), dry_run=True))
+        if not dry_run:
+            confirm(
+                session, yes, f"Delete {text.count(count, 'state')} of {service}, and its records of effects?"
+            )
+            count = platform.get(platform.shard.forget_service(project, service, person()))
+    done = f"{service}: {text.count(count, 'state')} {'would be deleted' if dry_run else 'deleted'}"
+    show_value(session, {"service": service, "states": count, "dry_run": dry_run}, lambda: session.say(done))
 
 
 @agents.command(

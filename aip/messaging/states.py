@@ -27,7 +27,7 @@ outside event (`outside_events.py`). The work that consumed an event may give it
 
 When a backup is restored, every open message becomes `held`. On release, each returns to its earlier state (`restored.py`).
 
-When a service ends, each open message to it becomes `refused` if the message's work has begun.
+When a service ends, each open message to it becomes `refused`.
 """
 
 from __future__ import annotations

@@ -296,25 +296,6 @@ async def test_the_key_of_a_run_that_was_never_accepted_is_free(old: Aging) -> N
     assert await old.keeper.run_with_key("order 7") == ""
 
 
-# Services
-
-
-async def test_the_agents_of_an_ended_service_are_forgotten_once_no_message_can_reach_them(
-    old: Aging,
-) -> None:
-    ended, awaited, other = (a_run(old.home, 0, "cancelled") for _ in range(3))
-    agents = [old.give_state(f"clerk@{POOL}/{run}.clerk:ada") for run in (ended, awaited, other)]
-    id = a_message(old, recipient=agents[1])
-    for run in (ended, awaited):
-        old.retention.service_ended(run)
-    old.restart()
-    await old.remover.forget_agents()
-    assert list(map(old.has_state, agents)) == [False, True, True]
-    await old.sender.brokers[-1].store.project("").delivery.erase([id])
-    await old.remover.forget_agents()
-    assert (list(map(old.has_state, agents)), old.declarations.to_forget) == ([False, False, True], set())
-
-
 # Code
 
 

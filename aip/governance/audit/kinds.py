@@ -58,6 +58,7 @@ EVENTS = {
         tasks_added updated""",
     "schedule": "not_started paused removed resumed started trouble",
     "secret": "removed set",
+    "service": "forgetting_void forgotten",
     "settings": "changed invalid not_kept refused",
     "site": "alone heard",
     "slots": "not_given",

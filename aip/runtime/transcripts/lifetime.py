@@ -43,9 +43,9 @@ ANSWERED_S = 5 * MINUTE_S
 
 
 class ServiceEnded(Refused):
-    """The service in which this work began has ended, and the records of its effects are gone.
+    """The service in which this work began has ended. A later run of the service does not go on with it.
 
-    Rerunning the work could repeat those effects.
+    Its recorded steps belong to the ended run, so rerunning the work could repeat its effects.
     """
 
     code = "refused.service_ended"

@@ -56,7 +56,7 @@ RUNS = Store(
     name="runs",
     path="runs/{run}",
     holds="each run's plan, journal and log",
-    version=10,
+    version=11,
     files=(
         *journal("journal"),
         Files("", r"log\.jsonl", Copy.LOG, Encryption.FILE),

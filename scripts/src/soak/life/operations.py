@@ -216,6 +216,7 @@ class Life:
                 run = platform.runs()[0]["run"]
                 platform.cancel(run)
                 self._until(lambda: platform.run(run)["state"] == "cancelled", f"{run} is not cancelled")
+                self._aip("agents", "forget", platform.run(run)["plan"], "--yes")
 
     @contextmanager
     def _changing(self, version: int | None) -> Iterator[None]:
