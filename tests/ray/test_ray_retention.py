@@ -21,6 +21,13 @@ class Diary(aip.Agent):
     async def note(self, ctx: aip.Context, text: str) -> str:
         await ctx.checkpoint({"text": text})
         return text * 2_000
+
+    @aip.capability
+    async def restored(self) -> dict | None:
+        return self.at_start
+
+    async def on_start(self, ctx: aip.Context) -> None:
+        self.at_start = ctx.restored
 """
 HEAD = "apiVersion: aip/v3\nkind: Plan\nmetadata: {name: %s}\nagents: {diary: {use: 'agents:Diary'}}\n"
 
@@ -48,7 +55,9 @@ def test_a_run_is_removed_on_request_and_its_key_is_free_only_then(
     assert list(platform.watch(again))[-1]["state"] == "succeeded"
 
 
-def test_a_service_cannot_be_removed_and_its_states_end_with_it(platform: Platform, tmp_path: Path) -> None:
+def test_a_service_cannot_be_removed_and_its_states_are_deleted_only_by_name(
+    platform: Platform, tmp_path: Path
+) -> None:
     aip = CommandLine(platform.home)
     (tmp_path / "agents.py").write_text(AGENTS)
     (tmp_path / "plan.yaml").write_text(HEAD % "diaries")
@@ -58,4 +67,8 @@ def test_a_service_cannot_be_removed_and_its_states_end_with_it(platform: Platfo
     aip("run", "rm", run, code=2)
     assert platform.call("diaries.diary/ada", "note", {"text": "private"})
     platform.cancel(run)
-    until(lambda: aip.entries(run, "run.agents_forgotten"))
+    aip("agents", "forget", "diaries", code=2)
+    again = platform.submit(tmp_path / "plan.yaml", {})
+    assert platform.call("diaries.diary/ada", "restored", {}) == {"text": "private"}
+    platform.cancel(again)
+    assert aip.json("agents", "forget", "diaries", "--yes")["states"] == 1
