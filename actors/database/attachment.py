@@ -28,7 +28,7 @@ from aip.consensus.postgres.database import AGAIN_S, Database, DatabaseUnavailab
 from aip.consensus.postgres.deployment import Deployment, read_site
 from aip.consensus.postgres.frames import Frames
 from aip.consensus.postgres.lease import HELD, LEASE_S, RELEASED, Lease, LeaseLost, lease_clock
-from aip.consensus.postgres.tables import migrate, open_tables
+from aip.consensus.postgres.tables import open_tables
 from aip.consensus.postgres.target import WentBack
 from aip.errors import Unavailable, UsageError
 from aip.storage.settings import Home
@@ -85,11 +85,6 @@ class Attachment:
 
     def deployment(self) -> Deployment:
         return self.thread.run(lease.read(self.machine.connection)).deployment
-
-    def note_fallback(self, fallback: tuple[str, float] | None) -> None:
-        """Store the field `Deployment.fallback`, unless the tables still wait for their migration."""
-        if self.thread.run(migrate(self.machine.connection)):
-            self.thread.run(lease.change(self.machine.connection, fallback=fallback))
 
     def ticket(self) -> int:
         """Return a number that is higher than those of all workers which have started before."""

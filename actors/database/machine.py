@@ -57,7 +57,7 @@ class Workers(Protocol):
 
     def learn(self, elsewhere: list[str]) -> None: ...
 
-    def is_awaited(self) -> bool: ...
+    def is_asked(self) -> bool: ...
 
 
 class Tie(msgspec.Struct, frozen=True):
@@ -360,12 +360,12 @@ class Machine:
         await self.announce()
 
     async def is_asked(self) -> bool:
-        """Return whether a worker of a newer release has asked for the platform before this call, or is being checked."""
+        """Return whether a worker of a newer release has asked for the platform before this call."""
         if self.workers is None:
             return False
         news = await frames.Frames(self.connection, self.tie.machine, "", is_holder=False).poll()
         await self.exchange_workers(news.workers)
-        return self.workers.is_awaited()
+        return self.workers.is_asked()
 
     async def announce(self, *, at_once: bool = False) -> None:
         now_s, (announced, at_s) = asyncio.get_running_loop().time(), self._announced

@@ -15,11 +15,9 @@ from ..client.database import DatabaseClient
 from ..client.local import connect
 from ..client.worker_roster import (
     ASKS,
-    CHECKS,
     DEPLOYED,
     FAILED,
     PINNED,
-    UNFIT,
     VISITS,
     About,
     Entry,
@@ -41,13 +39,7 @@ from .framework.session import Json, Session, person
 TAKEN_WITHIN_S = 60.0
 LOOK_EVERY_S = 0.2
 ID_CHARS = 8  # So much of a release's id is shown in a table.
-_STATES = {
-    ASKS: "taking over",
-    CHECKS: "being checked",
-    UNFIT: "would stop work",
-    FAILED: "failed to start",
-    VISITS: "test",
-}
+_STATES = {ASKS: "taking over", FAILED: "failed to start", VISITS: "test"}
 _COLUMNS = (
     Column("RELEASE", lambda row: row["release"][:ID_CHARS]),
     Column("STATE", lambda row: row["state"] + ", pinned" * row["is_pinned"]),

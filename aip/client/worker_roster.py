@@ -15,9 +15,8 @@ With a database, the process that keeps the folder lists the entries of the othe
 have been its release's last worker. So the database also keeps the marks of earlier releases, and a worker of one of them is
 the ambiguous case while a newer release has workers on other machines.
 
-Some workers are *bystanders*, which neither hold nor outrank: those whose release is being checked or has failed the check, and
-tests beside real workers. An operator's *pin* is one more entry without a lock. While it exists, only its release may hold. An
-earlier AIP skips all these names, and the lines that describe workers (`About`).
+A test beside real workers neither holds nor outranks. An operator's *pin* is one more entry without a lock. While it exists,
+only its release may hold. An earlier AIP skips these names, and the lines that describe workers (`About`).
 
 A machine that is frozen or cut off drops out of that list, so such a restart can pass for a rollback. A worker that outlives
 the rollback proves it false, and its release takes the next rank (`Roster.reclaim`). Its entry and its mark get the false
@@ -47,16 +46,14 @@ from ..storage.settings import Home
 WAITS = "waits"  # The worker takes the platform when it is free.
 ASKS = "asks"  # The worker also asks a holder of an older release to hand over.
 FAILED = "failed"  # The worker could not start the platform.
-CHECKS = "checks"  # The worker replays the waiting work with its release, before it may ask.
-UNFIT = "unfit"  # That replay has shown that its release would stop work.
 VISITS = "visits"  # The worker is a test, and has met workers that are none.
 DEPLOYED = "deployed"  # The entry is no worker: its release has run last.
 PINNED = "pinned"  # The entry is no worker: an operator has chosen its release.
-BYSTANDERS, MARKS = (CHECKS, UNFIT, VISITS), (DEPLOYED, PINNED)
+MARKS = DEPLOYED, PINNED
 ELSEWHERE = "elsewhere"
 EARLIER_MAX = 20  # A database keeps the marks of this many replaced releases. An older one counts as new.
 
-_NAME = re.compile(rf"(\d+)-(\d+)-(\w+)-(\w+)-(\w+)-({'|'.join([WAITS, ASKS, FAILED, *BYSTANDERS, *MARKS])})")
+_NAME = re.compile(rf"(\d+)-(\d+)-(\w+)-(\w+)-(\w+)-({'|'.join([WAITS, ASKS, FAILED, VISITS, *MARKS])})")
 
 
 class Entry(NamedTuple):
@@ -243,9 +240,9 @@ class Roster:
         return entry.state in MARKS
 
     def entries(self) -> list[Entry]:
-        """Return the marks and the living workers, but no other bystander than this process."""
+        """Return the marks and the living workers, but no visiting test other than this process."""
         own = getattr(self, "own", None)
-        listed = (entry for entry in self._listed() if entry.state not in BYSTANDERS or entry == own)
+        listed = (entry for entry in self._listed() if entry.state != VISITS or entry == own)
         return [*filter(self._is_alive, listed)]
 
     def rivals(self) -> list[Entry]:
@@ -255,15 +252,6 @@ class Roster:
     def is_asked(self) -> bool:
         """Return whether a worker of a newer release asks for the platform, or another release is pinned."""
         return any(entry.state in (ASKS, PINNED) for entry in newer_than(self.own, self.rivals()))
-
-    def is_awaited(self) -> bool:
-        """Return whether this holder is asked for the platform, or may be asked when a check has ended."""
-        return self.is_asked() or self.has_check()
-
-    def has_check(self) -> bool:
-        """Return whether a release of this worker's plan is being checked."""
-        checked = (entry for entry in self._listed() if (entry.plan, entry.state) == (self.own.plan, CHECKS))
-        return any(map(self._is_alive, checked))
 
     def enter(
         self,
@@ -275,10 +263,7 @@ class Roster:
         ticket: int = 0,
         state: str = WAITS,
     ) -> None:
-        """Add this process as a worker that has just started, in place of its earlier entry, and remove dead workers.
-
-        The state `CHECKS` applies only if the worker's release has just arrived, and would take the platform from living workers.
-        """
+        """Add this process as a worker that has just started, in place of its earlier entry, and remove dead workers."""
         self._home.platform.mkdir(mode=0o700, exist_ok=True)
         self._folder.mkdir(mode=0o700, exist_ok=True)
         with held(self._folder):
@@ -287,9 +272,7 @@ class Roster:
                 (self._folder / dead.name).unlink(missing_ok=True)
             ticket = max(ticket, 1 + max((max(entry.ticket, entry.rank) for entry in listed), default=0))
             own, entries = Entry(ticket, 0, plan, release, folder, state), self.entries()
-            own = own._replace(rank=arrival_rank(own, entries + self._earlier(), is_replacement))
-            is_unchecked = state == CHECKS and not (own.rank == ticket and self.has_alternative(own))
-            self.own = own._replace(state=WAITS) if is_unchecked else own
+            self.own = own._replace(rank=arrival_rank(own, entries + self._earlier(), is_replacement))
             self._lock = (self._folder / self.own.name).open("wb", buffering=0)
             self._lock.write(msgspec.json.encode(self.about))
             fcntl.flock(self._lock, fcntl.LOCK_EX)
@@ -318,18 +301,6 @@ class Roster:
         """Return whether a worker of a database is next, since no release that outranks it has workers."""
         states = {entry.state for entry in newer_than(worker, entries)}
         return worker.state in (WAITS, ASKS) and states == {DEPLOYED} and bool(self._elsewhere())
-
-    def has_alternative(self, worker: Entry) -> bool:
-        """Return whether a worker of another release than this worker's runs the platform, or is going to."""
-        others = [
-            entry for entry in self.entries() if entry.plan == worker.plan and entry.release != worker.release
-        ]
-        if mark_of(worker, others, PINNED):
-            return True
-        workers = (entry for entry in others if entry.state in (WAITS, ASKS))
-        return mark_of(worker, others, DEPLOYED) is not None and any(
-            self._is_able(entry, others) for entry in workers
-        )
 
     def _is_able(self, worker: Entry, entries: Sequence[Entry]) -> bool:
         """Return whether a worker takes a free platform, at once or after a wait."""

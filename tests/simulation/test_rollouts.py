@@ -16,7 +16,6 @@ MUTANTS = {
     "pin": (Succession, "must_hand_over", lambda self: False),
     "no stray": (Succession, "_real_releases", lambda self: set()),
     "no stray, by name": (Deployment, "admit", lambda *_, runs: None),
-    "unfit": (worker_roster.Roster, "has_alternative", lambda *_: False),
     "no flap": (worker_roster, "has_outlived_rollback", lambda worker, newer, earlier: True),
 }
 

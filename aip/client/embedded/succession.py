@@ -4,7 +4,6 @@
     is a test, and a living worker is none                        never holds
     has the pinned release                                        holds, and outranks the releases that are there
     has another release than the pinned one                       does not hold
-    is being checked, or is unfit                                 holds only once no other release can
     has the newest release                                        holds
     has outlived a rollback                                       takes the platform back
     has started after the newest release, which has no workers    rolls back after `VACANT_AFTER_S`
@@ -16,7 +15,6 @@ A release that has come back stays while it has workers, so a newer one that kee
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from typing import Protocol
 
@@ -24,11 +22,8 @@ from ...base.time_scale import scaled
 from ...errors import UsageError
 from ...storage.environment_name import TEST_ENVIRONMENT
 from ..worker_roster import (
-    BYSTANDERS,
-    CHECKS,
     DEPLOYED,
     PINNED,
-    UNFIT,
     VISITS,
     WAITS,
     Roster,
@@ -49,8 +44,6 @@ class Shared(Protocol):
 
     def ticket(self) -> int: ...
 
-    def note_fallback(self, fallback: tuple[str, float] | None) -> None: ...
-
 
 class Succession:
     """Call `may_hold` at each look, and then `occupied` or `vacant`, unless the worker takes the platform."""
@@ -58,6 +51,7 @@ class Succession:
     def __init__(self, roster: Roster, database: Shared | None, warn: Callable[[str], None]) -> None:
         self._roster, self._database, self._warn = roster, database, warn
         self._occupied_at_s = self._deserted_at_s = 0.0
+        self.has_fallen_back = False  # Whether this worker has stepped in after an aborted rollout.
 
     def _ticket(self) -> int:
         """Return a number that is also higher than the tickets of workers that are out of reach."""
@@ -68,14 +62,14 @@ class Succession:
         workers = self._roster.workers() if self._roster.about.environment == TEST_ENVIRONMENT else {}
         return {entry.release for entry, about in workers.items() if about.environment != TEST_ENVIRONMENT}
 
-    def enter(self, plan: str, release: str, folder: str, *, is_replacement: bool, checks: bool) -> None:
+    def enter(self, plan: str, release: str, folder: str, *, is_replacement: bool) -> None:
         """Join the workers. Raises `UsageError` for a test whose code differs from that of living workers."""
         if (real := self._real_releases()) and release not in real:
             raise UsageError(
                 "this process runs under pytest, and its state is in use by workers that are no tests",
                 hint="give the tests a database or a data directory of their own, or use aip.testing; see `aip deployment list`",
             )
-        state = VISITS if real else CHECKS if checks else WAITS
+        state = VISITS if real else WAITS
         self._roster.enter(
             plan, release, folder, is_replacement=is_replacement, ticket=self._ticket(), state=state
         )
@@ -87,19 +81,15 @@ class Succession:
             return False
         newer = newer_than(roster.own, rivals := roster.rivals())
         if pin := mark_of(roster.own, rivals, PINNED):
-            if pin.release == roster.own.release:
-                if roster.own.state in BYSTANDERS:
-                    roster.set_state(WAITS)
-                if (mark := mark_of(roster.own, rivals, DEPLOYED)) and mark.rank > rank_of(
-                    roster.own, rivals
-                ):
-                    roster.outrank(self._ticket())
-        elif roster.own.state not in BYSTANDERS and newer and roster.reclaim(newer):
+            mark = mark_of(roster.own, rivals, DEPLOYED)
+            if pin.release == roster.own.release and mark and mark.rank > rank_of(roster.own, rivals):
+                roster.outrank(self._ticket())
+        elif newer and roster.reclaim(newer):
             self._warn(
                 "an older release has come back while this worker was out of reach; this worker takes over again"
             )
             return True
-        return not newer and roster.own.state not in BYSTANDERS
+        return not newer
 
     def must_hand_over(self) -> bool:
         """Return whether this holder has to stop."""
@@ -115,24 +105,15 @@ class Succession:
         own, has_lasted = roster.own, now_s - self._occupied_at_s > VACANT_AFTER_S
         if self._database is None or not roster.precedes(own, rivals):
             self._deserted_at_s = now_s
-        if own.state in BYSTANDERS:
-            patience_s = VACANT_AFTER_S if self._database is None else FALL_BACK_AFTER_S
-            may_start = own.state == CHECKS or (
-                own.state == UNFIT and now_s - self._occupied_at_s > patience_s
-            )
-            if may_start and not roster.has_alternative(own):
-                roster.set_state(WAITS)
-        elif roster.has_check():
-            pass  # Stepping in would outrank a release that has just arrived.
-        elif has_lasted and is_returning(own, rivals):
+        if own.state == VISITS:
+            return has_lasted
+        if has_lasted and is_returning(own, rivals):
             self._warn("the newer release has no workers left, so this worker rolls the platform back")
             roster.enter(own.plan, own.release, own.folder, ticket=self._ticket())
         elif self._database is not None and now_s - self._deserted_at_s > FALL_BACK_AFTER_S:
             self._warn(
                 f"the newer release has had no worker for {FALL_BACK_AFTER_S:g} s, so this release resumes"
             )
-            self._database.note_fallback(
-                (own.release, time.time() - VACANT_AFTER_S)
-            )  # The machines' clocks may differ.
+            self.has_fallen_back = True
             roster.enter(own.plan, own.release, own.folder, ticket=self._ticket())
         return has_lasted

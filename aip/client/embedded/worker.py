@@ -37,24 +37,18 @@ from ...base.system import database_health
 from ...compute.bundle import renewed
 from ...compute.imported_code import HeldCode, ImportedCode
 from ...errors import AIPError, PlatformUnavailable, Unavailable, UsageError
-from ...runtime.waits import DIVERGED
 from ...storage import environment_name
 from ...storage.settings import DatabaseSettings, Home
 from ..green_threads import patching_library, refuse_embedding
-from ..local import Platform
 from ..local_connection import LocalConnection
 from ..worker_roster import (
     ASKS,
-    BYSTANDERS,
-    CHECKS,
     DEPLOYED,
     FAILED,
     PINNED,
-    UNFIT,
     VISITS,
     WAITS,
     About,
-    Entry,
     Roster,
     mark_of,
     short_hash,
@@ -76,8 +70,6 @@ BOOT_WAIT_S = 10.0
 # A worker of a new release asks for the platform with its first request, or after this time. A command that only passes
 # through the application's startup code therefore leaves the running release alone.
 ASK_AFTER_S = 5.0
-# A worker's requests wait this long for the check of its release. After that, the running release serves them meanwhile.
-CHECK_WAIT_S = 30.0
 # How often a worker marks its packed code as in use. A standby worker's code may not be deployed yet, so garbage collection
 # would otherwise delete that code.
 RENEW_EVERY_S = 60.0
@@ -125,7 +117,6 @@ class Worker:
         self._roster = Roster(home)
         self._has_entered = False
         self._check: ReleaseCheck | None = None
-        self._checked_against: Entry | None = None
         self._served_by = ""  # The id of the platform that may take this process's requests.
         self._ask_at_s = time.monotonic() + ASK_AFTER_S
         self._renewed_at_s = time.monotonic()
@@ -216,7 +207,7 @@ class Worker:
             self._attachment
             and self._has_entered
             and not self._served_by
-            and self._roster.own.state not in (FAILED, *BYSTANDERS)
+            and self._roster.own.state not in (FAILED, VISITS)
         ):
             # A message must be sent even if the folder or AIP's own connection fails.
             with suppress(OSError, PlatformUnavailable):
@@ -257,22 +248,9 @@ class Worker:
                 application.release.id,
                 folder,
                 is_replacement=application.release.is_inherited,
-                checks=application.is_service,
             )
-            if self._roster.own.state == CHECKS:
-                self._begin_check()
             self._opened.push(opened.pop_all())
-        self._entered_at_s = time.monotonic()
-        self._has_entered, self._ask_at_s = True, self._entered_at_s + ASK_AFTER_S
-
-    def _begin_check(self) -> None:
-        """Replay the waiting work of the deployed release with this worker's code."""
-        if self._check is not None:
-            self._check.close()
-        self._checked_against = mark_of(self._roster.own, self._roster.entries(), DEPLOYED)
-        self._check = ReleaseCheck(
-            self.home, self._application.spec(), lambda: self._roster.own.state in (CHECKS, UNFIT)
-        )
+        self._has_entered, self._ask_at_s = True, time.monotonic() + ASK_AFTER_S
 
     def _attach(self) -> None:
         """Fill the folder from the database, if there is one."""
@@ -359,8 +337,6 @@ class Worker:
         succession.occupied(time.monotonic())
         while True:
             is_free = self._attachment is None or self._attachment.look()
-            if self._roster.own.state in (CHECKS, UNFIT) and self._check and (outcome := self._check.outcome):
-                self._roster.set_state(UNFIT if outcome.error else WAITS)
             is_outranked = not succession.may_hold()
             try:
                 record = find(self.home)
@@ -421,16 +397,6 @@ class Worker:
             self._warn(
                 f"{holder}; this worker is only its client until `aip deployment unpin`, since another release is pinned"
             )
-        elif roster.own.state == CHECKS:
-            return self._settle(
-                record.platform_id if time.monotonic() - self._entered_at_s > CHECK_WAIT_S else ""
-            )
-        elif roster.own.state == UNFIT and (error := self._check and self._check.refusal):
-            text = f"{holder}, and keeps its release while that has workers, since "
-            self._warn(f"{text}this one would stop work; `aip deployment pin` overrides that")
-            return self._settle(
-                record.platform_id, PlatformUnavailable(text + error.message, hint=error.hint)
-            )
         elif is_outranked:
             self._warn(
                 f"{holder}, with the release from {code.folder}; this worker is only its client, "
@@ -471,30 +437,11 @@ class Worker:
                 return
             _log.info("this worker holds the platform in %s", self.home.root)
             self._settle(self._served_by)
-            self._retry_after_fallback()
             while not host.has_failed and self._pause(is_served=True):
                 host.check_files()
                 if self._succession.must_hand_over():
                     _log.info("this worker hands the platform over to another release")
                     return
-
-    def _fallback(self) -> tuple[str, float] | None:
-        return None if self._attachment is None else self._attachment.deployment().fallback
-
-    def _retry_after_fallback(self) -> None:
-        """Retry the work that has stopped under a release which had resumed, once another release runs.
-
-        After a failure, the next holder does that.
-        """
-        with suppress(AIPError):
-            if (
-                self._attachment
-                and (fallback := self._fallback())
-                and fallback[0] != self._roster.own.release
-            ):
-                with Platform(self.home, read_record(self.home)) as platform:
-                    if not platform.retry_messages(cause=DIVERGED, since_s=fallback[1])["left"]:
-                        self._attachment.note_fallback(None)
 
     def _host(self, site: NodePaths, code: ImportedCode) -> EmbeddedHost:
         self._roster.renew()
@@ -508,11 +455,12 @@ class Worker:
         own, entries = self._roster.own, self._roster.entries()
         is_pinned = mark_of(own, entries, PINNED) is not None
         if (mark := mark_of(own, entries, DEPLOYED)) and mark.release != own.release:
-            is_fallback = (self._fallback() or ("",))[0] == own.release
-            cause = "pin" if is_pinned else "fallback" if is_fallback else "start"
+            cause = "pin" if is_pinned else "fallback" if self._succession.has_fallen_back else "start"
             application.audit(record, {"release": own.release, "replaced": mark.release, "cause": cause})
-            if self._checked_against != mark:
-                self._begin_check()
+            if self._check is not None:
+                self._check.close()
+            # This replay only logs the waiting work that will be held when it wakes.
+            self._check = ReleaseCheck(self.home, application.spec())
         application.deploy(record, is_pinned=is_pinned)
         held = HeldCode(
             record.platform_id,
@@ -525,7 +473,7 @@ class Worker:
         held.write(self.home)
         self._roster.set_state(WAITS)
         self._roster.mark_deployed()
-        self._served_by = record.platform_id
+        self._served_by, self._succession.has_fallen_back = record.platform_id, False
 
 
 def _stamp(file: str) -> tuple[int, int] | None:

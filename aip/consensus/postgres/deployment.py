@@ -55,9 +55,6 @@ class Deployment(msgspec.Struct, frozen=True):
     site: Site | None = None  # Where the state belongs.
     held_at: Site | None = None  # The copy whose work has been put on hold.
     pins: tuple[str, ...] = ()  # Names of entries (`aip/client/worker_roster.py`).
-    fallback: tuple[str, float] | None = (
-        None  # The release that has resumed after an aborted rollout, and when.
-    )
 
     def admit(self, database: Database, *, runs: bool) -> None:
         """Raise `UsageError` unless this process may open the state. Only a process that `runs` it needs to declare its name."""

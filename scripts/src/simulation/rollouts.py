@@ -1,7 +1,7 @@
 """Draws rollouts, aborts, rollbacks, pins, freezes and stray workers in any order, for workers that share a database.
 
-Each worker has the product's `Roster` in a folder, and its `Succession`. The lease, the machines' announcements and the check of
-a release are models, on a clock of whole seconds. The judge knows only the events and which release has acted when.
+Each worker has the product's `Roster` in a folder, and its `Succession`. The lease and the machines' announcements are
+models, on a clock of whole seconds. The judge knows only the events and which release has acted when.
 """
 
 from __future__ import annotations
@@ -16,10 +16,8 @@ from pathlib import Path
 from aip.client.embedded.succession import FALL_BACK_AFTER_S, Succession
 from aip.client.worker_roster import (
     ASKS,
-    CHECKS,
     DEPLOYED,
     PINNED,
-    UNFIT,
     WAITS,
     About,
     Entry,
@@ -38,7 +36,6 @@ from .simulate import Result
 
 EVENTS = (
     "rollout",
-    "unfit",
     "abort",
     "rollback",
     "restart",
@@ -49,7 +46,7 @@ EVENTS = (
     "laptop",
     "test",
 )
-ROWS = ("one at a time", "no stray", "pin", "unfit", "heals", "newest", "no flap", "marked")
+ROWS = ("one at a time", "no stray", "pin", "heals", "newest", "no flap", "marked")
 EVENTS_PER_SEED = 12
 PAUSES_S = (0, 1, 3, 12, 25, 45)
 FREEZES_S = (5, 15, 60)
@@ -74,9 +71,6 @@ class _Database:
         self.tickets += 1_000
         return self.tickets
 
-    def note_fallback(self, fallback: tuple[str, float] | None) -> None:
-        """Keep nothing, since no decision reads this."""
-
 
 class _Worker:
     """A process on a machine of its own, as `aip/client/embedded/worker.py` drives its `Succession`."""
@@ -93,7 +87,7 @@ class _Worker:
             self.roster, world.database, lambda text: world.tell(f"{self.name}: {text}")
         )
         self._learn()
-        self.succession.enter("shop", release, self.name, is_replacement=False, checks=True)
+        self.succession.enter("shop", release, self.name, is_replacement=False)
         self.succession.occupied(world.now_s)
         self._announce()
 
@@ -124,8 +118,6 @@ class _Worker:
             if self.holds_until_s:
                 self.holds_until_s = 0.0
                 self.succession.occupied(now_s)
-            if roster.own.state == CHECKS and now_s > self.started_at_s + 2:
-                roster.set_state(UNFIT if self.release in self.world.unfit else WAITS)
             may_hold = self.succession.may_hold()
             if database.holder is not None and database.expires_s > now_s:
                 self.succession.occupied(now_s)
@@ -167,9 +159,8 @@ class _World:
         self.rng, self.folder, self.now_s = random.Random(seed), folder, 1.0
         self.database = _Database(self.rng.choice(["", "production"]))
         self.workers, self.started = list[_Worker](), list[_Worker]()
-        self.releases, self.unfit = list[str](), set[str]()
-        self.history = list[str]()  # The releases that have run, without immediate repeats.
-        self.changed_at_s = self.pinned_at_s = 0.0
+        self.releases = list[str]()
+        self.pinned_at_s = 0.0
         self.pinned, self.takeovers = "", 0
         self.tail, self.violations = list[tuple[float, str]](), list[Violation]()
         self.checked, self.injected = Counter[str](), Counter[str]()
@@ -210,9 +201,8 @@ class _World:
     def happen(self, event: str) -> None:
         rng, some = self.rng, self.rng.sample(self.workers, min(1, len(self.workers)))
         self.injected[event] += 1
-        if event in ("rollout", "unfit"):
+        if event == "rollout":
             self.releases.append(release := f"r{len(self.releases)}")
-            self.unfit |= {release} if event == "unfit" else set()
             for _ in range(rng.randint(1, 2)):
                 self.start(release)
         elif event == "abort":
@@ -242,28 +232,6 @@ class _World:
     def taken(self, worker: _Worker) -> None:
         self.tell(f"{worker.name} takes over with {worker.release}")
         self.takeovers += 1
-        if self.history[-1:] == [worker.release]:
-            return
-        if worker.release in self.unfit and worker.release not in (self.pinned, *self.history):
-            able = [other for other in self.awake(NOTICED_WITHIN_S) if other.environment != TEST_ENVIRONMENT]
-            older = [other for other in able if [other.release] == self.history[-1:]]
-            # A worker that has started while the deployed release had no workers was not held back.
-            is_held_back = any(
-                max(other.started_at_s, other.thaws_at_s) < self._arrival_s(worker.release) for other in older
-            )
-            self.require(
-                "unfit",
-                not is_held_back or self._was_pinned(worker.release),
-                f"{worker.release} has taken over",
-            )
-        self.history.append(worker.release)
-        self.changed_at_s = self.now_s
-
-    def _arrival_s(self, release: str) -> float:
-        return min(worker.started_at_s for worker in self.started if worker.release == release)
-
-    def _was_pinned(self, release: str) -> bool:
-        return any(text == f"pin {release}" for _, text in self.tail)
 
     def acting(self) -> list[_Worker]:
         return [worker for worker in self.awake() if self.now_s < worker.holds_until_s]
