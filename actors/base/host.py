@@ -50,6 +50,8 @@ class ProcessHost(ABC):
     # Whether an application is starting the platform, and has not deployed its release yet. A lockdown does not refuse that
     # deployment, since only a running platform can lift the order. The order still refuses all work of the service.
     is_deploying = False
+    # The release of the embedding application: its id, the time of its takeover, and the digest of its code.
+    release, released_at_s, code_digest = "", 0.0, ""
     replicas: Replicas | None = (
         None  # How all processes wait for a commit, if they share the committer's interpreter.
     )

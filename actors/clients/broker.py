@@ -257,7 +257,9 @@ class BrokerClient(OnDemandClient):
         """Return a page of the dropped times of timers (`aip/runtime/stranded.py`)."""
 
     @at_most_once
-    async def end_stranded(self, id: str, action: Literal["continue", "dismiss"], by: str) -> list[str]:
+    async def end_stranded(
+        self, id: str, action: Literal["continue", "dismiss", "rollback"], by: str
+    ) -> list[str]:
         """Dismiss or send a timer's dropped times, or continue an abandoned call. Return the ids of the new messages."""
 
     @idempotent

@@ -249,8 +249,11 @@ class OrchestratorClient(Client):
     # Runs
 
     @idempotent
-    async def submit(self, spec: RunSpec, is_bound: bool = ...) -> str:
-        """Accept a run. When this returns, the run's specification file and its journal entry are both synced to disk."""
+    async def submit(self, spec: RunSpec, is_bound: bool = ..., is_release: bool = ...) -> str:
+        """Accept a run. When this returns, the run's specification file and its journal entry are both synced to disk.
+
+        `is_release` says that the plan was just read from its file, so that its rules also bind its earlier runs.
+        """
 
     @idempotent
     async def inspect(
@@ -271,19 +274,21 @@ class OrchestratorClient(Client):
 
         Unless `of_others` is set, the service must belong to the submitter. `preflight` tests the new agents first.
 
-        `is_watched` turns on two safeguards. An update is refused if it adds references to undefined names. It is also rolled
-        back if the new agents' turns fail.
+        `is_watched` turns on two safeguards. An update is refused if it adds references to undefined names. It is also
+        reported if the new agents' turns fail.
 
         Raises `UsageError` and `Denied`.
         """
 
     @idempotent
     async def stranded(self, project: str | None = ..., id: str = ..., after: str = ...) -> list[Stranded]:
-        """Return a page of the failed runs, and the dropped times of schedules and triggers (`aip/runtime/stranded.py`)."""
+        """Return a page of the failed runs, failing updates, and dropped times of schedules (`aip/runtime/stranded.py`)."""
 
     @at_most_once
-    async def end_stranded(self, id: str, action: Literal["continue", "dismiss"], by: str) -> list[str]:
-        """Dismiss such work, or start its dropped times. Return the ids of the runs that will start."""
+    async def end_stranded(
+        self, id: str, action: Literal["continue", "dismiss", "rollback"], by: str
+    ) -> list[str]:
+        """Dismiss such work, start its dropped times, or roll an update back. Return the ids of the runs that will start."""
 
     @idempotent
     async def rollbacks(self) -> list[dict[str, Any]]:

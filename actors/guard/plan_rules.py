@@ -7,6 +7,8 @@ orchestrator before the turn begins.
 A run's rules include those that it inherits from its parent, or from the service whose schedule has started it. They are read
 from that run's specification, or once it has been removed, from the copy that was made at the start.
 
+A run with tasks also has the rules of its plan's latest release (`actors/records/plan_releases.py`).
+
 If a plan update has replaced the rules meanwhile, the new rules apply. A message is refused if its rules cannot be loaded.
 """
 
@@ -72,20 +74,23 @@ class PlanBooks:
 
 def stored_rules(home: Home, run: str) -> tuple[str, bytes]:
     """Return a run's project and its current `BoundRules`, which are empty if it has none. Raises `NotFound`."""
+    from ..records.plan_releases import latest_release
     from ..records.run_spec import spec_version
 
     if not RUN.match(run):  # The name comes from a cell and is used as a folder name.
         raise NotFound("there is no such run")
     stored = _read(home, run, spec_version(home, run))
+    rules = stored.rules
+    latest = latest_release(home, stored.project, stored.plan).rules if stored.plan else b""
+    if latest and latest != stored.declared:
+        rules = _with_latest(stored.named, latest)
     if not stored.outer_run:
-        return stored.project, stored.rules
+        return stored.project, rules
     try:
         outer = stored_rules(home, stored.outer_run)[1]
     except NotFound:
         outer = stored.outer_rules
-    return stored.project, _with_inherited(
-        stored.rules, outer, stored.conversation
-    ) if outer else stored.rules
+    return stored.project, _with_inherited(rules, outer, stored.conversation) if outer else rules
 
 
 def binds_inner_runs(home: Home, run: str) -> bool:
@@ -113,12 +118,17 @@ def current_label(home: Home, run: str) -> str:
 
 class _Stored(NamedTuple):
     project: str
-    rules: bytes
+    plan: str  # The plan whose later releases bind the run. An update replaces a service's rules instead.
+    declared: bytes
+    named: bytes  # The `BoundRules` with the names of the run's agents, even if it declares no rules.
     outer_run: str
     outer_rules: bytes
-    conversation: (
-        str  # The conversation for the rules of `outer_run`: a parent's run, or each scheduled run itself.
-    )
+    # The conversation for the rules of `outer_run`: a parent's run, or each scheduled run itself.
+    conversation: str
+
+    @property
+    def rules(self) -> bytes:
+        return self.named if self.declared else b""
 
 
 @lru_cache(RUNS_MAX)
@@ -126,13 +136,12 @@ def _read(home: Home, run: str, version: tuple[int, int]) -> _Stored:
     from ..records.run_spec import read_spec
 
     spec = read_spec(home, run)
-    outer_run = spec.parent or spec.service
-    return _Stored(spec.project, _own_rules(spec), outer_run, spec.outer_rules, spec.parent or run)
+    plan = "" if spec.serves or spec.rehearsal else spec.plan
+    outer = spec.parent or spec.service, spec.outer_rules, spec.parent or run
+    return _Stored(spec.project, plan, spec.rules or b"", _own_rules(spec), *outer)
 
 
 def _own_rules(spec: RunSpec) -> bytes:
-    if not spec.rules:
-        return b""
     agents: dict[str, tuple[str, ...]] = {}
     outside = {kind for use in spec.pools for kind in use.spec.outside}
     for name, kind in spec.types.items():
@@ -140,10 +149,16 @@ def _own_rules(spec: RunSpec) -> bytes:
         is_configured = kind in outside or name.startswith(GROUPS)
         known_as = base_type(kind) if is_configured else plain_type(kind)
         agents[known_as] = (*agents.get(known_as, ()), name)
-    return replace(decode_rules(spec.rules), binds_inner_runs=True, agents=agents).encode()
+    declared = decode_rules(spec.rules) if spec.rules else BoundRules(spec.plan)
+    return replace(declared, binds_inner_runs=True, agents=agents).encode()
+
+
+@lru_cache(COMBINED_MAX)
+def _with_latest(own: bytes, latest: bytes) -> bytes:
+    return decode_rules(own).under(decode_rules(latest)).encode()
 
 
 @lru_cache(COMBINED_MAX)
 def _with_inherited(own: bytes, outer: bytes, conversation: str) -> bytes:
-    inherited = decode_rules(outer).inherited(conversation)
-    return replace(decode_rules(own), outer=inherited).encode() if inherited else own
+    inherited, rules = decode_rules(outer).inherited(conversation), decode_rules(own)
+    return replace(rules, outer=(*rules.outer, *inherited)).encode() if inherited else own

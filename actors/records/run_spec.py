@@ -68,10 +68,11 @@ class OnTrial(msgspec.Struct, frozen=True):
     since_s: float
     # Maps each agent's name to its counts of (turns, failures, rejected requests) before the service was updated.
     baseline: dict[str, tuple[int, int, int]]
+    failing: Rollback | None = None  # The verdict against the update, which waits for a person.
 
 
 class Rollback(msgspec.Struct, frozen=True):
-    """Records why an update was rolled back: how many of an agent's turns failed, and the cause."""
+    """Records why an update counts as failing: how many of an agent's turns failed, and the cause."""
 
     since_s: float  # The time of the update.
     at_s: float
@@ -81,7 +82,7 @@ class Rollback(msgspec.Struct, frozen=True):
     cause: str
 
     def __str__(self) -> str:
-        return f"the update was rolled back: {self.failures} of {self.turns} turns of {self.agent} failed ({self.cause})"
+        return f"{self.failures} of {self.turns} turns of {self.agent} failed ({self.cause})"
 
 
 class RunSpec(msgspec.Struct, frozen=True):
@@ -118,6 +119,10 @@ class RunSpec(msgspec.Struct, frozen=True):
     rehearsal: Rehearsal | None = None
     on_trial: OnTrial | None = None
     rollback: Rollback | None = None  # The most recent rollback.
+    rolls_back: bool = False  # Whether a failing update to this version is rolled back without a person.
+    release: str = ""  # The id of the application's release that has deployed this service.
+    # The times of the first and of the latest change of a service's code. Work that has diverged between them is tried again.
+    changed_s: tuple[float, float] | None = None
     rules: bytes | msgspec.UnsetType = msgspec.UNSET  # The encoded `PlanRules`, if the plan has any.
     # The runs, messages and schedule firings that caused this run, the most direct cause first.
     causes: tuple[str, ...] = ()

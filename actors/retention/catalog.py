@@ -250,7 +250,7 @@ def code_of(spec: RunSpec, watched_since_s: float = math.inf) -> Iterator[str]:
         yield from bundles_of(use.spec)
     for inner in spec.plans.values():
         yield from code_of(inner)
-    if spec.on_trial is not None and spec.on_trial.since_s >= watched_since_s:
+    if spec.on_trial is not None and (spec.on_trial.failing or spec.on_trial.since_s >= watched_since_s):
         yield from code_of(spec.on_trial.before)
 
 

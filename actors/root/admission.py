@@ -19,7 +19,7 @@ from aip.governance.kill.orders import PLAN
 from aip.governance.projects import FairScheduler, ProjectStore, RunQueued
 from aip.governance.projects.project import DEFAULT
 from aip.governance.projects.quota import PoolAgents
-from aip.orchestration.machine.run_lifecycle import BY_KILL_ORDER, ENDED
+from aip.orchestration.machine.run_lifecycle import BY_KILL_ORDER, ENDED, by_release
 from aip.orchestration.stored_runs import ADMISSION, has_begun, last_view
 from aip.results.platform import SlotBid
 from aip.runtime.journal.disk_space import is_no_room, with_room
@@ -36,6 +36,7 @@ from ..clients.run import RunClient
 from ..clients.shard import ShardClient
 from ..ipc.request import handles
 from ..records.declarations import Declarations, Kind, RunRecord
+from ..records.plan_releases import release_rules
 from ..records.run_spec import Ownership, RunSpec, folder, ownership, plan_name, plans_of, read_spec
 from ..retention.wiring import Retention
 from ..runs.service import service_pool
@@ -91,6 +92,9 @@ class Runs:
             if (run := pool.spec.run) and run not in self._active and await self._has_ended(run):
                 self.process.task(with_room(partial(self.pools.end_service, pool)))
         await self.queue.resume(list(self._active))
+        for work in [*self.declarations.failed.values()]:
+            if work.held_by and work.held_by != by_release(self.process.host.release):
+                self.process.task(self._wake_held(work.run))
         await self.slot_markets.keep()
 
     def _slots(self, kind: str) -> int:
@@ -113,12 +117,12 @@ class Runs:
     # New runs
 
     @handles(OrchestratorClient.submit)
-    async def submit(self, spec: RunSpec, is_bound: bool = False) -> str:
+    async def submit(self, spec: RunSpec, is_bound: bool = False, is_release: bool = False) -> str:
         self.mark_used()
         await self.wait_for_names(spec)
         naming = self.pools.naming if spec.serves else contextlib.nullcontext()
         async with self.accepting.setdefault(spec.idempotency_key or spec.run, asyncio.Lock()), naming:
-            run = await self._accept(spec, is_bound)
+            run = await self._accept(spec, is_bound, is_release)
         if self.supervisors.starts_at_once(run):
             with contextlib.suppress(TimeoutError):
                 await self.supervisors.started(run, STARTED_WITHIN_S)
@@ -164,7 +168,7 @@ class Runs:
             return last is not None and last["state"] in ENDED
         return not folder(self._home, run).exists()  # Retention has removed it.
 
-    async def _accept(self, run: RunSpec, is_bound: bool) -> str:
+    async def _accept(self, run: RunSpec, is_bound: bool, is_release: bool) -> str:
         if not (run.serves and self.process.host.is_deploying):
             plans = (PLAN + name for name in plans_of(run, run.plan))
             refuse_in_lockdown(self.process.kill_check, f"run/{run.run}", *plans)
@@ -183,6 +187,8 @@ class Runs:
             if returning := await self._returning_types(run):
                 run = msgspec.structs.replace(run, predecessors={**run.predecessors, **returning})
         await self.quotas.accept(run, is_bound)
+        if is_release:
+            await self.release(run)
         for kind, later in returning.items():
             await ShardClient(self.process.peers).succeed(
                 successor=kind, predecessors=later, by=run.submitted_by
@@ -194,6 +200,11 @@ class Runs:
         self.warn(run.run, warning)
         await self.queue.begin(run.run)
         return run.run
+
+    async def release(self, spec: RunSpec) -> None:
+        """Let the rules in `spec` bind the earlier runs of its plans, unless a worker of a replaced release has sent it."""
+        if self.process.host.code_digest in ("", spec.bundle):
+            await asyncio.to_thread(release_rules, self._home, spec)
 
     def warn(self, run: str, text: str) -> None:
         """Write a warning to the log of a run, unless `text` is empty."""
@@ -251,6 +262,11 @@ class Runs:
         for run in due - self._waking:
             self._waking.add(run)  # This keeps the next call of `wake_due` from waking the run twice.
             self.process.task(with_room(partial(self._revive, run)))
+
+    async def _wake_held(self, run: str) -> None:
+        """Wake a run that an earlier release has held. The run then resumes by itself."""
+        with contextlib.suppress(AIPError):  # The run stays listed.
+            await self._revive(run)
 
     async def _serve_again(self, run: str) -> None:
         with contextlib.suppress(AIPError):  # If the restart fails, the next call to the service tries again.

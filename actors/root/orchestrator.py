@@ -181,7 +181,6 @@ class Orchestrator(Process):
             trigger=BrokerClient(self.peers).trigger,
             message=BrokerClient(self.peers).message,
         )
-        self._stranded = StrandedWork(self, declarations, self.schedules, self._write, self._journal.durable)
         self.generation = declarations.term + 1  # Ray starts every orchestrator as generation 0.
         self.feed.set_producer(f"{self.name}#{self.generation}")
         self._write(Kind.TERM, self.generation.to_bytes(8, "big"))
@@ -247,6 +246,9 @@ class Orchestrator(Process):
         )
         self.updates = ServiceUpdates(
             self, self._declarations.active, self.pools, self.runs, self.quotas, self.readiness.admit
+        )
+        self._stranded = StrandedWork(
+            self, self._declarations, self.schedules, self.updates, self._write, self._journal.durable
         )
 
     def _begin(self) -> None:
@@ -638,6 +640,7 @@ class Orchestrator(Process):
             "agents": self._count_agents(),
             "nodes": sorted(self.cluster.living),
             "clocks_off": NodeReports(self.site.fence).clocks_off(),
+            "failing_updates": [work.text() for work in self.updates.watch.failing()],
             "headquarters": headquarters_status(self.site.fence, time.time()),
             "nodes_refused": self.cluster.refused,
             "consensus": None if self.consensus is None else self.consensus.summary(),

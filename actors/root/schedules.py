@@ -24,7 +24,7 @@ import shutil
 import time
 from collections.abc import Awaitable, Callable
 from math import inf
-from typing import Any, Literal
+from typing import Any
 
 import msgspec
 
@@ -49,6 +49,7 @@ from ..clients.orchestrator import OrchestratorClient
 from ..guard.plan_rules import binds_inner_runs, with_outer_rules
 from ..ipc.request import handles
 from ..records.declarations import Kind, ScheduleEntry
+from ..records.plan_releases import release_rules
 from ..records.run_spec import RunSpec, copy_for_run, folder, read_spec, write_spec
 
 LOOK_S = 5.0  # The longest sleep, which bounds how late a clock change or a laptop's suspend is noticed.
@@ -220,9 +221,7 @@ class Schedules:
             core.stranded(entry.schedule, dropped) for entry in entries if (dropped := entry.progress.dropped)
         ]
 
-    async def end_dropped(
-        self, name: str, action: Literal["continue", "dismiss"], audit: Callable[[], Awaitable[object]]
-    ) -> list[str]:
+    async def end_dropped(self, name: str, action: str, audit: Callable[[], Awaitable[object]]) -> list[str]:
         """Dismiss a schedule's dropped times, or let them start like owed ones. Return the ids of their runs."""
         async with self._lock:
             entry = self._entry(name)
@@ -308,6 +307,7 @@ class Schedules:
                         hint="remove one with `aip schedule rm NAME`",
                     )
                 await asyncio.to_thread(write_spec, self._templates, template)
+                await asyncio.to_thread(release_rules, self._home, template)
                 self._write(Kind.SCHEDULE, msgspec.msgpack.encode(checked))
                 await self._settled()
             elif entry.schedule != checked:

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import time
-from collections.abc import Awaitable, Callable, Container
+from collections.abc import AsyncIterator, Awaitable, Callable, Container
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -19,6 +20,7 @@ from aip.errors import AIPError, Denied, NotFound, PlatformUnavailable, Unavaila
 from aip.governance.kill.orders import PLAN
 from aip.governance.projects import DEFAULT
 from aip.runtime.ports import CellLost, NotSent
+from aip.runtime.stranded import Stranded, not_stranded
 
 from ..base.process import Process
 from ..base.run_log import RunLogs
@@ -28,7 +30,7 @@ from ..clients.run import RunClient
 from ..clients.shard import ShardClient
 from ..ipc.request import handles
 from ..records.pool import INSTALL_S
-from ..records.run_spec import PoolUse, Rollback, RunSpec, read_spec
+from ..records.run_spec import OnTrial, PoolUse, Rollback, RunSpec, read_spec, write_spec
 from ..runs.service import service_pool
 from ..runs.service_update import edited_tool_servers, keyed_successions, updated
 from .admission import Runs
@@ -52,7 +54,7 @@ class ServiceUpdates:
     admit: Callable[[], Awaitable[None]]  # Returns when new work may begin.
 
     def __post_init__(self) -> None:
-        self.watch = UpdateWatch(self.process, self.pools, self._roll_back, self._log)
+        self.watch = UpdateWatch(self.process, self.pools, self._roll_back, self._report, self._log)
         self._logs = RunLogs(self.process.site.home.runs, self.process.clock)
 
     @handles(OrchestratorClient.inspect)
@@ -131,7 +133,10 @@ class ServiceUpdates:
         await self.runs.schedules.check(fresh)
         try:
             await self._start_version(fresh, within_s)
-            if is_watched:
+            if (fresh.types, fresh.release) != (known.types, known.release):
+                now_s = self.process.clock()
+                fresh = msgspec.structs.replace(fresh, changed_s=((known.changed_s or (now_s,))[0], now_s))
+            if is_watched or self.process.host.is_embedded:
                 fresh = msgspec.structs.replace(fresh, on_trial=await self.watch.trial_of(known, fresh))
             elif fresh.rollback and fresh.rollback != known.rollback:
                 rollback = msgspec.structs.replace(fresh.rollback, at_s=self.process.clock())
@@ -140,33 +145,85 @@ class ServiceUpdates:
             current = fresh
         finally:
             self._release_version(current, known if current is fresh else fresh)
-        self.watch.follow(fresh)
-        await self._refresh_cells(known, fresh)
+        try:
+            await self.runs.release(fresh)
+            await self._refresh_cells(known, fresh)
+        finally:
+            self.watch.follow(fresh)
         if self.pools.served_by(run):
             await self.runs.schedules.follow(run)
 
-    async def _roll_back(self, bad: RunSpec, rollback: Rollback) -> None:
-        service = service_pool(bad)
+    @contextlib.asynccontextmanager
+    async def _on_trial(self, watched: RunSpec) -> AsyncIterator[RunSpec | None]:
+        """Exclude other updates, and yield the stored specification, or None if a person has updated the service meanwhile."""
+        service = service_pool(watched)
         assert service is not None
         async with self._one_at_a_time(service):
-            known = await asyncio.to_thread(read_spec, self.process.site.home, bad.run)
-            # Skip the rollback if a person has updated the service meanwhile.
-            if known.on_trial is None or known.on_trial != bad.on_trial:
+            known = await asyncio.to_thread(read_spec, self.process.site.home, watched.run)
+            is_same = known.on_trial is not None and known.on_trial == watched.on_trial
+            if not is_same:
                 self.watch.follow(known)
-                return
-            before = known.on_trial.before
-            await asyncio.to_thread(_refuse_freed_keys, known, before)
-            # Mark the previous version's code bundle as used, so that clean-up does not delete it. The bundle can already be
-            # gone only if the update's watch period expired and `update_watch_s` was raised afterwards.
-            if before.bundle and not await asyncio.to_thread(
-                renewed, self.process.site.home.code / before.bundle
-            ):
-                raise NotFound(
-                    f"the version of {known.plan} before its update has been removed", hint="submit it again"
+            yield known if is_same else None
+
+    async def _roll_back(self, bad: RunSpec, rollback: Rollback) -> None:
+        async with self._on_trial(bad) as known:
+            if known:
+                fresh = await self._previous(known)
+                fresh = msgspec.structs.replace(fresh, updated_by=ROLLED_BACK_BY, rollback=rollback)
+                await self._replace(known, fresh, is_bound=False, within_s=INSTALL_S, is_watched=False)
+
+    async def _previous(self, known: RunSpec) -> RunSpec:
+        """Return the specification that takes a service back to its version before the update."""
+        assert known.on_trial is not None
+        before = known.on_trial.before
+        await asyncio.to_thread(_refuse_freed_keys, known, before)
+        # Mark the previous version's code bundle as used, so that clean-up does not delete it. The bundle can already be
+        # gone only if the update's watch period expired and `update_watch_s` was raised afterwards.
+        if before.bundle and not await asyncio.to_thread(
+            renewed, self.process.site.home.code / before.bundle
+        ):
+            raise NotFound(
+                f"the version of {known.plan} before its update has been removed", hint="submit it again"
+            )
+        return updated(known, before)
+
+    async def _report(self, bad: RunSpec, verdict: Rollback) -> None:
+        """Store the verdict against an update, which lists it as stranded work."""
+        async with self._on_trial(bad) as known:
+            if known and known.on_trial:
+                spec = await self._store_trial(
+                    known, msgspec.structs.replace(known.on_trial, failing=verdict)
                 )
-            fresh = updated(known, before)
-            fresh = msgspec.structs.replace(fresh, updated_by=ROLLED_BACK_BY, rollback=rollback)
-            await self._replace(known, fresh, is_bound=False, within_s=INSTALL_S, is_watched=False)
+                self.process.feed.note("run.update_failing", spec.run, msgspec.structs.asdict(verdict))
+                text = self.watch.row(spec, verdict).text()
+                logging.getLogger("aip.stranded").error("%s", text)
+                self._log(spec.run, verdict.agent, text)
+
+    async def _store_trial(self, known: RunSpec, trial: OnTrial | None) -> RunSpec:
+        spec = msgspec.structs.replace(known, on_trial=trial)
+        await asyncio.to_thread(write_spec, self.process.site.home, spec)
+        self.watch.follow(spec)
+        return spec
+
+    async def end_trial(
+        self, row: Stranded, rolled_back_by: str | None, audit: Callable[[], Awaitable[object]]
+    ) -> None:
+        """Carry out a person's decision on a failing update: roll it back, or else keep it."""
+        async with self._on_trial(self.watch.specs[row.run]) as known:
+            if known is None:
+                raise not_stranded(row.id)
+            if rolled_back_by is None:
+                await audit()
+                await self._store_trial(known, None)
+                return
+            if not row.can_roll_back:
+                raise Unavailable(
+                    f"cannot roll {known.plan} back: this platform runs inside an application, which has only its own code",
+                    hint="start the previous release again, or pin it with `aip deployment pin`",
+                )
+            fresh = msgspec.structs.replace(await self._previous(known), updated_by=rolled_back_by)
+            await audit()
+            await self._replace(known, fresh, is_bound=False, within_s=CELLS_S, is_watched=False)
 
     async def _try_agents(self, spec: RunSpec, run: str) -> None:
         self._refuse_if_embedded()
@@ -185,7 +242,7 @@ class ServiceUpdates:
             if preflight:
                 await self.runs.refuse_unplaceable(spec)
                 await self._start_version(spec, INSTALL_S)
-            await self.runs.submit(spec, is_bound)
+            await self.runs.submit(spec, is_bound, is_release=True)
         except BaseException:
             self._release_version(spec, spec)
             raise
@@ -240,7 +297,7 @@ class ServiceUpdates:
         self.process.feed.note("run.updated", run, detail)
         if fresh.rollback and fresh.rollback != known.rollback:
             self.process.feed.note("run.rolled_back", run, msgspec.structs.asdict(fresh.rollback))
-            self._log(run, fresh.rollback.agent, str(fresh.rollback))
+            self._log(run, fresh.rollback.agent, f"the update was rolled back: {fresh.rollback}")
         with contextlib.suppress(AIPError):  # If waking the service fails here, the next call to it wakes it.
             await self.runs.bring_back(run)
 

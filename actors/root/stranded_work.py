@@ -1,4 +1,4 @@
-"""Lists failed runs and the dropped times of schedules, and records a person's decisions on them (`aip/runtime/stranded.py`)."""
+"""Lists failed runs, failing updates and dropped times, and records decisions on them (`aip/runtime/stranded.py`)."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ from ..clients.run import RunClient
 from ..ipc.request import handles
 from ..records.declarations import Declarations, Kind
 from .schedules import Schedules
+from .service_updates import ServiceUpdates
 
 ASK_S = 2.0
 
@@ -29,23 +30,29 @@ class StrandedWork:
         process: Process,
         declarations: Declarations,
         schedules: Schedules,
+        updates: ServiceUpdates,
         write: Callable[[int, bytes], None],
         durable: Callable[[], Awaitable[None]],
     ) -> None:
         self._process = process
         self._declarations = declarations
-        self._schedules = schedules
+        self._schedules, self._updates = schedules, updates
         self._write, self._durable = write, durable
         self._deciding = (
             asyncio.Lock()
         )  # If two people decide at once, only the decision that counts is logged.
 
     def _failed(self) -> list[Stranded]:
-        return [work for work in self._declarations.failed.values() if work.since_s > time.time() - KEPT_S]
+        return [
+            work
+            for work in self._declarations.failed.values()
+            if work.held_by or work.since_s > time.time() - KEPT_S
+        ]
 
     def measures(self) -> Iterable[Measure]:
         yield Measure("aip_work_stranded", len(self._failed()), "failed_run")
         yield Measure("aip_work_stranded", len(self._schedules.stranded()), "dropped")
+        yield Measure("aip_work_stranded", len(self._updates.watch.failing()), "failing_update")
 
     @handles(OrchestratorClient.stranded)
     async def _stranded(self, project: str | None = None, id: str = "", after: str = "") -> list[Stranded]:
@@ -54,7 +61,8 @@ class StrandedWork:
         # A run stays in the journal's list during a retry, which may be refused or be lost in a crash.
         retried = {work.id for work in failed if work.run in active and await self._is_retried(work)}
         listed = *(work for work in failed if work.id not in retried), *self._schedules.stranded()
-        return stranded.page(listed, project, id, after)
+        await self._updates.watch.has_read.wait()
+        return stranded.page((*listed, *self._updates.watch.failing()), project, id, after)
 
     async def _is_retried(self, work: Stranded) -> bool:
         with suppress(AIPError):
@@ -66,8 +74,12 @@ class StrandedWork:
     async def _end_stranded(self, id: str, action: Action, by: str) -> list[str]:
         only_clients("decide on stranded work")
         async with self._deciding:
-            work = stranded.named((*self._failed(), *self._schedules.stranded()), id)
+            listed = *self._failed(), *self._schedules.stranded(), *self._updates.watch.failing()
+            work = stranded.named(listed, id)
             audit = partial(self._process.feed.record, "stranded.decided", id, work.audited(action, by))
+            if work.kind == "failing_update":
+                await self._updates.end_trial(work, by if action == "rollback" else None, audit)
+                return []
             if work.dropped:
                 return await self._schedules.end_dropped(work.name, action, audit)
             await audit()

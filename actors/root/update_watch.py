@@ -1,18 +1,27 @@
-"""Watches each update of a service for `limits.update_watch_s`, and rolls it back if the new version fails (semantics R14).
+"""Follows up each update of a service: resumes the work that earlier code could not replay, and watches for failures (R14).
+
+Messages that have stopped with `steps.diverged` are retried once after each change of the code. A retry that does not fit either
+stops again before it acts. For `limits.update_watch_s`, the update is also on trial:
 
     1  The update stores the previous version next to the new one. The previous version's failure counts are the baseline.
     2  The broker and the new cells are polled for failures once a second. `aip/runtime/state/update_verdict.py` judges them.
+    3  A verdict against the update is stored, and listed as stranded work until a person decides or updates again.
+
+The new code keeps running, since bad input looks like a bug, and old code pays old amounts. With `on_failing_update: rollback`:
+
     3  A rollback updates the service to the stored previous version. The same write stores the reason.
     4  The broker retries the messages that failed since the update. It does so again after the faulty version's last turns.
 
-Steps 1 and 3 store their results in the run's specification, so a restarted orchestrator can continue the watch. It loses only
-the failure counts of cells that have exited.
+All of this is stored in the run's specification, so a restarted orchestrator can continue. It loses only the failure counts of
+cells that have exited. An application's earlier release has taken its counts along, so its baseline has no failures.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import hashlib
+import math
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection
 from typing import Any
@@ -24,7 +33,9 @@ from aip.migrations.stored_code import has_v1_code
 from aip.runtime.failure_selection import Selection
 from aip.runtime.ports import CellLost, NotSent
 from aip.runtime.state.update_verdict import Outcomes, fails, summed
+from aip.runtime.stranded import Stranded
 from aip.runtime.tick import next_tick
+from aip.runtime.waits import DIVERGED
 from aip.storage import stores
 
 from ..base.process import Process
@@ -43,15 +54,16 @@ RETRY_AFTER_S = (2.0, 120.0)
 # After a rollback, a failed message is retried only if its error code has one of these prefixes. So messages that the guard
 # refused are not retried.
 RETRIED = ("agent", "user", "payload", "capability", "steps", "model.rejected", AgentLost.code)
+RESUME_AGAIN_S = 10.0  # The pause before the broker is asked again for retries that it has refused.
 NEWS_S = 86_400.0  # How long a rollback stays listed, for notification receivers that were unreachable.
-ROLLED_BACK_BY = "aip:rollback"
+ROLLED_BACK_BY, RESUMED_BY = "aip:rollback", "aip:update"
 _AWAY = (AIPError, NotSent, CellLost, TimeoutError, OSError)
 
 
 class UpdateWatch:
     """Watches service updates. `roll_back` restores the previous version, unless the service has changed since.
 
-    `log` writes an error about an agent into a run's log.
+    `report` stores a verdict for a person instead. `log` writes an error about an agent into a run's log.
     """
 
     def __init__(
@@ -59,18 +71,18 @@ class UpdateWatch:
         process: Process,
         pools: Pools,
         roll_back: Callable[[RunSpec, Rollback], Awaitable[None]],
+        report: Callable[[RunSpec, Rollback], Awaitable[None]],
         log: Callable[[str, str, str], None],
     ) -> None:
         self._process = process
         self._pools = pools
-        self._roll_back = roll_back
+        self._roll_back, self._report = roll_back, report
         self._log = log
-        self._specs: dict[
-            str, RunSpec
-        ] = {}  # The specs of services that are being watched or were rolled back, by run.
+        self.specs: dict[str, RunSpec] = {}  # The specs of services that are still followed up, by run.
+        self._resume_at_s: dict[str, float] = {}  # When each run's diverged messages are to be retried.
         # Outcomes by run, cell process and type.
         self._counts: dict[str, dict[str, dict[str, Outcomes]]] = {}
-        self._has_read = asyncio.Event()
+        self.has_read = asyncio.Event()
         self._retried_until_s: dict[str, float] = {}
         self._problems: dict[str, str] = {}  # Each run's last problem that was written to the audit log.
 
@@ -85,9 +97,11 @@ class UpdateWatch:
             return known.on_trial
         if not self._process.site.limits.update_watch_s or has_v1_code(known):
             return None
+        before = msgspec.structs.replace(known, on_trial=None, rollback=None)
+        if self._process.host.is_embedded:
+            return OnTrial(before, self._process.clock(), {})
         counts = (await self._count(known, _judged(known).values(), restart=True)).values()
         await self._count(fresh, _judged(fresh).values(), restart=True)  # Reset any earlier counts.
-        before = msgspec.structs.replace(known, on_trial=None, rollback=None)
         lost = await self._lost(known, self._process.clock() - self._process.site.limits.update_watch_s)
         old = {name: _of(kind, counts).with_lost(lost[name]) for name, kind in _judged(known).items()}
         baseline = {
@@ -97,46 +111,87 @@ class UpdateWatch:
 
     def follow(self, spec: RunSpec) -> None:
         """Switch to watching the specification that has just become active."""
-        previous = self._specs.get(spec.run)
+        previous = self.specs.get(spec.run)
         if previous is None or previous.on_trial != spec.on_trial:
             self._counts.pop(spec.run, None)
-        self._specs[spec.run] = spec
+        self.specs[spec.run], self._resume_at_s[spec.run] = spec, 0.0
 
     async def keep(self) -> None:
         for run in {pool.spec.run for pool in self._pools.by_name.values()} - {""}:
             with contextlib.suppress(AIPError):  # Starting the run reports an unreadable spec.
                 spec = await asyncio.to_thread(read_spec, self._process.site.home, run)
-                self._specs.setdefault(run, spec)
-        self._has_read.set()
+                if run not in self.specs:
+                    self.follow(spec)
+        self.has_read.set()
         checks: dict[str, asyncio.Task[None]] = {}  # One task per run, since a rollback may take minutes.
         while True:
             checks = {run: look for run, look in checks.items() if not look.done()}
-            checks |= {run: self._process.task(self._look(run)) for run in self._specs.keys() - checks.keys()}
+            checks |= {run: self._process.task(self._look(run)) for run in self.specs.keys() - checks.keys()}
             await next_tick(LOOK_EVERY_S)
 
     async def _look(self, run: str) -> None:
-        spec, now = self._specs[run], self._process.clock()
+        if self._process.host.is_deploying:
+            return
+        spec, now = self.specs[run], self._process.clock()
         # An earlier release may have stored a trial whose old version can no longer run.
         trial = None if spec.on_trial and has_v1_code(spec.on_trial.before) else spec.on_trial
         is_watched = trial is not None and now < trial.since_s + self._process.site.limits.update_watch_s
         is_news = spec.rollback is not None and now < spec.rollback.at_s + NEWS_S
-        if not (is_watched or is_news) or not self._pools.served_by(run):
-            for table in (self._specs, self._counts, self._retried_until_s, self._problems):
+        is_open = is_watched or is_news or run in self._resume_at_s or (trial and trial.failing)
+        if not is_open or not self._pools.served_by(run):
+            for table in (self.specs, self._counts, self._retried_until_s, self._problems, self._resume_at_s):
                 table.pop(run, None)
             return
-        rollback = None
+        if self._resume_at_s.get(run, math.inf) <= now:
+            await self._resume(spec)
+        verdict = None
         try:
-            if is_watched and (rollback := await self._verdict(spec)) is not None:
-                await self._roll_back(spec, rollback)
+            if trial and is_watched and (verdict := trial.failing or await self._verdict(spec)):
+                if spec.rolls_back and not self._process.host.is_embedded and not self._is_unreported(spec):
+                    await self._roll_back(spec, verdict)
+                elif not trial.failing:
+                    await self._report(spec, verdict)
             elif is_news:
                 await self._retry(spec)
         except _AWAY as error:  # For example, a kill order refuses it. The next check retries.
             if self._problems.get(run) != (problem := str(error)[:500]):
                 self._problems[run] = problem
                 self._process.feed.note("run.rollback_waits", run, {"error": problem})
-                if rollback is not None:
+                if verdict is not None:
                     hint = f"; {error.hint}" if isinstance(error, AIPError) and error.hint else ""
-                    self._log(run, rollback.agent, f"the failing update is not rolled back: {problem}{hint}")
+                    self._log(run, verdict.agent, f"the failing update is not rolled back: {problem}{hint}")
+
+    def _is_unreported(self, spec: RunSpec) -> bool:
+        """Return whether a rollback has been refused, and no person was told yet."""
+        return spec.run in self._problems and not (spec.on_trial and spec.on_trial.failing)
+
+    async def _resume(self, spec: RunSpec) -> None:
+        """Retry the messages that have diverged between the first and the latest change of the code.
+
+        A retry that diverges again does so after the latest change, so this may be repeated.
+        """
+        process, (first_s, latest_s) = self._process, spec.changed_s or (0.0, 0.0)
+        self._resume_at_s[spec.run] = again_s = process.clock() + RESUME_AGAIN_S
+        with contextlib.suppress(*_AWAY):
+            if first_s < latest_s and stores.has_messages(process.site.home):
+                chosen = Selection(DIVERGED, spec.plan, first_s, latest_s)
+                if (await BrokerClient(process.peers).retry_failed(chosen, RESUMED_BY, spec.project))["left"]:
+                    return
+            if self._resume_at_s[spec.run] == again_s:  # Otherwise a further update has come meanwhile.
+                del self._resume_at_s[spec.run]
+
+    def failing(self) -> list[Stranded]:
+        return [
+            self.row(spec, spec.on_trial.failing)
+            for spec in self.specs.values()
+            if spec.on_trial and spec.on_trial.failing
+        ]
+
+    def row(self, spec: RunSpec, verdict: Rollback) -> Stranded:
+        """Describe a failing update. Its id is new for each update, so that a late decision cannot undo the next one."""
+        id = "u-" + hashlib.sha256(repr((spec.run, verdict.since_s)).encode()).hexdigest()[:16]
+        about = spec.project, spec.plan, str(verdict), verdict.at_s, spec.submitted_by, spec.run, spec.plan
+        return Stranded(id, "failing_update", *about, can_roll_back=not self._process.host.is_embedded)
 
     async def _retry(self, spec: RunSpec) -> None:
         """After a rollback, retry the messages that failed since the bad update.
@@ -158,7 +213,7 @@ class UpdateWatch:
     async def _rollbacks(self) -> list[dict[str, Any]]:
         # Wait until all run specifications are read, so that the list is complete. The notifier polls this list. If a rollback
         # were missing once, the notifier would treat it as new in the next poll.
-        await self._has_read.wait()
+        await self.has_read.wait()
         return [
             {
                 "run": spec.run,
@@ -166,7 +221,7 @@ class UpdateWatch:
                 "project": spec.project,
                 **msgspec.structs.asdict(spec.rollback),
             }
-            for spec in self._specs.values()
+            for spec in self.specs.values()
             if spec.rollback is not None
         ]
 

@@ -17,6 +17,7 @@ from aip.errors import (
     Cancelled,
     ErrorRecord,
     InputNeeded,
+    Sleeping,
     UsageError,
     from_record,
     plain,
@@ -42,7 +43,7 @@ from aip.runtime.guard.credential import NOBODY, Credential, CredentialInvalid, 
 from aip.runtime.guard.question import encode_answers, questions_in
 from aip.runtime.guard.sessions import with_data
 from aip.runtime.new_message import SCHEDULED_AT
-from aip.runtime.waits import CANCEL
+from aip.runtime.waits import CANCEL, DIVERGED
 
 from ..clients.resolver import RegistryResolver
 from ..clients.run import RunClient
@@ -116,6 +117,9 @@ class RunAttempts:
             active.driver.submit(msg.Failed(name, lease, error, active.accounts.spent_by(dispatch)))
         except AIPError as failed:
             active.check_kill_order()
+            if failed.code == DIVERGED and active.hold_for_release(failed.message):
+                # The task keeps its records and its retries, as sleeping work does.
+                failed = Sleeping(failed.message, until_s=time.time())
             failed = refuse_unanswerable(
                 failed, active.run, active.people.has_anybody, active.people.owner_stands_in
             )
@@ -163,7 +167,7 @@ class RunAttempts:
         labels = dispatch.labels
         if active.spec.parent:
             labels = with_data(labels, active.policy.labels.store.seen(inherited_session(active.run)))
-        if active.spec.parent or active.spec.service:  # An update may have changed the inherited rules.
+        if not active.spec.rehearsal:  # A release may have changed the rules since the run's start.
             rules = current_label(active.site.home, active.run)
             labels = {**labels, PLAN_RULES: rules} if rules or PLAN_RULES in labels else labels
         run, credential = active.run, active.people.credential(ends_at, task.spec.may)

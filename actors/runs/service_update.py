@@ -61,6 +61,7 @@ def updated(known: RunSpec, new: RunSpec) -> RunSpec:
         updated_by=new.submitted_by,
         # Keep the last rollback's record, since its message retries and its notification may still be pending.
         rollback=known.rollback,
+        changed_s=known.changed_s,
     )
 
 

@@ -71,7 +71,7 @@ def inherited_session(run: str) -> str:
 def plan_of(home: Home, spec: RunSpec) -> Plan:
     """Return the plan as the run executes it: within its budget, and with a label that identifies the run's rules."""
     plan = within_budget(stored_plan(spec.plan_source, spec.plan_file), spec)
-    label = current_label(home, spec.run) if spec.rules or spec.parent or spec.service else ""
+    label = current_label(home, spec.run)
     return (
         replace(plan, labels={**plan.labels, PLAN_RULES: label})
         if label or PLAN_RULES in plan.labels

@@ -5,12 +5,13 @@ Small values go into the run's journal, and large ones into the artifact store.
 
 from __future__ import annotations
 
+import time
 from typing import Any
 
 from aip.orchestration.artifact import ArtifactRef
 from aip.orchestration.machine import run_events as ev
 from aip.orchestration.machine.run import RunMachine
-from aip.orchestration.machine.run_lifecycle import RunState
+from aip.orchestration.machine.run_lifecycle import BY_RELEASE, RunState
 from aip.orchestration.machine.run_retries import unfinished_tasks
 from aip.orchestration.machine.run_state import Run
 from aip.orchestration.machine.run_tasks import CLEAN_UP_SUFFIX
@@ -18,6 +19,7 @@ from aip.orchestration.views.run_view import view
 from aip.results.runs import RunView
 from aip.runtime import codec
 from aip.runtime.stranded import Stranded
+from aip.runtime.waits import DIVERGED
 from aip.storage.settings import DEFAULT_LIMITS
 
 from ..records.run_spec import RunSpec
@@ -70,8 +72,16 @@ def whole_view(machine: RunMachine, spec: RunSpec, version: int) -> RunView:
     return result
 
 
+def held_by(run: Run) -> str:
+    """Return the release that has paused a run whose work does not fit it, or ""."""
+    return run.moved_by if run.state is RunState.PAUSED and run.moved_by.startswith(BY_RELEASE) else ""
+
+
 def failure_of(spec: RunSpec, run: Run) -> Stranded | None:
-    """Describe a run that has failed, or has not undone all its work. A child run's failure is its parent's to handle."""
+    """Describe a run that has failed, is held, or has not undone all its work. A child's failure is its parent's to handle."""
+    if by := held_by(run):
+        about = spec.project, run.plan.name, DIVERGED, time.time(), spec.submitted_by, run.id, run.plan.name
+        return Stranded(run.id, "failed_run", *about, held_by=by)
     left = run.error.details.get("not_undone", ()) if run.error else ()
     not_undone = tuple(dict.fromkeys(task.partition(CLEAN_UP_SUFFIX)[0] for task in left))
     if (

@@ -69,7 +69,7 @@ VITAL = {"gcs_server": "Ray's control store", "raylet": "Ray's raylet"}
 # Matches the audit entries about the platform's own health. These entries contain no messages or user data.
 _LOGGED = re.compile(
     rb'"kind": ?"(kill(\.lifted)?"|(process|supervisor|disk|node|platform|consensus|retention)\.'
-    rb"|policy\.(activated|rolled_back|rejected|not_taken)|run\.(rolled_back|rollback_waits)|audit\.(gap|not_signed|unwritable))"
+    rb"|policy\.(activated|rolled_back|rejected|not_taken)|run\.(rolled_back|rollback_waits|update_failing)|audit\.(gap|not_signed|unwritable))"
 )
 
 

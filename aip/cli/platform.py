@@ -354,6 +354,8 @@ def show_status(session: Session, status: Json) -> None:
     write("checks", ", ".join(status.get("checks") or ()) or "none")
     for order in status.get("kill_orders") or ():
         write("killed", f"{order.get('target')} by {order.get('by')}: {order.get('reason')}")
+    for alert in status.get("failing_updates") or ():
+        session.write(text.line(f"failing  {alert}", text.BLOCK_CHARS_MAX))
     for node, ahead_s in (status.get("clocks_off") or {}).items():
         relation = "ahead of" if ahead_s > 0 else "behind"
         off = f"{node} is {text.duration(abs(ahead_s))} {relation} the control node"

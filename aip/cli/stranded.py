@@ -29,7 +29,7 @@ _KIND = click.option(
     """,
 )
 def stranded() -> None:
-    """Handle failed runs, abandoned calls and dropped times: list, continue, dismiss."""
+    """Handle failed runs, abandoned calls, dropped times and failing updates: list, continue, dismiss, rollback."""
 
 
 @stranded.command(
@@ -41,7 +41,7 @@ def stranded() -> None:
 )
 @_KIND
 def list_stranded(session: Session, kinds: Sequence[str]) -> None:
-    """List the runs that have failed, the calls that have acted and were cut off, and the planned times that did not run."""
+    """List failed runs, calls that have acted and were cut off, planned times that did not run, and failing updates."""
     with session.platform() as platform:
         rows = platform.stranded_work(kinds=kinds)
     if session.format is not Format.TABLE or not rows:
@@ -71,6 +71,7 @@ def _decision(action: str, done: str, summary: str) -> None:
             )
         results, failures = [], list[AIPError]()
         with session.platform() as platform:
+            kinds = kinds or [kind for kind in KINDS if action == "dismiss" or kind != "failing_update"]
             for id in ids or [row["id"] for row in platform.stranded_work(kinds=kinds) if row["mine"]]:
                 try:
                     results.append(
@@ -102,3 +103,15 @@ _decision(
     "as a message under its idempotency key and for its person. Each dropped time runs with its own `ctx.scheduled_at`.",
 )
 _decision("dismiss", "is dismissed", "Give stranded work up. Nothing runs, and nothing is undone.")
+
+
+@stranded.command("rollback", examples="aip stranded rollback u-7d41c09be25a63f8")
+@click.argument("id")
+def rollback(session: Session, id: str) -> None:
+    """Give a service the plan, rules and code from before its failing update. ID is from `aip stranded list`.
+
+    Agents keep their state. Messages that have failed stay in `aip messages failed`, since a retry would use the old code.
+    """
+    with session.platform() as platform:
+        result = platform.roll_back_update(id)
+    show_value(session, result, lambda: session.say(f"{id} is rolled back"))

@@ -102,7 +102,7 @@ def waiting(platform: Connection, reader: Reader, query: WaitQuery) -> WaitPage:
         pages.append(
             page(msgspec.structs.replace(query, all=True), _held_for_staff(platform, reader, query.id))
         )
-    if kinds & {"failed_run", "abandoned", "dropped"}:
+    if kinds & {"failed_run", "abandoned", "dropped", "failing_update"}:
         from . import stranded_work
 
         stranded = stranded_work.rows(
@@ -299,7 +299,7 @@ def decide(
         check_decidable(id, RESTORED)
     if id.startswith(("failed:", "stalled:")):
         check_decidable(id, id.partition(":")[0])
-    if id.startswith(("c-", "t-")):
+    if id.startswith(("c-", "t-", "u-")):
         check_decidable(id, "abandoned")
     if not name:
         raise UsageError(

@@ -226,6 +226,7 @@ class AsyncPlatform:
     stranded_work = _awaited(PlatformAPI.stranded_work)
     continue_work = _awaited(PlatformAPI.continue_work)
     dismiss_work = _awaited(PlatformAPI.dismiss_work)
+    roll_back_update = _awaited(PlatformAPI.roll_back_update)
     decide_approval = _awaited(PlatformAPI.decide_approval)
     retry = _awaited(PlatformAPI.retry)
     retry_effects = _awaited(PlatformAPI.retry_effects)

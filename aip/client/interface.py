@@ -424,7 +424,8 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         """List the work that has stopped unfinished and waits for a person, the oldest first (docs/guides/messages.md).
 
         Args:
-            kinds: Only rows of these kinds: `failed_run`, `abandoned` for calls and tells, or `dropped` for planned times.
+            kinds: Only rows of these kinds: `failed_run`, `abandoned` for calls and tells, `dropped` for planned times,
+                or `failing_update`.
             agent: Only the rows of this agent or service, named as for `messages`: `shop.order/A17`, `order` or `shop`.
         """
         from ..runtime.stranded import kinds_of
@@ -440,6 +441,9 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
 
     def dismiss_work(self, id: str) -> StrandedEnded:
         """Give up a row of `stranded_work`. Nothing runs, and nothing is undone."""
+
+    def roll_back_update(self, id: str) -> StrandedEnded:
+        """Give a service the plan and code from before a `failing_update` of `stranded_work`. Failed messages are not retried."""
 
     def resolve_effect(self, id: str, happened: bool, result: Any = None, *, comment: str = "") -> Resolved:
         """Record whether an effect in doubt `happened`, and with which `result`. Work that waits for the effect continues."""

@@ -603,6 +603,9 @@ class RemotePlatform(PlatformAPI):
     def dismiss_work(self, id: str) -> StrandedEnded:
         return self._post(f"/stranded/{_part(id)}", {"action": "dismiss"})
 
+    def roll_back_update(self, id: str) -> StrandedEnded:
+        return self._post(f"/stranded/{_part(id)}", {"action": "rollback"})
+
     def resolve_effect(self, id: str, happened: bool, result: Any = None, *, comment: str = "") -> Resolved:
         return self._post(
             f"/effects/{_part(id)}/resolve", {"happened": happened, "result": result, "comment": comment}

@@ -39,7 +39,9 @@ def _visible(platform: Connection, reader: Reader, id: str) -> Iterator[Stranded
         return
     sources = platform.orchestrator, platform.shard, platform.broker
     for work in platform.get(all_stranded(platform.home, *sources, reader.project, id)):
-        if ("runs" if work.kind == "failed_run" else "agents") not in reader.scopes:
+        if ("runs" if work.kind in ("failed_run", "failing_update") else "agents") not in reader.scopes:
+            continue
+        if is_staff and work.kind == "failing_update":
             continue
         if reader.sees != "all" and any(owner != owner_name(reader.person) for owner in work.owners):
             continue
@@ -77,12 +79,25 @@ def rows(platform: Connection, reader: Reader, id: str, agent: str) -> Iterator[
 
 
 def decide(platform: Connection, reader: Reader, id: str, action: Action) -> StrandedEnded:
-    """Continue or dismiss the stranded work with this id. Raises `NotFound`, `Denied` and `UsageError`."""
+    """Continue, dismiss or roll back the stranded work with this id. Raises `NotFound`, `Denied` and `UsageError`."""
     work, by = named(_visible(platform, reader, id) if id else (), id), reader.person
     if not _may_decide(reader, work):
         raise Denied(f"{by} may not {action} {id}", hint="ask another member of staff, or an operator")
+    if action not in ("dismiss", fitting := "rollback" if work.kind == "failing_update" else "continue"):
+        raise UsageError(
+            f"cannot {action} {id}, which is of the kind {work.kind}",
+            hint=f"use `aip stranded {fitting} {id}`, or `aip stranded dismiss {id}`",
+        )
     continues = list[str]()
-    if work.kind == "abandoned" and action == "dismiss":
+    if work.held_by:
+        if action == "dismiss":
+            raise UsageError(
+                f"cannot dismiss {id}, which has not ended", hint=f"end it with `aip cancel {id}`"
+            )
+        platform.get(platform.orchestrator.end_stranded(id, action, by))
+        platform._act(id, "resume", by)
+        continues = [id]
+    elif work.kind == "abandoned" and action == "dismiss":
         platform.get(platform.shard.dismiss_stranded(id, by))
     elif work.kind == "abandoned" or work.message:
         continues = platform.get(platform.broker.end_stranded(id, action, by))

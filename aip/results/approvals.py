@@ -11,7 +11,7 @@ class Asked(TypedDict):
     """The common fields of anything that waits for a person.
 
     `kind` is `approval`, `question` (with the `schema` of its answer), `event`, `budget`, `doubt`, `failed`, `stalled`,
-    `restored`, `failed_run`, `abandoned` or `dropped`.
+    `restored`, `failed_run`, `abandoned`, `dropped` or `failing_update`.
     """
 
     id: str
@@ -165,6 +165,7 @@ class FailedRow(ApprovalRow):
 class StrandedRow(ApprovalRow):
     """Work that has stopped unfinished: a `failed_run`, an `abandoned` call, or the `dropped` times of a timer or schedule.
 
+    A `failing_update` of a service is such a row too, and its `cause` says how many turns have failed. Otherwise,
     `cause` is an error's code, `overlap`, `downtime`, `paused` or `cancelled`. `key` is a call's idempotency key. `not_undone`
     has the tasks of a run whose compensations have failed. `count` is the number of dropped times, and `times` has the latest
     hundred, in seconds since the Unix epoch. `name` is the timer's key or the schedule's name.

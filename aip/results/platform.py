@@ -49,6 +49,7 @@ class PlatformStatus(TypedDict):
     agents: int
     nodes: list[str]
     clocks_off: dict[str, float]
+    failing_updates: list[str]
     headquarters: dict[str, Any] | None
     nodes_refused: dict[str, str]
     consensus: ConsensusSummary | None

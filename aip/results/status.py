@@ -74,6 +74,7 @@ class Status(TypedDict):
     nodes: NotRequired[dict[str, dict[str, Any]]]
     nodes_refused: NotRequired[dict[str, str]]
     clocks_off: NotRequired[dict[str, float]]
+    failing_updates: NotRequired[list[str]]
     headquarters: NotRequired[dict[str, Any] | None]
     consensus: NotRequired[ConsensusSummary | None]
     database: NotRequired[DatabaseStatus]

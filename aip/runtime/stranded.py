@@ -7,6 +7,10 @@
     dropped      planned times have not run (`planned_times.py`), of a
                  - schedule or cron trigger                               the orchestrator   runs each of those times
                  - timer                                                  the broker         runs each of those times
+    failing_update                                                        the orchestrator   is refused; it can be rolled back
+                 an update of a service fails more often (`actors/root/update_watch.py`)
+
+A run whose work does not fit an application's release is paused, and is listed as a `failed_run` until it is resumed.
 
 Each process records this work beside the work's own records, in the same write. So none of it is lost in a crash, and work that
 had failed under an earlier release is not listed. A person may also dismiss the work. The inbox (`guard/waiting.py`), the
@@ -26,9 +30,9 @@ import msgspec
 from ..errors import NotFound, UsageError
 from .planned_times import Dropped, stamp
 
-Kind = Literal["failed_run", "abandoned", "dropped"]
-Action = Literal["continue", "dismiss"]
-KINDS: tuple[Kind, ...] = ("failed_run", "abandoned", "dropped")
+Kind = Literal["failed_run", "abandoned", "dropped", "failing_update"]
+Action = Literal["continue", "dismiss", "rollback"]
+KINDS: tuple[Kind, ...] = ("failed_run", "abandoned", "dropped", "failing_update")
 KEPT_S = 30 * 86_400.0  # How long a failed run or an abandoned call stays listed, as a dead letter does.
 PAGE_MAX = 1_000
 # Further times of one timer or schedule are announced once in a period of this length.
@@ -65,6 +69,8 @@ class Stranded(msgspec.Struct, frozen=True, omit_defaults=True):
     tasks: tuple[str, ...] = ()  # The tasks from which the run would go on.
     not_undone: tuple[str, ...] = ()  # The tasks whose compensations or clean-ups have failed.
     is_tell: bool = False  # The abandoned work is a tell that needs an approval, or was overtaken.
+    held_by: str = ""  # The release that has paused the run.
+    can_roll_back: bool = False  # The platform can run the code from before the failing update.
 
     @property
     def occasion(self) -> float:
@@ -72,6 +78,21 @@ class Stranded(msgspec.Struct, frozen=True, omit_defaults=True):
         return self.dropped.at_s // AGAIN_S if self.dropped else self.since_s
 
     def text(self) -> str:
+        if self.kind == "failing_update":
+            back = (
+                f"run `aip stranded rollback {self.id}`"
+                if self.can_roll_back
+                else "start the previous release again, or pin it with `aip deployment pin`"
+            )
+            return (
+                f"Since the update of {self.about}, {self.cause}. The new code keeps running. To go back, {back}. "
+                f"To keep it, run `aip stranded dismiss {self.id}`."
+            )
+        if self.held_by:
+            return (
+                f"A run of {self.about} is paused, since its work does not fit {self.held_by} ({self.cause}). "
+                "It goes on by itself under a release that fits."
+            )
         if self.kind == "failed_run":
             if not self.not_undone:
                 return f"A run of {self.about} has failed ({self.cause})."

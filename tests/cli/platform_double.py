@@ -302,6 +302,9 @@ class Double:
     def dismiss_work(self, id: str) -> Json:
         raise not_stranded(id)
 
+    def roll_back_update(self, id: str) -> Json:
+        raise not_stranded(id)
+
     def retry_effects(self, run_id: str, task: str, *, all: bool = False, fresh: bool = False) -> Json:
         return {"effects": [], "total": 0, "why_not_kept": ""}
 

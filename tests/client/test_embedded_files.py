@@ -192,11 +192,10 @@ SERVICE = OUTER + 'agents: {till: {use: "capped_till:Till"}}\n'
             "outer.yaml",
             "outer.yaml",
         ),
-        (SERVICE + "schedules: {nightly: {cron: '0 3 1 1 *', plan: plan.yaml}}", "outer.yaml", ""),
     ],
-    ids=["own plan", "beside a service", "inner plan", "schedule of a service"],
+    ids=["own plan", "beside a service", "inner plan"],
 )
-def test_a_start_warns_of_a_waiting_run_that_keeps_older_rules(tmp_path, caplog, outer, embedded, submitted):
+def test_the_stricter_rules_of_a_start_bind_a_waiting_run(tmp_path, outer, embedded, submitted):
     plan = """
 apiVersion: aip/v3
 kind: Plan
@@ -209,15 +208,17 @@ tasks:
 """
     till = "import aip\nclass Till(aip.Agent):\n    @aip.capability\n    def pay(self, usd: int) -> None: ..."
     folder, run = tmp_path / "app", ""
-    for limit in ("1000", "1000", "100"):
+    for limit in ("1000", "100"):
         write(
             folder, {"plan.yaml": plan.replace("LIMIT", limit), "capped_till.py": till, "outer.yaml": outer}
         )
         with aip.embed(folder / embedded, home=tmp_path / "home") as platform:
-            run = run or (submitted and platform.submit(folder / submitted, {}))
-        # An update of a service replaces its schedules.
-        assert ("do not bind" in caplog.text) == (limit == "100" and bool(run))
-    assert run in caplog.text
+            run = run or platform.submit(folder / submitted, {})
+            while limit == "100" and (view := platform.run(run))["finished_at_s"] is None:
+                for row in platform.approvals(all=True):
+                    platform.decide_approval(row["id"])
+    assert view["state"] == "failed"
+    assert "plan.rules.cap" in str(view["error"])
 
 
 @pytest.mark.nightly

@@ -1,5 +1,6 @@
 """Workers of several releases on one data directory: the newest runs, a rollback works, and a pure client never holds (Z2)."""
 
+import ast
 import runpy
 import threading
 from pathlib import Path
@@ -224,7 +225,8 @@ def test_an_approved_call_of_a_renamed_tool_stops_and_goes_on_after_a_rollback(t
         new.stop()
 
         again = start(write(folder, {"edition.py": "NAME = 'refund'"}))
-        id = again.ask(f"platform.retry_message({id!r})['message']")
+        newest = "[row['message'] for row in platform.messages() if row['state'] != 'failed']"
+        [id] = until(lambda: ast.literal_eval(again.ask(newest)))
         message = f"platform.message({id!r})"
         until(lambda: again.ask(f"{message}['state']") in ("done", "held"))
         again.ask("[platform.decide_approval(row['id']) for row in platform.approvals()]")

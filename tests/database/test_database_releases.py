@@ -1,4 +1,4 @@
-"""C20, C21: a release is checked before it takes over, an aborted rollout heals, and an operator chooses."""
+"""C20, C21: a release takes over and holds the work that does not fit, an aborted rollout heals, and an operator chooses."""
 
 import json
 import subprocess
@@ -23,8 +23,8 @@ JOBS = (
 # As with pydantic-settings, the import needs a hidden file beside the module.
 SETTINGS = "from pathlib import Path; Path(__file__).with_name('.env').read_text(); ADVANCE = {}"
 HASTY = f"""
-from aip.client.embedded import release_check, succession
-succession.FALL_BACK_AFTER_S, succession.VACANT_AFTER_S, release_check.CHECK_AGAIN_S = 2.0, 1.0, 1.0
+from aip.client.embedded import succession
+succession.FALL_BACK_AFTER_S, succession.VACANT_AFTER_S = 2.0, 1.0
 {EMBED}
 """
 
@@ -65,40 +65,38 @@ def changes(machines, **variables):
     return [entry["detail"].get("cause", entry["kind"]) for entry in entries]
 
 
-def test_a_release_that_would_stop_waiting_work_fails_its_check_and_waits_for_that_work(machines):
+def test_a_release_that_would_stop_waiting_work_fails_its_check_and_takes_over(machines):
     write(machines, PLAN, one=50, two=75)
     before = check(machines, "one")
     assert (before.returncode, "replayed 0 pieces" in before.stderr) == (0, True), before.stderr
-    old = machines.start("a")
+    old = machines.start("a", program=HASTY)
     begin_job(old, "roof")
     refused = check(machines, "two")
     assert refused.returncode != 0
     assert "the release would stop work that waits (1 of 1)" in refused.stderr
 
     new = machines.start("b", "two", HASTY)
-    assert new.ask("call('edition')") == "one"
-    assert "till.job: this attempt parts from the records" in new.ask("embedded.problem")
-    until(lambda: [row["state"] for row in listed(machines)] == ["would stop work", "deployed"])
+    assert [new.ask("call('edition')"), new.ask("embedded.problem")] == ["two", "None"]
+    until(lambda: "till.job: this attempt parts from the records" in new.log)
     old.ask("platform.send_event('roof')")
-    until(lambda: old.ask("call('edition')") == "two")
-    assert (machines.paid, new.ask("embedded.problem")) == ([50, 1], "None")
+    until(lambda: old.ask("[row['cause'] for row in platform.failed_messages()]") == "['steps.diverged']")
+    assert machines.paid == [50]
+    new.stop()
+    until(lambda: machines.paid == [50, 1])
     assert not machines.sql("SELECT FROM {schema}.chunks WHERE path LIKE '%.env' OR path LIKE '%worker.log'")
 
 
 @pytest.mark.nightly
-def test_a_release_that_fits_takes_over_and_an_unfit_one_starts_when_no_other_is_left(machines):
-    write(machines, PLAN, one=50, two=50, three=75)
+def test_a_release_that_fits_passes_its_check_and_finishes_the_waiting_work(machines):
+    write(machines, PLAN, one=50, two=50)
     first = machines.start("a")
     begin_job(first, "roof")
     assert json.loads(check(machines, "two", "-o", "json").stdout)["replayed"] == 1
     second = machines.start("b", "two")
     assert [second.ask("call('edition')"), "played back" in second.log] == ["two", False]
     first.stop()
-    third = machines.start("d", "three", HASTY)
-    assert third.ask("call('edition')") == "two"
-    second.stop()
-    until(lambda: third.ask("call('edition')") == "three")
-    assert "the release would stop work that waits" in third.log
+    second.ask("platform.send_event('roof')")
+    until(lambda: machines.paid == [50, 1])
 
 
 def test_the_preceding_release_resumes_and_newer_work_goes_on_when_its_code_returns(machines):

@@ -1,4 +1,4 @@
-"""An update of a service whose work fails is refused or rolled back, on the real platform (semantics R14)."""
+"""An update of a service whose work fails is refused, listed or rolled back, on the real platform (semantics R14)."""
 
 from __future__ import annotations
 
@@ -74,10 +74,34 @@ class Till(aip.Agent):
     async def price(self) -> float:
         return %s
 """
+CLAIM = """
+import aip
+
+
+class Claim(aip.Agent):
+    @aip.capability
+    async def settle(self, usd: str) -> int:
+        return int(usd) - %d
+
+    @aip.capability(durable=True)
+    async def appeal(self, ctx: aip.Context) -> None:
+        await ctx.effect("reserve", abs, %d)
+        await ctx.wait_for_event("claims-office-verdict")
+"""
+BATCH = """
+apiVersion: aip/v3
+kind: Plan
+metadata: {name: claims-batch}
+agents: {claim: {use: "agents:Claim"}}
+tasks:
+  sign: {gate: {question: Pay, approvers: ["role:operator"]}}
+  pay: {needs: [sign], agent: claim, capability: settle, with: {usd: "300"}}
+"""
 PLAN = """
 apiVersion: aip/v3
 kind: Plan
 metadata: {name: %s}
+on_failing_update: rollback
 limits: {budget: {tokens: 1000000}}
 models:
   writer: {base_url: "%s", model: %s}
@@ -164,11 +188,75 @@ def test_a_typo_is_refused_and_an_update_whose_turns_fail_is_rolled_back_and_its
     until(lambda: any(b"run.rolled_back" in one.read_bytes() for one in platform.home.audit.rglob("*.jsonl")))
 
 
+def test_bad_rows_leave_an_update_running_until_a_person_rolls_it_back(
+    platform: Platform, tmp_path: Path
+) -> None:
+    plan = tmp_path / "office" / "plan.yaml"
+    plan.parent.mkdir()
+    plan.write_text(
+        "apiVersion: aip/v3\nkind: Plan\nmetadata: {name: claims-office}\nagents: {claim: {use: 'agents:Claim'}}"
+    )
+
+    def update(excess: int) -> str:
+        plan.with_name("agents.py").write_text(CLAIM % (excess, excess))
+        return platform.submit(plan, {}, update=True)
+
+    def settle(usd: str) -> int:
+        return platform.call("claims-office.claim/a", "settle", {"usd": usd})
+
+    def failed() -> list[tuple[str, int]]:
+        return [(row["cause"], row["count"]) for row in platform.failed_messages(agent="claims-office")]
+
+    run = update(0)
+    try:
+        update(50)
+        waiting = platform.send("claims-office.claim/w", {}, "appeal")
+        until(lambda: platform.message(waiting)["state"] == "scheduled")
+        for _ in range(FAILURES_MIN + 1):
+            with pytest.raises(AgentFailed):
+                settle("1,200")
+        [row] = until(lambda: platform.stranded_work(kinds=["failing_update"], agent="claims-office"))
+        assert f"aip stranded rollback {row['id']}" in row["question"]
+        assert (settle("300"), row["question"] in platform.status()["failing_updates"]) == (250, True)
+
+        platform.roll_back_update(row["id"])
+        assert (settle("300"), platform.stranded_work(agent="claims-office")) == (300, [])
+        platform.send_event("claims-office-verdict")
+        assert until(failed) == [("steps.diverged", 1)]
+        update(50)
+        until(lambda: any("claims-office.claim/w" in one["recipient"] for one in platform.messages("done")))
+        assert failed() == []
+    finally:
+        platform.cancel(run)
+
+
+def test_the_rules_of_a_later_submission_bind_a_run_under_way(platform: Platform, tmp_path: Path) -> None:
+    plan = tmp_path / "batch" / "plan.yaml"
+    plan.parent.mkdir()
+    plan.with_name("agents.py").write_text(CLAIM % (0, 0))
+
+    def submit(rules: str) -> str:
+        plan.write_text(BATCH + rules)
+        run = platform.submit(plan, {})
+        until(lambda: platform.approvals(all=True, id=f"{run}/sign"))
+        return run
+
+    def ended(run: str) -> str:
+        platform.decide_approval(f"{run}/sign")
+        until(lambda: platform.run(run)["finished_at_s"])
+        return platform.run(run)["state"]
+
+    first, second, strict = submit(""), submit(""), submit("rules: [{capability: settle, then: deny}]")
+    assert ended(first) == "failed"
+    assert [ended(run) for run in (submit(""), second, strict)] == ["succeeded", "succeeded", "failed"]
+
+
 def test_a_failing_update_that_has_added_a_business_key_stays(platform: Platform, tmp_path: Path) -> None:
     plan, ledger = tmp_path / "shop" / "plan.yaml", tmp_path / "ledger"
     plan.parent.mkdir()
     plan.write_text(
         "apiVersion: aip/v3\nkind: Plan\nmetadata: {name: keyed-shop}\nagents: {till: {use: 'agents:Till'}}"
+        "\non_failing_update: rollback"
     )
     for key, price in ("", "1"), (", once_per='order'", "1 / 0"):
         plan.with_name("agents.py").write_text(KEYED_TILL % (key, price))
@@ -184,6 +272,7 @@ def test_a_failing_update_that_has_added_a_business_key_stays(platform: Platform
         assert ledger.read_text() == "A17\n"
         assert "is not rolled back" in line
         assert "under till.refund by order; submit a mended update" in line
+        until(lambda: platform.stranded_work(kinds=["failing_update"], agent="keyed-shop"))
     finally:
         platform.cancel(run)
 

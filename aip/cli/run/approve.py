@@ -139,6 +139,7 @@ def _list(session: Session, rows: Sequence[Json]) -> None:
 
 def row_lines(row: Json) -> Iterator[str]:
     call = f"{row['agent']}.{row['capability']}" if row["agent"] else ""
+    can_continue = "times" in row and row["kind"] != "failing_update"  # That row's text names its commands.
     yield text.line(row["id"])
     fields = (
         ("asks", text.line(row["question"], text.BLOCK_CHARS_MAX)),
@@ -162,7 +163,7 @@ def row_lines(row: Json) -> Iterator[str]:
         ("latest", " ".join(row["failure"]["messages"][:IDS_SHOWN]) if "failure" in row else ""),
         ("next", text.line(how_to_retry(row["failure"])) if row["kind"] == "failed" else ""),
         ("next", text.line(f"aip event {shlex.quote(row['name'])}") if row["kind"] == "event" else ""),
-        ("next", f"aip stranded continue {row['id']}   or   dismiss" if "times" in row else ""),
+        ("next", f"aip stranded continue {row['id']}   or   dismiss" if can_continue else ""),
         ("next", "aip restored --help" if row["kind"] == "restored" else ""),
         ("next", how_to_resolve(row["id"]) if row["kind"] == "doubt" else ""),
     )

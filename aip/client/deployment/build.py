@@ -391,6 +391,7 @@ def _spec(
         plan=plan.name,
         serves=serves,
         chat_approvals=plan.chat_approvals,
+        rolls_back=plan.rolls_back,
         message_limits={name: limits for name in serves if (limits := plan.agents[name].message_limits)},
         rules=rules or msgspec.UNSET,
         demand=demand_of(plan, types, pools, [inner.demand for inner in plans.values()], owner.density),

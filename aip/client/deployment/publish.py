@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from aip.actors.published_plan import templates
 from aip.actors.records.deployed_types import TypeRecord
+from aip.actors.records.plan_releases import release_rules
 from aip.actors.records.run_spec import folder, write_spec
 
 from ...base.ids import OWN_CODE, capability_name, plain_type, project_of
@@ -50,6 +51,7 @@ def publish(platform: Connection, plan_path: Path, by: str, density: int) -> Pub
         )
     template = prepare(home, source, str(plan_path), plan_path.resolve().parent, None, by=by, density=density)
     write_spec(templates(home), template)
+    release_rules(home, template)
     published = {"plan": plan.name, "template": template.run, "by": by, "at_s": time.time()}
     manifest = {**manifest_of(plan), "published": published}
     config = {"template": template.run, "folder": str(Path.cwd()), "manifest": manifest}

@@ -55,7 +55,7 @@ class HoldDecision(RequestBody):
 
 
 class StrandedDecision(RequestBody):
-    action: Literal["continue", "dismiss"]
+    action: Literal["continue", "dismiss", "rollback"]
 
 
 async def approvals(request: Request) -> Response:
@@ -112,7 +112,9 @@ async def resolve_effect(request: Request) -> Response:
 async def decide_stranded(request: Request) -> Response:
     service, id = service_of(request), request.path_params["work"]
     needed = Role.APPROVER if request.state.caller.role is Role.APPROVER else Role.OPERATOR
-    reader = service.reader(caller_of(request, "runs" if RUN.match(id) else "agents", needed))
+    reader = service.reader(
+        caller_of(request, "runs" if RUN.match(id) or id.startswith("u-") else "agents", needed)
+    )
     body = await read_body(request, StrandedDecision)
     return json_response(
         await asyncio.to_thread(stranded_work.decide, service.platform, reader, id, body.action)
@@ -149,7 +151,7 @@ APPROVAL_ROUTES = [
             Parameter(
                 "kind",
                 "Only these, between commas: approval, question, login, event, doubt, budget, failed, stalled, restored, "
-                "failed_run, abandoned, dropped",
+                "failed_run, abandoned, dropped, failing_update",
             ),
             Parameter("agent", "Only those of this agent"),
             Parameter("after", "The header `AIP-Next` of the page before"),
@@ -174,7 +176,7 @@ APPROVAL_ROUTES = [
     Operation(
         "/stranded/{work}",
         decide_stranded,
-        "Continue or dismiss a failed run, an abandoned call or dropped times",
+        "Continue or dismiss a failed run, an abandoned call or dropped times; roll back or dismiss a failing update",
         body=StrandedDecision,
         problems=["refused"],
     ),

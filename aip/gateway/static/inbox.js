@@ -17,7 +17,7 @@ const EVERY_MS = 3_000
 const HISTORY_EVERY_MS = 15_000
 const KINDS = {
   '': 'All kinds', approval: 'Approvals', question: 'Questions', login: 'Logins', doubt: 'Effects in doubt', budget: 'Budgets',
-  'failed,stalled': 'Failed work', 'failed_run,abandoned,dropped': 'Stranded work', event: 'Outside events', restored: 'Restored work',
+  'failed,stalled': 'Failed work', 'failed_run,abandoned,dropped,failing_update': 'Stranded work', event: 'Outside events', restored: 'Restored work',
 }
 
 const query = () => new URLSearchParams(location.search)

@@ -24,6 +24,7 @@ const COMMENT_CHARS_MAX = 500
 const KINDS = {
   approval: 'Approval', question: 'Question', doubt: 'In doubt', budget: 'Budget', failed: 'Failed', stalled: 'Stalled', event: 'Outside event',
   restored: 'Restored', failed_run: 'Failed run', abandoned: 'Abandoned call', dropped: 'Dropped times',
+  failing_update: 'Failing update',
 }
 
 /** @type {(row: Wait) => string} */

@@ -134,7 +134,7 @@ class Receiver(Section):
         default=["kill"],
         min_length=1,
         description="Any of kill, approval, question, login, doubt, budget, failed, stalled, rollback, chat. "
-        "failed includes failed runs, abandoned calls and dropped times.",
+        "failed includes failed runs, abandoned calls, dropped times and failing updates.",
     )
     project: Annotated[str, Field(description="The project whose work it hears of.")] = "default"
     arguments: Annotated[bool, Field(description="Whether it gets unlabelled arguments.")] = True

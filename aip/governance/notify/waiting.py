@@ -41,6 +41,7 @@ TITLES = {
     "failed_run": "Run failed",
     "abandoned": "Call abandoned",
     "dropped": "Planned times dropped",
+    "failing_update": "Update fails",
     "rollback": "Update rolled back",
     "chat": "New message in a conversation",
 }
@@ -69,11 +70,13 @@ class Waiting(NamedTuple):
         """Return whether the receiver subscribes to this item.
 
         A receiver that subscribes to approvals also gets the questions and login requests that belong to no conversation, since
-        no user would see those in a chat. One that subscribes to `failed` also gets stranded work.
+        no user would see those in a chat. One that subscribes to `failed` also gets stranded work. A failing update
+        also goes to the subscribers of `rollback`.
         """
         is_unattended = self.kind in ("question", "login") and not self.is_private
         event = "failed" if self.kind in stranded.KINDS else self.kind
         is_wanted = event in receiver.events or (is_unattended and "approval" in receiver.events)
+        is_wanted |= self.kind == "failing_update" and "rollback" in receiver.events
         return is_wanted and self.project == receiver.project
 
     @property

@@ -14,6 +14,9 @@ The rules of a plan also bind the runs that its tasks and schedules start, and t
 plan's rules are judged by themselves, so an inner plan can add restrictions, but lift none. An inherited total keeps the name of
 the plan that declares it, and so is one sum for all these runs.
 
+The rules of a plan's latest release bind its earlier runs in the same way (`BoundRules.under`), so a release can tighten them but
+not loosen them.
+
 An agent's name in a restriction also stands for the agent's class. It covers each agent of that class that has none of the names
 that the plan gives to the class, such as a spawned agent, or one that a child plan names differently.
 """
@@ -70,11 +73,23 @@ class BoundRules(PlanRules, frozen=True, omit_defaults=True):
         """Return the rules that bind a run which this run starts. This plan's rules take `conversation` for that run's."""
         if not self.binds_inner_runs:
             return self.outer
+        books = replace(self, outer=()), *self.outer
+        return tuple(book._sharing(conversation) if book.plan == self.plan else book for book in books)
+
+    def _sharing(self, conversation: str) -> BoundRules:
         # Without a conversation, the children of all runs of this plan have equal rules, which guards load only once.
         has_use = any(
             _reads_calls(rule) or (rule.total and "conversation" in rule.total.by) for rule in self.rules
         )
-        return replace(self, outer=(), conversation=conversation if has_use else ""), *self.outer
+        return replace(self, conversation=conversation if has_use else "")
+
+    def under(self, latest: BoundRules) -> BoundRules:
+        """Return these rules together with those of the plan's `latest` release. A restriction that both have is judged once."""
+        own = [replace(rule, file="", line=0) for rule in self.rules]
+        added = tuple(
+            rule for rule in latest.rules if rule.then == "allow" or replace(rule, file="", line=0) not in own
+        )
+        return replace(self, outer=(replace(latest, rules=added, agents=self.agents),))
 
 
 def _reads_calls(rule: Rule) -> bool:

@@ -30,6 +30,9 @@ from __future__ import annotations
 from enum import StrEnum
 
 BY_KILL_ORDER = "kill order"  # The `by` value recorded when a kill order pauses a service until it is lifted.
+BY_RELEASE = (
+    "release "  # This begins the `by` value of a pause for work that does not fit an application's release.
+)
 
 
 class RunState(StrEnum):
@@ -94,3 +97,7 @@ TASK_TRANSITIONS: dict[TaskState, frozenset[TaskState]] = {
     _T.SKIPPED: frozenset(),
     _T.CANCELLED: frozenset(),
 }
+
+
+def by_release(id: str) -> str:
+    return BY_RELEASE + id[:8]

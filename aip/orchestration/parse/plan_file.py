@@ -186,6 +186,7 @@ def _plan(reader: Reader, root: Node, digest: str) -> Plan:
         description,
         refuses_ungoverned=found.read("ungoverned") == "refuse",
         chat_approvals=found.read("chat_approvals"),
+        rolls_back=found.read("on_failing_update") == "rollback",
         shows_approvers_steps=found.read("approvers_see") == "steps",
         repeated_tools=tuple(found.read("repeat_framework_tools"))
         if "repeat_framework_tools" in found
@@ -733,6 +734,13 @@ PLAN = map_of(
             "With `call`, approvers see only the call that they decide on. With `steps`, they also see the "
             "request and the steps that led to it.",
             "call",
+        ),
+        "on_failing_update": Key(
+            choice(("alert", "rollback")),
+            "If this version of a service clearly fails more often than the one before, a person decides "
+            "(`alert`), or the previous version returns and retries the failed messages (`rollback`). "
+            "An application only alerts.",
+            "alert",
         ),
         "ungoverned": Key(
             choice(("allow", "refuse")),

@@ -83,6 +83,7 @@ TRANSITIONS: Mapping[str, Mapping[Verdict, Next]] = {
     "failed_run": {},
     "abandoned": {},
     "dropped": {},
+    "failing_update": {},
 }
 _OTHER_ENDS = {
     "restored": (
@@ -92,7 +93,9 @@ _OTHER_ENDS = {
     "event": ("waits for an event, which is", "deliver it: aip event {event}"),
     "budget": ("waits for budget, which is", "raise it: aip resume {id} --budget UNIT=AMOUNT"),
     **dict.fromkeys(("failed", "stalled"), ("is", "see `aip messages retry --help`")),
-    **dict.fromkeys(("failed_run", "abandoned", "dropped"), ("is", "see `aip stranded --help`")),
+    **dict.fromkeys(
+        ("failed_run", "abandoned", "dropped", "failing_update"), ("is", "see `aip stranded --help`")
+    ),
 }
 
 

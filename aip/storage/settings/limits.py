@@ -97,7 +97,7 @@ class LimitSettings(Section):
         Field(
             ge=0,
             le=DAY_S,
-            description="An update whose work fails within this time is rolled back; 0: never.",
+            description="An update whose work fails within this time raises an alert; 0: never.",
         ),
     ] = BY_DEFAULT.update_watch_s
     code_grace_s: Annotated[

@@ -40,6 +40,7 @@ PLAN = {
     "metadata": {"name": "shop"},
     "transcripts": "1m",
     "untrusted": "allow",
+    "on_failing_update": "rollback",
     "agents": {"till": {"use": "shop:Till"}},
     "triggers": {
         "invoices": {
