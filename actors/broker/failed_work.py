@@ -214,9 +214,17 @@ def _dead_letters(project: ProjectMessages, chosen: Selection) -> list[str]:
     Retrying them in this order preserves the order within each ordering key.
     """
     messages = project.messages
-    ids = (
-        id for group, ids in messages.dead_letters.members.items() if is_chosen(group, chosen) for id in ids
-    )
+    of_any_agent = msgspec.structs.replace(chosen, agent="")
+
+    def is_of_run(message: Message) -> bool:
+        return message.run == chosen.run or f"/{chosen.run}." in message.recipient
+
+    ids = list[str]()
+    for group, members in messages.dead_letters.members.items():
+        if is_chosen(group, chosen):
+            ids += members
+        elif chosen.run and is_chosen(group, of_any_agent):
+            ids += (id for id in members if is_of_run(messages.get(id)[0]))
     selected = [message for message, progress in map(messages.get, ids) if chosen.has_time(progress.at)]
     return [letter.id for letter in sorted(selected, key=lambda letter: letter.accepted_at)]
 

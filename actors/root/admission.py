@@ -329,6 +329,7 @@ class Runs:
         demand = msgspec.structs.replace(spec.demand, usd_micro=stored.demand.usd_micro)
         try:
             await self.quotas.accept(msgspec.structs.replace(spec, demand=demand), is_bound=False)
+            await self.release(spec)
             self.process.feed.note(
                 "run.recoded", spec.run, {"by": by, "from": stored.types, "to": spec.types}
             )

@@ -218,7 +218,7 @@ class ServiceUpdates:
                 return
             if not row.can_roll_back:
                 raise Unavailable(
-                    f"cannot roll {known.plan} back: this platform runs inside an application, which has only its own code",
+                    f"cannot roll {known.plan} back: an application has deployed it, and has only its own code",
                     hint="start the previous release again, or pin it with `aip deployment pin`",
                 )
             fresh = msgspec.structs.replace(await self._previous(known), updated_by=rolled_back_by)

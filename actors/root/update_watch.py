@@ -98,8 +98,10 @@ class UpdateWatch:
         if not self._process.site.limits.update_watch_s or has_v1_code(known):
             return None
         before = msgspec.structs.replace(known, on_trial=None, rollback=None)
-        if self._process.host.is_embedded:
-            return OnTrial(before, self._process.clock(), {})
+        if self._process.host.is_embedded:  # The previous code cannot return here, so it is not kept.
+            return OnTrial(
+                msgspec.structs.replace(before, pools=[], plans={}, schedules=[]), self._process.clock(), {}
+            )
         counts = (await self._count(known, _judged(known).values(), restart=True)).values()
         await self._count(fresh, _judged(fresh).values(), restart=True)  # Reset any earlier counts.
         lost = await self._lost(known, self._process.clock() - self._process.site.limits.update_watch_s)
@@ -147,7 +149,7 @@ class UpdateWatch:
         verdict = None
         try:
             if trial and is_watched and (verdict := trial.failing or await self._verdict(spec)):
-                if spec.rolls_back and not self._process.host.is_embedded and not self._is_unreported(spec):
+                if spec.rolls_back and self._can_roll_back(spec) and not self._is_unreported(spec):
                     await self._roll_back(spec, verdict)
                 elif not trial.failing:
                     await self._report(spec, verdict)
@@ -160,6 +162,9 @@ class UpdateWatch:
                 if verdict is not None:
                     hint = f"; {error.hint}" if isinstance(error, AIPError) and error.hint else ""
                     self._log(run, verdict.agent, f"the failing update is not rolled back: {problem}{hint}")
+
+    def _can_roll_back(self, spec: RunSpec) -> bool:
+        return bool(spec.on_trial and spec.on_trial.before.pools) and not self._process.host.is_embedded
 
     def _is_unreported(self, spec: RunSpec) -> bool:
         """Return whether a rollback has been refused, and no person was told yet."""
@@ -174,7 +179,7 @@ class UpdateWatch:
         self._resume_at_s[spec.run] = again_s = process.clock() + RESUME_AGAIN_S
         with contextlib.suppress(*_AWAY):
             if first_s < latest_s and stores.has_messages(process.site.home):
-                chosen = Selection(DIVERGED, spec.plan, first_s, latest_s)
+                chosen = Selection(DIVERGED, spec.plan, first_s, latest_s, run=spec.run)
                 if (await BrokerClient(process.peers).retry_failed(chosen, RESUMED_BY, spec.project))["left"]:
                     return
             if self._resume_at_s[spec.run] == again_s:  # Otherwise a further update has come meanwhile.
@@ -191,7 +196,7 @@ class UpdateWatch:
         """Describe a failing update. Its id is new for each update, so that a late decision cannot undo the next one."""
         id = "u-" + hashlib.sha256(repr((spec.run, verdict.since_s)).encode()).hexdigest()[:16]
         about = spec.project, spec.plan, str(verdict), verdict.at_s, spec.submitted_by, spec.run, spec.plan
-        return Stranded(id, "failing_update", *about, can_roll_back=not self._process.host.is_embedded)
+        return Stranded(id, "failing_update", *about, can_roll_back=self._can_roll_back(spec))
 
     async def _retry(self, spec: RunSpec) -> None:
         """After a rollback, retry the messages that failed since the bad update.
@@ -205,7 +210,7 @@ class UpdateWatch:
         if until_s <= self._retried_until_s.get(spec.run, 0.0):
             return
         for cause in RETRIED if stores.has_messages(process.site.home) else ():
-            chosen = Selection(cause, spec.plan, rollback.since_s, until_s)
+            chosen = Selection(cause, spec.plan, rollback.since_s, until_s, run=spec.run)
             await BrokerClient(process.peers).retry_failed(chosen, ROLLED_BACK_BY, spec.project)
         self._retried_until_s[spec.run] = until_s
 

@@ -20,6 +20,8 @@ class Selection(msgspec.Struct, frozen=True, omit_defaults=True):
     # sees that work, except for conversations.
     person: str = ""
     is_admin: bool = False
+    # The run of the service `agent`. A retry then also takes the timers and messages that use the addresses of that run.
+    run: str = ""
 
     def has_time(self, at: float) -> bool:
         return self.since_s <= at and (not self.until_s or at <= self.until_s)
