@@ -19,7 +19,7 @@
 #  idle_passivate_s: 300                  # An agent without messages this long leaves memory. [1 to 31622400]
 #  idle_pool_s: 120                       # Processes that have no agents this long end. [1 to 31622400]
 #  idle_run_s: 15                         # A run that only waits for a person or a call this long has no process. [1 to 86400]
-#  update_watch_s: 3600                   # An update whose work fails within this time is rolled back; 0: never. [0 to 86400]
+#  update_watch_s: 3600                   # An update whose work fails within this time raises an alert; 0: never. [0 to 86400]
 #  code_grace_s: 600                      # `aip gc` spares newer code. It must outlast a submission. [1 to 86400]
 #  run_hosts: 2                           # Processes that runs share, up to 4,000 runs each. [1 to 64]
 #  broker_partitions: 1                   # Processes of the broker, among which people's chats are divided. [1 to 16]
@@ -65,7 +65,7 @@
 #    finance:                             # A receiver of notifications, with exactly one of `webhook`, `slack` and `smtp`.
 #      slack:                             # A receiver that gets messages through a Slack incoming webhook.
 #        url: "secret:SLACK_URL"          # The secret with its URL.
-#      events: ["approval", "doubt", "budget", "failed"]  # Any of kill, approval, question, login, doubt, budget, failed, stalled, rollback, chat. failed includes failed runs, abandoned calls and dropped times.
+#      events: ["approval", "doubt", "budget", "failed"]  # Any of kill, approval, question, login, doubt, budget, failed, stalled, rollback, chat. failed includes failed runs, abandoned calls, dropped times and failing updates.
 #      project: default                   # The project whose work it hears of.
 #      arguments: true                    # Whether it gets unlabelled arguments.
 #      per_minute: 10                     # More waiting work becomes a summary. [1 to 1000]
@@ -80,7 +80,7 @@
 #        sender: "aip@example.com"        # The sender's address.
 #        to: ["night@example.com"]        # The recipients' addresses.
 #        timeout_s: 20                    # The time limit of one attempt. [more than 0, at most 60]
-#      events: ["kill"]                   # Any of kill, approval, question, login, doubt, budget, failed, stalled, rollback, chat. failed includes failed runs, abandoned calls and dropped times.
+#      events: ["kill"]                   # Any of kill, approval, question, login, doubt, budget, failed, stalled, rollback, chat. failed includes failed runs, abandoned calls, dropped times and failing updates.
 #      project: default                   # The project whose work it hears of.
 #      arguments: true                    # Whether it gets unlabelled arguments.
 #      per_minute: 10                     # More waiting work becomes a summary. [1 to 1000]
@@ -90,7 +90,7 @@
 #        url: "https://pager.example/hooks/aip"  # The webhook's URL.
 #        secret: "secret:PAGER_HOOK"      # What it is signed with: whsec_… in base64, or any text of 24 bytes and more.
 #        timeout_s: 10                    # The time limit of one attempt. [more than 0, at most 60]
-#      events: ["kill"]                   # Any of kill, approval, question, login, doubt, budget, failed, stalled, rollback, chat. failed includes failed runs, abandoned calls and dropped times.
+#      events: ["kill"]                   # Any of kill, approval, question, login, doubt, budget, failed, stalled, rollback, chat. failed includes failed runs, abandoned calls, dropped times and failing updates.
 #      project: default                   # The project whose work it hears of.
 #      arguments: true                    # Whether it gets unlabelled arguments.
 #      per_minute: 10                     # More waiting work becomes a summary. [1 to 1000]

@@ -224,7 +224,7 @@ def test_bad_rows_leave_an_update_running_until_a_person_rolls_it_back(
         platform.send_event("claims-office-verdict")
         assert until(failed) == [("steps.diverged", 1)]
         update(50)
-        until(lambda: any("claims-office.claim/w" in one["recipient"] for one in platform.messages("done")))
+        until(lambda: platform.messages("done", agent="claims-office.claim/w"), 40)
         assert failed() == []
     finally:
         platform.cancel(run)
