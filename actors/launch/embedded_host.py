@@ -162,7 +162,7 @@ class EmbeddedHost(ProcessHost):
 
     def __init__(self, site: NodePaths, code: ImportedCode) -> None:
         self._site = site
-        self._code = code
+        self._code, self.code_digest = code, code.digest
         self._hosted: dict[str, _Hosted] = {}
         self._is_closed = False
         self.is_deploying = True
@@ -306,9 +306,10 @@ class EmbeddedHost(ProcessHost):
 
     def check_run(self, run: RunSpec) -> None:
         check_settings(run)
-        if run.bundle in self.earlier_bundles and not run.serves:
-            # Skip the pool checks for a run of older code. A schedule keeps starting its runs with the code that it was created
-            # with.
+        bundles = {Path(pool.code_root).name for pool in pools_of(run) if pool.code_root}
+        if bundles <= self.earlier_bundles and not run.serves:
+            # Skip the pool checks for a run of older code. A schedule or a parent run keeps starting its runs with the code
+            # that it was created with.
             return
         for pool in pools_of(run):
             self.check_pool(pool)

@@ -37,10 +37,10 @@ from aip.orchestration.machine import run_messages as msg
 from aip.orchestration.machine.decision import approval_record, awaited, check_decision
 from aip.orchestration.machine.run_driver import RunDriver
 from aip.orchestration.machine.run_events import SHARES_KEPT_MAX
-from aip.orchestration.machine.run_lifecycle import BY_KILL_ORDER, RunState
+from aip.orchestration.machine.run_lifecycle import BY_KILL_ORDER, RunState, by_release
 from aip.orchestration.machine.run_tasks import DONE, FAILED
 from aip.orchestration.parse.agents import REMOTE_AGENT
-from aip.orchestration.plan import Plan
+from aip.orchestration.plan import Plan, Role
 from aip.orchestration.stored_runs import VIEW_FILE, stored_run
 from aip.orchestration.views.run_view import short_view
 from aip.results.runs import RunView, Waiting
@@ -95,7 +95,7 @@ from .service_update import successions
 from .shared import Shared
 from .spending import SpendReporter
 from .sub_run import plan_of
-from .values import RunValues, failure_of, whole_view
+from .values import RunValues, failure_of, held_by, whole_view
 
 LINGER_S = 1.0  # How long an ended run stays in its process, so that clients can read its final status.
 COMMAND_S = 30.0  # How long an ended run that was brought back waits for the command that has asked for it.
@@ -264,6 +264,8 @@ class ActiveRun:
         with self._at_work:
             self._recover()
         self.check_kill_order()
+        if held_by(self.machine.run) not in ("", by := by_release(self._shared.process.host.release)):
+            self.driver.submit(msg.Resume(by, {}))
         self._reporting = self.task(self._report_spending())
         if self._reputation:
             self.task(self._follow_reputation())
@@ -489,6 +491,17 @@ class ActiveRun:
                 self.machine.handle(msg.Pause(BY_KILL_ORDER, refusal(order).message), time.time())
             )
 
+    def hold_for_release(self, reason: str) -> bool:
+        """Pause the run if its work has diverged after a release of the application. Return whether it is paused.
+
+        A failure would undo the finished tasks, although the next release may fit. The run resumes under any other release.
+        """
+        run, host = self.machine.run, self._shared.process.host
+        if host.released_at_s <= run.accepted_at_s or run.ending or run.phase is not Role.WORK:
+            return False
+        self.driver.submit(msg.Pause(by_release(host.release), reason))
+        return True
+
     @property
     def _is_suspended(self) -> bool:
         return self.machine.run.state is RunState.PAUSED and self.machine.run.moved_by == BY_KILL_ORDER
@@ -564,7 +577,8 @@ class ActiveRun:
         """Return whether the run has been idle for `limits.idle_run_s`, only waiting for a person, a timer or a call."""
         driver, run, idle_s = self.driver, self.machine.run, self.site.limits.idle_run_s
         # A run that is stopped by a kill order or a restore is passivated sooner, to free its slots.
-        if self.kill_order() is not None or self.machine.is_restored:
+        # A run that a release holds is listed only then.
+        if self.kill_order() is not None or self.machine.is_restored or held_by(run):
             idle_s = min(idle_s, LINGER_S)
         at_work = driver.attempts or driver.inbox or self.cell.host.turns or self.ledger.holds
         if (

@@ -523,7 +523,7 @@ class Platform(LocalConnection, PlatformAPI):
         if not update:
             from ..orchestration.stored_runs import admission_warnings
 
-            run = self.get(self.orchestrator.submit(spec, self.is_bound))
+            run = self.get(self.orchestrator.submit(spec, self.is_bound, not spec.rehearsal))
             self._warn(admission_warnings(self.home, run))
             return run
         from .deployment.update_warnings import timer_warnings
@@ -641,7 +641,10 @@ class Platform(LocalConnection, PlatformAPI):
     def dismiss_work(self, id: str) -> StrandedEnded:
         return self._end_stranded(id, "dismiss")
 
-    def _end_stranded(self, id: str, action: Literal["continue", "dismiss"]) -> StrandedEnded:
+    def roll_back_update(self, id: str) -> StrandedEnded:
+        return self._end_stranded(id, "rollback")
+
+    def _end_stranded(self, id: str, action: Literal["continue", "dismiss", "rollback"]) -> StrandedEnded:
         from ..runtime.guard.waiting import Reader
         from . import stranded_work
 

@@ -350,6 +350,7 @@ class Plan:
     environment: EnvironmentSpec | None = None
     chat_approvals: str = "blocking"
     rules: RulesSpec | None = None
+    rolls_back: bool = False  # True for `on_failing_update: rollback`.
 
     @property
     def triggers(self) -> tuple[dict[str, Any], ...]:

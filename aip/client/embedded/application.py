@@ -14,15 +14,17 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 from aip.actors.ipc.paths import NodePaths
 from aip.actors.launch.embedded import HostType
 from aip.actors.launch.embedded_host import TO_RAY, EmbeddedHost, check_settings, pools_of
+from aip.actors.records.plan_releases import change_release, latest_release
 from aip.actors.records.platform import PlatformRecord, read_record
 from aip.actors.records.run_spec import RunSpec
 from aip.actors.records.unfinished import unfinished_runs
 
 from ...agent import Agent
-from ...compute.bundle import some_names
 from ...compute.imported_code import ImportedCode
 from ...errors import AIPError, Killed, Unavailable, UsageError, UserError
 from ...governance.audit.entry import batch_by
@@ -105,7 +107,12 @@ class Application:
         bundles = self.earlier_bundles()
         self._mark(code.digest).touch(0o600)
         self.release.selection.mark(code.bundle)  # The mark names the folder of the latest holder.
+        # This precedes the platform's start, since a run that resumes must already find the new rules.
+        self._release_rules()
+        if latest_release(self.home, "", self.name).id != self.release.id:
+            change_release(self.home, "", self.name, id=self.release.id, at_s=time.time())
         host = host_type(site, code)
+        host.release, host.released_at_s = self.release.id, latest_release(self.home, "", self.name).at_s
         host.earlier_bundles = bundles
         host.own_bundles = bundles | {mark.stem for mark in self.home.code.glob(self._mark("*").name)}
         return host
@@ -152,7 +159,7 @@ class Application:
     def deploy(self, record: PlatformRecord, *, is_pinned: bool = False) -> None:
         """Start or update the application's plan, if that plan is a service.
 
-        This process has imported only the new code, so the update is not watched. `release_check.py` replays the waiting work.
+        This process has imported only the new code, so nothing is replayed here; `release_check.py` does that.
         An operator has chosen a release that `is_pinned`, so that one may give up business keys.
 
         A service that is being cancelled is started anew after its end, in the background. Its clean-ups need the agents,
@@ -160,7 +167,7 @@ class Application:
         """
         with Platform(self.home, record) as platform:
             platform.get(platform.orchestrator.audited())
-            spec = self.spec(record.in_force.density)
+            spec = msgspec.structs.replace(self.spec(record.in_force.density), release=self.release.id)
             own = [
                 run
                 for run in unfinished_runs(self.home)
@@ -171,7 +178,6 @@ class Application:
             for warning in {warning for run in own for warning in kind_warnings(run, spec)}:
                 _log.warning("%s", warning)
             if not spec.serves:
-                self._warn_of_older_rules(spec)
                 return
             platform.watches_updates = False
             earlier = [run.run for run in own if _is_same_service(run, spec)]
@@ -185,34 +191,22 @@ class Application:
                 threading.Thread(
                     target=self._deploy_after, args=arguments, name="aip-deploy", daemon=True
                 ).start()
-            else:
-                self._warn_of_older_rules(spec)  # The update has replaced the service's schedules by now.
 
-    def _warn_of_older_rules(self, spec: RunSpec) -> None:
-        """Compare the rules of unfinished work with those that its plans have in this release."""
+    def _release_rules(self) -> None:
+        """Record this release's rules for the application's plan, and for the other plans of unfinished work."""
         runs, folder = [*unfinished_runs(self.home), *templates(self.home)], self.code.folder
-        runs = [run for run in runs if not run.project and not (spec.serves and _is_same_service(run, spec))]
         plans = [parse(self.source, self.file)]
-        for name in {Path(run.plan_file).name for run in runs}:
+        for name in {Path(run.plan_file).name for run in runs if not run.project}:
             with suppress(UserError):  # The release no longer has this plan, or cannot submit it.
                 plans.insert(0, parse(build.read_plan(folder / name), name))
         rules = {
-            each.name: checked_rules(each, path.name, folder / path.parent, folder, None)[0]
+            each.name: (each, checked_rules(each, path.name, folder / path.parent, folder, None)[0])
             for plan in plans
             for path, each in plans_of(plan, Path(Path(self.file).name), folder, set())
         }
-
-        def is_older(run: RunSpec) -> bool:
-            own = run.rules or b""
-            return rules.get(run.plan, own) != own or any(map(is_older, run.plans.values()))
-
-        if older := [run.run for run in runs if is_older(run)]:
-            _log.warning(
-                "the new rules of %s do not bind its earlier runs, schedules and published plans, which keep their own: %s; "
-                "begin these anew, or put the limit into the policy",
-                self.name,
-                some_names(older),
-            )
+        for name, (plan, encoded) in rules.items():
+            if encoded or plan.rules is None or plan.rules.inline == []:  # Rules with a mistake lift nothing.
+                change_release(self.home, "", name, rules=encoded)
 
     def _deploy_after(self, record: PlatformRecord, run: str) -> None:
         try:

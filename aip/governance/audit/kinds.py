@@ -55,7 +55,7 @@ EVENTS = {
     "rule": "logged",
     "run": """agents_forgotten cancel decide ended evidence_lost history_unreadable not_started pause
         recoded refused release removed resolve resolved resume retry rollback_waits rolled_back
-        tasks_added updated""",
+        tasks_added update_failing updated""",
     "schedule": "not_started paused removed resumed started trouble",
     "secret": "removed set",
     "settings": "changed invalid not_kept refused",

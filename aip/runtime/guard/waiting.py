@@ -14,6 +14,7 @@
     failed_run, abandoned, dropped
                a person to continue or dismiss it               RUN, c-…, t-…
                (`aip/runtime/stranded.py`)
+    failing_update   a person to roll it back or dismiss it     u-…
 
     kind              if nothing ends the wait
     approval          the call is denied when the approval expires; in a message, by default after seven days
@@ -82,7 +83,7 @@ KINDS = tuple(TRANSITIONS)
 # The kinds of wait that are listed unless the query names others.
 USUAL = ("approval", "question", "login", "doubt", "budget", "restored")
 # The kinds that `failed` adds to a query. They come last in a list.
-FAILED = ("failed", "stalled", "failed_run", "abandoned", "dropped")
+FAILED = ("failed", "stalled", "failed_run", "abandoned", "dropped", "failing_update")
 PAGE_MAX = 10_000
 FILES_MAX = 100  # The maximum number of file links in one row.
 
@@ -366,7 +367,9 @@ def of_stranded(work: Stranded, is_mine: bool) -> StrandedRow:
     }
     known |= {"arguments": arguments, "requested_by": work.person, "mine": is_mine, "event": work.name}
     known |= {"task": ", ".join(work.tasks), "is_private": bool(work.owners)}
-    known["expires_at_s"] = None if work.dropped else work.since_s + KEPT_S
+    known["expires_at_s"] = (
+        None if work.dropped or work.held_by or work.kind == "failing_update" else work.since_s + KEPT_S
+    )
     return {
         **row_of(work.id, work.kind, known),
         "question": work.text(),

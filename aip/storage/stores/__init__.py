@@ -170,6 +170,18 @@ PUBLISHED = Store(
     quota=Quota.NONE,
     if_lost="publish them again",
 )
+PLAN_RELEASES = Store(
+    name="releases of plans",
+    path="state/plans",
+    holds="the latest rules of each plan, which also bind its earlier runs",
+    version=1,
+    files=(Files("", r"[0-9a-f]{32}", Copy.WHOLE, Encryption.FILE),),
+    readable="",
+    erasure=IMPERSONAL,
+    retention=FOR_GOOD,
+    quota=Quota.NONE,
+    if_lost="runs have only their own rules until the next release",
+)
 MESSAGES = Store(
     name="messages",
     path="state/broker/{project}",
