@@ -72,6 +72,8 @@ class BrokerErasure:
                 await asyncio.sleep(0)
             if message.id in messages.chats or _is_own(message, person, of_runs):
                 continue
+            if progress.is_on_disk and message.id in messages:
+                message, progress = messages.get(message.id)
             if mentions.are_in((message.said, progress), given=message.payload):
                 matches.append(
                     Naming(message.id, _sent_for(message), message.recipient, progress.state not in ENDED)

@@ -5,23 +5,24 @@ It reports which data is still needed by messages, and deletes idle conversation
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import math
+from collections.abc import Iterator, Sequence
 from itertools import islice
 
-from aip.base.ids import is_standing, type_of
+from aip.base.ids import call_root, time_of_id, type_of
 from aip.messaging.chat_log import Chat
 from aip.messaging.messages import Messages
-from aip.messaging.states import ENDED, State
-from aip.runtime.delivery.frame_auth import SenderNotAllowed
-from aip.runtime.delivery.peer_identity import PEER
-from aip.runtime.guard.conversations import HASH_CHARS, conversation_owner
+from aip.messaging.states import Message, State
+from aip.runtime.guard.conversations import HASH_CHARS, conversation_mark
+from aip.runtime.settlement import Open
 
+from ..base.process import check_sender
 from ..clients.broker import BrokerClient
 from ..clients.broker_partition import PartitionClient
 from ..clients.orchestrator import OrchestratorClient
 from ..clients.shard import ShardClient
 from ..ipc.request import handles
-from ..records.pool import run_of
+from ..records.in_use import InUse, names_of, run_of_agent
 from .store import MessageStore
 
 
@@ -35,33 +36,28 @@ class BrokerExpiry:
         self._projects, self._partitions = store.projects, store.partitions
 
     @handles(BrokerClient.in_use)
-    async def _in_use(self) -> dict[str, set[str]]:
-        _only(OrchestratorClient.process)
-        runs, recipients, types = set[str](), set[str](), set[str]()
-        for project in self._projects.values():
-            for message, progress in project.messages.listed():
-                if progress.state is not State.DONE:
-                    types.update(map(type_of, (message.sender, message.recipient)))
-                    recipients.add(_run_of(message.recipient))
-                if progress.state not in ENDED:
-                    runs.update((message.run, _run_of(message.sender), _run_of(message.recipient)))
-            types.update(type_of(subscription.to) for subscription in project.messages.topics.all())
-        return {"runs": runs, "recipients": recipients, "types": types}
-
-    @handles(BrokerClient.open_messages)
-    async def _open_messages(self) -> set[str]:
-        _only(ShardClient.process)
-        listed = (entry for project in self._projects.values() for entry in project.messages.listed())
-        return {
-            message.work_of
-            for message, progress in listed
-            if progress.state not in (State.DONE, State.CANCELLED)
-        }
+    async def _in_use(self) -> InUse:
+        check_sender(OrchestratorClient.process, ShardClient.process)
+        used = InUse()
+        for messages in (project.messages for project in self._projects.values()):
+            for message, progress in messages.listed():
+                if (kind := messages.kind_of(message.id)) is not Open.RESULT:
+                    agents = names_of(message.sender, message.recipient)
+                    used.add(kind, (message.run, *agents, *_work_of(message)), _begun_s(message))
+                elif progress.state is not State.DONE:
+                    # No list shows this message, but a person can retry it by its id until it is deleted.
+                    types = map(type_of, (message.sender, message.recipient))
+                    work = () if progress.state is State.CANCELLED else _work_of(message)
+                    used.add(Open.DEAD_LETTER, (run_of_agent(message.recipient), *types, *work))
+            used.add(Open.MESSAGE, (type_of(subscription.to) for subscription in messages.topics.all()))
+        return used
 
     @handles(BrokerClient.idle_chats)
-    async def _idle_chats(self, before_s: float, limit: int | None = None) -> list[str]:
-        _only(OrchestratorClient.process)
-        busy = await self._busy_elsewhere(before_s)
+    async def _idle_chats(
+        self, before_s: float, limit: int | None = None, but: Sequence[str] = ()
+    ) -> list[str]:
+        check_sender(OrchestratorClient.process)
+        busy = await self._busy_elsewhere(before_s) | set(but)
         idle = (
             chat for project in self._projects.values() for chat in _idle(project.messages, before_s, busy)
         )
@@ -72,15 +68,15 @@ class BrokerExpiry:
 
     @handles(PartitionClient.busy_chats)
     async def _busy_chats(self, before_s: float) -> set[str]:
-        return set().union(*(_busy(project.messages, before_s) for project in self._projects.values()))
+        return set().union(*(project.messages.busy_chats(before_s) for project in self._projects.values()))
 
     @handles(BrokerClient.expire_chats)
     async def _expire_chats(self, marks: list[str], before_s: float) -> list[str]:
-        _only(OrchestratorClient.process)
+        check_sender(OrchestratorClient.process)
         left = set(marks)
         for project in list(self._projects.values()):
             messages, busy = project.messages, await self._busy_elsewhere(before_s)
-            if self._partitions.others and (ids := _ended(messages, left - _busy(messages, before_s))):
+            if self._partitions.others and (ids := _ended(messages, left - messages.busy_chats(before_s))):
                 # Drop the messages to idle conversations, even if the conversations themselves are stored in another partition.
                 project.delivery.write(*map(messages.forget, ids))
                 await project.journal.compact()
@@ -101,38 +97,27 @@ class BrokerExpiry:
 
 
 def _idle(messages: Messages, before_s: float, busy_elsewhere: set[str]) -> Iterator[Chat]:
-    """Return the conversations whose last turn, message and timer all ended before `before_s`."""
+    """Return the conversations whose last turn and message ended before `before_s`, and which have nothing open."""
     old = (chat for kind in (True, False) for chat in messages.chats.idle(before_s, is_temporary=kind))
-    busy = _busy(messages, before_s) | busy_elsewhere
+    busy = messages.busy_chats(before_s) | busy_elsewhere
     return (chat for chat in old if _mark(chat) not in busy)
 
 
-def _busy(messages: Messages, before_s: float) -> set[str]:
-    return {
-        _mark_of(address)
-        for message, progress in messages.listed()
-        if progress.state not in ENDED or progress.at >= before_s
-        for address in (message.sender, message.recipient)
-    }
+def _work_of(message: Message) -> tuple[str, ...]:
+    """Return the names under which the transcripts of a message's work are kept. A retry goes on from those of earlier tries."""
+    earlier = (message.work, call_root(message.work)) if message.work else ()
+    return message.work_of, *earlier, *(message.causes if message.retry_of else ())
+
+
+def _begun_s(message: Message) -> float:
+    """Return the time of the first try at a message's work, which a retry has in the id of its original."""
+    return min(message.accepted_at, time_of_id(message.work) or math.inf)
 
 
 def _ended(messages: Messages, marks: set[str]) -> list[str]:
     """Return the ids of the messages to the agents of the conversations whose hashes are in `marks`."""
-    return [message.id for message, _ in messages.listed() if _mark_of(message.recipient) in marks]
+    return [message.id for message, _ in messages.listed() if conversation_mark(message.recipient) in marks]
 
 
 def _mark(chat: Chat) -> str:
     return chat.key[-HASH_CHARS:]
-
-
-def _mark_of(address: str) -> str:
-    return address.rpartition("+")[2][:HASH_CHARS] if conversation_owner(address) else ""
-
-
-def _run_of(address: str) -> str:
-    return "" if is_standing(address) else run_of(address)
-
-
-def _only(process: str) -> None:
-    if (peer := PEER.get()) is not None and peer.name != process:
-        raise SenderNotAllowed(f"{peer.name} may not apply retention")

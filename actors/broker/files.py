@@ -215,9 +215,13 @@ class PeopleFiles:
         for key in [key for key in self._views if key[0] in senders]:
             del self._views[key]
 
+    @property
+    def is_sweep_due(self) -> bool:
+        return self._clock() >= self._swept_at + SWEEP_EVERY_S and self._root.exists()
+
     async def sweep(self, busy: Callable[[], Iterable[str]], has_ended: Callable[[str], bool] = bool) -> None:
         """Remove expired and unreferenced files. `busy` returns the people whose unfinished work still needs their files."""
-        if self._clock() < self._swept_at + SWEEP_EVERY_S or not self._root.exists():
+        if not self.is_sweep_due:
             return
         self._swept_at = self._clock()
         in_use, now = set(map(self._folder, busy())), self._clock()

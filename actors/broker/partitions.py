@@ -43,6 +43,7 @@ from ..clients.broker import BrokerClient
 from ..clients.broker_partition import PartitionClient
 from ..ipc.link import Handler
 from ..ipc.request import Request
+from ..records import in_use
 
 LISTED_MAX = 1_000
 
@@ -110,8 +111,7 @@ MERGED: Mapping[Request[..., Any], Merge] = {
     B.conversations_naming: _joined,
     B.chat_spoken: _joined,
     B.chat_people: lambda parts, _: sorted(chain(*parts)),
-    B.in_use: lambda parts, _: {name: set().union(*(part[name] for part in parts)) for name in parts[0]},
-    B.open_messages: lambda parts, _: set().union(*parts),
+    B.in_use: lambda parts, _: in_use.merged(parts),
     B.idle_chats: lambda parts, arguments: list(chain(*parts))[: arguments.get("limit")],
     B.expire_chats: lambda parts, _: sorted(set(parts[0]).intersection(*parts)),
 }

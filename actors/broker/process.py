@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 from collections.abc import AsyncIterator, Awaitable, Iterable, Sequence
 from functools import partial
 from typing import Any
@@ -66,6 +67,7 @@ from aip.telemetry.metrics import Measure
 
 from ..base.process import Process, only_clients
 from ..clients.broker import BrokerClient
+from ..clients.orchestrator import OrchestratorClient
 from ..clients.shard import ShardClient
 from ..clients.worker import WorkerClient
 from ..ipc.link import Handler
@@ -207,6 +209,11 @@ class Broker(Process):
     async def _expire(self, project: ProjectMessages) -> None:
         if project.older:
             project.older.renew()
+        first = self.store.partitions.first
+        try:  # The reminders of all conversations are in the first partition.
+            project.messages.busy_elsewhere = await first.busy_chats(math.inf) if first else set()
+        except PlatformUnavailable:
+            return  # Everything stays until the next sweep.
         while written := project.messages.outdated(self.clock()):
             project.delivery.write(*written)
             await asyncio.sleep(EXPIRE_PAUSE_S)
@@ -214,11 +221,14 @@ class Broker(Process):
         project.messages.events.expire(self.clock())
         project.messages.starts.expire(self.clock())
         await project.files.erase_released()
-        first = self.store.partitions.first
+        if not project.files.is_sweep_due:
+            return
         with contextlib.suppress(PlatformUnavailable):  # The files stay until the next sweep.
+            stranded = (await OrchestratorClient(self.peers).in_use()).kept()
             elsewhere = await first.busy_senders(project.tenant) if first else set()
             await project.files.sweep(
-                lambda: elsewhere | project.busy_senders(), partial(has_ended, self.site.home)
+                lambda: elsewhere | stranded | project.busy_senders(),
+                lambda run: run not in stranded and has_ended(self.site.home, run),
             )
 
     @handles(WorkerClient.drain)

@@ -6,7 +6,7 @@ holds:
     a retained run, a schedule or a published plan uses it
     it has agents in memory, or it has stored agents outside of runs (an upgrade may still migrate their states)
     it is part of a code upgrade, or was replaced by a service update, and that change can still be rolled back
-    a pending message or a subscription refers to it
+    a subscription refers to it, or open work does, such as a message, a dead letter, an abandoned call or a doubt
     one of its agents was spawned by an open run or by an agent outside of runs (the spawner may still use its address)
     it is the newest version of a class deployed without a plan, or it receives external calls to a service
 
@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -32,10 +32,11 @@ from aip.storage.settings import Home
 
 from ..ipc.paths import NodePaths
 from ..records.declarations import Kind
+from ..records.in_use import InUse
 from ..records.old_code import delete_code, is_older, old_files
 from ..records.pool import PoolSpec, run_of
 from .catalog import CatalogKeeper, bundles_of, code_of_run, size_of
-from .removal import Root, used_by_messages
+from .removal import Root
 
 TEMPLATES = stores.SCHEDULES, stores.PUBLISHED  # These stores contain run specifications too.
 
@@ -61,12 +62,14 @@ class CodeRemover:
         has_cells: Callable[[str], bool],
         changed: Callable[[], None],
         site: NodePaths,
+        in_use: Callable[[], Awaitable[InUse]],
     ) -> None:
         self._root = root
         self._keeper = keeper
         self._has_cells = has_cells
         self._changed = changed
         self._site = site
+        self._in_use = in_use
         self._removing = asyncio.Lock()
         self._declared: set[str] | None = None  # The types declared since the current sweep began.
 
@@ -162,7 +165,7 @@ class CodeRemover:
             *map(type_of, filter(None, successors)),
             *map(type_of, upgrades),
             *(type_of(upgrade.before) for upgrade in upgrades.values()),
-            *(await used_by_messages(self._root)).types,
+            *(await self._in_use()).kept(),
         }
 
     async def _undeclare(self, found: UnusedCode, by: str) -> None:

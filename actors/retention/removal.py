@@ -2,7 +2,7 @@
 
 A removal has these steps:
 
-    1  check       Check each run against its own files, the journal, its related runs and the broker's messages.
+    1  check       Check each run against its own files, the journal, its related runs and all that is open (`InUse`).
     2  journal     Record the `Removal` durably. Its runs can no longer resume. After a crash, the removal continues.
     3  audit log   Write one entry for each run.
     4  delete      Delete the conversations, the agents' states, the transcripts, the files, and the catalog entries.
@@ -27,11 +27,12 @@ from typing import Any
 
 import msgspec
 
-from aip.base.ids import KEY
+from aip.base.ids import KEY, sender_of
 from aip.base.system.private_file import sync_folder
 from aip.errors import UsageError
 from aip.orchestration.artifact import ArtifactStore
 from aip.orchestration.stored_runs import SPEC_FILE, VIEW_FILE, has_begun, stored_run, unknown_run
+from aip.runtime.settlement import Ending, Open
 from aip.storage import stores
 from aip.storage.settings import Home
 
@@ -41,6 +42,7 @@ from ..clients.registry import RegistryClient
 from ..clients.rule_memory import RuleMemoryClient
 from ..clients.shard import ShardClient
 from ..records.declarations import Declarations, Kind, Removal
+from ..records.in_use import InUse, merged
 from ..records.run_spec import folder
 from .catalog import BATCH_RUNS, UNREADABLE, CatalogKeeper, end_of, today_s
 
@@ -80,18 +82,13 @@ class Root:
             await self.rule_memory.forget_conversations(**which)
 
 
-class InUse(msgspec.Struct, frozen=True):
-    """The runs and agent types that must be kept, because messages or subscriptions in the broker refer to them."""
-
-    runs: frozenset[str] = frozenset()  # The runs that pending messages refer to.
-    # The runs whose agents have failed messages. A person may retry such a message. The run's record of completed effects must
-    # be kept, or the retry would repeat those effects.
-    recipients: frozenset[str] = frozenset()
-    types: frozenset[str] = frozenset()
-
-
-async def used_by_messages(root: Root) -> InUse:
-    return msgspec.convert(await root.broker.in_use(), InUse) if root.has_broker else InUse()
+# The reason why a run stays, by the kind of thing that refers to it.
+_WHY = {
+    Open.DEAD_LETTER: "a failed message of its agents can still be retried (`aip messages failed`)",
+    Open.STRANDED: "it has stranded work, or belongs to a run that has (`aip stranded list`)",
+    Open.DOUBT: "one of its effects is in doubt (`aip effects in-doubt`)",
+}
+_PENDING = "a message of its agents, or to them, is pending"
 
 
 class Remover:
@@ -121,6 +118,23 @@ class Remover:
         finally:
             self._continuing -= Counter([run])
 
+    async def in_use(self) -> InUse:
+        """Return the records that the open things of all processes need."""
+        root = self._root
+        reports = [await root.broker.in_use()] if root.has_broker else []
+        return merged([*reports, await root.shard.in_use(), await self.own_in_use()])
+
+    async def own_in_use(self) -> InUse:
+        """Return the records that the orchestrator's stranded work needs. Continuing a run continues its children too."""
+        used, declarations = InUse(), self._root.declarations
+        failed = list(declarations.failed.values())
+        families = await self._keeper.call(lambda: [self._family(work.run) for work in failed])
+        for work, family in zip(failed, families, strict=True):
+            used.add(Open.STRANDED, (*family, work.person and sender_of(work.person)), work.since_s)
+        for dropped in filter(None, (entry.progress.dropped for entry in declarations.schedules.values())):
+            used.add(Open.STRANDED, (), dropped.since_s)
+        return used
+
     # Runs
 
     async def needed(self, runs: Sequence[str], before_s: float | None) -> dict[str, str]:
@@ -128,16 +142,15 @@ class Remover:
 
         With `before_s`, runs that had not ended by then are kept too.
         """
-        messages, declarations = await used_by_messages(self._root), self._root.declarations
+        used, declarations = await self.in_use(), self._root.declarations
+        ending = Ending.DELETION if before_s is None else Ending.RETENTION
         scheduled = {run for entry in declarations.schedules.values() for run in entry.progress.running}
         reasons = await self._keeper.call(lambda: {run: self._why_by_files(run, before_s) for run in runs})
         for run in runs:
             if not reasons[run] and self._is_at_work(run):
                 reasons[run] = "its process is at work"
-            elif not reasons[run] and run in messages.runs:
-                reasons[run] = "a message of its agents, or to them, is pending"
-            elif not reasons[run] and run in messages.recipients and before_s is not None:
-                reasons[run] = "a failed message to one of its agents can still be retried"
+            elif not reasons[run] and (kind := used.obstacle(ending, run)):
+                reasons[run] = _WHY.get(kind, _PENDING)
             elif not reasons[run] and run in scheduled and before_s is not None:
                 reasons[run] = "its schedule has not seen its end"
         return {run: why for run, why in reasons.items() if why}
@@ -213,13 +226,18 @@ class Remover:
 
     # Conversations
 
+    async def idle_chats(self, before_s: float, limit: int | None = None) -> list[str]:
+        """Return the marks of the conversations that have been idle since `before_s`, and that nothing open needs."""
+        kept = (await self._root.shard.in_use()).kept()
+        return await self._root.broker.idle_chats(before_s, limit, sorted(kept))
+
     async def remove_conversations(self, before_s: float, by: str) -> int:
         """Remove the conversations that have been idle since `before_s`, and return their number."""
         count = 0
         while self._root.has_broker:
             async with self._lock:
                 await self._complete()
-                idle = await self._root.broker.idle_chats(before_s, CONVERSATIONS_MAX)
+                idle = await self.idle_chats(before_s, CONVERSATIONS_MAX)
                 if not idle:
                     break
                 removal = Removal(by, before_s, conversations=tuple(idle))
@@ -317,8 +335,7 @@ class Remover:
         marks = [name for name in waiting if not name.startswith("r-")]
         services = [name for name in waiting if name not in marks and not self._is_at_work(name)]
         stopped = [run for run in services if not await root.has_agents(run)]
-        messages = await used_by_messages(root) if stopped else InUse()
-        pending = messages.runs | messages.recipients
+        pending = (await self.in_use()).kept() if stopped else set()
         free = [run for run in stopped if run not in pending and not self._is_at_work(run)]
         runs = [run for run in free if await asyncio.to_thread(_is_over, root.home, run)]
         held = (await root.shard.forget(runs, marks))["held"] if runs or marks else []

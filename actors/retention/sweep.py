@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 import time
 from contextlib import closing, suppress
@@ -14,6 +15,7 @@ from aip.governance.session_labels import SessionLabels
 from aip.orchestration.artifact import ArtifactStore, Collected
 from aip.orchestration.stored_runs.catalog import Ended
 from aip.runtime.journal.log import DiskFull
+from aip.runtime.settlement import OVERDUE_S, Open
 from aip.storage import stores
 from aip.storage.at_rest import remove_file
 from aip.storage.settings.retention import RetentionSettings, load
@@ -31,6 +33,14 @@ EVERY_S_MIN = 5.0
 # With this many sweeps per retention period, data outlasts its retention time by at most a tenth.
 SWEEPS_PER_PERIOD = 10
 NAMED_MAX = 1_000  # The maximum number of runs named in each list of a report.
+LISTED_BY = {
+    Open.DEAD_LETTER: "aip messages failed",
+    Open.STRANDED: "aip stranded list",
+    Open.DOUBT: "aip effects in-doubt",
+    Open.RESTORED: "aip restored list",
+}
+
+_log = logging.getLogger("aip.stranded")
 
 
 class Sweeper:
@@ -40,6 +50,9 @@ class Sweeper:
         self._remover = remover
         self._code = code
         self._lock = asyncio.Lock()
+        self.overdue_s: dict[
+            Open, float
+        ] = {}  # The age of the oldest overdue work of each kind, at the last sweep.
         self._artifacts_due_s = (
             math.inf
         )  # The monotonic time at which the last removal's artifacts are old enough to delete.
@@ -76,6 +89,7 @@ class Sweeper:
             "artifacts": (0.0, lambda _: self._artifacts(report, by, going)),
             "files": (0.0, lambda _: self._files(report, wanted, now, by)),
             "audit": (wanted.audit_days, lambda _: self._audit(report, wanted.audit_days or 0.0, by)),
+            "undecided": (0.0, lambda _: self._undecided(report, now)),
             "journals": (None if dry_run else 0.0, lambda _: self._journals(report, by)),
         }
         for kind, (days, step) in steps.items():
@@ -131,7 +145,7 @@ class Sweeper:
             report.conversations = await self._remover.remove_conversations(before_s, by)
             await self._root.forget_in_rules(idle_since_s=before_s)
         elif self._root.has_broker:
-            report.conversations = len(await self._root.broker.idle_chats(before_s))
+            report.conversations = len(await self._remover.idle_chats(before_s))
 
     async def _bundles(self, report: SweepReport, before_s: float, by: str, going: set[str]) -> None:
         unused = await self._code.sweep(before_s, by, going if report.dry_run else None)
@@ -157,6 +171,18 @@ class Sweeper:
             report.audit.size_bytes += moved["size_bytes"]
             if report.dry_run or not moved["segments"]:
                 return
+
+    async def _undecided(self, report: SweepReport, now: float) -> None:
+        """Report the kinds of work that have waited too long for a person. An approval has a time limit of its own."""
+        ages_s, before = (await self._remover.in_use()).undecided_s(now), self.overdue_s
+        self.overdue_s = {kind: ages_s[kind] for kind in LISTED_BY if ages_s[kind] >= OVERDUE_S}
+        for kind, age_s in self.overdue_s.items():
+            days = int(age_s // DAY_S)
+            text = f"{kind} has waited for a decision for {days} days: see `{LISTED_BY[kind]}`"
+            report.overdue.append(text)
+            if days != before.get(kind, 0.0) // DAY_S:  # This repeats the warning once a day.
+                self._root.note("retention.overdue", kind.name.lower(), {"days": days})
+                _log.warning("Retention keeps old work, since %s.", text)
 
     async def _journals(self, report: SweepReport, by: str) -> None:
         if self._remover.is_purge_due or report.code.count or by != BY:

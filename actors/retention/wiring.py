@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 
 import msgspec
@@ -15,14 +15,16 @@ from aip.errors import AIPError, PlatformUnavailable
 from aip.runtime.journal.disk import convert_journals, open_journals
 from aip.runtime.journal.disk_space import Reserve
 from aip.runtime.journal.state_journal import StateJournal
+from aip.runtime.partitions import process_of
 from aip.runtime.ports import CellLost, NotSent
 from aip.storage import stores
 from aip.storage.at_rest import record_path
 from aip.storage.at_rest.conversion import lying_open, seal_rest
 from aip.storage.settings import Home
 from aip.storage.settings.retention import write_defaults
+from aip.telemetry.metrics import Measure
 
-from ..base.process import Process, only_clients
+from ..base.process import Process, check_sender, only_clients
 from ..base.supervisor import Branch
 from ..clients.audit import AuditClient
 from ..clients.broker import BrokerClient
@@ -33,11 +35,12 @@ from ..clients.rule_memory import RuleMemoryClient
 from ..clients.shard import ShardClient
 from ..ipc.request import handles
 from ..records.declarations import Declarations, Kind
+from ..records.in_use import InUse
 from ..records.pool import Pool
 from .catalog import CatalogKeeper
 from .code import CodeRemover
 from .removal import Remover, Root
-from .sweep import Sweeper
+from .sweep import LISTED_BY, Sweeper
 
 LOOK_EVERY_S = 5.0
 # The delay between a service's end and deleting its agents, which have usually stopped by then.
@@ -89,7 +92,9 @@ class Retention:
         )
         self.keeper = CatalogKeeper(home, declarations, write)
         self.remover = Remover(root, self.keeper)
-        self.code = CodeRemover(root, self.keeper, self._has_cells, self._follow_declarations, process.site)
+        self.code = CodeRemover(
+            root, self.keeper, self._has_cells, self._follow_declarations, process.site, self.remover.in_use
+        )
         self._sweeper = Sweeper(root, self.keeper, self.remover, self.code)
         self._may_remove = asyncio.Event()
         self._has_work = asyncio.Event()
@@ -126,7 +131,7 @@ class Retention:
 
     async def _sweep(self) -> None:
         problems = (await self._sweeper.sweep()).problems
-        for kind in ("runs", "conversations", "code", "artifacts", "files", "audit", "journals"):
+        for kind in ("runs", "conversations", "code", "artifacts", "files", "audit", "undecided", "journals"):
             self._report(kind, problems.get(kind, ""))
 
     async def _try(self, kind: str, work: Awaitable[object]) -> None:
@@ -155,7 +160,21 @@ class Retention:
         except (AIPError, OSError) as error:
             self._root.note("home.not_sealed", name, {"error": str(error)})
 
+    def measures(self) -> Iterator[Measure]:
+        for kind in LISTED_BY:
+            yield Measure(
+                "aip_work_overdue_seconds", self._sweeper.overdue_s.get(kind, 0.0), kind.name.lower()
+            )
+
     # Requests
+
+    @handles(OrchestratorClient.in_use)
+    async def _in_use(self) -> InUse:
+        check_sender(
+            ShardClient.process, *map(process_of, range(self._process.site.limits.broker_partitions))
+        )
+        await self.keeper.catch_up()  # The catalog knows the children of runs.
+        return await self.remover.own_in_use()
 
     @handles(OrchestratorClient.gc)
     async def _gc(self, by: str, dry_run: bool = False, older_than_s: float | None = None) -> SweepReport:

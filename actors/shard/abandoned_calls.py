@@ -7,12 +7,14 @@ import logging
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 
+from aip.base.ids import call_root
 from aip.base.time_scale import scaled
 from aip.errors import AgentLost, AIPError, Fenced
 from aip.runtime import stranded
 from aip.runtime.delivery.placement import Membership
 from aip.runtime.guard.restore_record import last_restore
 from aip.runtime.ports import CellLost, NotSent
+from aip.runtime.settlement import Open
 from aip.runtime.stranded import Stranded
 from aip.runtime.transcripts.client_calls import CallEnded, CallListed, ClientCall
 from aip.telemetry.metrics import Measure
@@ -21,10 +23,10 @@ from ..base.process import Process, check_sender, only_clients
 from ..clients.broker import BrokerClient
 from ..clients.shard import ShardClient
 from ..ipc.request import handles
+from ..records.in_use import InUse, names_of
 from .step_store import StepStore
 
 REVIEW_EVERY_S = scaled(2.0)
-EXPIRE_EVERY_S = 3_600.0  # The interval of reviews while all recorded calls are listed.
 CRASHES = (AgentLost.code, Fenced.code)  # With any other cause, the client has given up or has got an error.
 CONTINUED_BY = "platform"  # The audit log has this in place of a person.
 
@@ -46,12 +48,19 @@ class AbandonedCalls:
     def measures(self) -> Iterable[Measure]:
         yield Measure("aip_work_stranded", len(self._listed()), "abandoned")
 
+    def in_use(self) -> InUse:
+        """Return the records that the recorded calls of clients need. Each of those is stranded, or may become so."""
+        used = InUse()
+        for call in self._steps.table.calls.by_id.values():
+            names = call.transcript, call_root(call.message.work), call.run, *names_of(call.agent)
+            used.add(Open.STRANDED, names, call.since_s)
+        return used
+
     async def keep_reviewing(self) -> None:
         while True:
             self._steps.has_new_call.clear()
             if all(call.is_listed for call in self._steps.table.calls.by_id.values()):
-                with suppress(TimeoutError):
-                    await asyncio.wait_for(self._steps.has_new_call.wait(), EXPIRE_EVERY_S)
+                await self._steps.has_new_call.wait()
             running = {call.attempt for call in self._steps.table.calls.by_id.values() if not call.cause}
             await asyncio.sleep(REVIEW_EVERY_S)
             with suppress(

@@ -18,8 +18,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from itertools import islice
 from typing import Any
 
@@ -27,7 +27,7 @@ import msgspec
 
 from aip.base.system import NO_ROOM
 from aip.errors import AIPError, Corrupt, NotFound, to_record
-from aip.orchestration.machine.run_lifecycle import ENDED
+from aip.orchestration.machine.run_lifecycle import ENDED, RunState
 from aip.orchestration.stored_runs import last_view, last_view_changed
 from aip.runtime.batcher import MESSAGE_BYTES_MAX
 from aip.runtime.delivery.frame_auth import SenderNotAllowed
@@ -37,6 +37,7 @@ from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.log import DiskFull
 from aip.runtime.journal.state_journal import StateJournal
 from aip.runtime.ports import Clock
+from aip.runtime.settlement import Ending
 from aip.runtime.tick import next_tick
 from aip.runtime.transcripts import lifetime
 from aip.runtime.transcripts.client_calls import CallEnded, CallRecord, ClientCall
@@ -72,6 +73,7 @@ from ..clients.orchestrator import OrchestratorClient
 from ..clients.shard import ShardClient
 from ..clients.steps import Answer, Append, Open, Read, Request, ShardSteps
 from ..ipc.request import handles
+from ..records.in_use import InUse
 
 FILE_EVERY_S = 0.5
 GATHER_S = 5.0  # While entries keep arriving, ended work waits at most this long to be written to its file.
@@ -109,9 +111,9 @@ class StepStore:
         check: Callable[[str], None],
         start_task: Callable[[Coroutine[Any, Any, None]], object],
         note: Callable[[str, str, dict[str, Any]], None],
-        open_messages: Callable[[], Awaitable[Collection[str]]] | None = None,
+        all_in_use: Callable[[], Awaitable[InUse]] | None = None,
     ) -> None:
-        self._open_messages = open_messages
+        self._all_in_use = all_in_use
         self.files = TranscriptFiles(home.state)
         self.table = StepTable()
         self._home = home
@@ -461,18 +463,17 @@ class StepStore:
         for due_s in await asyncio.to_thread(index.times):
             if due_s > now:
                 break
-            messages = await self._open_messages() if self._open_messages else ()
+            used = await self._all_in_use() if self._all_in_use else InUse()
             async with self._filing:
-                await self._sweep(due_s, messages)
+                await self._sweep(due_s, used)
 
-    async def _sweep(self, due_s: int, open_messages: Collection[str]) -> None:
+    async def _sweep(self, due_s: int, used: InUse) -> None:
         lasts: dict[str, bool] = {}
-        of_calls = {call.transcript for call in self.table.calls.by_id.values()}
 
         def after(log: Log) -> Log | None:
             if log.due_s != due_s:  # Keep a transcript whose expiry time has changed meanwhile.
                 return log
-            if log.work.labels.get("message") in open_messages or log.work.id in of_calls:
+            if used.obstacle(Ending.RETENTION, *lifetime.needed_as(log)):
                 return msgspec.structs.replace(log)
             run = log.work.run
             if lifetime.is_of_task(log.work) and RUN.match(run):
@@ -518,7 +519,10 @@ class StepStore:
         return None if view is None or view["state"] not in ENDED else float(view["finished_at_s"] or 0.0)
 
     async def _end_run(self, run: str, at_s: float) -> None:
-        now, kept = self._clock(), []
+        now, kept, may_go_on = self._clock(), [], False
+        with suppress(NotFound, ValueError):
+            view = await asyncio.to_thread(last_view, self._home, run)
+            may_go_on = view is not None and view["state"] == RunState.FAILED
 
         def after(log: Log) -> Log | None:
             if at_s and log.started_s > at_s and self._end_of(run) is None:  # A person has retried the run.
@@ -526,7 +530,7 @@ class StepStore:
                 return log
             if not lifetime.has_ended(log) and lifetime.tombstone_id(log.work):
                 self.files.write([lifetime.tombstone(log.work, now)], now)
-            return lifetime.after_its_run(log, now)
+            return lifetime.after_its_run(log, now, may_go_on)
 
         filed = await asyncio.to_thread(self.files.index.ids, ("awaits", run))
         in_memory = [id for id, log in self.table.logs.items() if log.work.run == run]

@@ -76,6 +76,8 @@ PLAN_SETTING = "aip.untrusted"
 PLAN_RULES = "aip:rules"
 # The name of a label on a call that a service forwards for another run. Its value is that run's id and the task's attempt.
 CALLER = "aip:caller"
+# The name of a label on the calls that a client's call makes. Its value is the attempt at that call, and its `call_root`.
+CLIENT_CALL = "aip:call"
 # The name of a label on a message that was sent to a twin, and on the calls that it causes. Its value is the service's run id.
 FOR_TWIN = "aip:twin"
 UNDOABLE = (
@@ -128,6 +130,11 @@ def number_of_id(id: str) -> int:
     for digit in id.partition("-")[2]:
         number = number * 32 + _BASE32.index(digit)
     return number
+
+
+def time_of_id(id: str) -> float | None:
+    """Return the time at which `new_id` has made an id, or None for any other text."""
+    return (number_of_id(id) >> ID_RANDOM_BITS) / 1000 if RUN.match(f"r{id[1:]}") else None
 
 
 def check_address(address: str) -> str:

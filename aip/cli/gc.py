@@ -43,8 +43,8 @@ RUNS_SHOWN_MAX = 10
 def gc(session: Session, dry_run: bool, older_than_s: float | None, yes: bool) -> None:
     """Remove old runs, conversations and code, and archive the audit log, as `retention` in aip.yaml says.
 
-    A running platform also does this automatically, once an hour. Data that is still needed is kept. Starts the platform if
-    none is running. Exit code 1 if some kind of data could not be removed.
+    A running platform also does this automatically, once an hour. Work that waits for a decision or a time is kept,
+    with all that it needs. Starts the platform if none is running. Exit code 1 if some kind of data could not be removed.
     """
     from ..storage.settings.retention import load
 
@@ -90,6 +90,9 @@ def _lines(report: SweepReport) -> Iterator[str]:
         is_kept = report.retention.get(f"{kind}_days", 0) is None
         problem = report.problems.get(kind)
         yield f"{kind:<15}{'kept for good' if is_kept else amount}{f'; failed: {text.line(problem)}' if problem else ''}"
+    if problem := report.problems.get("undecided"):
+        yield f"{'overdue':<15}not known: {text.line(problem)}"
+    yield from (f"{'overdue':<15}{line}" for line in report.overdue)
     for run in report.run_ids[:RUNS_SHOWN_MAX]:
         yield f"{run}  {removed}"
     for run, why in list(report.kept.items())[:RUNS_SHOWN_MAX]:

@@ -17,6 +17,7 @@ the keys below, lower-case letters are literal. A time with a minus sign is nega
     p PERSON r -CHANGED_AT ID             the index for listing a person's conversations
     p PERSON t DIGEST -CREATED_AT ID      the index by prompt, answer or idempotency key
     e IS_TEMPORARY CHANGED_AT PERSON ID   the index for expiry; its value is the KEY of the agent's address, TYPE/KEY
+    m ID                                  a message that has moved to disk (`failures.py`)
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ import hashlib
 import re
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import cache
 from itertools import islice
 from struct import Struct
 from typing import Any
@@ -34,6 +36,7 @@ import msgspec
 from ..errors import ErrorRecord, InvalidPayload, NotFound, Refused, UsageError
 from ..models.input.chat_history import Exchange, History
 from ..results.chat import RATINGS
+from ..runtime.guard.conversations import HASH_CHARS
 from ..runtime.journal.paged_map import PagedMap, Root
 from . import chat_context, chat_order
 from .chat_log import (
@@ -157,6 +160,7 @@ class Chats:
         self._unstored: dict[str, None] = {}
         self.on_change: Callable[[Chat], None] = lambda chat: None
         self.on_remove: Callable[[Chat], None] = lambda chat: None
+        self.busy: Callable[[], set[str]] = set  # Returns the marks of the conversations that messages need.
 
     def __contains__(self, turn: str) -> bool:
         return turn in self._turns
@@ -281,7 +285,7 @@ class Chats:
     def _in_the_way(self, chat: Chat, is_new: bool, size_bytes: int) -> Iterator[Chat]:
         count, held_bytes = self._use(chat.sender)
         count, excess = count + is_new - CONVERSATIONS_MAX, held_bytes + size_bytes - PERSON_BYTES_MAX
-        oldest = islice(self.idle(float("inf"), is_temporary=True), 10 * REMOVED_AT_ONCE_MAX)
+        oldest = islice(self._passing(float("inf")), 10 * REMOVED_AT_ONCE_MAX)
         candidates = (head for head in oldest if head.sender == chat.sender and head.id != chat.id)
         while count > 0 or excess > 0:
             if (evicted := next(candidates, None)) is None:
@@ -323,8 +327,13 @@ class Chats:
 
     def outdated(self, now: float) -> list[Written]:
         """Return the records that delete a batch of expired temporary conversations."""
-        return list(
-            map(self.delete, islice(self.idle(now - TEMPORARY_S, is_temporary=True), REMOVED_AT_ONCE_MAX))
+        return list(map(self.delete, islice(self._passing(now - TEMPORARY_S), REMOVED_AT_ONCE_MAX)))
+
+    def _passing(self, before_s: float) -> Iterator[Chat]:
+        """Yield the idle temporary conversations, except those with a reminder or other work that outlasts retention."""
+        busy = cache(self.busy)
+        return (
+            chat for chat in self.idle(before_s, is_temporary=True) if chat.key[-HASH_CHARS:] not in busy()
         )
 
     # The journal ----------------------------------------------------------------------------------------------------

@@ -2,7 +2,8 @@
 
 A *dead letter* is a message that ended as failed, refused or expired without anyone being notified. A chat turn is never a dead
 letter, because its user saw the error. Neither is work that an approver denied. A dead letter stays listed until it is retried
-or dismissed.
+or dismissed, however long that takes. Once it is overdue, it moves to the paged map of its journal, and counts towards no limit.
+Memory then holds a *stub*, which has only what the indexes need.
 
 A *stalled* message is waiting out an external problem (`retries.py`). Stalled messages are grouped in the same way, since a bad
 API key or an exhausted budget also needs a person.
@@ -16,18 +17,19 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
+import msgspec
+
 from ..base.ids import is_channel, plain_type
-from ..errors import ApprovalDenied
+from ..errors import ApprovalDenied, ErrorRecord
 from ..runtime.failure_selection import Selection
 from ..runtime.guard.conversations import conversation_owner, owner_name
 from ..runtime.guard.credential import person_of
+from ..runtime.journal.paged_map import PagedMap
 from .addresses import is_url
 from .event_ids import is_trigger
 from .retries import person_waits
 from .states import Message, MessageProgress
 
-# Dead letters are kept as long as transcripts, so they outlast an operator's holiday.
-FAILED_KEPT_S = 30 * 86_400.0
 STALLED_AFTER_S = 600.0  # A shorter outage does not need a person's attention.
 
 
@@ -65,6 +67,29 @@ def group_of(message: Message, cause: str) -> Group:
     agent = "webhook" if is_url(to) else to if is_channel(to) or message.keep_s else plain_type(to)
     person = "" if is_trigger(message.sender) else person_of(message.credential)
     return Group(cause, agent, person, tuple(filter(None, map(conversation_owner, (message.sender, to)))))
+
+
+def to_disk(pages: PagedMap, message: Message, progress: MessageProgress) -> tuple[Message, MessageProgress]:
+    """Store an ended message that waits for a person, and return its stub."""
+    pages.put(key_on_disk(message.id), msgspec.msgpack.encode((message, progress)))
+    error = progress.error and ErrorRecord(progress.error.code, "")
+    return msgspec.structs.replace(message, payload=b"", said=()), MessageProgress(
+        progress.state,
+        progress.at,
+        error=error,
+        is_dismissed=not needs_person(message, progress),
+        dropped=progress.dropped,
+        is_on_disk=True,
+    )
+
+
+def from_disk(pages: PagedMap, id: str) -> tuple[Message, MessageProgress]:
+    """Return the message that a stub stands for. Raises `Corrupt` if its page is damaged."""
+    return msgspec.msgpack.decode(pages.get(key_on_disk(id)) or b"", type=tuple[Message, MessageProgress])
+
+
+def key_on_disk(id: str) -> bytes:
+    return b"m" + id.encode()
 
 
 class Groups:

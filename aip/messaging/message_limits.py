@@ -11,7 +11,7 @@ from .states import UNANSWERED, Message, MessageProgress, State
 WAITING_MAX = 10_000
 # The maximum number of queued effects per connector: one every six seconds for a week.
 KEPT_EFFECTS_MAX = 100_000
-SIZE_BYTES_MAX = 256 * 2**20  # The maximum total size of a project's messages, which are all in memory.
+SIZE_BYTES_MAX = 256 * 2**20  # The maximum total size of a project's messages in memory.
 OVERHEAD_BYTES = 1_000  # The memory that a message takes in addition to its content.
 # The maximum total size of the messages kept for answered chat turns. Their conversations store the same content, so the oldest
 # messages can be deleted.
@@ -45,6 +45,8 @@ class Ahead:
 
 
 def size_of(message: Message, progress: MessageProgress | None = None) -> int:
+    if progress and progress.is_on_disk:
+        return 0
     size_bytes = OVERHEAD_BYTES + len(message.payload) + len(message.credential)
     if message.said:
         size_bytes += sum(map(len, message.said))

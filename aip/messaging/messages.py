@@ -22,11 +22,12 @@ backoff.
 from __future__ import annotations
 
 import heapq
+import math
 import random
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
-from itertools import chain, islice, repeat
+from itertools import chain, islice, repeat, takewhile
 from operator import attrgetter
 from pathlib import Path
 from typing import Any
@@ -36,6 +37,7 @@ import msgspec
 from ..base.ids import ACROSS_RUNS, EVENTS, call_root, new_id
 from ..errors import AIPError, ApprovalNeeded, InputNeeded, Refused, UsageError, to_record
 from ..runtime.addresses import AddressBook
+from ..runtime.guard.conversations import conversation_mark
 from ..runtime.guard.credential import is_outsider
 from ..runtime.guard.question import decode_answers
 from ..runtime.guard.transitions import check_in_time
@@ -43,15 +45,16 @@ from ..runtime.journal.pages import Pages
 from ..runtime.journal.records import Form, Lift, Record
 from ..runtime.outages import outside_cause
 from ..runtime.planned_times import Dropped, with_dropped
+from ..runtime.settlement import OVERDUE_S, Ending, Open, obstacle
 from ..storage import stores
 from ..storage.settings import Home
 from . import start_times, topics, webhooks
 from .audit_trail import AuditTrail
 from .backlog import BacklogIndex
 from .chat_log import Chat
-from .chats import CHAT, Chats, Stored
+from .chats import CHAT, REMOVED_AT_ONCE_MAX, Chats, Stored
 from .event_ids import EventIds
-from .failures import FAILED_KEPT_S, Groups, group_of, needs_person
+from .failures import Groups, from_disk, group_of, key_on_disk, needs_person, to_disk
 from .local_keys import LocalKeys
 from .message_limits import (
     ANSWERED_BYTES_MAX,
@@ -81,6 +84,7 @@ from .states import (
     State,
     age_from,
     answered,
+    kind_of,
     series,
     setter,
     unanswered,
@@ -90,15 +94,16 @@ from .states import (
 )
 from .webhooks import Webhooks
 
-# The journal format, now at version 16. The versions added: (2) webhooks, subscriptions and conversations; (3) approvals and
+# The journal format, now at version 17. The versions added: (2) webhooks, subscriptions and conversations; (3) approvals and
 # timers; (4) chats; (5) several waits per message; (6) paged conversations with branches; (7) clean-up messages; (8) outside
 # events, the effects of turns, and decided requests; (9) returning a claimed event to its queue, and chat turns that overtake
 # waiting turns; (10) holding and releasing messages restored from a backup; (11) the idempotency keys that senders have chosen;
 # (12) the times at which limited messages have started; (13) turns that an agent opens; (14) planned times, and those that
-# timers owe or have dropped; (15) marks in values (`runtime/marks.py`); (16) answers that repeat a request.
-FORM = Form((Lift(),) * 15)
+# timers owe or have dropped; (15) marks in values (`runtime/marks.py`); (16) answers that repeat a request; (17)
+# overdue messages on disk.
+FORM = Form((Lift(),) * 16)
 
-_MESSAGE, _PROGRESS, _FORGOTTEN, _SAID, _CLEAN_UP, _RELEASED = 1, 2, 3, 4, 5, 6
+_MESSAGE, _PROGRESS, _FORGOTTEN, _SAID, _CLEAN_UP, _RELEASED, _TO_DISK = 1, 2, 3, 4, 5, 6, 7
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -144,7 +149,9 @@ class Messages:
         self._progress: dict[str, MessageProgress] = {}
         self._lines: dict[Line, dict[str, None]] = {}  # The ids of accepted and working messages, by queue.
         self._waiting: Counter[str] = Counter()  # The number of queued messages, by recipient.
-        self._ended: dict[str, None] = {}  # Ended messages other than dead letters, in the order of ending.
+        self._ended: dict[
+            str, None
+        ] = {}  # The ended messages that wait for no person, in the order of ending.
         self.backlog = BacklogIndex()
         self.dead_letters = Groups()
         # The open messages whose last error has an external cause, such as an outage.
@@ -153,12 +160,14 @@ class Messages:
         self.starts = start_times.StartTimes()
         self._by_key: dict[str, str] = {}
         self._local_keys = LocalKeys()
-        self.webhooks = Webhooks(lambda id: without_answer(self._progress[id]))
+        self.webhooks = Webhooks(lambda id: without_answer(self.get(id)[1]))
         self._by_sender: dict[str, dict[str, None]] = {}
         # The messages that continue a call, or retry or clean up after a message, by the `call_root` of their work.
         self._by_work: dict[str, dict[str, None]] = {}
         self.topics = topics.Topics()
         self.chats = Chats()
+        self.chats.busy = lambda: self.busy_chats() | self.busy_elsewhere
+        self.busy_elsewhere: set[str] = set()  # The `busy_chats` of the first partition, as last heard.
         # The message sizes of finished chat turns, by id.
         self._answered: OrderedDict[str, int] = OrderedDict()
         self._answered_bytes = 0
@@ -212,8 +221,9 @@ class Messages:
         return id in self._messages
 
     def listed(self, state: str = "") -> Iterator[tuple[Message, MessageProgress]]:
-        """Yield the messages in this state, or all messages, newest first."""
-        return (self.get(id) for id in reversed(self._messages) if state in ("", self._progress[id].state))
+        """Yield the messages in this state, or all messages, newest first. A message on disk is yielded as its stub."""
+        ids = (id for id in reversed(self._messages) if state in ("", self._progress[id].state))
+        return ((self._messages[id], self._progress[id]) for id in ids)
 
     def accepted(self) -> Iterable[Message]:
         return self._messages.values()
@@ -233,7 +243,20 @@ class Messages:
         return max(is_open.values(), default=None)
 
     def get(self, id: str) -> tuple[Message, MessageProgress]:
-        return self._messages[id], self._progress[id]
+        progress = self._progress[id]
+        return from_disk(self.chats.map, id) if progress.is_on_disk else (self._messages[id], progress)
+
+    def kind_of(self, id: str) -> Open:
+        return kind_of(self._progress[id], id in self.dead_letters)
+
+    def busy_chats(self, since_s: float = math.inf) -> set[str]:
+        """Return the marks of the conversations with a message that outlasts retention, or has changed since `since_s`."""
+        return {
+            conversation_mark(address)
+            for message, progress in self.listed()
+            if progress.at >= since_s or obstacle(Ending.RETENTION, [self.kind_of(message.id)])
+            for address in (message.sender, message.recipient, message.chat.partition(" ")[2])
+        }
 
     def clean_up_of(self, id: str) -> tuple[Message, MessageProgress] | None:
         clean_up = self._clean_ups.get(id)
@@ -337,7 +360,7 @@ class Messages:
         """Return the id of the message with the same idempotency key, or "". Raises `UsageError` if its content differs."""
         if (first := self._local_keys.first(message, self._by_key, self._messages, ahead)) is None:
             return ""
-        if not self.is_alike(first, message):
+        if not self.is_alike(self.get(first.id)[0] if first.id in self else first, message):
             if first.run != message.run and message.given_key.startswith(ACROSS_RUNS):
                 return ""  # The service was submitted anew. The recipient knows the work by `given_key`.
             named = (
@@ -410,7 +433,10 @@ class Messages:
                 forgotten.append(id)
             # A failed message (dead letter) cannot be evicted until it is retried. So accept such retries even above the size
             # limit, since they free space.
-            if excess > 0 and not all(message.retry_of in self.dead_letters for message in alike):
+            retried = (message.retry_of for message in alike)
+            if excess > 0 and not all(
+                id in self.dead_letters and not self._progress[id].is_on_disk for id in retried
+            ):
                 raise QueueFull(
                     f"the open and failed messages of this project take {SIZE_BYTES_MAX >> 20} MiB, the limit",
                     hint="retry or dismiss the messages listed by `aip messages failed`"
@@ -570,17 +596,23 @@ class Messages:
         return self.continued(id, MessageProgress(State.ACCEPTED, now))
 
     def dismiss(self, id: str) -> Written:
-        """Remove a message from the list of dead letters."""
-        return self.continued(id, msgspec.structs.replace(self._progress[id], is_dismissed=True))
+        """Remove a message from the list of dead letters. One that is on disk has outlasted `KEPT_S`, and is deleted."""
+        if self._progress[id].is_on_disk and id not in self.dropping:
+            return self.forget(id)
+        return self.continued(id, msgspec.structs.replace(self.get(id)[1], is_dismissed=True))
 
     def outdated(self, now: float) -> list[Written]:
-        """Expire messages that have waited too long, and delete those that ended long ago."""
+        """Expire messages that have waited too long, delete those that ended long ago, and move overdue ones to disk."""
         written = self.chats.outdated(now)
-        for ids, kept_s in ((self._ended, KEPT_S), (self.dead_letters, FAILED_KEPT_S)):
-            for id in ids:
-                if now - self._progress[id].at < kept_s:
-                    break
-                written.append((_FORGOTTEN, id.encode()))
+        written += map(self.forget, takewhile(lambda id: now - self._progress[id].at >= KEPT_S, self._ended))
+        overdue = (
+            id
+            for id in dict.fromkeys(chain(self.dead_letters, self.dropping))
+            if (progress := self._progress[id]).state in ENDED
+            and now - progress.at >= OVERDUE_S
+            and not progress.is_on_disk
+        )
+        written += ((_TO_DISK, id.encode()) for id in islice(overdue, REMOVED_AT_ONCE_MAX))
         for id, message in self._messages.items():
             if now - message.accepted_at < KEPT_S:
                 break
@@ -644,6 +676,10 @@ class Messages:
             self._begin_clean_up(*_stop.decode(record.payload))
         elif record.kind == _FORGOTTEN:
             self._forget(record.payload.decode())
+        elif record.kind == _TO_DISK:
+            message, progress = self.get(id := record.payload.decode())
+            self.size_bytes -= size_of(message, progress)
+            self._messages[id], self._progress[id] = to_disk(self.chats.map, message, progress)
         elif record.kind == _SAID:
             id, said = _said.decode(record.payload)
             message = self._messages[id]
@@ -664,11 +700,9 @@ class Messages:
     def parts(self) -> Snapshot:
         # Ids are added to and removed from both dicts together, so their orders match.
         kept = list(zip(self._messages.values(), self._progress.values(), strict=True))
-        order = list(
-            chain(
-                self._ended, self.dead_letters, *self._lines.values(), self.held, self.asking, self.scheduled
-            )
-        )
+        ended = *self._ended, *self.dead_letters
+        order = list(chain(ended, *self._lines.values(), self.held, self.asking, self.scheduled))
+        order += (id for id in self.dropping if self.kind_of(id) is Open.STRANDED)
         events = {number: bytes(entries) for number, entries in self.events.buckets.items()}
         return Snapshot(
             kept,
@@ -753,7 +787,7 @@ class Messages:
             if message.work:
                 self._by_work.setdefault(call_root(message.work), {})[id] = None
             if self.dead_letters and (retried := message.retry_of) in self.dead_letters:
-                self._place_ended(*self.get(retried))
+                self._place_ended(self._messages[retried], self._progress[retried])
             if message.timer is not None and message.timer.key:
                 self._timers[_timer_key(message)] = id
             if message.cancels is not None:
@@ -794,6 +828,9 @@ class Messages:
 
     def _change(self, id: str, progress: MessageProgress) -> None:
         message, before = self.get(id)
+        if self._progress[id].is_on_disk:
+            self.chats.map.put(key_on_disk(id), None)
+            self._messages[id], self.size_bytes = message, self.size_bytes + size_of(message, before)
         self.size_bytes += size_of(message, progress) - size_of(message, before)
         self._progress[id] = progress
         self.backlog.count(message, progress, 1)
@@ -895,6 +932,7 @@ class Messages:
             self.dead_letters.put(id, group_of(message, progress.error.code if progress.error else "expired"))
         else:
             self.dead_letters.discard(id)
+        if not obstacle(Ending.RETENTION, [self.kind_of(id)]):
             self._ended[id] = None
 
     def _place_waiting(self, message: Message, progress: MessageProgress) -> None:
@@ -926,6 +964,8 @@ class Messages:
     def _forget(self, id: str) -> None:
         message, progress = self._messages.pop(id), self._progress.pop(id)
         self.size_bytes -= size_of(message, progress)
+        if progress.is_on_disk:
+            self.chats.map.put(key_on_disk(id), None)
         self.backlog.count(message, progress, -1)
         self._ended.pop(id, None)
         self.dead_letters.discard(id)

@@ -13,6 +13,7 @@ import msgspec
 
 from . import webhooks
 from .chat_log import Chat
+from .failures import key_on_disk
 from .messages import Messages, Snapshot
 from .states import ENDED, Message
 
@@ -36,7 +37,8 @@ class MovableMessages(Messages):
 
     def copy_messages(self, source: MovableMessages, ids: Collection[str]) -> None:
         own, new = self.frozen, _only(source.frozen, set(ids) - self._ids)
-        kept = list(heapq.merge(own.kept, new.kept, key=lambda pair: pair[0].accepted_at))
+        whole = (source.get(pair[0].id) if pair[1].is_on_disk else pair for pair in new.kept)
+        kept = list(heapq.merge(own.kept, whole, key=lambda pair: pair[0].accepted_at))
         ended_at = {message.id: progress.at for message, progress in kept if progress.state in ENDED}
         order = [*own.order, *new.order]
         ended = sorted((id for id in order if id in ended_at), key=ended_at.__getitem__)
@@ -50,6 +52,9 @@ class MovableMessages(Messages):
         self._ids.update(ids)
 
     def remove_messages(self, ids: Collection[str]) -> None:
+        for message, progress in self.frozen.kept:
+            if progress.is_on_disk and message.id in ids:
+                self.chats.map.put(key_on_disk(message.id), None)
         self._ids.difference_update(ids)
         self.frozen = _only(self.frozen, self._ids)
 

@@ -288,6 +288,9 @@ class MessageProgress(msgspec.Struct, frozen=True, array_like=True, gc=False):
     earlier: tuple[str, ...] = ()
     owed: tuple[float, ...] = ()
     dropped: Dropped | None = None
+    is_on_disk: bool = (
+        False  # This record and its message are stubs, and their content is on disk (`failures.py`).
+    )
 
 
 def kind_of(progress: MessageProgress, is_dead_letter: bool = False) -> Open:

@@ -30,7 +30,7 @@ from ..runtime.guard.question import questions_in
 from ..runtime.guard.waiting import row_of, shown as shown_of
 from ..runtime.waits import ApprovalWait, ExternalEventWait, QuestionWait, combined
 from .approvals import waits_of
-from .failures import FAILED_KEPT_S, STALLED_AFTER_S, is_chosen
+from .failures import STALLED_AFTER_S, is_chosen
 from .message_limits import KEPT_S
 from .messages import Messages
 from .states import ENDED, Message, MessageProgress, State, Wait, age_from, unheld
@@ -122,7 +122,7 @@ def merged_failures(rows: Iterable[FailureRow]) -> list[FailureRow]:
         ) is not row:
             total["count"] += row["count"]
             total["first_at"] = min(total["first_at"], row["first_at"])
-            total["expires_at"] = min(total["expires_at"], row["expires_at"])
+            total["expires_at"] = min(filter(None, (total["expires_at"], row["expires_at"])), default=None)
             total["messages"] = [*total["messages"], *row["messages"]][:IDS_MAX]
     return list(merged.values())
 
@@ -147,7 +147,7 @@ def _failure(
         "count": sum(map(len, parts)),
         "first_at": first_at,
         "last_at": _time(messages, latest[0]),
-        "expires_at": first_at + (FAILED_KEPT_S if kind == "failed" else KEPT_S),
+        "expires_at": None if kind == "failed" else first_at + KEPT_S,
         "messages": latest,
         "error": progress.error.message[:ERROR_CHARS_MAX] if progress.error else "",
     }

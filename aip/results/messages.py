@@ -31,8 +31,8 @@ class FailureRow(TypedDict):
     """A group of messages to one agent that failed or stalled for the same `cause`.
 
     `kind` is `failed` or `stalled`. For failed messages, `cause` is the error code. `messages` lists the ids of the latest
-    twenty messages, and `error` is the latest error's text. `expires_at` is the earliest time at which a message of the group
-    expires or is removed.
+    twenty messages, and `error` is the latest error's text. `expires_at` is the earliest time at which a stalled message of the
+    group expires. It is None for failed messages, which stay until they are retried or dismissed.
     """
 
     kind: str
@@ -42,7 +42,7 @@ class FailureRow(TypedDict):
     count: int
     first_at: float
     last_at: float
-    expires_at: float
+    expires_at: float | None
     messages: list[str]
     error: str
 

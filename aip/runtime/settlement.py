@@ -31,7 +31,10 @@ that is a person's decision about the work in them which has stopped. Work that 
 
 Records go together or not at all: a retry of a dead letter needs its steps, the records of its effects and its code, or it would
 pay again. So `obstacle` lets an ending remove a run, a conversation or a transcript only if it may remove each thing that refers
-to it. This module does no I/O.
+to it.
+
+Listed work is never too old. After `OVERDUE_S` it raises an alert, and a message among it moves to disk, so that it takes no room
+from new work (`messaging/failures.py`). This module does no I/O.
 
 Source: Garcia-Molina and Salem, "Sagas" (1987), on compensating exactly the steps that have finished.
 """
@@ -40,6 +43,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from enum import Enum, StrEnum, auto
+
+OVERDUE_S = 30 * 86_400.0  # This outlasts an operator's holiday.
 
 
 class Ending(Enum):

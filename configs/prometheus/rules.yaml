@@ -45,6 +45,10 @@ groups:
         expr: sum by (kind) (aip_work_stranded) > 0
         labels: {severity: ticket}
         annotations: {summary: "{{ $value }} pieces of work are stranded as {{ $labels.kind }}; see aip stranded list."}
+      - alert: AipWorkOverdue
+        expr: max by (kind) (aip_work_overdue_seconds) > 0
+        labels: {severity: ticket}
+        annotations: {summary: "Work of the kind {{ $labels.kind }} has waited over 30 days for a decision; see aip gc --dry-run."}
       - alert: AipMessagesStalled
         expr: sum(aip_messages_stalled) > 0
         for: 30m

@@ -34,6 +34,7 @@ from aip.actors.ipc import peers
 from aip.actors.ipc.link import Connection
 from aip.actors.ipc.paths import NodePaths
 from aip.actors.ipc.request import handlers_of, handles
+from aip.actors.records.in_use import InUse
 from aip.actors.records.pool import PoolSpec
 from aip.actors.records.run_spec import RunSpec, write_spec
 from aip.actors.registry import process as registry
@@ -245,6 +246,10 @@ class Root(Process):
     @handles(OrchestratorClient.want_effects)
     async def _want(self) -> None:
         """Tests start it themselves."""
+
+    @handles(OrchestratorClient.in_use)
+    async def _in_use(self) -> InUse:
+        return InUse()
 
     @handles(OrchestratorClient.load)
     async def _load(self, **load: Any) -> int:

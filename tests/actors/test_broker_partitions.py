@@ -145,7 +145,7 @@ async def test_a_partition_refuses_requests_meant_for_another_partition(scene: S
     with pytest.raises(SenderNotAllowed):
         await PartitionClient(peers).erase_of_chat("", "0" * 32)
     with pytest.raises(SenderNotAllowed):
-        await BrokerClient(peers).open_messages()
+        await BrokerClient(peers).in_use()
 
 
 async def test_messages_are_found_in_all_partitions_and_a_member_finds_only_their_own(scene: Scene) -> None:
@@ -331,6 +331,7 @@ async def test_a_persons_files_stay_while_a_message_of_theirs_waits_in_the_first
 
     await scene.sender.cell.send("queue/later", "text", by="user:bob")
     project.files.sweep = sweep
+    project.files._root.mkdir(parents=True, exist_ok=True)
     await broker._expire(project)
     await scene.crash(0)
     broker.store.partitions.first.timeout_s = 0.1

@@ -9,6 +9,12 @@ import pytest
 from retention_kit import Aging
 from test_chat import ADA, Model, Scene, scene  # noqa: F401
 
+from aip.messaging import Message, State
+from aip.messaging.chats import Chat, given_turns
+from aip.models.input.chat_history import Exchange
+from aip.runtime.guard.conversations import conversation_key
+from aip.runtime.new_message import Timer
+
 # ruff: noqa: F811
 
 
@@ -48,6 +54,34 @@ async def test_idle_conversations_expire_and_those_in_use_stay(
     await old.remover.forget_agents()
     assert {id for id, agent in spawned.items() if old.has_state(agent)} == kept
     assert (old.declarations.to_forget, old.log.kinds["conversations.expired"]) == (set(), 1)
+    old.kill()
+
+
+@pytest.mark.parametrize("is_temporary", [False, True])
+@pytest.mark.parametrize("has_failed", [False, True])
+async def test_a_conversation_stays_until_its_reminder_is_done_or_dismissed(
+    scene: Scene, is_temporary: bool, has_failed: bool
+) -> None:
+    old, project = Aging(scene.sender), scene.sender.brokers[-1].store.project("")
+    messages, agent = project.messages, f"desk@1/{conversation_key('user:ada', 'c')}"
+    chat = Chat("client/user:ada", "c", "desk", agent, "Hello", 1.0, 1.0, is_temporary=is_temporary)
+    project.delivery.hold()
+    project.delivery.write(
+        *messages.chats.send(chat, agent, *given_turns([Exchange("Remind me", "Sure", {})], 1.0))
+    )
+    timer = Timer("dentist", at=time.time() + 3_600)
+    project.delivery.write(*messages.accept(Message("m-1", agent, agent, "remind", b"", 1.0, timer=timer)))
+    if has_failed:
+        project.delivery.write(messages.move("m-1", State.EXPIRED, 2.0))
+
+    async def is_kept() -> bool:
+        project.delivery.write(*messages.outdated(time.time()))
+        await old.remover.remove_conversations(0.0 if is_temporary else time.time(), "user:ada")
+        return messages.chats.head("client/user:ada", "c") is not None
+
+    assert await is_kept()
+    project.delivery.write(*([messages.dismiss("m-1")] if has_failed else messages.cancel("m-1", 3.0)))
+    assert not await is_kept()
     old.kill()
 
 

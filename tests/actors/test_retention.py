@@ -6,6 +6,7 @@ import asyncio
 import shutil
 import time
 from collections.abc import AsyncIterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +26,11 @@ from aip.governance.session_labels import SessionLabels
 from aip.messaging import Message, State
 from aip.orchestration.artifact import ArtifactRef, ArtifactStore
 from aip.orchestration.stored_runs.catalog import FILE
+from aip.runtime.new_message import NewMessage
+from aip.runtime.state.checkpoint_records import DoubtRecord
+from aip.runtime.state.doubt import Doubt
+from aip.runtime.stranded import Stranded
+from aip.runtime.transcripts.client_calls import CallEnded, ClientCall
 from aip.storage.settings import Home
 from aip.storage.settings.file import SettingsInvalid
 from aip.storage.settings.retention import RetentionSettings, load
@@ -39,16 +45,16 @@ async def old(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[
         yield made
 
 
-def a_message(old: Aging, state: State = State.ACCEPTED, **fields: Any) -> str:
+def a_message(old: Aging, state: State = State.ACCEPTED, at_s: float = 0.0, **fields: Any) -> str:
     """A message that the broker has, and does not deliver."""
     project = old.sender.brokers[-1].store.project("")
     project.delivery.hold()
     id = f"m-{len(list(project.messages.listed()))}"
     given = {"sender": "client/user:ada", "recipient": f"echo@{POOL}/any", **fields}
-    message = Message(id=id, capability="echo", payload=b"", accepted_at=time.time(), **given)
+    message = Message(id=id, capability="echo", payload=b"", accepted_at=at_s or time.time(), **given)
     project.delivery.write(*project.messages.accept(message))
     if state is not State.ACCEPTED:
-        project.delivery.write(project.messages.move(id, state, time.time()))
+        project.delivery.write(project.messages.move(id, state, message.accepted_at))
     return id
 
 
@@ -118,6 +124,50 @@ async def test_runs_that_have_not_ended_or_are_still_needed_stay_with_their_data
         with pytest.raises(UsageError, match="cannot be removed"):
             await old.rm(kept[name])
     assert files_of(home, "runs") == {path for path in before if due not in path}
+
+
+@pytest.mark.parametrize(
+    "kind", ["failed run", "dead letter", "sender of a dead letter", "doubt", "abandoned call"]
+)
+async def test_undecided_work_keeps_its_run_its_agents_and_its_code_and_is_reported(
+    old: Aging, kind: str
+) -> None:
+    pool, since_s = await old.deploy(1), time.time() - 40 * DAY_S
+    await old.deploy(2)
+    run = a_run(old.home, state="failed", pools=[pool])
+    family = {run, *[a_run(old.home, submitted_by=f"run/{run}") for _ in range(kind == "failed run")]}
+    agent = old.give_state(f"{next(iter(pool.types))}/{run}.clerk.0")
+    if kind == "failed run":
+        old.write(
+            Kind.RUN_FAILED,
+            msgspec.msgpack.encode(Stranded(run, "failed_run", "", "small", "", since_s, run=run)),
+        )
+        decide = partial(old.write, Kind.RUN_UNLISTED, run.encode())
+    elif kind == "doubt":
+        old.shard._keep(DoubtRecord(doubt := Doubt("d-1", agent, "pay", "pay", since_s, "a crash")))
+        decide = partial(old.shard._keep, DoubtRecord(doubt, False))
+    elif kind == "abandoned call":
+        sent = NewMessage("client/ada", agent, b"", "pay")
+        call = ClientCall("c-1", "m-1", sent, agent, "", run, "", since_s, since_s, is_listed=True)
+        old.shard._steps.keep_calls([call])
+        decide = partial(old.shard._steps.keep_calls, [CallEnded("m-1")])
+    else:
+        ends = {"recipient" if kind == "dead letter" else "sender": agent}
+        id, project = a_message(old, State.EXPIRED, since_s, **ends), old.sender.brokers[-1].store.project("")
+        project.delivery.write(*project.messages.outdated(time.time()))
+        decide = partial(project.delivery.write, project.messages.dismiss(id))
+    old.keep_for(runs_days=30, code_days=7)
+
+    report = await old.gc()
+
+    assert (set(report.kept), old.runs(), old.has_state(agent)) == (family, family, True)
+    assert Path(pool.code_root).is_dir()
+    assert ["for 40 days" in line for line in report.overdue] == [True]
+    assert max(measure.value for measure in old.retention.measures()) > 39 * DAY_S
+    decide()
+    report = await old.gc()
+    assert (old.runs(), old.has_state(agent), report.overdue) == (set(), False, [])
+    assert not Path(pool.code_root).exists()
 
 
 @pytest.mark.parametrize("name", ["", "..", "../state", "r-unknown", "/"])

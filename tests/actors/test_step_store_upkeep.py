@@ -5,7 +5,10 @@ from __future__ import annotations
 import pytest
 from step_kit import RUN, Shard, work
 
+from aip.actors.records.in_use import InUse
 from aip.actors.shard import step_store
+from aip.base.ids import CLIENT_CALL
+from aip.runtime.settlement import Open
 from aip.runtime.transcripts import lifetime
 
 
@@ -17,20 +20,29 @@ async def shard(tmp_path):
     shard.kill()
 
 
-@pytest.mark.parametrize("state", ["interrupted", "failed", "succeeded"])
-async def test_records_stay_until_their_message_is_over(shard, state):
-    one, messages = work("stopped", keep="off", run=RUN), {"m-1"}
-    one.labels["message"] = "m-1"
+@pytest.mark.parametrize(
+    ("labels", "name", "state"),
+    [
+        *(({"message": "m-1"}, "m-1", state) for state in ("interrupted", "failed", "succeeded")),
+        ({CLIENT_CALL: "m-2 call-1"}, "call-1", "failed"),
+        *(({"attempt": f"{RUN}/pay/0/1.1"}, RUN, state) for state in ("running", "failed")),
+    ],
+)
+async def test_records_stay_until_their_work_is_decided(shard, labels, name, state):
+    one, used = work("stopped", keep="off", run=RUN), InUse()
+    one.labels.update(labels)
+    used.add(Open.STRANDED if name == RUN else Open.DEAD_LETTER, [name])
 
-    async def open_messages():
-        return messages
+    async def all_in_use():
+        return used
 
-    shard.store._open_messages = open_messages
+    shard.store._all_in_use = all_in_use
     await shard.attempt(one, state=state)
+    shard.run_is("failed" if name == RUN else "serving")
     for _ in range(2):
-        await shard.after(10 * lifetime.DAY_S)
+        await shard.after(100 * lifetime.DAY_S)
         assert shard.store.files.read(one.id).entries
-    messages.clear()
+    used.names.clear()
     await shard.after(2 * lifetime.DAY_S)
     assert shard.store.files.read(one.id) is None
 

@@ -4,19 +4,21 @@ from __future__ import annotations
 
 from typing import Any
 
+import msgspec
 import pytest
 from test_message_states import RNG, accepted, fail, message, put
 
 from aip.base.ids import key_of
 from aip.errors import ApprovalDenied, BudgetExceeded, Denied, InvalidPayload
-from aip.messaging import Message, Messages, QueueFull, messages, views
+from aip.messaging import Message, Messages, QueueFull, messages, timers, views
 from aip.messaging.event_ids import EventIds
-from aip.messaging.failures import FAILED_KEPT_S, STALLED_AFTER_S
+from aip.messaging.failures import STALLED_AFTER_S
 from aip.messaging.message_limits import KEPT_S
 from aip.models.errors import Rejected, Unreachable
 from aip.runtime.failure_selection import Selection
 from aip.runtime.guard.conversations import conversation_key
 from aip.runtime.new_message import Timer
+from aip.runtime.settlement import OVERDUE_S
 
 HOOK = f"client/{key_of('user:webhook/shop.orders')}"
 BAD = InvalidPayload("no")
@@ -97,13 +99,38 @@ def test_a_list_reads_a_few_messages_however_many_have_failed(monkeypatch: pytes
     assert (listed(box), len(read) < 50) == ([("payload.invalid", "shop.clerk", 2_000)], True)
 
 
-def test_a_dead_letter_stays_for_thirty_days() -> None:
-    box = accepted(event(1))
+@pytest.mark.parametrize("way_out", ["retry", "dismiss", "erase"])
+def test_an_overdue_dead_letter_takes_no_room_and_stays_until_a_person_acts(way_out: str) -> None:
+    box = accepted(sent := msgspec.structs.replace(event(1), payload=b"\xa7private"))
     fail(box, "m-1", BAD)
-    put(box, *box.outdated(FAILED_KEPT_S - 1))
-    assert listed(box)
-    put(box, *box.outdated(FAILED_KEPT_S))
-    assert (listed(box), box.size_bytes) == ([], 0)
+    whole = box.get("m-1")
+    assert box.outdated(OVERDUE_S - 1) == []
+    put(box, *box.outdated(OVERDUE_S))
+    assert box.outdated(100 * OVERDUE_S) == []
+    box = restored(box)
+    assert (listed(box), box.size_bytes) == ([("payload.invalid", "shop.clerk", 1)], 0)
+    assert (box.get("m-1"), box.known(sent), next(box.listed())[0].payload) == (whole, "m-1", b"")
+    if way_out == "retry":
+        put(box, *box.accept(again := box.again("m-1", OVERDUE_S, RNG)))
+        assert (again.payload, again.work) == (sent.payload, "m-1")
+        finish(box, again.id)
+        put(box, *box.outdated(2 * OVERDUE_S))
+    else:
+        put(box, box.dismiss("m-1") if way_out == "dismiss" else box.forget("m-1"))
+    assert (listed(box), len(box), box.size_bytes, b"private" in box.snapshot()) == ([], 0, 0, False)
+
+
+def test_the_dropped_times_of_an_ended_timer_stay_until_a_person_acts() -> None:
+    box = accepted(message("m-1", "clerk@1/a", "clerk@1/a", timer=Timer("rent", every_s=10.0)))
+    put(box, *timers.go_off(box, "m-1", 35.0, RNG))
+    put(box, *box.cancel("m-1", 36.0))
+    for now in (2 * KEPT_S, 2 * OVERDUE_S):
+        put(box, *box.outdated(now))
+        box = restored(box)
+        assert list(box.dropping) == ["m-1"]
+    put(box, *timers.end_dropped(box, "m-1", "dismiss", 2 * OVERDUE_S, RNG)[1])
+    put(box, *restored(box).outdated(3 * OVERDUE_S))
+    assert "m-1" not in box
 
 
 @pytest.mark.parametrize("way_out", ["retry", "dismiss"])

@@ -184,6 +184,15 @@ async def test_keys_expire_after_their_time_but_the_newest_stay() -> None:
     assert await pay(shard, [*range(200 - NEWEST, 200), 0]) == [0]
 
 
+async def test_no_key_expires_while_work_of_its_age_waits_for_a_person() -> None:
+    await pay(shard := Shard(new_disk()), range(20))
+    for day in range(1, 400):
+        shard.keep(shard.table.decide_day(day * DAY_S, undecided_s=day * DAY_S))
+    assert await pay(shard, range(20)) == []
+    pass_days(shard, range(400, 400 + GENERATION_DAYS + 5))
+    assert await pay(shard, [0]) == [0]
+
+
 async def test_the_disk_stops_growing() -> None:
     disk, sizes = new_disk(), []
     shard = Shard(disk)

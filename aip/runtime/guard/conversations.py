@@ -68,6 +68,11 @@ def conversation_of(address: str) -> str:
     return match.string[match.start(1) : match.end(1) + 1 + HASH_CHARS] if match else ""
 
 
+def conversation_mark(address: str) -> str:
+    """Return the hash that identifies the conversation of an agent or a session, or "" if it belongs to none."""
+    return address.rpartition("+")[2][:HASH_CHARS] if conversation_owner(address) else ""
+
+
 def is_of(address: str, person: str) -> bool:
     """Whether an agent belongs to this person."""
     return conversation_owner(address) == owner_name(person)

@@ -13,7 +13,8 @@ Results are stored in the order of their numbers, separately from the keys. So l
 adding keys rewrites no result. Erasing a generation's results removes one key range.
 
 The archive measures age with its own day counter, which advances by one at a time. So a long platform outage or a clock jump
-ages the effects by at most one day.
+ages the effects by at most one day. The counter also stops while work that waits for a person is about to lose its effects, since
+continuing that work would then repeat them. A record does not name its work, so this keeps the effects of all agents.
 
 Memory holds the names of the generations, `BUFFER_BYTES` of entries, and the map's cache. A lookup reads one page for each of
 the agent's generations. An agent has at most five generations, unless it has inherited from several versions.
@@ -112,9 +113,11 @@ class EffectArchive:
     def keep_counting(self) -> None:
         self._contents.has_claims = True
 
-    def is_new_day(self, now: float) -> bool:
+    def is_new_day(self, now: float, undecided_s: float) -> bool:
+        """Return whether the day counter advances. `undecided_s` is the age of the oldest work that waits for a person."""
         return (
-            bool(self._generations or self._contents.has_claims)
+            undecided_s < (KEPT_DAYS - 1) * DAY_S
+            and bool(self._generations or self._contents.has_claims)
             and abs(now - self._contents.day_began_s) >= DAY_S
         )
 

@@ -35,7 +35,7 @@ from ...errors import AgentLost, AIPError
 from .. import codec
 from ..guard.conversations import conversation_owner
 from ..new_message import NewMessage
-from ..stranded import KEPT_S, Stranded
+from ..stranded import Stranded
 
 # How long a client has to repeat a call that was cut off, or to hand one over that waits.
 GRACE_S = scaled(5.0)
@@ -182,11 +182,8 @@ class ClientCalls:
 
     def review(self, now: float, lost: Container[str]) -> Iterator[CallRecord]:
         """Yield the records that are due. `lost` has the attempts whose cells have ended."""
-        for call in self.by_id.values():
-            if call.is_listed:
-                if now >= call.lists_at_s + KEPT_S:
-                    yield CallEnded(call.attempt)
-            elif call.cause:
+        for call in (call for call in self.by_id.values() if not call.is_listed):
+            if call.cause:
                 if now >= call.lists_at_s:
                     yield CallListed(call.attempt) if call.has_acted else CallEnded(call.attempt)
             elif now > call.until_s + OVERDUE_S or call.attempt in lost:

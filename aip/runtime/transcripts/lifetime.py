@@ -10,9 +10,10 @@ The plan's setting `transcripts` is the retention period: `off`, or a number of 
     failed        -                a day
     succeeded     -                5 minutes          its caller may have died before it got the answer
 
-A task's transcript also stays on disk until its run ends, and a run may be paused indefinitely. A message's transcript stays
-until the message is done, cancelled or forgotten. When a run ends, its unfinished work ends too. In a service, such work leaves
-a tombstone record, which keeps the service's next run from starting the work again.
+A task's transcript also stays on disk until its run ends, and a run may be paused indefinitely. No transcript is removed while
+open work needs it (`needed_as`), be that a dead letter, an abandoned call or a failed run that awaits a decision.
+When a run ends, its unfinished work ends too. In a service, such work leaves a tombstone record, which keeps the service's next
+run from starting the work again.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ import math
 
 import msgspec
 
-from ...base.ids import person_name
+from ...base.ids import CALLER, CLIENT_CALL, person_name
 from ...errors import Refused
 from .step_log import Log
 from .transcript import REHEARSAL, Work, work_id
@@ -94,6 +95,17 @@ def due_s(log: Log, now: float) -> int:
     return math.ceil(until_s / step_s) * step_s
 
 
+def needed_as(log: Log) -> tuple[str, ...]:
+    """Return the names under which open work refers to a transcript: its id, and the message, call or run that has led to it.
+
+    A run has the results of its finished tasks, and so needs only the steps of the others.
+    """
+    work = log.work
+    is_of_run = log.state != "succeeded" and (is_of_task(work) or CALLER in work.labels)
+    roots = work.labels.get("message", ""), work.labels.get(CLIENT_CALL, "").partition(" ")[2]
+    return work.id, *roots, work.run if is_of_run else ""
+
+
 def outlasts_its_run(work: Work) -> bool:
     """Return whether the plan's `transcripts` setting keeps this transcript after its run is removed. Never for a rehearsal."""
     return LABEL in work.labels and work.capability != REHEARSAL
@@ -115,15 +127,15 @@ def awaits_its_run(log: Log, now: float) -> bool:
     return is_in_run(log.work) or (is_of_task(log.work) and log.state != "running")
 
 
-def after_its_run(log: Log, now: float) -> Log | None:
+def after_its_run(log: Log, now: float, may_go_on: bool = False) -> Log | None:
     """Return `log` updated for the end of its run, or None if the transcript should then be removed.
 
-    Unfinished work that ends with the run gets the state "interrupted".
+    Unfinished work that ends with the run gets the state "interrupted". `may_go_on` says that a person may continue the run.
     """
     if not awaits_its_run(log, now):
         return log
     ended = log if has_ended(log) else msgspec.structs.replace(log, state="interrupted", touched_s=now)
-    return ended if is_shown(ended, now) else None
+    return ended if is_shown(ended, now) or (may_go_on and log.work.run in needed_as(ended)) else None
 
 
 def tombstone_id(work: Work) -> str:

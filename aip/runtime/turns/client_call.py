@@ -13,7 +13,7 @@ from typing import Any, cast
 
 import msgspec
 
-from ...base.ids import CALLER, call_root, pool_of, sender_of
+from ...base.ids import CALLER, CLIENT_CALL, call_root, pool_of, sender_of
 from ...base.shield import shield
 from ...errors import AIPError, InputNeeded
 from ..durable.attempt_bounds import state_after
@@ -36,19 +36,18 @@ from ..transcripts.transcript import REHEARSAL
 from ..waits import DIVERGED
 from .turn import CellPort, CellTurn
 
-LABEL = "aip:call"  # Names the attempt at a client's call and its `call_root`, in the calls that it makes.
 # Work with one of these labels has a message, a task, another agent, a purchase or a rehearsal behind it.
-_OF_OTHERS = frozenset(("message", "attempt", "offer", RELAYED, CALLER, LABEL, REHEARSAL))
+_OF_OTHERS = frozenset(("message", "attempt", "offer", RELAYED, CALLER, CLIENT_CALL, REHEARSAL))
 
 
 async def before_call(turn: CellTurn) -> None:
     """Record the client's call that `turn` handles, if it handles one, so that the agents which it calls can mark it."""
     if turn.may_record_call and (recorded := _recorded(turn, has_acted=False)) is not None:
-        if LABEL not in turn.labels:
+        if CLIENT_CALL not in turn.labels:
             # The label of approvals must stay last.
             labels, label = (
                 turn.envelope.labels,
-                (LABEL, f"{turn.whole.envelope.id} {call_root(turn.idempotency_key)}"),
+                (CLIENT_CALL, f"{turn.whole.envelope.id} {call_root(turn.idempotency_key)}"),
             )
             turn.envelope = msgspec.structs.replace(turn.envelope, labels=(*labels[:-1], label, *labels[-1:]))
         await shield(recorded)
@@ -61,7 +60,7 @@ async def before_act(turn: CellTurn) -> None:
         await shield(recorded)
         attempt = turn.whole.envelope.id
     else:
-        attempt = turn.labels.get(LABEL, "").partition(" ")[0]
+        attempt = turn.labels.get(CLIENT_CALL, "").partition(" ")[0]
     if attempt and turn.cell.steps is not None:
         await shield(cast(CallRecorder, turn.cell.steps).record_call(CallActed(attempt)))
 

@@ -466,6 +466,9 @@ def letters(journal: Journal) -> None:
         *held.accept(Message("m-16", to, to, "collect", b"\x80", 90_000.0, timer=Timer("rent", every_s=10.0)))
     )
     keep(*timers.go_off(held, "m-16", 90_035.0, rng))
+    keep(*held.accept(Message("m-17", "client/bob", to, "read", b"\xa3old", -3e6)))
+    keep(held.move("m-17", messages.State.EXPIRED, -3e6))
+    keep(*held.outdated(0.0))
 
 
 def strangers(journal: Journal) -> None:
