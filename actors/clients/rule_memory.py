@@ -28,6 +28,10 @@ class RuleMemoryClient(Client):
         """
 
     @idempotent
+    async def raise_sums(self, sums: list[tuple[int, str, int]]) -> None:
+        """After a restore, raise running totals to those of a newer audit log. Each is (end of its period, key, total)."""
+
+    @idempotent
     async def forget_conversations(
         self, runs: Sequence[str] = (), chats: Sequence[str] = (), idle_since_s: float = 0.0
     ) -> None:

@@ -45,8 +45,14 @@ def write_restore(
         last["hash"] if last else "",
         is_traced,
         is_drill,
+        erasures=None if is_drill else last_restore(home).erasures,
     )
     home.state.mkdir(mode=0o700, exist_ok=True)
+    write_private(record_path(home), msgspec.json.encode(record), replace=True)
+
+
+def rewrite_restore(home: Home, **changes: object) -> None:
+    record = msgspec.structs.replace(last_restore(home), **changes)
     write_private(record_path(home), msgspec.json.encode(record), replace=True)
 
 

@@ -97,7 +97,7 @@ class LedgerKeeper:
         self.queue = HoldQueue(self)
         self._calls: dict[str, RunLedger] = {}  # The ledgers of gateway calls, by tenant.
         self._orphans: set[str] = set()
-        self.rules = RuleMemoryKeeper(home, time.time)
+        self.rules = RuleMemoryKeeper(home, time.time, note)
 
     @cached_property
     def state(self) -> core.PlatformLedger:

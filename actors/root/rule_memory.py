@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from functools import cached_property
+from typing import Any
 
 from aip.base.ids import pool_of, project_of_pool
 from aip.governance.policy.rule_memory import (
@@ -19,6 +20,7 @@ from aip.governance.policy.rule_memory import (
     Recalled,
     Remember,
     RuleMemory,
+    Wait,
     encode,
     parts_of,
 )
@@ -29,6 +31,7 @@ from aip.runtime.journal.state_journal import StateJournal
 from aip.storage import stores
 from aip.storage.settings import Home
 
+from ..base.process import only_clients
 from ..clients.bank import BankClient
 from ..clients.effects import EffectsClient
 from ..clients.rule_memory import RuleMemoryClient
@@ -39,7 +42,13 @@ from ..ipc.request import handles
 class RuleMemoryKeeper:
     """Serves requests to read and change the state that policy rules remember. The journal is opened on first use."""
 
-    def __init__(self, home: Home, clock: Callable[[], float]) -> None:
+    def __init__(
+        self,
+        home: Home,
+        clock: Callable[[], float],
+        note: Callable[[str, str, dict[str, Any]], None] = lambda *_: None,
+    ) -> None:
+        self._note = note
         self._folder, self._clock = stores.RULE_MEMORY.at(home), clock
         self._home = home
         self._is_stale = False  # Whether the journal still contains data that was removed from the state.
@@ -79,9 +88,30 @@ class RuleMemoryKeeper:
             _check_peer(parts_of(change.conversation).tenant if isinstance(change, Remember) else tenant)
             state.check(change, now)
         self._journal.append(*((CHANGE, encode((now, change))) for change in changes))
+        before = {place: total for change in changes for place, total in state.sums_of(change, now).items()}
         totals = {key: total for change in changes for key, total in state.change(change, now).items()}
+        # A restored platform recovers the totals from the audit log. A row has a total's place, its value and its growth.
+        rows = [
+            (*place, after, after - old)
+            for place, old in before.items()
+            if (after := state.total(*place)) != old
+        ]
+        if rows:
+            self._note(
+                "rule.sums", "rules", {"sums": rows}
+            )  # The log encrypts this field, since a key is a digest.
         await self._journal.durable()
         return totals
+
+    @handles(RuleMemoryClient.raise_sums)
+    async def raise_sums(self, sums: list[tuple[int, str, int]]) -> None:
+        only_clients("raise the sums of rules")
+        state, now = self._state, self._clock()
+        # This record changes nothing, but a snapshot needs a record that is newer than the last one.
+        self._journal.append((CHANGE, encode((now, Wait("", "")))))
+        for ends_s, key, total in sums:
+            state.raise_to(ends_s, key, total)
+        await self._journal.compact()
 
     @handles(RuleMemoryClient.forget_conversations)
     async def _forget(

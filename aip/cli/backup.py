@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 import signal
 import sys
 from collections import Counter
@@ -121,6 +122,9 @@ def restore(
     The whole file is verified first, and a damaged file is refused with exit code 8. Existing data is never replaced. If the
     platform was running when it was backed up, its unfinished work is held until you release, resolve or cancel it with `aip
     restored`. If the platform was stopped, the work resumes. FILE may be - for standard input.
+
+    If the original's audit log is still in its place, its later kill orders, revocations, erasures and sums count here too.
+    Otherwise the command says what it cannot know, and `aip restored settle` applies a copy of that log.
     """
     from ..operations.backup.restore import restore as restore_home
 
@@ -136,26 +140,34 @@ def restore(
         report = restore_home(
             session.home, path, person(), dry_run=dry_run, hold=hold if hold or resume else None
         )
-    _show(
-        session, report, str(file), f"{file} is intact" if dry_run else f"{file} is restored to {report.home}"
-    )
+    facts = {
+        "newer log": report.newer_log,
+        "repeated": _counted(report.repeated),
+        "not repeated": _counted(report.not_repeated),
+    }
+    headline = f"{file} is intact" if dry_run else f"{file} is restored to {report.home}"
+    _show(session, report, str(file), headline, facts if report.newer_log else {})
     _raise_audit_problems(report, "the restore is complete, but its audit log was damaged before the backup")
     if dry_run or session.machine:
         return
+    if report.not_known:
+        session.say(
+            "The original's audit log was not found, so these are not known after the backup, and may be undone:"
+        )
+        session.say("\n".join(f"  {acts}" for acts in report.not_known))
     if report.is_held:
-        session.say("Unfinished work is held. Later kill orders, revocations and erasures are gone.")
+        session.say("Unfinished work is held.")
+    elif not report.newer_log or resume:
         session.say(
-            "With the original's audit log, `aip restored settle OLD_LOG` repeats those, and settles the work."
+            "warning: unfinished work goes on, and repeats any effect that the original has made since. See --hold."
         )
-    else:
-        session.say(
-            "warning: unfinished work goes on, and repeats any effect that the original has made since."
-        )
-        session.say(
-            "Later kill orders, revocations and erasures are gone. If the original has run since, use --hold."
-        )
+    settle = f"aip restored settle {shlex.quote(report.newer_log) if report.newer_log else 'OLD_LOG'}"
     following = (
-        "aip restored settle OLD_LOG; or aip up, then aip restored list" if report.is_held else "aip up"
+        f"{settle}; or aip up, then aip restored list"
+        if report.is_held
+        else f"{settle}; or aip up"
+        if report.not_known
+        else "aip up"
     )
     session.say("The pods start now." if "AIP_LEASE" in os.environ else f"Next: {following}")
 
@@ -171,12 +183,9 @@ def _drill(session: Session, file: Path) -> None:
     with handling(signal.SIGTERM), _as_file(session, file) as path:
         result = drill(path, person(), session.say)
 
-    def counted(counts: dict[str, int]) -> str:
-        return ", ".join(f"{name} ({count})" for name, count in sorted(counts.items())) or "none"
-
     facts = {
-        "runs": counted(result.runs),
-        "held work": counted(result.held),
+        "runs": _counted(result.runs),
+        "held work": _counted(result.held),
         "schedules": str(result.schedules),
     }
     more = {name: value for name, value in asdict(result).items() if name != "report"}
@@ -241,6 +250,10 @@ def _show(
             session.say(f"warning: {warning}")
 
     show_value(session, {"file": file, **asdict(report), **more}, render)
+
+
+def _counted(counts: Mapping[str, int]) -> str:
+    return ", ".join(f"{name} ({count})" for name, count in sorted(counts.items())) or "none"
 
 
 def _keys(paths: Sequence[str]) -> str:

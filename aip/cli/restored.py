@@ -152,17 +152,20 @@ def settle(session: Session, log: Path, complete: bool, dry_run: bool) -> None:
     """Resolve the work that is on hold after a restore from backup, using the original platform's audit log.
 
     LOG is the old data directory, a copy of its folder audit/, or an export. The log is verified first. It shows what happened
-    after the backup was taken. Kill orders, key revocations, erasures and spending from that period are applied again. Effects
-    from that period are not repeated.
+    after the backup was taken. Kill orders, revocations, erasures and the sums of rules and budgets from that period
+    are applied again. Effects from that period are not repeated.
 
     Starts the platform if none is running. Exit code 4 if some work stays on hold.
     """
+    from aip.actors.records.running import is_running
+
     from ..operations.backup.settle import Settler
     from .audit.log import recorder
 
     settler = Settler(session.home, log, person(), is_complete=complete)
     if not dry_run:
-        settler.restrict(recorder(session))
+        is_at_rest = not (session.home.has_database or is_running(session.home))
+        (settler.before_start if is_at_rest else settler.restrict)(recorder(session))
     with session.started_local_platform() as platform:
         result = settler.judged(platform) if dry_run else settler.settle(platform)
     show_value(session, {**asdict(result), "dry_run": dry_run}, lambda: _show(session, result, dry_run))

@@ -97,7 +97,7 @@ def test_a_restored_home_has_all_data_and_keys(
     assert (report["keys_left_out"], report["warnings"]) == ([], [])
     assert file.stat().st_mode & 0o777 == 0o600
 
-    assert typed(new, "restore", file) == report | {"home": str(new)}
+    assert typed(new, "restore", file) == report | {"home": str(new), "newer_log": str(old)}
 
     after = files_in(new)
     rebuilt = ("lock", "audit.index", "kill/fence", ".commits", "consensus.json", "sessions/labels")

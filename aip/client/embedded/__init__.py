@@ -99,7 +99,7 @@ class Embedded:
             UsageError: This process has an open platform already.
         """
         from ..lifetime import refuse_repeated_script
-        from ..local import connect
+        from ..local import connect, repeat_erasures
         from ..local_connection import LocalConnection
         from .worker import Worker
 
@@ -124,6 +124,8 @@ class Embedded:
             else Worker(home, self._plan, required=self._is_required, files=self._files, database=database)
         )
         self._opened = worker, connect(home, lazy=True)
+        if self.problem is None:
+            repeat_erasures(self._opened[1])
         return self._opened[1]
 
     def close(self) -> None:

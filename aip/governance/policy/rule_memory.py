@@ -376,6 +376,22 @@ class RuleMemory:
         self._conversations[conversation] = Conversation(emptied.at_s, cut=emptied.cut, sums=emptied.sums)
         self._filled.pop(conversation, None)
 
+    def sums_of(self, change: Change, now: float) -> dict[tuple[int, str], int]:
+        """Return the present totals that a change may alter, by the end of their period and their key."""
+        places: Iterable[tuple[int, str]] = ()
+        if isinstance(change, Reserve):
+            places = ((period_end_s(addend.period, now), addend.key) for addend in change.sums)
+        elif isinstance(change, Release) and (reservation := self._reservations.get(change.reservation)):
+            places = ((ends_s, key) for key, (ends_s, _, _) in reservation.sums.items())
+        return {place: self.total(*place) for place in places}
+
+    def total(self, ends_s: int, key: str) -> int:
+        return self._sums.get(ends_s, {}).get(key, 0)
+
+    def raise_to(self, ends_s: int, key: str, total: int) -> None:
+        """Raise a running total to at least `total`. The change is not journaled, so a snapshot must follow."""
+        self._sums.setdefault(ends_s, {})[key] = min(max(self.total(ends_s, key), total), SUM_MAX)
+
     # `forget` and `erase` write no journal record. Their caller compacts the journal instead, which also removes the deleted
     # data from disk.
 

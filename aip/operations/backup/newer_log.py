@@ -20,7 +20,7 @@ from __future__ import annotations
 
 import json
 from collections import Counter, defaultdict
-from collections.abc import Callable, Container, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from itertools import chain, dropwhile
 from pathlib import Path
@@ -39,7 +39,8 @@ from ...governance.audit.signed_log import NotVerified, verifiers
 from ...governance.audit.signed_note import Verifier, verify as verify_note
 from ...governance.audit_export.export import proof_path
 from ...governance.audit_export.verify_export import verify_export
-from ...runtime.guard.restore_record import Action, Restore
+from ...governance.projects import Role
+from ...runtime.guard.restore_record import Action, Erasures, Restore
 from ...runtime.state.shared_keys import BUSINESS
 from ...storage.settings import Home
 
@@ -50,8 +51,9 @@ STOPPED = frozenset({"cancelled", "refused", "failed", "expired"})
 JOURNALED_S_MAX = 5.0
 # The log records these operator actions, but with too little detail to repeat them.
 NOT_REPEATED = (
-    *("kill.lifted", "policy.activated", "policy.rolled_back", "project.", "role.granted", "secret."),
-    *("credential.issued", "conversations.erased", "run.updated", "upgrade.done"),
+    *("kill.lifted", "policy.activated", "policy.rolled_back", "project.", "role.granted", "secret.set"),
+    *("credential.issued", "credential.unbound", "conversations.erased", "run.updated", "upgrade.done"),
+    "rule.sums",  # Only if the key that encrypts them is lost.
 )
 
 
@@ -91,11 +93,15 @@ class NewerLog:
     schedules: dict[str, str] = field(default_factory=dict)
     kill_orders: dict[str, list[dict[str, Any]]] = field(default_factory=dict)  # By target.
     revoked_keys: set[str] = field(default_factory=set)
-    removed_roles: set[tuple[str, str]] = field(default_factory=set)  # Pairs of project and person.
-    erased_people: set[str] = field(default_factory=set)  # The pseudonyms of erased people.
-    erased_keys: set[str] = field(default_factory=set)
-    people: set[str] = field(default_factory=set)
-    sums: dict[tuple[int, str], int] = field(default_factory=dict)
+    # The last role by project and person, or None if a role was removed.
+    roles: dict[tuple[str, str], Role | None] = field(default_factory=dict)
+    # The uses and offers that each project has lost. A project that was removed has None.
+    taken_back: dict[str, set[str] | None] = field(default_factory=dict)
+    removed_secrets: set[str] = field(default_factory=set)
+    revoked_logins: set[tuple[str, str]] = field(default_factory=set)  # Pairs of person and login.
+    erasures: Erasures = field(default_factory=Erasures)
+    sums: dict[tuple[int, str], int] = field(default_factory=dict)  # Those of budgets.
+    rule_sums: dict[tuple[int, str], int] = field(default_factory=dict)
     not_repeated: Counter[str] = field(default_factory=Counter)
     _claimers: set[str] = field(default_factory=set)
     _effects_of: dict[str, list[LoggedEffect]] = field(default_factory=dict)
@@ -104,11 +110,14 @@ class NewerLog:
         """Add the entries after the backup to the summary. `disclosed` decrypts an entry's content where possible."""
         for entry in entries:
             self.entries, self.ends_at_s = self.entries + 1, max(self.ends_at_s, entry["at"])
-            self.people.add(text_of(entry, "person"))
             if entry["kind"].startswith("effect.") or entry["kind"] in ("once.acted", "once.unacted"):
                 self._add_effect(entry, disclosed(dict(entry)))
             else:
-                self._add(entry["kind"], entry["subject"], entry)
+                self._add(
+                    entry["kind"],
+                    entry["subject"],
+                    disclosed(dict(entry)) if entry["kind"] == "rule.sums" else entry,
+                )
         self._claimers = set(self.claims.values())
         for effect in self.effects.values():
             for work in effect.work:
@@ -165,20 +174,49 @@ class NewerLog:
                 self.kill_orders.setdefault(subject, []).append(dict(detail))
             case "kill.lifted" if not detail.get("remains") and subject in self.kill_orders:
                 del self.kill_orders[subject]
+            case "budget.sums":
+                self.sums |= {(ends_s, name): amount for ends_s, name, amount in detail["rows"]}
+            case "rule.sums" if "sums" in detail:
+                self.rule_sums |= {(ends_s, key): total for ends_s, key, total, _ in detail["sums"]}
+            case _ if kind == GAP:
+                self.is_complete = False
+            case _:
+                if not self._add_revocation(kind, subject, detail) and kind.startswith(NOT_REPEATED):
+                    self.not_repeated[kind] += 1
+
+    def _add_revocation(self, kind: str, subject: str, detail: Mapping[str, Any]) -> bool:
+        """Note the rights and the data that an entry takes away. Return whether that is all that the entry says."""
+        match kind:
             case "credential.revoked":
                 self.revoked_keys.add(detail["credential"])
             case "role.removed":
-                self.removed_roles.add((detail["project"], subject))
+                self.roles[detail["project"], subject] = None
+            case "role.granted":
+                self.roles[detail["project"], subject] = Role.named(detail["role"])
+                return False
+            case "project.removed":
+                self.taken_back[subject] = None
+            case "project.changed":
+                if (lost := self.taken_back.setdefault(subject, set())) is not None:
+                    lost.update(detail.get("taken_back", ()), detail.get("withdrawn", ()))
+                return detail.keys().isdisjoint(("is", "granted", "offered"))
+            case "secret.removed":
+                self.removed_secrets.add(subject)
+            case "login.revoked":
+                self.revoked_logins.add((subject, detail["id"]))
             case "person.erased":
-                self.erased_people.add(subject)
-            case "budget.sums":
-                self.sums |= {(ends_s, name): amount for ends_s, name, amount in detail["rows"]}
+                self.erasures.people.add(subject)
+            case "conversations.erased" if "rows" in detail:
+                self.erasures.conversations.update(map(tuple, detail["rows"]))
+            case "transcripts.erased" if (
+                "agents" in detail
+            ):  # The log does not name the work that has mentioned a person.
+                self.not_repeated["erasure of mentions"] += 1
             case _ if kind == ERASED:
-                self.erased_keys.add(subject)
-            case _ if kind == GAP:
-                self.is_complete = False
-            case _ if kind.startswith(NOT_REPEATED):
-                self.not_repeated[kind] += 1
+                self.erasures.audit_keys.add(subject)
+            case _:
+                return False
+        return True
 
     def verdict(self, work: str, held: Container[str] = (), *, repeats: bool = False) -> Verdict:
         """Decide whether to release, resolve, cancel or hold the message, run or schedule firing whose id is `work`.
@@ -259,11 +297,13 @@ def _some(names: list[str], most: int = 5) -> str:
     return ", ".join(names[:most]) + (f" and {len(names) - most} more" if len(names) > most else "")
 
 
-def verified_entries(source: Path, home: Home, restore: Restore) -> tuple[Iterator[dict[str, Any]], bool]:
+def verified_entries(
+    source: Path, home: Home, restore: Restore, may_run: bool = False
+) -> tuple[Iterator[dict[str, Any]], bool]:
     """Verify the audit log at `source`, which comes from the platform that was backed up.
 
     Return the entries written after the backup, and whether `source` is a data directory rather than a copy of the log. Raises
-    `NotFound`, `UsageError` and `NotVerified`.
+    `NotFound`, `UsageError` and `NotVerified`. A platform that `may_run` gives its entries so far.
     """
     keys = verifiers(log_path(home.audit))
     is_home = source.is_dir() and is_log(log_path(Home(source).audit))
@@ -273,7 +313,7 @@ def verified_entries(source: Path, home: Home, restore: Restore) -> tuple[Iterat
             f"{source} is the restored data directory",
             hint="name the original platform's data directory, or a copy of its log",
         )
-    if is_home and is_running(Home(source)):
+    if is_home and not may_run and is_running(Home(source)):
         raise UsageError(
             f"a platform is running in {source}", hint=f"stop it first: aip down --home {source}"
         )

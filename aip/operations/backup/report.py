@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from ...base.system import NO_ROOM
 from ...errors import Unavailable
@@ -30,6 +30,10 @@ class BackupResult:
     audit_problems: tuple[str, ...] = ()
     # True if the restored backup's unfinished work is held until an operator releases, resolves or cancels it.
     is_held: bool = False
+    newer_log: str = ""  # The original's audit log, if a restore has found it.
+    repeated: dict[str, int] = field(default_factory=dict)  # The acts from that log that count again.
+    not_repeated: dict[str, int] = field(default_factory=dict)
+    not_known: tuple[str, ...] = ()  # Without that log: the later acts that the restore may have undone.
 
 
 def audit_problems(home: Home) -> tuple[str, ...]:

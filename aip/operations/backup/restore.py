@@ -3,7 +3,9 @@
     1. Verify: read and check the whole file, without writing anything.
     2. Unpack into `.restoring/` in the data directory, which may be a separate volume. That folder blocks platform starts.
     3. Prepare: verify the unpacked audit log, and append the entry `home.restored`.
-    4. Move: list the paths in `.restoring/moves.json`, move them into place, sync them, and remove `.restoring/`.
+    4. Move: list the paths in `.restoring/moves.json`, move them into place, and sync them.
+    5. Catch up: if the original's audit log is still in its place, repeat its revocations, erasures and sums (`settle.py`).
+    6. Remove `.restoring/`.
 
 A failed restore undoes its moves and removes what it created. After `kill -9` or a power cut, the next restore does this
 cleanup. Existing settings, keys, secrets and agents' folders take precedence over those in the backup. Restored files are
@@ -16,16 +18,16 @@ import json
 import os
 import shutil
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import BinaryIO
+from typing import Any, BinaryIO
 
 from aip.actors.launch.volume import IN_POD
 from aip.actors.records.platform import RESTORING, locked
-from aip.actors.records.restored import AUDIT_KEY, audit_signer, write_restore
+from aip.actors.records.restored import AUDIT_KEY, audit_signer, rewrite_restore, write_restore
 from aip.actors.records.running import is_running
 from aip.base.system.listing import is_litter
 
@@ -34,9 +36,12 @@ from ...base.system.private_file import sync_folder, write_private
 from ...compute.bundle import make_readable
 from ...consensus.settings import folder_of
 from ...errors import AIPError, FromLater, NotFound, UsageError
-from ...governance.audit.log_writer import LogWriter
+from ...governance.audit.entry import batch_by
+from ...governance.audit.erasure import PersonKeyFolder, Vault
+from ...governance.audit.log_writer import LogWriter, OfflineLog
 from ...governance.audit.segments import is_log, log_path
 from ...governance.session_labels import SessionLabels
+from ...runtime.guard.restore_record import last_restore
 from ...runtime.journal.later_versions import refuse_later_home
 from ...runtime.journal.log import DiskFull
 from ...storage import stores
@@ -48,6 +53,13 @@ from .create import keys_elsewhere
 from .report import BackupResult, audit_problems, disk_errors
 
 MOVES = "moves.json"
+NOT_KNOWN = (
+    "kill orders",
+    "revoked keys, roles, logins and secrets",
+    "erasures and deleted conversations",
+    "the sums of rules and budgets",
+    "effects",
+)
 SYNC_THREADS = 16  # Concurrent fsyncs share disk flushes.
 SYNC_BATCH = 50  # Batches are small, because Ctrl-C waits for the current batch.
 
@@ -59,6 +71,7 @@ class _Verified:
     files: dict[str, int]  # The index of each path's last member, which is the one to restore.
     folders: dict[str, int]  # The modification time of each folder.
     size_bytes: int
+    original: Home
 
 
 def restore(
@@ -72,7 +85,8 @@ def restore(
 ) -> BackupResult:
     """Restore the backup at `path` into `home`, or only verify it with `dry_run`. `by` names the operator for the audit log.
 
-    With `hold`, unfinished messages and runs wait for an operator. That is the default, except for a stopped platform's backup.
+    With `hold`, unfinished messages and runs wait for an operator. That is the default, except for a stopped platform's backup,
+    unless the original's log shows that it has worked since.
 
     Raises `Corrupt`, `FromLater`, `UsageError`, `NotFound`, `HomeKeyNeeded`, `DiskFull` and `Unavailable`.
     """
@@ -100,6 +114,8 @@ def restore(
                 _refuse_later(staged, path)
                 report = _prepare(home, staged, verified, report, by, is_drill)
                 _move_in(home, staged)
+                if not is_drill:
+                    report = _catch_up(home, verified.original, report, by, may_hold=hold is None)
             return report
 
 
@@ -122,7 +138,10 @@ def _verify(archive: ArchiveReader) -> _Verified:
             raise archive.damaged(
                 f"the member {path[:200]!a} has no parent folder, or is both a file and a folder"
             )
-    return _Verified(archive.checksum, archive.contents, files, folders, sum(sizes[path] for path in files))
+    size_bytes = sum(sizes[path] for path in files)
+    return _Verified(
+        archive.checksum, archive.contents, files, folders, size_bytes, Home(Path(archive.head.home))
+    )
 
 
 def _is_reserved(path: str) -> bool:
@@ -319,6 +338,35 @@ def _enter_restore(home: Home, staged: Home, found: _Verified, by: str) -> list[
         if (statement := log.statement()) is not None:
             log.publish(*statement)
     return [] if has_key else ["the audit log continues under a new key; give verifiers `aip audit key`"]
+
+
+def _catch_up(home: Home, original: Home, report: BackupResult, by: str, *, may_hold: bool) -> BackupResult:
+    """Apply the original's newer audit log, or else report what only that log knows."""
+    unknown = replace(report, not_known=NOT_KNOWN)
+    if (
+        not last_restore(home).log_head
+        or not os.access(log_path(original.audit), os.R_OK)
+        or home.root.samefile(original.root)
+    ):
+        return unknown
+    from .settle import Settler  # This imports the client, which most restores do not need.
+
+    def record(changes: Sequence[Any]) -> None:
+        with OfflineLog(home.audit, audit_signer(home), Vault(PersonKeyFolder(home), os.urandom)) as log:
+            log.enter(batch_by(by, changes, time.time()))
+
+    try:
+        settler = Settler(home, original.root, by, may_run=True)
+        if may_hold and settler.has_worked and not report.is_held:
+            rewrite_restore(home, held_before_s=last_restore(home).restored_at_s)
+            report, unknown = replace(report, is_held=True), replace(unknown, is_held=True)
+        done = settler.before_start(record)
+    except (AIPError, OSError) as error:
+        warning = f"the audit log in {original.root} was not applied: {error}"
+        return replace(unknown, warnings=(*report.warnings, warning))
+    return replace(
+        report, newer_log=str(original.root), repeated=done.repeated, not_repeated=done.not_repeated
+    )
 
 
 def _move_in(home: Home, staged: Home) -> None:

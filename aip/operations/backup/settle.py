@@ -1,53 +1,60 @@
 """Brings a restored data directory up to date with the original platform's audit log (`newer_log.py`, guarantee H7).
 
-1. Before the platform starts, reapply kill orders, key revocations and role removals, so that they apply from the first start.
-2. On the running platform, record the logged effects and spending, and repeat erasures and schedule changes.
+1. Before the platform starts, reapply kill orders and revocations, and raise the sums, so that they apply from the first start.
+2. On the running platform, record the logged effects, and repeat erasures and schedule changes.
 3. Last, resolve, cancel or release the held messages and runs, and end the services that had ended on the original platform.
 
 Each step is idempotent, so an interrupted settlement can be completed by running it again.
+
+`aip restore` takes the first step itself if the original's log is still in its place, and leaves the erasures to the first start.
 """
 
 from __future__ import annotations
 
+import asyncio
 import os
 import time
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from aip.actors.records.restored import rewrite_restore
 from aip.actors.records.run_spec import ownership
 
 from ...base.principals import is_same
-from ...client.erasure import Erasure
-from ...client.namesakes import known_people
+from ...base.system.private_file import remove_path
+from ...client.repeated_erasures import REASON, repeat
 from ...client.restored import FIRING, end_holds, work_of
-from ...errors import UsageError
-from ...governance.audit.content import holder
+from ...errors import NotFound, UsageError
 from ...governance.audit.entry import batch_by
-from ...governance.audit.entry_fields import text_of
 from ...governance.audit.erasure import Disclosure, PersonKeyFolder, Vault
 from ...governance.audit.segments import entries, log_path
 from ...governance.kill import Level
 from ...governance.kill.operations import fence_of, raise_order
 from ...governance.projects import ProjectStore
 from ...orchestration.machine.run_lifecycle import ENDED
-from ...orchestration.platform_ledger import pseudonym
-from ...runtime.guard.restore_record import ACTIONS, UPGRADED, last_restore
+from ...runtime.guard.restore_record import ACTIONS, UPGRADED, Erasures, last_restore
 from ...runtime.state.shared_keys import BUSINESS
 from ...runtime.waits import RESTORED
+from ...storage import stores
 from ...storage.settings import Home
+from ...storage.settings.secret_names import file_of
+from ...storage.stores.removal import person_folder
 from .newer_log import NewerLog, Verdict, verified_entries
 
 if TYPE_CHECKING:
     from ...client.local import Platform
     from ...results.approvals import ApprovalRow
 
-REASON = "repeated after a restore"
 ROWS_AT_ONCE = 1_000
+
+Sums = list[tuple[int, str, int]]  # Each has the end of its period, its name and its amount.
 
 
 @dataclass(slots=True)
@@ -68,7 +75,9 @@ class Settlement:
 class Settler:
     """Performs one `aip restored settle`. The constructor only verifies and reads the log; see `verified_entries` for errors."""
 
-    def __init__(self, home: Home, source: Path, by: str, *, is_complete: bool = False) -> None:
+    def __init__(
+        self, home: Home, source: Path, by: str, *, is_complete: bool = False, may_run: bool = False
+    ) -> None:
         self._home, self._by, restore = home, by, last_restore(home)
         if not restore.restored_at_s:
             raise UsageError(
@@ -80,7 +89,7 @@ class Settler:
                 "the backup's audit log was empty or damaged, so no newer log can be shown to continue it",
                 hint="decide on the held work by hand: see `aip restored --help`",
             )
-        later, is_home = verified_entries(source, home, restore)
+        later, is_home = verified_entries(source, home, restore, may_run)
         self._log = NewerLog(restore.taken_at_s, restore.is_traced and (is_complete or is_home))
         # Audit entries are encrypted with per-person keys. Try the keys of the restored data directory, and then those of the
         # original data directory. Only the original has keys for people who first appeared after the backup.
@@ -92,11 +101,12 @@ class Settler:
                 entry = opener.disclosed(entry)
             return entry
 
+        self._disclosed = disclosed
         self._log.fold(later, disclosed)
         self._repeated, self._not_repeated = Counter[str](), Counter(self._log.not_repeated)
 
     def restrict(self, record: Callable[[Sequence[Any]], None]) -> None:
-        """Reapply the logged kill orders and revocations of keys and roles. `record` writes changes to the audit log."""
+        """Reapply the logged kill orders and revocations. `record` writes changes to the audit log."""
         home, log, now = self._home, self._log, time.time()
         for target, orders in log.kill_orders.items():
             for order in orders:
@@ -104,21 +114,118 @@ class Settler:
                 if standing is None or standing.level.rank < level.rank:
                     raise_order(home, target, order["reason"], order["by"], now, level, order["rate"])
                     self._repeated["kill orders"] += 1
-        if not (log.revoked_keys or log.removed_roles):
+        self._revoke(record)
+        for name in log.removed_secrets:
+            self._remove(file_of(name, home), "removed secrets")
+        for person, id in log.revoked_logins:
+            self._remove(stores.LOGINS.at(home, person_folder(person)) / id, "revoked logins")
+
+    def _revoke(self, record: Callable[[Sequence[Any]], None]) -> None:
+        home, log, now = self._home, self._log, time.time()
+        if not (log.revoked_keys or log.roles or log.taken_back):
             return
         with ProjectStore(home).changed(record) as page:
-            for id in log.revoked_keys:
-                # Skip an access key that the backup lacks: it was issued later, or is an agent's credential.
-                if (key := page.keys.get(id)) is None:
-                    self._not_repeated["credential.revoked"] += 1
-                elif not key.revoked_at:
-                    page.keys[id] = msgspec.structs.replace(key, revoked_at=now)
+            of_agents = log.revoked_keys - page.keys.keys()
+            for key in (page.keys[id] for id in log.revoked_keys - of_agents):
+                if not key.revoked_at:
+                    page.keys[key.id] = msgspec.structs.replace(key, revoked_at=now)
                     self._repeated["revoked keys"] += 1
-            for name, person in log.removed_roles:
-                if (project := page.projects.get(name)) and project.role_of(person) is not None:
-                    members = {who: role for who, role in project.members.items() if not is_same(who, person)}
-                    page.put(msgspec.structs.replace(project, members=members))
-                    self._repeated["removed roles"] += 1
+            for (name, person), role in log.roles.items():
+                had = project.role_of(person) if (project := page.projects.get(name)) else None
+                if project and had is not None and not (role is not None and role.covers(had)):
+                    members = {who: its for who, its in project.members.items() if not is_same(who, person)}
+                    page.put(
+                        msgspec.structs.replace(
+                            project, members=members | ({} if role is None else {person: role})
+                        )
+                    )
+                    self._repeated["removed roles" if role is None else "lowered roles"] += 1
+            for project in [project for name, project in page.projects.items() if name in log.taken_back]:
+                lost = log.taken_back[project.name]
+                # A removed project keeps its data, but lets nobody in, and uses and sells nothing.
+                left = msgspec.structs.replace(
+                    project,
+                    members={} if lost is None else project.members,
+                    uses=tuple(use for use in project.uses if lost is not None and use not in lost),
+                    offers={
+                        name: offer
+                        for name, offer in project.offers.items()
+                        if lost is not None and name not in lost
+                    },
+                )
+                self._repeated["rights of projects"] += page.put(left) != project
+        for id in of_agents if stores.CREDENTIALS.at(home).exists() else ():
+            from aip.actors.serving.issuer import Issuer
+
+            with suppress(
+                NotFound
+            ):  # It was issued after the backup, so the restored platform does not know it.
+                Issuer(home).revoke({"id": id}, record)
+                self._repeated["revoked credentials"] += 1
+
+    def _remove(self, path: Path, what: str) -> None:
+        """Delete a file that has come from the backup. One that was written since has a later time."""
+        if path.exists() and path.stat().st_mtime <= self._log.taken_at_s:
+            remove_path(path)
+            self._repeated[what] += 1
+
+    def before_start(self, record: Callable[[Sequence[Any]], None]) -> Settlement:
+        """Apply all that needs no running platform, and leave the erasures to its first start. No platform may be running."""
+        log = self._log
+        self.restrict(record)
+        if log.sums or log.rule_sums:
+            with ThreadPoolExecutor(1) as thread:  # The caller may have an event loop of its own.
+                thread.submit(asyncio.run, self._raise_stored_sums()).result()
+        if log.erasures:
+            owed = last_restore(self._home).erasures or Erasures()
+            merged = (
+                getattr(owed, name) | getattr(log.erasures, name) for name in Erasures.__struct_fields__[1:]
+            )
+            rewrite_restore(self._home, erasures=Erasures(self._by, *merged))
+        result = self._result()
+        erasures = len(log.erasures.people) + len(log.erasures.conversations)
+        result.repeated |= +Counter({"erasures, at the first start": erasures})
+        return result
+
+    @property
+    def has_worked(self) -> bool:
+        """Whether the original has gone on with any work after the backup."""
+        return bool(self._log.effects or self._log.states)
+
+    def _sums(self) -> tuple[Sums, Sums]:
+        """Return the totals of budgets, and those of rules. The latter include what the restored platform has added."""
+        of_rules = Counter(self._log.rule_sums)
+        for entry in entries(self._home.audit, last_restore(self._home).log_entries) if of_rules else ():
+            for ends_s, key, _, growth in (
+                self._disclosed(entry)["detail"].get("sums", ()) if entry["kind"] == "rule.sums" else ()
+            ):
+                if (ends_s, key) in of_rules:
+                    of_rules[ends_s, key] += growth
+        self._repeated["sums of budgets"], self._repeated["sums of rules"] = (
+            len(self._log.sums),
+            len(of_rules),
+        )
+        return _current(self._log.sums), _current(of_rules)
+
+    async def _raise_stored_sums(self) -> None:
+        from aip.actors.records.stored_ledger import open_ledger
+        from aip.actors.root.rule_memory import RuleMemoryKeeper
+
+        of_budgets, of_rules = self._sums()
+        if of_budgets:
+            ledger, journal = open_ledger(self._home, "aip restore")
+            try:
+                for row in of_budgets:
+                    ledger.raise_to(*row)
+                await journal.compact()
+            finally:
+                await journal.close()
+        if of_rules:
+            keeper = RuleMemoryKeeper(self._home, time.time)
+            try:
+                await keeper.raise_sums(of_rules)
+            finally:
+                await keeper.close()
 
     def judged(self, platform: Platform) -> Settlement:
         """Return what `settle` would do with the held work."""
@@ -136,11 +243,16 @@ class Settler:
         Then release, resolve or cancel the messages and runs on hold, where the log allows it. Call `restrict` first.
         """
         self._enter_effects(platform)
-        sums = [(ends_s, name, amount) for (ends_s, name), amount in self._log.sums.items()]
-        for start in range(0, len(sums), ROWS_AT_ONCE):
-            platform.get(platform.orchestrator.count_spending(sums[start : start + ROWS_AT_ONCE]))
-        self._repeated["sums of budgets"] = len(sums)
-        self._erase(platform)
+        requests = platform.orchestrator.count_spending, platform.rule_memory.raise_sums
+        for request, sums in zip(requests, self._sums(), strict=True):
+            for start in range(0, len(sums), ROWS_AT_ONCE):
+                platform.get(request(sums[start : start + ROWS_AT_ONCE]))
+        if self._log.erasures:
+            erased, left = repeat(
+                platform, platform._calls.joined, msgspec.structs.replace(self._log.erasures, by=self._by)
+            )
+            self._repeated += erased
+            self._not_repeated += Counter({"person.erased": left})
         self._change_schedules(platform)
         verdicts, result = self._verdicts(platform), self._result()
         result.held = {work_of(row): verdict.why for row, verdict in verdicts if verdict.action == "hold"}
@@ -166,7 +278,13 @@ class Settler:
 
     def _result(self) -> Settlement:
         log = self._log
-        return Settlement(log.entries, log.ends_at_s, log.is_complete, not_repeated=dict(self._not_repeated))
+        return Settlement(
+            log.entries,
+            log.ends_at_s,
+            log.is_complete,
+            repeated=dict(+self._repeated),
+            not_repeated=dict(self._not_repeated),
+        )
 
     def _verdicts(self, platform: Platform) -> list[tuple[ApprovalRow, Verdict]]:
         # The original's log cannot show that work is safe under today's rules, so a person decides on that.
@@ -207,26 +325,6 @@ class Settler:
             platform.get(platform.shard.enter_logged(effects[start : start + ROWS_AT_ONCE]))
         self._repeated["keys of effects"] = len(effects)
 
-    def _erase(self, platform: Platform) -> None:
-        """Repeat the erasures. The log has only pseudonyms of erased people, so each known name is tested against them."""
-        log, vault = self._log, Vault(PersonKeyFolder(self._home), os.urandom)
-        if not (log.erased_people or log.erased_keys):
-            return
-        names = {*log.people, *known_people(self._home, platform)}
-        names.update(text_of(entry, "person") for entry in entries(self._home.audit))
-        people = {pseudonym(name): name for name in sorted(filter(None, names))}
-        for erased in log.erased_people:
-            erasure = Erasure(platform, people[erased], self._by) if erased in people else None
-            if erasure is None or erasure.namesakes:
-                self._not_repeated["person.erased"] += 1
-            else:
-                erasure.perform(vault, REASON)
-                self._repeated["erasures"] += 1
-        for name in {*people.values(), *map(holder, people.values())}:
-            if vault.key_id(name) in log.erased_keys:
-                platform.get(platform.audit.erase(name, self._by, REASON))
-                self._repeated["erased audit keys"] += 1
-
     def _change_schedules(self, platform: Platform) -> None:
         for schedule in platform.schedules():
             change = self._log.schedules.get(schedule["name"])
@@ -241,3 +339,8 @@ class Settler:
             if has_ended and run["state"] not in ENDED and ownership(self._home, id).serves:
                 platform._act(id, "cancel", self._by, reason=REASON)
                 self._repeated["cancelled services"] += 1
+
+
+def _current(sums: Mapping[tuple[int, str], int]) -> Sums:
+    now = time.time()
+    return [(ends_s, name, amount) for (ends_s, name), amount in sums.items() if not 0 < ends_s <= now]

@@ -40,6 +40,19 @@ Action = Literal["release", "cancel", "resolve"]
 ACTIONS: tuple[Action, ...] = ("release", "cancel", "resolve")
 
 
+class Erasures(msgspec.Struct, frozen=True):
+    """The erasures that the original platform has made after a backup. `by` names the operator who has them repeated."""
+
+    by: str = ""
+    people: set[str] = set()  # Their pseudonyms.
+    audit_keys: set[str] = set()
+    # Each has a tenant, the pseudonym of a person, and the mark of one of their conversations, or "" for all of them.
+    conversations: set[tuple[str, str, str]] = set()
+
+    def __bool__(self) -> bool:
+        return bool(self.people or self.audit_keys or self.conversations)
+
+
 class Restore(msgspec.Struct, frozen=True, omit_defaults=True):
     """The last restore of a data directory. If there was none, all times are 0."""
 
@@ -52,6 +65,7 @@ class Restore(msgspec.Struct, frozen=True, omit_defaults=True):
     is_traced: bool = False  # Whether the original platform's audit log names the work behind each effect.
     is_drill: bool = False
     why: str = ""  # The reason for the hold, if that is no restore.
+    erasures: Erasures | None = None  # The next start repeats these (`aip/client/repeated_erasures.py`).
 
     def holds(self, changed_at_s: float) -> bool:
         """Return whether unfinished work is on hold after the restore.

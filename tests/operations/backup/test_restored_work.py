@@ -10,6 +10,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from types import SimpleNamespace
 
+import msgspec
 import pytest
 import time_machine
 from click.testing import CliRunner
@@ -17,12 +18,14 @@ from starlette.testclient import TestClient
 from warm_python import WARM_PYTHON
 
 import aip
+from aip.cli.audit.log import recorder
 from aip.cli.framework.session import Session
 from aip.cli.main import aip as command_line
-from aip.errors import AIPError, Killed, NotFound, UsageError
+from aip.errors import AIPError, Denied, Killed, NotFound, UsageError
 from aip.gateway.app import application
 from aip.governance.audit.segments import log_path, read
-from aip.governance.projects import FairScheduler
+from aip.governance.projects import FairScheduler, ProjectStore, Role
+from aip.runtime.guard.restore_record import last_restore
 from aip.storage.settings import Home
 
 PAYABLES = Path(__file__).parent / "payables"
@@ -55,9 +58,9 @@ def typed(home, *words, code=0):
 
 
 @contextmanager
-def opened(home):
+def opened(home, plan="service.yaml"):
     """Start the platform, and wait for its first audit entry. A backup with an empty log cannot be matched with a newer log."""
-    with aip.embed(PAYABLES / "service.yaml", home=home) as platform:
+    with aip.embed(PAYABLES / plan, home=home) as platform:
         until(lambda: next(iter(read(log_path(Home.find(home).audit))), None))
         yield platform
 
@@ -247,11 +250,12 @@ def test_newer_log_settles_work_and_reapplies_operator_actions(paid):
         typed("old", "erase", ada.person, "--yes", code=None)
         until(lambda: typed("old", "audit", "query", "--kind", "kill"))
     typed("old", "audit", "export", "--format", "jsonl", "--out", "export.jsonl")
-    typed("new", "restore", "backup")
+    os.rename("old", "moved")
+    assert "the sums of rules and budgets" in typed("new", "restore", "backup")["not_known"]
     with opened("new") as platform:
         unsure = typed("new", "restored", "settle", "export.jsonl", "--dry-run", code=4)
         assert (unsure["release"], untouched in unsure["held"]) == ([], True)
-        settled = typed("new", "restored", "settle", "old", code=4)
+        settled = typed("new", "restored", "settle", "moved", code=4)
         assert {*settled["resolve"]} == {done, cancelled, run}
         assert {*settled["release"]} == {untouched, timer}
         assert settled["held"] == {halfway: "it had not ended, and has these effects: transfer (done)"}
@@ -271,6 +275,50 @@ def test_newer_log_settles_work_and_reapplies_operator_actions(paid):
         until(lambda: {state(platform, work) for work in (halfway, again, untouched)} == {"done"})
         assert typed("new", "restored", "settle", "export.jsonl", "--complete")["held"] == {}
     assert sorted(paid()) == ["A1", "A3", "A4", "A5", "B1"]
+
+
+@pytest.mark.parametrize("is_in_place", [True, False])
+def test_a_restore_undoes_no_revocation_erasure_or_sum_that_the_newer_log_has(paid, is_in_place):
+    def pay(invoice):
+        platform.call(CLERK, "pay", {"invoice": invoice})
+
+    def change(**fields):
+        with ProjectStore(Home.find("old")).changed(recorder(Session(home=Home.find("old")))) as page:
+            page.put(msgspec.structs.replace(page.project("default"), **fields))
+
+    with opened("old", "limited.yaml") as platform:
+        pay("A1")
+        ada, bob = (platform.as_user(name, app="shop").chat for name in ("ada", "bob"))
+        ada.send("Hello", agent="payables.desk")
+        kept, deleted = (bob.send(text, agent="payables.desk")["conversation"] for text in ("Keep", "Drop"))
+        key = typed("old", "project", "key", "default", "--role", "viewer")["id"]
+        change(members={"user:eve": Role.ADMIN, "user:joe": Role.ADMIN}, uses=("secret:BANK",))
+    typed("old", "backup", "backup")
+    with opened("old", "limited.yaml") as platform:
+        pay("A2")
+        platform.as_user("bob", app="shop").chat.delete(deleted)
+        typed("old", "erase", "user:app/shop/ada", "--yes", code=None)
+        typed("old", "project", "key", "default", "--revoke", key)
+        change(members={"user:eve": Role.VIEWER}, uses=())
+    if not is_in_place:
+        os.rename("old", "moved")
+
+    report = typed("new", "restore", "backup")
+
+    assert (bool(report["not_known"]), report["is_held"]) == (not is_in_place, is_in_place)
+    with opened("new", "limited.yaml") as platform:
+        pay("B1")
+        for _ in range(0 if is_in_place else 2):
+            typed("new", "restored", "settle", "moved")
+        pay("B2")
+        with pytest.raises(Denied):
+            pay("B3")
+        ada, bob = (platform.as_user(name, app="shop").chat for name in ("ada", "bob"))
+        assert (ada.conversations(), [row["conversation"] for row in bob.conversations()]) == ([], [kept])
+    page = ProjectStore(Home.find("new")).page()
+    assert (page.project("default").members, page.project("default").uses) == ({"user:eve": Role.VIEWER}, ())
+    assert page.keys[key].revoked_at
+    assert (paid(), last_restore(Home.find("new")).erasures) == (["A1", "A2", "B1", "B2"], None)
 
 
 def test_work_whose_message_was_lost_sends_it_again_unless_that_was_cancelled(paid):
