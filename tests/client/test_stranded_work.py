@@ -451,3 +451,21 @@ def test_an_erasure_removes_the_calls_of_its_person(shop):
     shop.typed("erase", "user:eve", "--yes", exit_code=4)  # The person's key is kept.
     assert "of-eve" not in shop.calls()
     assert not any(b"of-eve" in path.read_bytes() for path in (shop.home.state / "steps").iterdir())
+
+
+def test_gc_keeps_a_half_paid_run_until_it_is_decided(shop):
+    platform, order = shop.platform, "half-paid"
+    task = {"agent": "clerk", "capability": "settle", "with": {"order": order}}
+    shop.plan("payment", tasks={"settle": task})
+    run = platform.submit(shop.plan("payroll", tasks={"payment": {"plan": "payment.yaml"}}), {})
+
+    def is_kept():
+        platform.get(platform.orchestrator.gc("user:ada", False, 0.001))
+        return run in {row["run"] for row in platform.runs()}
+
+    until(lambda: run in {row["id"] for row in platform.stranded_work()})
+    assert is_kept()
+    shop.open(order)
+    platform.continue_work(run)
+    until(lambda: not is_kept())
+    assert shop.ledger(order) == ["first", "last"]
