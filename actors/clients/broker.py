@@ -26,6 +26,7 @@ from aip.runtime.new_message import NewMessage
 from aip.runtime.partitions import BROKER, OtherPartition, partition_of, process_of
 
 from ..ipc.request import Encoded, Request, at_most_once, idempotent
+from ..records.in_use import InUse
 from .orchestrator import OnDemandClient, OrchestratorClient
 
 if TYPE_CHECKING:
@@ -514,14 +515,14 @@ class BrokerClient(OnDemandClient):
         """
 
     @idempotent
-    async def in_use(self) -> dict[str, set[str]]: ...
+    async def in_use(self) -> InUse:
+        """Return the records that messages and subscriptions need."""
 
     @idempotent
-    async def open_messages(self) -> set[str]:
-        """Return the ids of the messages that the broker or a person may still retry."""
-
-    @idempotent
-    async def idle_chats(self, before_s: float, limit: int | None = ...) -> list[str]: ...
+    async def idle_chats(
+        self, before_s: float, limit: int | None = ..., but: Sequence[str] = ...
+    ) -> list[str]:
+        """Return the marks of the conversations that have been idle since `before_s`, except those in `but`."""
 
     @idempotent
     async def expire_chats(self, marks: list[str], before_s: float) -> list[str]:

@@ -12,6 +12,7 @@ import msgspec
 from aip.errors import ErrorRecord, PlatformUnavailable
 
 from ..ipc.request import Client, Request, at_most_once, idempotent
+from ..records.in_use import InUse
 
 if TYPE_CHECKING:
     from aip.consensus.council.agenda import Question, Vote
@@ -59,6 +60,7 @@ class SweepReport(msgspec.Struct):
     problems: dict[str, str] = {}  # For each kind of data, the error that stopped its removal.
     # Expired files that no other field counts.
     files: Amount = msgspec.field(default_factory=Amount)
+    overdue: list[str] = []  # A sentence for each kind of work that has waited too long for a person.
 
 
 class OrchestratorClient(Client):
@@ -327,6 +329,10 @@ class OrchestratorClient(Client):
 
     @idempotent
     async def gc(self, by: str, dry_run: bool = ..., older_than_s: float | None = ...) -> SweepReport: ...
+
+    @idempotent
+    async def in_use(self) -> InUse:
+        """Return the runs that wait for a person, the runs that they have started, and the senders of their people."""
 
     @idempotent
     async def remove_run(self, run: str, by: str) -> list[str]:

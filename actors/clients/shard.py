@@ -20,6 +20,7 @@ from aip.runtime.ports import (
 )
 
 from ..ipc.request import Client, at_most_once, idempotent
+from ..records.in_use import InUse
 
 if TYPE_CHECKING:
     from aip.results.approvals import BusinessKeyView
@@ -296,6 +297,10 @@ class ShardClient(Client):
 
     @idempotent
     async def upgrades(self) -> dict[str, Upgrade]: ...
+
+    @idempotent
+    async def in_use(self) -> InUse:
+        """Return the records that clients' unfinished calls and effects in doubt need."""
 
     @idempotent
     async def stranded(self, project: str | None = ..., id: str = ..., after: str = ...) -> list[Stranded]:

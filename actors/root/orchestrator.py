@@ -598,6 +598,7 @@ class Orchestrator(Process):
         yield from self.vendors.measures()
         yield from self.backups.measures()
         yield from self._stranded.measures()
+        yield from self.retention.measures()
         yield from self.quotas.ledger.measures()
         if self.consensus is not None:
             yield from self.consensus.measures()

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from functools import partial
 
 from aip.errors import AIPError
 from aip.runtime import stranded
-from aip.runtime.stranded import KEPT_S, Action, Stranded
+from aip.runtime.stranded import Action, Stranded
 from aip.telemetry.metrics import Measure
 
 from ..base.process import Process, only_clients
@@ -41,7 +40,7 @@ class StrandedWork:
         )  # If two people decide at once, only the decision that counts is logged.
 
     def _failed(self) -> list[Stranded]:
-        return [work for work in self._declarations.failed.values() if work.since_s > time.time() - KEPT_S]
+        return list(self._declarations.failed.values())
 
     def measures(self) -> Iterable[Measure]:
         yield Measure("aip_work_stranded", len(self._failed()), "failed_run")

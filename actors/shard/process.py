@@ -18,14 +18,16 @@ so a crash loses no progress.
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from operator import methodcaller
 
 import msgspec
 
 from aip.base.ids import is_guarded, project_of, served_parts
-from aip.errors import AIPError, to_record
+from aip.errors import AIPError, PlatformUnavailable, to_record
 from aip.migrations.agent_keys import former_agent
 from aip.runtime.delivery.frame_auth import SenderNotAllowed
 from aip.runtime.delivery.peer_identity import PEER, VISITOR
@@ -35,6 +37,7 @@ from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.disk_space import typed, with_room
 from aip.runtime.journal.state_journal import StateJournal
 from aip.runtime.ports import Activated, CellLost, LeaveClaim, NoteAct, NotSent
+from aip.runtime.settlement import Open
 from aip.runtime.state.checkpoint import ShardState
 from aip.runtime.state.checkpoint_records import FORM, Record, encode_record
 from aip.runtime.state.twins import decide_heir, decide_respelling, may_have_twins
@@ -67,6 +70,7 @@ from ..clients.shard import (
     StandForTwin,
 )
 from ..ipc.request import handlers_of, handles
+from ..records.in_use import InUse, merged, names_of
 from .abandoned_calls import AbandonedCalls
 from .canary_watch import TrialWatch
 from .doubts import ShardDoubts
@@ -81,6 +85,7 @@ RETIRE_AGAIN_S = 1.0  # The retry delay while the orchestrator or a cell is rest
 ERASED_STOP_S = 5.0  # How long an erasure waits for agents to stop. This is below the client's timeout.
 RETIRED_MAX = 10_000  # The maximum number of outdated agents in one request to a cell.
 FINAL_EVERY_S = 60.0  # How often to check for upgrades and effect records that have expired.
+ASKED_EVERY_S = 3_600.0  # How often to ask whether undecided work still needs the oldest effect records.
 SNAPSHOT_RECORDS = 200_000  # Records between snapshots. Replaying this many takes about a second.
 FRESH_COMMIT_S = 0.05  # For this long after a commit, the database counts as reachable.
 DONE = HolderAnswer()
@@ -105,7 +110,7 @@ class CheckpointShard(Process):
             lambda agent: _only(agent, VISITOR.name if is_guarded(agent) else self._table.holder(agent)),
             self.task,
             self.feed.note,
-            self._open_messages,
+            self._all_in_use,
         )
         self._outdated = asyncio.Event()
         self._outdated.set()
@@ -320,6 +325,8 @@ class CheckpointShard(Process):
         self, person: str, tenant: str, by: str, mark: str = ""
     ) -> tuple[int, int]:
         _only(person, VISITOR.name)
+        from aip.orchestration.platform_ledger import pseudonym  # Most shards erase nothing.
+
         erased = self._table.erase(
             lambda agent: mark in agent and is_of(agent, person) and project_of(agent) == tenant,
             # Every matching address contains this substring, which speeds up the search. The person's name is cut at its first
@@ -329,7 +336,10 @@ class CheckpointShard(Process):
         self._table.business.erase(person, tenant, mark)
         self._outdated.set()
         await self._journal.compact()
-        self.feed.note("conversations.erased", tenant or "default", {"agents": len(erased), "by": by})
+        whose = tenant, pseudonym(person), mark  # A restore repeats the erasure by this.
+        self.feed.note(
+            "conversations.erased", tenant or "default", {"agents": len(erased), "by": by, "rows": [whose]}
+        )
         until = self.clock() + ERASED_STOP_S
         outdated = self._table.upgrades.outdated
         while (busy := sum(map(len, outdated(erased).values()))) and self.clock() < until:  # noqa: ASYNC110
@@ -407,8 +417,14 @@ class CheckpointShard(Process):
 
     async def _expire(self) -> None:
         """Periodically finalise upgrades that can no longer be rolled back, and drop expired effect records."""
+        asked_at_s = -math.inf
         while True:
-            self._keep(*self._table.upgrades.decide_final(self.clock()), self._table.decide_day(self.clock()))
+            self._keep(*self._table.upgrades.decide_final(self.clock()))
+            if self._table.decide_day(self.clock()) and time.monotonic() >= asked_at_s + ASKED_EVERY_S:
+                asked_at_s = time.monotonic()
+                with suppress(PlatformUnavailable):  # The records stay until the others answer.
+                    undecided_s = (await self._all_in_use()).undecided_s(self.clock())
+                    self._keep(self._table.decide_day(self.clock(), max(undecided_s.values())))
             await asyncio.sleep(FINAL_EVERY_S)
 
     @handles(ShardClient.versions)
@@ -482,10 +498,22 @@ class CheckpointShard(Process):
         self.peers.where = {cell.cell_id: cell.node for cell in membership.cells()}.get
         return membership
 
-    async def _open_messages(self) -> set[str]:
-        if not stores.has_messages(self.site.home):
-            return set()
-        return await BrokerClient(self.peers).as_started().open_messages()
+    @handles(ShardClient.in_use)
+    async def _in_use(self) -> InUse:
+        _only("the records in use", OrchestratorClient.process)
+        return self._own_in_use()
+
+    def _own_in_use(self) -> InUse:
+        used = self._calls.in_use()
+        for doubt in self._table.doubts.values():
+            used.add(Open.DOUBT, (doubt.run, *names_of(doubt.agent)), doubt.at)
+        return used
+
+    async def _all_in_use(self) -> InUse:
+        reports = [await OrchestratorClient(self.peers).in_use()]
+        if stores.has_messages(self.site.home):
+            reports.append(await BrokerClient(self.peers).as_started().in_use())
+        return merged([*reports, self._own_in_use()])
 
     async def closing(self) -> None:
         await self._steps.close()

@@ -31,6 +31,7 @@ from ..base.ids import escaped, is_channel, stored_key
 from ..base.system.database_health import problem_of, refuse_if_stalled
 from ..errors import AIPError, PlatformUnavailable, UsageError
 from ..runtime.failure_selection import Selection
+from ..runtime.guard.restore_record import last_restore
 from ..runtime.new_message import MADE_UP
 from ..storage import stores
 from ..storage.settings import DatabaseSettings, Home
@@ -210,7 +211,16 @@ def connect(
         platform.get(platform.orchestrator.expect())  # Restart the idle timer, which may be about to expire.
     if start:
         _await_audit_log(platform, is_new=is_new)
+        repeat_erasures(platform)
     return platform
+
+
+def repeat_erasures(platform: Platform) -> None:
+    """Erase again what a restore has brought back, if it has. Every start calls this before it returns."""
+    if last_restore(platform.home).erasures:
+        from .repeated_erasures import repeat_owed
+
+        repeat_owed(platform, platform._calls.joined)
 
 
 def _await_audit_log(platform: Platform, *, is_new: bool) -> None:

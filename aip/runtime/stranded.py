@@ -29,7 +29,6 @@ from .planned_times import Dropped, stamp
 Kind = Literal["failed_run", "abandoned", "dropped"]
 Action = Literal["continue", "dismiss"]
 KINDS: tuple[Kind, ...] = ("failed_run", "abandoned", "dropped")
-KEPT_S = 30 * 86_400.0  # How long a failed run or an abandoned call stays listed, as a dead letter does.
 PAGE_MAX = 1_000
 # Further times of one timer or schedule are announced once in a period of this length.
 AGAIN_S = 3_600.0

@@ -137,6 +137,7 @@ METRICS: Mapping[str, Metric] = {
         Metric("aip_messages_failed", _G, "Dead letters that nobody has retried or dismissed."),
         Metric("aip_messages_stalled", _G, "Messages that wait out an outage, a refused key, a budget or a pause."),
         Metric("aip_work_stranded", _G, "Failed runs, abandoned calls, and timers or schedules with dropped times.", "kind"),
+        Metric("aip_work_overdue_seconds", _G, "Age of the oldest undecided work if over 30 days, or else 0.", "kind"),
         Metric("aip_speakers_refused_total", _C, "Requests between processes that failed authentication."),
         Metric("aip_policies_refused_total", _C, "Policies that were rejected."),
         Metric("aip_audit_entries", _G, "Entries of the audit log."),

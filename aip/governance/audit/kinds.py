@@ -50,9 +50,9 @@ EVENTS = {
     "question": "answered",
     "registry": "lease_expired",
     "restored": "decided",
-    "retention": "failed",
+    "retention": "failed overdue",
     "role": "granted removed",
-    "rule": "logged",
+    "rule": "logged sums",
     "run": """agents_forgotten cancel decide ended evidence_lost history_unreadable not_started pause
         recoded refused release removed resolve resolved resume retry rollback_waits rolled_back
         tasks_added updated""",

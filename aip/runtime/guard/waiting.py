@@ -355,8 +355,6 @@ def of_failure(failure: FailureRow) -> FailedRow:
 
 
 def of_stranded(work: Stranded, is_mine: bool) -> StrandedRow:
-    from ..stranded import KEPT_S  # Imported here because most commands show no such row.
-
     arguments: Any = work.says or None
     with suppress(ValueError, RecursionError):  # The text is no JSON if it was cut.
         arguments = json.loads(work.says)
@@ -365,8 +363,7 @@ def of_stranded(work: Stranded, is_mine: bool) -> StrandedRow:
         for name in ("agent", "capability", "run", "plan", "message", "project", "since_s")
     }
     known |= {"arguments": arguments, "requested_by": work.person, "mine": is_mine, "event": work.name}
-    known |= {"task": ", ".join(work.tasks), "is_private": bool(work.owners)}
-    known["expires_at_s"] = None if work.dropped else work.since_s + KEPT_S
+    known |= {"task": ", ".join(work.tasks), "is_private": bool(work.owners), "expires_at_s": None}
     return {
         **row_of(work.id, work.kind, known),
         "question": work.text(),

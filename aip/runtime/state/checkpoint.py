@@ -375,8 +375,8 @@ class CheckpointTable:
             return count, None
         return at_least, EffectRecord(agent, key, "done", _encoder.encode(at_least))
 
-    def decide_day(self, now: float) -> DayRecord | None:
-        return DayRecord(now) if self.archive.is_new_day(now) else None
+    def decide_day(self, now: float, undecided_s: float = 0.0) -> DayRecord | None:
+        return DayRecord(now) if self.archive.is_new_day(now, undecided_s) else None
 
     def decide_forget(
         self, runs: Sequence[str], conversations: Collection[str]

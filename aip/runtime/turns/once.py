@@ -15,7 +15,17 @@ from uuid import UUID
 
 import msgspec
 
-from ...base.ids import ANY, CALL_ROOT, CALLER, ONCE, UNDOABLE, call_root, key_as_written, plain_type
+from ...base.ids import (
+    ANY,
+    CALL_ROOT,
+    CALLER,
+    CLIENT_CALL,
+    ONCE,
+    UNDOABLE,
+    call_root,
+    key_as_written,
+    plain_type,
+)
 from ...base.shield import shield
 from ...errors import (
     AIPError,
@@ -45,7 +55,6 @@ from ..transcripts.transcript import id_of_work
 from ..waits import WAITS, arguments_digest, cancelled
 from .acts import ids_as_twin, work_of
 from .claimed_acts import change, is_within
-from .client_call import LABEL
 from .effect_ledger import marks_of
 from .turn import CellTurn
 
@@ -261,7 +270,7 @@ def _root_of(turn: CellTurn) -> str:
     """Return the id of the message, the task's item or the client's call that has led to the turn."""
     labels = turn.labels
     attempt = labels.get("attempt") or labels.get(CALLER, "").partition(" ")[2]
-    of_call = labels.get(LABEL, "").partition(" ")[2] or call_root(turn.idempotency_key)
+    of_call = labels.get(CLIENT_CALL, "").partition(" ")[2] or call_root(turn.idempotency_key)
     return attempt.rpartition(".")[0] or labels.get("message") or of_call
 
 
