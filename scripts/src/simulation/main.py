@@ -2,7 +2,7 @@
 
 `programs` also takes `--family NAME`.
 `plans` takes `--host NAME`, `--keep FOLDER`, `--parallel N`, and `--against COMMIT` to run on that release instead.
-`plans --lives` takes these too, and `--life SEED`.
+`plans --lives` takes these too, `--life SEED`, and `--only KIND`.
 """
 
 from __future__ import annotations
@@ -22,7 +22,8 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[3]))
 from simulation import consensus, council, releases, replication, rollouts, simulate
 from simulation.plans import generate, hosts
 from simulation.plans.lives import batches
-from simulation.plans.lives.generate import pieces_of
+from simulation.plans.lives.cases import CASE_KINDS, EDITS
+from simulation.plans.lives.generate import EVENT_KINDS, PIECE_KINDS
 from simulation.programs import FAMILIES, simulate as simulate_program, tools
 
 
@@ -92,12 +93,21 @@ LISTINGS_MAX = 3  # The files of so many failed jobs are printed. The others get
 @click.option(
     "--lives",
     is_flag=True,
-    help="plans: take timers, topics, schedules and called work through releases, rollbacks, restarts and kills.",
+    help="plans: take timers, topics, schedules and payments through edits, rollbacks, kills, cancellations and retention.",
 )
 @click.option(
     "--life",
     type=click.IntRange(0),
     help="plans --lives: draw the events from this seed, and not from the first seed of each batch.",
+)
+@click.option(
+    "--only",
+    multiple=True,
+    type=click.Choice(batches.KINDS),
+    metavar="KIND",
+    help="plans --lives: draw only the named kinds of event, edit or work; repeatable. "
+    f"Events: {', '.join(EVENT_KINDS)}. Edits: {', '.join(EDITS)}. "
+    f"Work: {', '.join(CASE_KINDS | PIECE_KINDS)}. Example: --only release --only 'renamed effect'.",
 )
 @click.option(
     "--keep",
@@ -123,6 +133,7 @@ def main(
     host: str | None,
     lives: bool,
     life: int | None,
+    only: tuple[str, ...],
     keep: Path | None,
     parallel: int,
 ) -> None:
@@ -135,15 +146,15 @@ def main(
         if keep and keep.exists():
             raise click.UsageError(f"{keep} exists already: give --keep a new folder")
         if lives:
-            row = whole_lives(host or "embedded", chosen, life, against, keep, verbose_seed, parallel)
+            row = whole_lives(host or "embedded", chosen, life, only, against, keep, verbose_seed, parallel)
             report(name, row, as_json)
-        if life is not None or host == "database":
-            raise click.UsageError("--life and --host database need --lives")
+        if life is not None or only or host == "database":
+            raise click.UsageError("--life, --only and --host database need --lives")
         row = plans(hosts.shares_of(host or "bulk", chosen), against, keep, verbose_seed, parallel)
         report(name, row, as_json)
-    if against or host or keep or parallel > 1 or lives or life is not None:
+    if against or host or keep or parallel > 1 or lives or life is not None or only:
         raise click.UsageError(
-            "--against, --host, --keep, --parallel, --lives and --life are for the simulation `plans`"
+            "--against, --host, --keep, --parallel, --lives, --life and --only are for the simulation `plans`"
         )
     run: Callable[..., simulate.Result] = SIMULATIONS[name]
     if family:
@@ -193,6 +204,7 @@ def whole_lives(
     host: str,
     seeds: range,
     life: int | None,
+    only: tuple[str, ...],
     against: str | None,
     keep: Path | None,
     verbose_seed: int | None,
@@ -204,10 +216,10 @@ def whole_lives(
     outcomes = []
     try:
         with checkout_for(against) as checkout:
-            for outcome in batches.simulate(host, seeds, checkout, keep, parallel, life):
+            for outcome in batches.simulate(host, seeds, checkout, keep, parallel, life, only):
                 outcomes.append(outcome)
                 if verbose_seed is not None:
-                    click.echo("\n".join(map(str, [*pieces_of(verbose_seed), *outcome.lines])), err=True)
+                    click.echo("\n".join(map(str, [*outcome.work.values(), *outcome.lines])), err=True)
                 if outcome.wrong:
                     click.echo("\n".join(outcome.summary(against)), err=True)
     except (releases.Unavailable, hosts.WorkerFailed) as error:

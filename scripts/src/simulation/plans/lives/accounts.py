@@ -6,10 +6,11 @@ at one instant, so only a fault that stays is a violation, unless its cause is i
     cause             meaning
     paid twice        the ledger has a payment twice
     wrong payment     the reference lacks a payment, or an agent with another state has made it
+    paid after cancellation   work has paid after the end of its cancelled service
     dead letter       a message has failed, and no planted bug explains that
     lost work         an occurrence is unfinished or a timer is gone, and no list has it
     abandoned call    the same, for a call that has acted
-    not undone        the same, for a run that has failed without its compensation
+    not undone        the same, for a run that has failed without its compensation, also after the verdict on a doubt
     unlisted wait     a message waits or has failed, and neither a time nor a row of the inbox says so
     unlisted run      a run has failed, and the inbox lacks it
     failed run        a run has failed, and no planted fault explains that
@@ -25,6 +26,7 @@ Beside payments, the ledger's file has these notes of clients and operators:
     times ID FIRST    the planned times of a repeating piece begin at FIRST, or after it for a cron expression
     closed ID LO HI   the piece was ended between the times LO and HI
     operator ID ACT ROW   the operator has done ACT to a message, a run or a row of the inbox
+    ending ID         the service is being cancelled, and `ended ID` follows at its end. Only the piece's payments count from then on
     owed ID REF       the operator has found that a refund in doubt has not happened
     dismissed ID COUNT TIMES   the operator has given up so many dropped times
 """
@@ -44,7 +46,7 @@ from .generate import REPEATING, Piece
 Row = Mapping[str, Any]
 Fault = tuple[str, str]
 
-FINAL = ("paid twice", "wrong payment", "dead letter", "failed run")
+FINAL = ("paid twice", "wrong payment", "paid after cancellation", "dead letter", "failed run")
 OPEN_MESSAGES = ("accepted", "working", "asking", "held", "scheduled")
 DEAD_LETTERS = ("failed", "refused", "expired")
 RUN_ENDS = ("succeeded", "failed", "cancelled", "killed")
@@ -111,6 +113,8 @@ def books_of(lines: Iterable[Sequence[Any]]) -> dict[str, Books]:
         if kind == "act":
             id, n, part = about.split(".")
             books[id].paid[n].append((part, rest[0]))
+            if books[id].notes["ended"]:
+                books[id].notes["late"].append([about])
         else:
             books[piece_in(about)].notes[kind].append(rest)
     return books
@@ -144,6 +148,11 @@ def carriers(books: Books, listed: Listed) -> list[Row]:
 def faults_of(piece: Piece, books: Books, listed: Listed, since_s: float, now_s: float) -> Iterator[Fault]:
     """Yield the faults of a piece at the time `now_s`. Each time that was planned up to `since_s` must have been handled."""
     yield from _of_payments(piece, books)
+    if books.notes["ending"]:
+        # The next submission starts triggers and schedules anew, and a scheduled run has a life of its own.
+        if books.notes["late"] and piece.kind not in ("trigger", "schedule", "workflow"):
+            yield "paid after cancellation", f"{books.notes['late']} came after the service had ended"
+        return
     yield from _of_rows(piece, books, listed)
     unanswered = books.unanswered()
     # A client that got an error knows that its work is unfinished.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shlex
 import shutil
 import signal
 import subprocess
@@ -23,10 +24,14 @@ from soak.machines.postgres import NO_SERVER, find_initdb, serving
 from ..hosts import ROOT, SETTINGS, WorkerFailed
 from ..outside import Ledger
 from .application import REAL_WAIT_S_MAX, Application
+from .cases import CASE_KINDS, EDITS, Case
+from .generate import EVENT_KINDS, PIECE_KINDS, Piece
 
 HOSTS = ("embedded", "database", "ray")
 BATCH_SEEDS = {"embedded": 50, "database": 10, "ray": 10}
 PHASE_S_MAX = 1_800
+MONTH_S = 31 * 86_400
+KINDS = (*EVENT_KINDS, *EDITS, *PIECE_KINDS, *CASE_KINDS)
 # The other causes show work that a person cannot find, or money that is wrong. These two are at least in some list or counter.
 MILD_CAUSES = ("dropped time", "unlisted run")
 
@@ -40,10 +45,14 @@ class Outcome:
     seconds: float
 
     @property
+    def work(self) -> dict[str, Piece | Case]:
+        return {**self.application.pieces, **self.application.cases}
+
+    @property
     def wrong(self) -> list[tuple[int, str, str, str]]:
         """The seed, the piece, the cause and the text of each fault."""
-        pieces = self.application.pieces
-        return [(pieces[id].seed, id, rest[0], rest[1]) for kind, id, *rest in self.lines if kind == "wrong"]
+        work = self.work
+        return [(work[id].seed, id, rest[0], rest[1]) for kind, id, *rest in self.lines if kind == "wrong"]
 
     def summary(self, against: str | None) -> Iterator[str]:
         application = self.application
@@ -51,9 +60,10 @@ class Outcome:
             f"{number}. {event}" for number, event in enumerate(application.life.events, 1)
         )
         for seed, id, cause, text in self.wrong:
-            yield f"  seed {seed}, {application.pieces[id].kind} {id}: {cause}: {text}"
+            yield f"  seed {seed}, {self.work[id].kind} {id}: {cause}: {text}"
         command = f"scripts/simulate plans --lives --host {application.host} --life {application.life_seed}"
         command += f" --against {against}" if against else ""
+        command += "".join(f" --only {shlex.quote(kind)}" for kind in application.only)
         yield f"  the batch again: {command} --first {application.first} --seeds {application.seeds}"
         yield f"  its first wrong seed alone: {command} --verbose {min(self.wrong)[0]}"
 
@@ -65,14 +75,15 @@ def simulate(
     keep: Path | None = None,
     batches_at_once: int = 1,
     life: int | None = None,
+    only: Sequence[str] = (),
 ) -> Iterator[Outcome]:
     """Run the seeds on a host, and yield the outcome of each batch.
 
-    `life` is the seed of the life of all batches, in place of each one's first seed.
+    `life` is the seed of the life of all batches, in place of each one's first seed. `only` has some of the `KINDS`.
     """
     size = BATCH_SEEDS[host]
     batches = [
-        Application(host, Path(), first, min(size, seeds.stop - first), first if life is None else life)
+        Application(host, Path(), first, min(size, seeds.stop - first), first if life is None else life, only)
         for first in seeds[::size]
     ]
     with ThreadPoolExecutor(batches_at_once) as pool:
@@ -98,6 +109,14 @@ def row_of(outcomes: Sequence[Outcome]) -> dict[str, Any]:
         "lives": len({batch.life for batch in applications}),
         "life_events": counted(event.kind for batch in applications for event in batch.life.events),
         "pieces": counted(piece.kind for batch in applications for piece in batch.pieces.values()),
+        "cases": counted(case.kind for batch in applications for case in batch.cases.values()),
+        "edits": counted(
+            case.edit_of(version)
+            for batch in applications
+            for version in {event.version for event in batch.life.events} - {1}
+            for case in batch.cases.values()
+        ),
+        "cancelled": len({(line[1], n) for line in lines if line[0] == "withdrawn" for n in line[2]}),
         "payments": sum(line[0] == "act" for line in lines),
         "faults": counted(
             line[2] if line[0] == "fault" else "cut" for line in lines if line[0] in ("fault", "cut")
@@ -147,7 +166,8 @@ def _run_batch(application: Application, checkout: Path, keep: Path | None) -> O
         life = application.life
         ahead_s = (life.second - round(time.time())) % 60 if application.moves_clock else 0
         asked = {name: getattr(application, name) for name in application.__dataclass_fields__}
-        for phase, event in enumerate((*life.events, None)):
+        ends = [None] * (2 if life.ages and application.moves_clock else 1)
+        for phase, event in enumerate((*life.events, *ends)):
             words = json.dumps(asked | {"phase": phase, "ahead_s": ahead_s}, default=str)
             status, log = run(str(Path(__file__).with_name("worker.py")), str(checkout), words)
             if status != (-signal.SIGKILL if event and event.stop != "clean" else 0):
@@ -155,8 +175,8 @@ def _run_batch(application: Application, checkout: Path, keep: Path | None) -> O
                     f"phase {phase} of life {application.life_seed} with {application.seeds} seeds from "
                     f"{application.first} has ended with the status {status} on {host}:\n{log}"
                 )
-            if event and application.moves_clock:
-                ahead_s += event.down_s
+            if application.moves_clock:
+                ahead_s += event.down_s if event else MONTH_S
             elif event and event.kind == "downtime":
                 time.sleep(min(event.down_s, REAL_WAIT_S_MAX))
             if event and host == "database" and event.stop != "clean":

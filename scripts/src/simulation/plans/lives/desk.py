@@ -31,6 +31,8 @@ from .generate import Piece
 
 T = TypeVar("T")
 
+CLIENTS = 8
+CALL_TIMEOUT_S = 600.0
 LOOK_EVERY_S = 0.25
 # A fault that lasts so long is a violation. Only a wrong platform makes the check wait, so the time is generous.
 GRACE_S = 60.0
@@ -52,6 +54,13 @@ def ask(request: Callable[..., T], *arguments: Any, **keywords: Any) -> T:
     return request(*arguments, **keywords)
 
 
+def all_messages(platform: Platform) -> list[Row]:
+    rows: list[Row] = [*ask(platform.messages)]
+    while rows and (before := rows[-1].get("next")) and (page := ask(platform.messages, before=before)):
+        rows += page
+    return rows
+
+
 class Desk:
     """`books` and `listed` hold the latest look, by piece."""
 
@@ -70,15 +79,15 @@ class Desk:
         return {cause for cause, _ in self.books[id].notes["wrong"]}
 
     def is_given_up(self, id: str) -> bool:
-        """Return whether a piece has gone so wrong that nobody waits for its end."""
-        return bool(self.causes(id) - set(NEVER_LISTED))
+        """Return whether a piece is cancelled, or has gone so wrong that the check no longer waits for its end."""
+        return bool(self.causes(id) - set(NEVER_LISTED) or self.books[id].notes["ending"])
 
     def look(self) -> None:
         platform, listed = self._platform, defaultdict[str, Listed](Listed)
         inbox: list[Row] = [*ask(platform.approvals, all=True, failed=True)]
-        messages: list[Row] = [*ask(platform.messages)]
-        for row in messages:
-            id = piece_in(row["recipient"])
+        for row in all_messages(platform):
+            if not (id := piece_in(row["recipient"])):
+                continue
             if row["state"] in DEAD_LETTERS:
                 row = {**row, "error": self._error_of(row["message"])}
                 groups = [group["failure"] for group in inbox if group["kind"] == "failed"]
@@ -168,7 +177,7 @@ class Desk:
             self._handle_times(piece, row)
 
     def _handle_run(self, piece: Piece, row: Row) -> None:
-        """Dismiss a run that compensates, and retry any other. A compensation never waits, so a person finishes one in doubt."""
+        """Dismiss a run that compensates, and retry any other. A refund in doubt must have gone on after its verdict."""
         run = row["run"]
         platform, ledger = self._platform, self._ledger
         if piece.compensates:
@@ -177,8 +186,7 @@ class Desk:
                     return
                 for (ref,) in self.books[piece.id].notes["owed"]:
                     if not ledger.has_booked(ref):
-                        ledger.write("act", ref, piece.id, "shop", 1)
-                        ledger.write("operator", piece.id, "refund by hand", run)
+                        self.report(piece.id, "not undone", f"{ref} has not gone on after its verdict")
             ask(platform.dismiss_work, run)
             ledger.write("operator", piece.id, "dismiss run", run)
         elif self.books[piece.id].notes["operator"].count(["retry run", run]) < RETRIES_MAX:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
@@ -21,7 +22,18 @@ PIECE_KINDS = {
 }
 """Each kind has this weight. A `workflow` is a scheduled plan that a person starts, and a `schedule` starts by its cron."""
 REPEATING = ("repeating timer", "trigger", "schedule")
-EVENT_KINDS = {"release": 4, "rollback": 2, "restart": 2, "kill": 3, "downtime": 2}
+EVENT_KINDS = {
+    "release": 7,
+    "rollback": 2,
+    "restart": 1,
+    "kill": 3,
+    "downtime": 2,
+    "cancellation": 1,
+    "resubmission": 1,
+    "retention": 2,
+}
+"""A `cancellation` leaves the service to the next start, which may bring new code. A `resubmission` cancels and submits at once."""
+CANCELLING = ("cancellation", "resubmission")
 FAULTS = ("declined", "lost request", "lost answer", "bug")
 # Work is cut before an effect, or within it: before the ledger has got the request, or before its answer has come.
 SPOTS = ("before", "before", "request", "answer")
@@ -86,7 +98,12 @@ class Life(NamedTuple):
     events: tuple[Event, ...]
 
     def version_in(self, phase: int) -> int:
-        return self.events[phase - 1].version if phase else 1
+        return self.events[:phase][-1].version if phase else 1
+
+    @property
+    def ages(self) -> bool:
+        """Whether one more phase follows a month after the last, where the clock can be moved."""
+        return any(event.kind == "retention" for event in self.events)
 
     def phases_of(self, piece: Piece) -> list[int]:
         """Return the phase of each request. A request with a cut needs an event behind it, and may wait for the next kill."""
@@ -97,14 +114,21 @@ class Life(NamedTuple):
         return [min(phase, len(self.events) - bool(piece.cut)) for phase in phases]
 
 
-def life_of(seed: int) -> Life:
+def chosen(weights: Mapping[str, int], only: Sequence[str]) -> dict[str, int]:
+    """Return the kinds that `only` names, or all if it names none of them."""
+    return {kind: weight for kind, weight in weights.items() if kind in only} or dict(weights)
+
+
+def life_of(seed: int, only: Sequence[str] = ()) -> Life:
     rng, events, version, newest = random.Random(f"life {seed}"), list[Event](), 1, 1
     for _ in range(rng.randint(4, 7)):
-        kind = _weighted(rng, EVENT_KINDS)
+        kind = _weighted(rng, chosen(EVENT_KINDS, only))
         if kind == "rollback" and newest > 1:
             version = rng.choice([other for other in range(1, newest + 1) if other != version])
         elif kind in ("release", "rollback"):
             kind, version, newest = "release", newest + 1, newest + 1
+        elif kind == "cancellation" and rng.random() < 0.5:
+            version = newest = newest + 1
         is_killed = kind == "kill" or (kind != "restart" and rng.random() < 0.25)
         stop = rng.choice(("kill", "kill cells")) if is_killed else "clean"
         if kind == "downtime":

@@ -27,23 +27,30 @@ from ..decisions import OF_DEATH
 from ..outside import PLANTED, Ledger
 from .accounts import DROPPED, carriers
 from .application import Application
-from .desk import LOOK_EVERY_S, Desk, ask
-from .generate import REPEATING, SERVICE, Event, Piece
+from .case_desk import CaseDesk, Command, histories_of, note_release
+from .desk import CALL_TIMEOUT_S, CLIENTS, LOOK_EVERY_S, Desk, all_messages, ask
+from .generate import CANCELLING, REPEATING, SERVICE, Event, Piece
 
-CLIENTS = 8
-CALL_TIMEOUT_S = 600.0
 WORK_S = 1.5  # The work of a phase gets at most so long before the next event, which may well interrupt it.
 STUCK_S = (
     150.0  # Without a piece that ends for so long, the rest is stuck. The broker's longest pause is 60 s.
 )
 DRAIN_S = 20.0
 UPDATE_S = 5.0  # Work that stands at its cut goes on so long after an update on Ray has begun.
+CANCEL_S = 1.0  # The same, after a cancellation has begun.
+UPKEEP_S = 3.0  # After a month, the platform gets so long to remove what it takes for expired.
 SHORT_PERIOD_S = 4  # Timers with this period must be seen to pay after the last event.
 
 
-def live(application: Application, phase: int) -> None:
+def live(application: Application, phase: int, command: Command) -> None:
     ledger, home = Ledger(application.folder / "ledger"), application.folder / "home"
-    application.write(application.life.version_in(phase))
+    revisions = application.revisions_in(phase)
+    if application.host != "ray":  # An embedded start takes over, whatever its code.
+        note_release(ledger, "releasing", revisions)
+        note_release(ledger, "released", revisions)
+    elif phase:
+        revisions = {id: history.deployed for id, history in histories_of(application, ledger).items()}
+    application.write(application.life.version_in(phase), revisions)
     ledger.write("phase", phase, time.time())
     importlib.invalidate_caches()
     ledger.write_once("opened", phase - 1)
@@ -53,18 +60,24 @@ def live(application: Application, phase: int) -> None:
     else:
         opened = aip.embed(application.plan, home=home)
     with opened as platform:
-        _Phase(platform, application, ledger, phase).run()
+        _Phase(platform, application, ledger, phase, command).run()
 
 
 class _Phase:
-    def __init__(self, platform: Platform, application: Application, ledger: Ledger, number: int) -> None:
+    def __init__(
+        self, platform: Platform, application: Application, ledger: Ledger, number: int, command: Command
+    ) -> None:
         self._platform, self._application, self._ledger, self._number = platform, application, ledger, number
         self._desk = Desk(platform, application, ledger, number)
+        self._cases = CaseDesk(platform, application, ledger, number, command)
         self._pieces = list(application.pieces.values())
         self._began_s = time.time()
 
     def run(self) -> None:
         events, desk = self._application.life.events, self._desk
+        if self._number > len(events):
+            self._age()
+            return
         if self._application.host == "ray":
             self._deploy(self._number)
         desk.look()
@@ -73,8 +86,10 @@ class _Phase:
                 self._ledger.write("times", piece.id, view["created_at_s"])
         is_attended = bool(self._number) and events[self._number - 1].is_attended
         desk.check(awaits_calls=is_attended)
+        self._cases.check()
         if is_attended:
             self._attend()
+            self._cases.attend()
         self._for_each(self._request_all, self._pieces)
         until_s = time.monotonic() + WORK_S
         self._wait(lambda piece: self._is_running(piece) and time.monotonic() < until_s, "")
@@ -87,11 +102,9 @@ class _Phase:
     def _deploy(self, phase: int) -> None:
         """Submit the code of a phase to Ray, unless the service has it already."""
         life = self._application.life
-        is_new = not phase or life.version_in(phase) != life.version_in(phase - 1)
+        is_new = not phase or life.events[phase - 1].kind in ("release", "rollback", "cancellation")
         if is_new and self._ledger.write_once("deployed", phase):
-            self._application.write(life.version_in(phase))
-            run = ask(self._platform.submit, self._application.plan, {}, update=True)
-            list(self._platform.watch(run))
+            self._cases.deploy(phase)
 
     def _for_each(self, act: Callable[[Piece], None], pieces: Iterable[Piece]) -> None:
         with ThreadPoolExecutor(CLIENTS) as clients:
@@ -101,7 +114,11 @@ class _Phase:
         try:
             act(piece)
         except AIPError as error:
-            self._ledger.write("wrong", piece.id, "refused request", f"{error.code}: {error.message}")
+            if not self._is_cancelled(piece):
+                self._ledger.write("wrong", piece.id, "refused request", f"{error.code}: {error.message}")
+
+    def _is_cancelled(self, piece: Piece) -> bool:
+        return self._ledger.has_written("ending", piece.id)
 
     def _is_running(self, piece: Piece) -> bool:
         listed = self._desk.listed[piece.id]
@@ -143,7 +160,7 @@ class _Phase:
 
     def _request(self, piece: Piece, number: int) -> None:
         platform, id, address = self._platform, piece.id, f"{SERVICE}.account/{piece.id}"
-        if piece.kind in ("trigger", "schedule"):
+        if piece.kind in ("trigger", "schedule") or self._is_cancelled(piece):
             return
         if piece.kind in ("repeating timer", "topic", "address") and not number:
             self._open(piece)
@@ -192,7 +209,7 @@ class _Phase:
         elif piece.kind == "repeating timer":
             set_s = min(
                 row["accepted_at"]
-                for row in ask(platform.messages)
+                for row in all_messages(platform)
                 if row["recipient"] == own and row["timer"]
             )
             late_s = max(0.0, set_s - timer.get("at", set_s))
@@ -253,19 +270,45 @@ class _Phase:
         for client in clients:
             client.start()
         self._wait(lambda piece: piece in cut and self._is_before_cut(piece), "it has not reached its cut")
+        self._cases.request()
+        self._cases.check()
+        if event.kind in CANCELLING:
+            self._cancel(event)
+        elif event.kind == "retention":
+            self._cases.collect_garbage("1s")
         if event.stop != "clean":
             self._kill(event)
         is_update = self._application.host == "ray" and event.kind in ("release", "rollback")
+        goes_on = self._application.host == "ray" and event.kind not in ("restart", "downtime")
         opening = threading.Timer(UPDATE_S * is_update, ledger.write_once, ("opened", self._number))
         opening.start()
         if is_update:
             self._deploy(self._number + 1)
         opening.join()
-        if self._application.host == "ray" and not is_update:
+        if self._application.host == "ray" and not goes_on:
             launcher.stop(Home(self._application.folder / "home"), drain_s=DRAIN_S)
         # An embedded platform closes next, while its callers still wait.
-        for client in clients if is_update else ():
+        for client in clients if goes_on else ():
             client.join()
+
+    def _cancel(self, event: Event) -> None:
+        """Cancel the service with all pieces that have begun. The backlog could go on only after the service's end."""
+        ledger, life = self._ledger, self._application.life
+        begun = [
+            piece.id
+            for piece in self._pieces
+            if piece.kind in ("trigger", "schedule") or life.phases_of(piece)[0] <= self._number
+        ]
+        self._cases.send_backlog()
+        for id in begun:
+            ledger.write_once("ending", id)
+        threading.Timer(CANCEL_S, ledger.write_once, ("opened", self._number)).start()
+        self._cases.cancel()
+        for id in begun:
+            ledger.write_once("ended", id)
+        ledger.write_once("unblocked", self._number)
+        if event.kind == "resubmission":
+            list(self._platform.watch(ask(self._platform.submit, self._application.plan, {})))
 
     def _is_before_cut(self, piece: Piece) -> bool:
         """A message may wait behind an earlier one that is held, so such a piece counts as arrived."""
@@ -323,6 +366,17 @@ class _Phase:
             desk.check(awaits_calls=True)
             self._wait(is_unfinished, "it is unfinished", attends=True)
         desk.check(awaits_calls=True)
+        self._cases.request()
+        self._cases.await_timers()
+        self._cases.check()
+        self._cases.attend()
+        self._cases.check()
+
+    def _age(self) -> None:
+        """Check a month later that retention has removed no work which waits for a decision."""
+        self._cases.collect_garbage("30d")
+        time.sleep(UPKEEP_S)
+        self._cases.check()
 
     def _close(self, piece: Piece, since_s: float) -> None:
         if piece.kind == "repeating timer":
