@@ -17,7 +17,7 @@ amount and within the deployed rule, and work that an edit holds must be listed 
     application.py  writes the plans and the code of each release
     accounts.py     is the invariant, as a pure function of the public lists and the ledger
     desk.py         reads the lists, repeats the check, and acts as the operator
-    cases.py        draws cases and their edits; `case_agents.py`, `case_accounts.py` and `case_desk.py` do for them as above
+    cases.py        draws cases and their edits; the files `case_*.py` have their agents, invariant and clients
     phase.py        is the time between two events: the clients' requests, and the event that ends it
     batches.py      gives each phase to `worker.py`, and counts the results
 

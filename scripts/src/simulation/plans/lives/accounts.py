@@ -26,7 +26,7 @@ Beside payments, the ledger's file has these notes of clients and operators:
     times ID FIRST    the planned times of a repeating piece begin at FIRST, or after it for a cron expression
     closed ID LO HI   the piece was ended between the times LO and HI
     operator ID ACT ROW   the operator has done ACT to a message, a run or a row of the inbox
-    ending ID         the service is being cancelled, and `ended ID` follows at its end. Only the piece's payments count from then on
+    ending ID         the service is being cancelled, and `ended ID` follows at its end; only payments are checked from then on
     owed ID REF       the operator has found that a refund in doubt has not happened
     dismissed ID COUNT TIMES   the operator has given up so many dropped times
 """

@@ -32,7 +32,7 @@ EVENT_KINDS = {
     "resubmission": 1,
     "retention": 2,
 }
-"""A `cancellation` leaves the service to the next start, which may bring new code. A `resubmission` cancels and submits at once."""
+"""After a `cancellation`, the next start submits the service, perhaps with new code. A `resubmission` does so at once."""
 CANCELLING = ("cancellation", "resubmission")
 FAULTS = ("declined", "lost request", "lost answer", "bug")
 # Work is cut before an effect, or within it: before the ledger has got the request, or before its answer has come.
