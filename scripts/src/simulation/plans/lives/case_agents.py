@@ -82,7 +82,7 @@ class Intake(aip.Agent):
     @aip.capability(durable=True)
     async def take(self, ref: str, is_bad: bool, ctx: aip.Context) -> None:
         if is_bad:
-            raise ValueError(f"{PLANTED}: the row {ref} is bad in every release")
+            raise KeyError(f"{PLANTED}: the row {ref} is bad in every release")
         await pay(ctx, ref)
 
 

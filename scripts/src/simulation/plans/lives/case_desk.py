@@ -31,7 +31,7 @@ END_S_MAX = 180.0
 TIMER_S = {"embedded": 4, "database": 6, "ray": 20}
 BAD_ROWS = 6
 _CASE = re.compile(r"s\d+c\d+")
-_OCCURRENCE = re.compile(r"/(s\d+c\d+)-(\w+)")
+_OCCURRENCE = re.compile(r"(s\d+c\d+)-(\w+)")
 _SUCCESSOR = re.compile(r"`aip (effects [^`]* --successor [^`]*)`")
 
 

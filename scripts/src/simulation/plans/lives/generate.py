@@ -120,9 +120,19 @@ def chosen(weights: Mapping[str, int], only: Sequence[str]) -> dict[str, int]:
 
 
 def life_of(seed: int, only: Sequence[str] = ()) -> Life:
-    rng, events, version, newest = random.Random(f"life {seed}"), list[Event](), 1, 1
+    """Draw a life. Many seeds share it, so it has a release and an ending, unless `only` chooses its events."""
+    rng = random.Random(f"life {seed}")
+    while True:
+        life = _life(rng, chosen(EVENT_KINDS, only))
+        kinds = {event.kind for event in life.events}
+        if EVENT_KINDS.keys() & set(only) or ("release" in kinds and kinds & {*CANCELLING, "retention"}):
+            return life
+
+
+def _life(rng: random.Random, weights: dict[str, int]) -> Life:
+    events, version, newest = list[Event](), 1, 1
     for _ in range(rng.randint(4, 7)):
-        kind = _weighted(rng, chosen(EVENT_KINDS, only))
+        kind = _weighted(rng, weights)
         if kind == "rollback" and newest > 1:
             version = rng.choice([other for other in range(1, newest + 1) if other != version])
         elif kind in ("release", "rollback"):

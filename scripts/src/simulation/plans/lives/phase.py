@@ -205,7 +205,9 @@ class _Phase:
             idempotency_key=f"open-{piece.id}",
         )
         if piece.kind == "topic":
-            ask(platform.subscribe, f"topic/{piece.id}", own if piece.how == "address" else address, "work")
+            # A plan with rules refuses a client's message to an agent's own address, since that would bypass them.
+            by_name = piece.how == "name" or any(case.has_rule for case in application.cases.values())
+            ask(platform.subscribe, f"topic/{piece.id}", address if by_name else own, "work")
         elif piece.kind == "repeating timer":
             set_s = min(
                 row["accepted_at"]
