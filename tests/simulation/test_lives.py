@@ -14,7 +14,9 @@ from simulation.plans.lives.case_accounts import CUT_OFF, Carrier, History, faul
 from simulation.plans.lives.cases import CASE_KINDS, EDITS, Case, Revision, case_of
 from simulation.plans.lives.generate import EVENT_KINDS, PIECE_KINDS, Piece, life_of, pieces_of
 
-LIFE = 13  # This life is short: two releases, `aip gc` and a kill. It leaves the operator all pieces to finish.
+LIFE = (
+    13  # This life is short: two releases, `aip gc` and a kill. It leaves the operator all pieces to finish.
+)
 CALL = Piece("s1p0", 1, "call", (0.0,))
 RENT = Piece("s1p0", 1, "repeating timer", (0.0,), every_s=10)
 ASKED, CALLED, TIMES = ["asked", "s1p0", 0], ["called", "s1p0", 0], ["times", "s1p0", 100]
