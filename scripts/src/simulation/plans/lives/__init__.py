@@ -26,8 +26,8 @@ the disk. On Ray, time passes for real, a release is an update without a restart
 An embedded start must take over, while an update on Ray may be refused: the operator then takes back the edits concerned. Where
 the clock moves, a life with `aip gc` is checked once more a month after its end.
 
-A seed repeats the pieces and the events, but not the timing of the work. Releases change no step of a piece. After the cancellation of
-its service, a piece is checked only for its payments, so lives without a cancellation try the operator's work more thoroughly.
-A timer whose author has chosen to skip or miss times is checked only for times that run twice or were never planned, since no
-list counts what it leaves out.
+A seed repeats the pieces and the events, but not the timing of the work. Releases change no step of a piece. After the
+cancellation of its service, a piece is checked only for its payments, so lives without a cancellation try the operator's work
+more thoroughly. A timer whose author has chosen to skip or miss times is checked only for times that run twice or were never
+planned, since no list counts what it leaves out.
 """
