@@ -39,6 +39,7 @@ from aip.runtime.state.canary import Tally
 from aip.runtime.state.update_verdict import OutcomeCounter, Outcomes, blame
 from aip.runtime.tick import next_tick, until_tick_s
 from aip.runtime.turns.agent_type import AgentType
+from aip.runtime.turns.planned_tools import TOOL_SERVER
 from aip.runtime.turns.turn import CURRENT
 from aip.telemetry.metrics import Measure
 
@@ -66,7 +67,6 @@ from ..records.pool import PoolSpec, is_sandboxed
 from .watchdog import LOOK_EVERY_S, Watchdog
 
 # The class is named by a string, because importing it would load the plan parser into every cell.
-TOOL_SERVER = "aip.protocols.mcp.tool_server:ToolServer"
 REPORT_EVERY_S = 1.0
 REPORTED_WITHIN_S = 2.0  # The timeout for the final canary report. The supervisor gives a cell 15 s to exit.
 # The time allowed for final answers and hand-overs: the first frame to another node can take more than a second.
@@ -327,6 +327,7 @@ class CellProcess(Process):
                 refuses_ungoverned=bool(self.pool.refuses_ungoverned),
                 has_plan_rules=bool(self.pool.has_plan_rules),
                 repeated_tools=self.pool.tools_to_repeat,
+                release=Path(config["code_root"] if is_sandboxed(entry) else self._code_root).name,
                 before_import=self._enter_environment,
                 reproduction="aip plan check --clean-env plan.yaml"
                 if self._code_root and self.pool.names

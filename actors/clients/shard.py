@@ -195,6 +195,10 @@ class ShardClient(Client):
     ) -> BusinessKeyView:
         """Return who holds a business key, and durably free it if `release` is set. Raises `NotFound` and `UsageError`."""
 
+    @at_most_once
+    async def retire_key(self, project: str, name: str, successor: str, by: str, comment: str) -> None:
+        """Durably retire the name of a business key, or give it a successor. Raises `NotFound` and `UsageError`."""
+
     @idempotent
     async def enter_logged(self, effects: list[tuple[str, str, bool]]) -> None:
         """After a restore, record effects that only the audit log knows, so that they are not repeated.

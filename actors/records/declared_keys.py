@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
 
-from aip.base.ids import plain_type
+from aip.base.ids import TOOLS_ONCE_PER, capability_name, plain_type
 from aip.migrations.plans import stored_plan
 from aip.orchestration.parse.agents import TOOL_SERVER
+from aip.runtime.ports import KeyName
+from aip.runtime.terms import OF_FUNCTIONS
 
 from .run_spec import RunSpec
 
@@ -37,6 +39,30 @@ def keys_of_type(kind: str, manifest: Mapping[str, Any], agent: str = "") -> Dec
         by = ", ".join(declared.get("once_per", ()))
         keys[f"{agent}.{name}"] = {f"{key} by {by}"} if by else set()
     return keys
+
+
+def keys_of_class(kind: str, manifest: Mapping[str, Any], plan: str = "") -> Iterator[KeyName]:
+    """Yield the key of each capability of a class. Its name is empty if the capability has none."""
+    for name, declared in manifest["capabilities"].items():
+        by = tuple(declared.get("once_per", ()))
+        key = declared.get("once_as") or f"{plain_type(kind)}.{name}"
+        yield KeyName(key if by else "", plain_type(kind), "", plan, name, by)
+
+
+def keys_of_plan(spec: RunSpec) -> Iterator[KeyName]:
+    """Yield the keys of a plan's capabilities, as `keys_of_class` does, and those that it declares for tools."""
+    agents = stored_plan(spec.plan_source, spec.plan_file).agents
+    for agent, manifest in spec.manifests().items():
+        kind, entry = plain_type(spec.types[agent]), agents.get(agent)
+        yield from keys_of_class(kind, manifest, spec.plan)
+        if entry is not None and entry.use == TOOL_SERVER:
+            server = entry.config["name"]
+            for tool, by in entry.config.get("once_per", {}).items():
+                yield KeyName(f"{server}.{tool}", kind, server, spec.plan, tool, tuple(by))
+        elif entry is not None:
+            for tool, by in entry.config.get(TOOLS_ONCE_PER, {}).items():
+                name = capability_name(tool)
+                yield KeyName(OF_FUNCTIONS + name, kind, "", spec.plan, name, tuple(by))
 
 
 def _of_plan(spec: RunSpec) -> Declared:

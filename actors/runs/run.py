@@ -39,7 +39,7 @@ from aip.orchestration.machine.run_driver import RunDriver
 from aip.orchestration.machine.run_events import SHARES_KEPT_MAX
 from aip.orchestration.machine.run_lifecycle import BY_KILL_ORDER, RunState
 from aip.orchestration.machine.run_tasks import DONE, FAILED
-from aip.orchestration.parse.agents import REMOTE_AGENT
+from aip.orchestration.parse.agents import REMOTE_AGENT, TOOL_SERVER
 from aip.orchestration.plan import Plan
 from aip.orchestration.stored_runs import VIEW_FILE, stored_run
 from aip.orchestration.views.run_view import short_view
@@ -617,7 +617,11 @@ class ActiveRun:
     @handles(RunClient.planned_tools)
     async def _planned_tools(self) -> PlannedTools:
         marks = {REMOTE_AGENT: OUTSIDE_AGENT}
-        servers = (agent for agent in self.plan.agents.values() if agent.safe or agent.may_repeat)
+        servers = (
+            agent
+            for agent in self.plan.agents.values()
+            if agent.safe or agent.may_repeat or (agent.use == TOOL_SERVER and agent.config.get("once_per"))
+        )
         return {
             marks.get(agent.use, "") + agent.config["name"]: (agent.safe, agent.may_repeat)
             for agent in servers

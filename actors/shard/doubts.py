@@ -25,7 +25,7 @@ from typing import Any
 
 import msgspec
 
-from aip.base.ids import name_in_plan, plain_type, well_known
+from aip.base.ids import name_in_plan, plain_type, project_of, well_known
 from aip.errors import AIPError, NotFound, UsageError
 from aip.governance.audit.entry_fields import unended_effects
 from aip.governance.audit.lookup import about_effects
@@ -39,8 +39,9 @@ from aip.runtime.guard.approval import COMMENT_CHARS_MAX
 from aip.runtime.ports import CellLost, EffectGrant, NotSent
 from aip.runtime.state import business_keys, effect_table
 from aip.runtime.state.checkpoint import MADE, CheckpointTable
-from aip.runtime.state.checkpoint_records import DoubtRecord
+from aip.runtime.state.checkpoint_records import DoubtRecord, NamesRecord
 from aip.runtime.state.doubt import Doubt
+from aip.runtime.state.key_names import name_in
 from aip.runtime.state.shared_keys import business_key
 from aip.runtime.waits import how_to_resolve
 
@@ -148,6 +149,12 @@ class ShardDoubts:
         )
         return id
 
+    def announce_hold(self, doubt: Doubt) -> None:
+        """Log that work has begun to wait for a decision on the name of a business key."""
+        detail = {"doubt": doubt.id, "why": doubt.why} | ({"tenant": doubt.project} if doubt.project else {})
+        self._process.feed.note("once.held", doubt.agent, detail)
+        _log.warning("work is held as %(id)s: %(why)s", {"id": doubt.id, "why": doubt.why})
+
     @handles(ShardClient.doubts)
     async def _doubts(
         self,
@@ -239,15 +246,33 @@ class ShardDoubts:
         if release and keys.get(project, id) != claim:
             self._process.feed.note("once.release_void", name, detail)
             raise UsageError(f"{name} for {value} has changed meanwhile", hint="look at it again")
-        self._keep(*(keys.decide_release(project, claim) if release else ()))
+        if release:  # The last record lets the work that this value has held ask again.
+            self._keep(*keys.decide_release(project, claim), NamesRecord(project))
         await self._durable()
         return view
+
+    @handles(ShardClient.retire_key)
+    async def _retire_key(self, project: str, name: str, successor: str, by: str, comment: str) -> None:
+        only_clients("retire the name of a business key")
+        async with self._resolving:
+            record = self._table.business.names_of(project).decide_retire(name, successor)
+            detail = {"successor": successor, "by": by, "comment": comment[:COMMENT_CHARS_MAX]}
+            await self._process.feed.record(
+                "once.retired", name, detail | ({"tenant": project} if project else {})
+            )
+            self._keep(record)
+            await self._durable()
 
     @handles(ShardClient.enter_logged)
     async def _enter_logged(self, effects: list[tuple[str, str, bool]]) -> None:
         only_clients("enter the effects of a newer audit log")
         for agent, key, is_done in effects:
             self._keep(self._table.decide_logged(agent, key, is_done))
+            names = self._table.business.names_of(project_of(agent))
+            if (used := name_in(agent, key)) and used.name not in {
+                known.name for known in names.of_class(used.kind)
+            }:
+                self._keep(NamesRecord(project_of(agent), "restored", (used,)))
         await self._durable()
 
     @handles(ShardClient.review_effects)

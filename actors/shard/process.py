@@ -34,9 +34,9 @@ from aip.runtime.guard.conversations import is_of, owner_name
 from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.disk_space import typed, with_room
 from aip.runtime.journal.state_journal import StateJournal
-from aip.runtime.ports import Activated, CellLost, LeaveClaim, NoteAct, NotSent
+from aip.runtime.ports import Activated, CellLost, KeyName, LeaveClaim, NoteAct, NotSent
 from aip.runtime.state.checkpoint import ShardState
-from aip.runtime.state.checkpoint_records import FORM, Record, encode_record
+from aip.runtime.state.checkpoint_records import FORM, DoubtRecord, Record, encode_record
 from aip.runtime.state.twins import decide_heir, decide_respelling, may_have_twins
 from aip.runtime.state.version_routing import ALL, Upgrade
 from aip.storage import stores
@@ -119,9 +119,27 @@ class CheckpointShard(Process):
         )
         self._calls = AbandonedCalls(self, self._steps, self._members)
         self.methods |= handlers_of(self._steps, self._trials, self._doubts, self._twins, self._calls)
+        self._has_names = asyncio.Event()
+        if self._table.business.lacks_names:
+            from aip.migrations.key_names import declared_keys
+
+            self.task(self._find_names(await asyncio.to_thread(declared_keys, self.site.home)))
+        else:
+            self._has_names.set()
         self.task(self._calls.keep_reviewing())
         self.task(self._doubts.keep_reviewing())
         self.task(self._trials.keep())
+
+    async def _find_names(self, declared: list[tuple[str, KeyName]]) -> None:
+        from aip.migrations.key_names import survey
+
+        records = await asyncio.to_thread(survey, self.site.home, declared)
+
+        async def keep() -> None:
+            self._keep(*records)
+
+        await with_room(keep)
+        self._has_names.set()
 
     def counts(self) -> tuple[int, int, int, int]:
         return len(self._table), 0, 0, 0
@@ -143,6 +161,7 @@ class CheckpointShard(Process):
     @handles(ShardClient.activate)
     async def _activate(self, activations: list[Activation], /) -> list[Activated]:
         answers: list[Activated] = []
+        await self._has_names.wait()
         for agent, cell, epoch, force in activations:
             _only(agent, cell)
             if former := former_agent(self._table, agent):
@@ -212,7 +231,9 @@ class CheckpointShard(Process):
                 self._keep(found)
                 return HolderAnswer(grant=grant), request.syncs and grant.status == "done"
             case ChangeClaim(change=change):
-                claim, changed = table.decide_claim(agent, incarnation, change)
+                claim, changed = table.decide_claim(agent, incarnation, change, self.clock())
+                if isinstance(changed, DoubtRecord):
+                    self._doubts.announce_hold(changed.doubt)
                 records, answer = [changed], HolderAnswer(claim=claim)
                 syncs = claim.status == "done" or (isinstance(change, NoteAct) and change.syncs)
                 if isinstance(change, LeaveClaim):

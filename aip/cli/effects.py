@@ -73,7 +73,7 @@ PROJECT = click.option(
     """,
 )
 def effects() -> None:
-    """Inspect what agents can do outside the platform: list, describe, check, reload, in-doubt, resolve, holder, release."""
+    """Inspect what agents can do outside the platform: their connectors, effects in doubt, and business keys."""
 
 
 @effects.command(
@@ -276,6 +276,32 @@ def release(session: Session, name: str, values: tuple[str, ...], project: str, 
         view = platform.release_business_key(name, *values, project=project, comment=comment)
     line = f"{name} for {' '.join(values)} was {view['state']}, and is free; the next request acts"
     show_value(session, view, lambda: session.say(text.line(line)))
+
+
+@effects.command(
+    "retire",
+    examples="""
+    aip effects retire clerk.pay --successor clerk.transfer
+    aip effects retire clerk.remind --comment "reminders have ended"
+    """,
+)
+@click.argument("name")
+@click.option(
+    "--successor", default="", metavar="NAME", help="The key's new name, which takes over its values."
+)
+@PROJECT
+@click.option("--comment", default="", metavar="TEXT", help="The reason, for the audit log.")
+def retire(session: Session, name: str, successor: str, project: str, comment: str) -> None:
+    """Say what has become of the business key NAME, so that the work which it holds goes on. This cannot be undone.
+
+    With --successor, the key was renamed, and nothing that it has done happens again. Without, the held work is another act,
+    and ACTS for the values that NAME has taken.
+    """
+    with session.local_platform() as platform:
+        platform.retire_business_key(name, successor=successor, project=project, comment=comment)
+    line = f"{successor} has the values of {name}" if successor else f"{name} is retired"
+    result = {"name": name, "successor": successor}
+    show_value(session, result, lambda: session.say(text.line(f"{line}; held work goes on")))
 
 
 # Connectors -----------------------------------------------------------------------------------------------------------

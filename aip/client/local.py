@@ -676,6 +676,28 @@ class Platform(LocalConnection, PlatformAPI):
         """
         return self._business_key(name, values, project, True, comment)
 
+    def retire_business_key(
+        self, name: str, *, successor: str = "", project: str = "", comment: str = ""
+    ) -> None:
+        """Say what has become of a business key that the code no longer has, so that held work goes on. This is audited.
+
+        Args:
+            name: The key's earlier name, as in `account.collect`.
+            successor: Its new name, which then finds its values. Without one, these values no longer hold any work.
+            comment: The reason, for the audit log.
+
+        Raises:
+            NotFound: No key has that name.
+            UsageError: The name has a successor already.
+        """
+        from ..runtime.terms import check_once_name
+
+        self._await_takeover(of_draining=True)
+        tenant = "" if project == "default" else project
+        self.get(
+            self.shard.retire_key(tenant, name, successor and check_once_name(successor), whoami(), comment)
+        )
+
     def _business_key(
         self, name: str, values: Sequence[Any], project: str, release: bool, comment: str
     ) -> BusinessKeyView:

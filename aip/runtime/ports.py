@@ -39,6 +39,17 @@ class Transport(Protocol):
         """Hand `frame` to `cell`, return its ack. Raises `NotSent` or `CellLost`."""
 
 
+class KeyName(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
+    """The name of a business key, and the code that has used it (`state/key_names.py`)."""
+
+    name: str
+    kind: str  # The agent's class, as in its address.
+    server: str = ""  # The name of the tool server, if the agent is one.
+    plan: str = ""
+    capability: str = ""
+    by: tuple[str, ...] = ()  # The arguments in `once_per`. A key from `ctx.once` has none.
+
+
 class Activated(msgspec.Struct, frozen=True, array_like=True):
     """A checkpoint shard's answer to `activate`: a new incarnation with its last state, or the cell that holds the agent.
 
@@ -62,6 +73,7 @@ class Activated(msgspec.Struct, frozen=True, array_like=True):
     renamed_from: tuple[
         str, ...
     ] = ()  # One address of the agent for each name that its class has had before.
+    keys: tuple[KeyName, ...] = ()  # The business keys that its class has used.
 
 
 class EffectRequest(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
@@ -172,6 +184,7 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     # The rest is never stored, and says how a request has found the claim.
     is_rival: bool = False  # The claim is that of a rival spelling (`durable/key_spellings.py`).
     is_of_other: bool = False  # The request is an outsider's, and the claim is not known to be that person's.
+    held: tuple[str, str] | None = None  # The id and the cause of a hold (`state/key_names.py`).
 
 
 class Details(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
@@ -181,6 +194,17 @@ class Details(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     agent: str = ""
     idempotency_key: str = ""
     record: bytes | None = None
+
+
+class KeyUse(msgspec.Struct, frozen=True, array_like=True, tag=True):
+    """Says which code asks under which name. By itself, it asks whether a capability may run without a key."""
+
+    release: str
+    asked: KeyName
+    beside: tuple[KeyName, ...] = ()  # The further keys that the attempt has asked for, or has replayed.
+    declared: tuple[
+        tuple[str, tuple[str, ...]], ...
+    ] = ()  # The `name` and `by` of each key that the code declares.
 
 
 class TakeClaim(msgspec.Struct, frozen=True, array_like=True, tag=True):
@@ -198,6 +222,7 @@ class TakeClaim(msgspec.Struct, frozen=True, array_like=True, tag=True):
     spellings: tuple[str, ...] = ()  # Further texts of the same value (`durable/key_spellings.py`).
     rivals: tuple[str, ...] = ()
     is_outsider: bool = False  # As in `EffectRequest`.
+    use: KeyUse | None = None
 
 
 class NoteAct(msgspec.Struct, frozen=True, array_like=True, tag=True):
@@ -221,7 +246,7 @@ class LeaveClaim(msgspec.Struct, frozen=True, array_like=True, tag=True):
     spellings: tuple[str, ...] = ()
 
 
-ClaimChange = TakeClaim | NoteAct | LeaveClaim
+ClaimChange = TakeClaim | NoteAct | LeaveClaim | KeyUse
 
 
 class Checkpoints(Protocol):

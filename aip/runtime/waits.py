@@ -42,6 +42,7 @@ from ..errors import (
 
 WAITS = (ApprovalNeeded, InputNeeded, EffectInDoubt, BudgetExceeded, Sleeping)
 DOUBT = "e-"  # The id prefix of an effect in doubt.
+HELD_KEY = DOUBT + "key"  # The id prefix of a doubt about the name of a business key (`state/key_names.py`).
 OPERATORS = ("role:operator",)
 RESTORED = "restored"  # The wait id of work that is on hold after a restore.
 # The error code of work that needs a code change. After the change, a manual retry continues the work.
@@ -260,6 +261,8 @@ def _number(text: str) -> float:
 
 
 def how_to_resolve(doubt: str) -> str:
+    if doubt.startswith(HELD_KEY):
+        return "aip effects retire NAME [--successor NAME]"
     return f"aip effects resolve {doubt} --happened [--result JSON] | --not-happened"
 
 

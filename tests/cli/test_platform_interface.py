@@ -96,7 +96,7 @@ ONLY_LOCAL = {
     "code on this machine": "deploy upgrade trial submit_spec publish_plan unpublish_plan published_plans",
     "schedules": "create_schedule schedule pause_schedule resume_schedule remove_schedule run_schedule",
     "monitoring": "metrics prometheus_text processes exporters breakers",
-    "the owner's": "erase transfer rebuild_reputations business_key release_business_key",
+    "the owner's": "erase transfer rebuild_reputations business_key release_business_key retire_business_key",
     "parts of the gateway's routes": "views waiting_messages decide_message",
 }
 # They are about access keys, or need one.

@@ -41,7 +41,7 @@ EVENTS = {
     "messages": "dismissed retried",
     "node": "asked attested cannot_visit joined leaving left lost not_asked refused visits_again",
     "notify": "failed given_up not_read told",
-    "once": "acted release_void released shown unacted",
+    "once": "acted held release_void released retired shown unacted",
     "person": "erased",
     "platform": "cut_off",
     "policy": "activated fault not_taken rejected rolled_back",

@@ -107,9 +107,11 @@ class TurnKeys:
         "has_begun_tools",
         "has_effect",
         "has_ended_waits",
+        "is_unpatched",
         "key",
         "misuse",
         "model_calls",
+        "once_names",
         "once_parts",
         "refusal",
         "report_log",
@@ -148,6 +150,10 @@ class TurnKeys:
         self.report_log: Any = None  # The `Acts` that keep the reports if the capability is AIP's own.
         # The parts of each key from `ctx.once` or across runs, whose text may be only their digest.
         self.once_parts: dict[str, Sequence[object]] = {}
+        self.once_names: dict[
+            str, None
+        ] = {}  # The names of those from `ctx.once` that durable work has reached.
+        self.is_unpatched = False  # Whether the work has taken the old branch of a `ctx.patched`.
         self.steps_run = 0  # How many steps this attempt has performed rather than replayed.
         # The calls of a framework's tools that the code has cancelled in this attempt, by name and arguments.
         self.cancelled_tools: dict[tuple[str, bytes], bool] = {}

@@ -49,6 +49,7 @@ from ...base.principals import is_same
 from ...errors import ErrorRecord, InputNeeded, UsageError, from_record
 from ..failure_selection import failure_id
 from ..waits import (
+    HELD_KEY,
     AnyWait,
     ExternalEventWait,
     LoginWait,
@@ -324,7 +325,9 @@ def of_doubt(doubt: Any, work: Mapping[str, Any], is_mine: bool) -> DoubtRow:
         arguments = json.loads(doubt.says)
     known = {
         **work,
-        "question": f"Did {doubt.effect} happen? Its outcome is not known: {doubt.why}",
+        "question": f"Work is held: {doubt.why}."
+        if doubt.id.startswith(HELD_KEY)
+        else f"Did {doubt.effect} happen? Its outcome is not known: {doubt.why}",
         "agent": name_in_plan(doubt.agent)
         or as_written(f"{plain_type(doubt.agent)}/{doubt.agent.partition('/')[2]}"),
         "capability": doubt.effect,

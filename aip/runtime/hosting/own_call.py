@@ -27,6 +27,7 @@ from ..terms import OF_FUNCTIONS, Approval, Function, Terms, result_in
 from ..transcripts import typed_values
 from ..transcripts.transcript import AGAIN
 from ..turns.handling import perform
+from ..turns.key_use import check_keyless
 from ..turns.once_per import once_per
 from ..turns.own_effect import of_call
 from ..turns.repeated_tools import as_text, audited, check_first_attempt, once_per_of
@@ -146,6 +147,7 @@ class OwnTurn(CellTurn):
         terms = Terms(approval=self._needs, schema=self._function.schema, doc=self._function.doc)
         name, function = self.envelope.capability, self._function
         if not (fields := once_per_of(self, name)):
+            await check_keyless(self)
             return await Review(self, None, terms, function).run(self._count_and_act)
         if function.only_admits or function.only_delegates or self._caller.recording is None:
             keys = self._caller.keys

@@ -90,6 +90,7 @@ class Starts:
             raise from_record(granted.refusal)
         activation.incarnation, activation.logging = granted.incarnation, granted.logging
         activation.twin, activation.renamed_from = granted.twin, granted.renamed_from
+        activation.keys = granted.keys
         cell.locator.addresses.check_key_fits(address, granted.state is not None)
         activation.instance = instance = activation.kind.make()
         activation.reentrant = type(instance).reentrant

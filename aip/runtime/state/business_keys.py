@@ -22,6 +22,8 @@ count its acts, and those of the agents that it calls. So does an effect for the
 A holder whose approval is denied never runs again, so a waiting request has to guess whether the holder's work has ended. No
 payment depends on that guess: a claim passes on only while nothing has happened under it, and each act first checks its holder.
 
+`key_names.py` keeps a renamed key from acting again for the values of its earlier name.
+
 Claims lie in the archive's map (`effect_archive.py`), so a look-up reads one page. A claim holds no personal data. The holder's
 person, its agent and the result are its *details*, which expire and are erased as other results are:
 
@@ -47,12 +49,13 @@ from ...base.principals import folded, is_same
 from ...errors import AlreadyDone, Sleeping
 from .. import marks
 from ..guard.conversations import HASH_CHARS, conversation_of
-from ..ports import ANY_REQUEST, Claim, ClaimChange, Details, LeaveClaim, NoteAct, TakeClaim
+from ..ports import ANY_REQUEST, Claim, ClaimChange, Details, KeyName, KeyUse, LeaveClaim, NoteAct, TakeClaim
 from ..transcripts.transcript import Superseded
 from . import effect_table
-from .checkpoint_records import ClaimRecord, EffectRecord
+from .checkpoint_records import ClaimRecord, EffectRecord, NamesRecord
 from .effect_archive import GENERATION_DAYS, KEPT_DAYS, EffectArchive
 from .effect_table import Outcome, Step
+from .key_names import KeyNames, Names, why_held
 from .shared_keys import business_parts
 
 if TYPE_CHECKING:
@@ -226,15 +229,27 @@ def digest(*parts: str, size: int = _ID_BYTES) -> bytes:
 class BusinessKeys:
     """The claims of one shard. `namesakes` maps `PROJECT/TYPE` of each class with keys to all its names, oldest first."""
 
-    def __init__(self, archive: EffectArchive, namesakes: dict[str, list[str]]) -> None:
-        self._archive, self._map, self.namesakes = archive, archive.map, namesakes
+    def __init__(
+        self, archive: EffectArchive, namesakes: dict[str, list[str]], names: dict[str, Names]
+    ) -> None:
+        self._archive, self._map, self.namesakes, self.names = archive, archive.map, namesakes, names
+
+    def names_of(self, project: str) -> KeyNames:
+        return KeyNames(project, self.names.get(project) or Names(), self.namesakes)
+
+    @property
+    def lacks_names(self) -> bool:
+        """Whether an earlier format has stored the claims, and `migrations/key_names.py` has yet to find their names."""
+        return not self.names and self._archive.contents().has_claims
 
     def id_of(self, project: str, name: str, value: str) -> str:
-        """Return the id of a key, which is that under another name of its class if it has been claimed there."""
-        ids, own = self._ids(project, name, value)
-        return next(
-            (id for id in ids if len(ids) > 1 and self._map.get(_CLAIMS + _key(project, id))), ids[own]
-        )
+        """Return the id of a key, which is that under another of its names if it has been claimed there."""
+        ids = [digest(project, alias, value).hex() for alias in self.names_of(project).aliases(name)]
+        claims = [
+            self.get(project, id) for id in ids if len(ids) > 1 and self._map.get(_CLAIMS + _key(project, id))
+        ]
+        claims.sort(key=lambda claim: (not (claim.status or claim.acts), not claim.work))
+        return claims[0].id if claims else digest(project, name, value).hex()
 
     def _spelling(self, project: str, name: str, values: Sequence[str]) -> str:
         """Return the first of a key's texts under which work has acted, or else one that was claimed, or else the first."""
@@ -251,9 +266,8 @@ class BusinessKeys:
 
     def _ids(self, project: str, name: str, value: str) -> tuple[list[str], int]:
         """Return a key's ids under all names of its class, and the place of `name` among them."""
-        kind, dot, rest = name.partition(".")
-        kinds = self.namesakes.get(f"{project}/{kind}", [kind])
-        return [digest(project, other + dot + rest, value).hex() for other in kinds], kinds.index(kind)
+        names = self.names_of(project).in_namesakes(name)
+        return [digest(project, other, value).hex() for other in names], names.index(name)
 
     def _found(self, project: str, take: TakeClaim) -> tuple[Claim, TakeClaim]:
         """Return the claim that a request finds, and the request as it is stored.
@@ -269,6 +283,7 @@ class BusinessKeys:
                 return replace(rival, is_rival=True), take
         if (
             claim.status == "done"
+            and claim.id in ids
             and (place := ids.index(claim.id)) != own
             and (place > own or claim.is_of_former)
         ):
@@ -306,9 +321,15 @@ class BusinessKeys:
 
     # Decide ---------------------------------------------------------------------------------------------------------
 
-    def decide(self, agent: str, change: ClaimChange) -> tuple[Claim, ClaimRecord | None]:
-        """Return the claim after a change that `agent` asks for, and the record to journal. Each may arrive twice."""
-        project, details = project_of(agent), None
+    def decide(self, agent: str, change: ClaimChange) -> tuple[Claim, ClaimRecord | NamesRecord | None]:
+        """Return the claim after a change that `agent` asks for, and the record to journal. Each may arrive twice.
+
+        The claim of a request that is held has only the cause.
+        """
+        project, details, names = project_of(agent), None, None
+        if isinstance(change, KeyUse):
+            earlier = next(self.names_of(project).earlier_forms(change), None)
+            return Claim(held=earlier and ("", why_held(change.asked, earlier))), None
         if isinstance(change, NoteAct):
             claim = _noted(before := self.held(agent, change.key), change)
         elif isinstance(change, LeaveClaim):
@@ -321,7 +342,28 @@ class BusinessKeys:
             before = replace(before, is_of_other=_is_of_other(before, holder, take))
             # An open act stays its first person's, also while an operator's request waits for its outcome.
             claim, details = _taken(before, take), None if holder and before.status else take.details
-        return claim, None if claim == before else ClaimRecord(project, claim, details)
+            if take.use is not None:
+                if (earlier := self._earlier_form(project, take, take.use)) is None:
+                    names = self.names_of(project).decide_use(take.use)
+                elif claim.attempt == take.claim.attempt and not (claim.status or claim.acts):
+                    return Claim(held=("", why_held(take.use.asked, earlier))), None
+        return claim, names if claim == before else ClaimRecord(project, claim, details, names)
+
+    def _earlier_form(self, project: str, take: TakeClaim, use: KeyUse) -> KeyName | None:
+        """Return an earlier key under which the request's act may have happened, or may be about to."""
+        names = self.names_of(project)
+        for other in names.earlier_forms(use):
+            if other.name in names.aliases(take.name):
+                return other
+            claim = self._claim(project, other.name, take.value, *take.spellings, *take.rivals)
+            # One message or task has asked for both keys, in the calls of two capabilities. Without its plan, a
+            # name may stem from the audit log, which does not show its capability.
+            is_one_work = claim.root == take.claim.root and not claim.root.startswith(CALL_ROOT)
+            if is_one_work and other.plan and not other.by and other.capability != use.asked.capability:
+                continue
+            if claim.work or claim.status or claim.acts:
+                return other
+        return None
 
     def decide_release(self, project: str, claim: Claim) -> list[ClaimRecord]:
         """Return the records that free a key. The work that has done it keeps its result, since it may start again."""
@@ -334,6 +376,9 @@ class BusinessKeys:
         return [*kept, ClaimRecord(project, Claim(id=claim.id, releases=claim.releases + 1))]
 
     # Apply ----------------------------------------------------------------------------------------------------------
+
+    def apply_names(self, record: NamesRecord) -> None:
+        KeyNames(record.project, self.names.setdefault(record.project, Names()), self.namesakes).apply(record)
 
     def apply(self, record: ClaimRecord) -> None:
         project, claim, month = record.project, record.claim, self._archive.day // GENERATION_DAYS

@@ -41,8 +41,8 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from ...base.ids import is_standing, lineage, plain_type
-from ...errors import Corrupt, Fenced
+from ...base.ids import is_standing, lineage, plain_type, project_of
+from ...errors import Corrupt, Fenced, UsageError
 from ..journal.records import Record as JournalRecord
 from ..ports import (
     ANY_REQUEST,
@@ -57,9 +57,10 @@ from ..ports import (
     Logged,
 )
 from ..transcripts.transcript import StepsDiverged, Superseded
+from ..waits import HELD_KEY
 from . import act_log, effect_table
 from .agent_store import AgentStore, StoredAgent
-from .business_keys import BusinessKeys
+from .business_keys import BusinessKeys, digest
 from .checkpoint_records import (
     ActivationRecord,
     ClaimRecord,
@@ -69,6 +70,7 @@ from .checkpoint_records import (
     EffectRecord,
     ForgetRecord,
     HeirRecord,
+    NamesRecord,
     Record,
     ReleaseRecord,
     StateRecord,
@@ -79,6 +81,7 @@ from .checkpoint_records import (
 )
 from .doubt import CLOSED_MAX, DOUBTS_MAX, Doubt, not_in_doubt
 from .effect_archive import Contents, EffectArchive
+from .key_names import Names
 from .passivated_agents import HELD, Directory
 from .shared_keys import BUSINESS, IN_PROJECT, SHARED, own_key, shared_address
 from .upgrades import Upgrades
@@ -139,6 +142,7 @@ class _Snapshot(msgspec.Struct, array_like=True):
     archive: Contents | None = None
     closed_doubts: list[Doubt] = []
     namesakes: dict[str, list[str]] = {}
+    names: dict[str, Names] = {}
 
 
 class CheckpointTable:
@@ -148,7 +152,7 @@ class CheckpointTable:
         snapshot = snapshot or _Snapshot({}, {})
         self.store = AgentStore(pages, snapshot.agents, snapshot.sleepers)
         self.archive = EffectArchive(pages, snapshot.archive)
-        self.business = BusinessKeys(self.archive, snapshot.namesakes)
+        self.business = BusinessKeys(self.archive, snapshot.namesakes, snapshot.names)
         self.succession = Succession(snapshot.successors, snapshot.upgrades)
         self.upgrades = Upgrades(self.succession, self.store, self.archive)
         self._forgotten = snapshot.forgotten
@@ -189,8 +193,19 @@ class CheckpointTable:
         logging, twin = (stored.logging, stored.twin) if stored else ((), "")
         by_name = {plain_type(version): version for version in reversed(self.upgrades.versions(agent))}
         former = tuple(version for version in by_name.values() if version != agent)
+        keys = (
+            self.business.names_of(project_of(agent)).of_class(plain_type(agent))
+            if self.business.names
+            else ()
+        )
         answer = Activated(
-            incarnation, state, written_by=written_by, logging=logging, twin=twin, renamed_from=former
+            incarnation,
+            state,
+            written_by=written_by,
+            logging=logging,
+            twin=twin,
+            renamed_from=former,
+            keys=keys,
         )
         return answer, ActivationRecord(agent, incarnation, cell, epoch, stored is None or bool(stored.heir))
 
@@ -298,12 +313,21 @@ class CheckpointTable:
         return None if stored is None else stored.effects.get(key) or self.archive.find(agent, key)
 
     def decide_claim(
-        self, agent: str, incarnation: int, change: ClaimChange
-    ) -> tuple[Claim, ClaimRecord | None]:
+        self, agent: str, incarnation: int, change: ClaimChange, now: float = 0.0
+    ) -> tuple[Claim, ClaimRecord | NamesRecord | DoubtRecord | None]:
         """Implement `Checkpoints.claim`. A fenced incarnation may leave a claim too, since its attempt has ended."""
         if not isinstance(change, LeaveClaim):
             self.check(agent, incarnation)
-        return self.business.decide(agent, change)
+        claim, record = self.business.decide(agent, change)
+        if claim.held is None:
+            return claim, record
+        why, project = claim.held[1], project_of(agent)
+        key = digest(project, why).hex()  # All work that waits for one decision shares a doubt.
+        for id in self._doubted.get(key, ()):
+            return Claim(held=(id, why)), None
+        id = HELD_KEY + digest(key, str(now), size=8).hex()
+        doubt = Doubt(id, f"{plain_type(agent)}/any", key, "a business key", now, why, project=project)
+        return Claim(held=(id, why)), DoubtRecord(doubt)
 
     def acts(self, agent: str, incarnation: int, key: str, attempt: str = "") -> list[Act]:
         self.check(agent, incarnation)
@@ -464,6 +488,10 @@ class CheckpointTable:
         """Return the record of a person's verdict on an effect in doubt. Raises `NotFound`, `UsageError` and `InvalidPayload`."""
         if (doubt := self.doubts.get(id)) is None:
             raise not_in_doubt(id)
+        if id.startswith(HELD_KEY):
+            raise UsageError(
+                f"{id} holds the work under a changed business key, and has no outcome", hint=doubt.why
+            )
         status, stored = self.effect(doubt.agent, doubt.key)
         verdict = effect_table.resolved(doubt, stored if status in _OPEN else None, happened, result)
         return self.decide_end(doubt.agent, doubt.key, verdict, True) or DoubtRecord(doubt, False)
@@ -506,6 +534,10 @@ class CheckpointTable:
                 self.business.expire()
             case ClaimRecord():
                 self.business.apply(record)
+                if record.names is not None:
+                    self._apply_names(record.names)
+            case NamesRecord():
+                self._apply_names(record)
             case DoubtRecord():
                 (self._list if record.is_open else self._unlist)(record.doubt)
             case ForgetRecord():
@@ -519,6 +551,12 @@ class CheckpointTable:
                 self.upgrades.apply(record)
                 if isinstance(record, SuccessionRecord):
                     self.business.rename(record.successor, record.older)
+
+    def _apply_names(self, record: NamesRecord) -> None:
+        self.business.apply_names(record)
+        for doubt in list(self.doubts.values()):
+            if doubt.id.startswith(HELD_KEY) and doubt.project == record.project:
+                self._unlist(doubt)
 
     def _apply_effect(self, record: EffectRecord) -> None:
         if self.doubts and (doubt := self.doubt_of(record.agent, record.key)):
@@ -616,6 +654,7 @@ class CheckpointTable:
                 self.archive.contents(),
                 list(self.closed_doubts.values()),
                 self.business.namesakes,
+                self.business.names,
             )
         )
 

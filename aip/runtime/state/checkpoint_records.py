@@ -7,7 +7,7 @@ from collections.abc import Callable
 import msgspec
 
 from ..journal.records import Form, Lift
-from ..ports import Claim, Details
+from ..ports import Claim, Details, KeyName
 from .doubt import Doubt
 from .version_routing import ALL, Watch
 
@@ -136,6 +136,17 @@ class ClaimRecord(msgspec.Struct, frozen=True, array_like=True, tag="claim"):
     project: str
     claim: Claim
     details: Details | None = None
+    names: NamesRecord | None = None  # The names that its request has brought.
+
+
+class NamesRecord(msgspec.Struct, frozen=True, array_like=True, tag="names"):
+    """Records the names of keys that a release has `used`, or a name that a person has `retired` (`key_names.py`)."""
+
+    project: str
+    release: str = ""
+    used: tuple[KeyName, ...] = ()
+    retired: str = ""
+    successor: str = ""
 
 
 Record = (
@@ -155,6 +166,7 @@ Record = (
     | TakeOverRecord
     | HeirRecord
     | ClaimRecord
+    | NamesRecord
 )
 
 _encoder = msgspec.msgpack.Encoder()
@@ -176,4 +188,5 @@ def _with_successors(state: bytes) -> bytes:
 # the `UpdateRecord`. Version 12 stores each effect with its request (`effect_record.py`), and version 13 adds business keys.
 # Version 14 adds marks in results (`marks.py`), the unset fields of a `State`, and agents that have one key only.
 # Version 15 adds the marks of repeats (`repeat_table.py`), and the callers and marked digests of effects.
-FORM = Form((Lift(state=_with_successors), *(Lift(),) * 13))
+# Version 16 adds the names of business keys.
+FORM = Form((Lift(state=_with_successors), *(Lift(),) * 14))

@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from ...storage.settings import Limits
 from ..delivery.mailbox import Mailbox
+from ..ports import KeyName
 
 if TYPE_CHECKING:
     from ...agent import Agent
@@ -82,6 +83,7 @@ class Activation:
     renamed_from: tuple[
         str, ...
     ] = ()  # Its addresses under earlier names of its class, whose work it continues too.
+    keys: tuple[KeyName, ...] = ()  # The business keys that its class had used when it started.
 
     @property
     def is_at_work(self) -> bool:

@@ -37,6 +37,7 @@ class AgentType:
     # Called before the agent's class is imported. It applies the plan's environment, or loads the class into `cls` itself.
     before_import: Callable[[], None] | None = None
     reproduction: str = ""  # A shell command that reproduces this import, for error hints.
+    release: str = ""  # Identifies the code that runs, if several classes share it (`state/key_names.py`).
 
     def make(self) -> Agent:
         """Create a configured instance. Raises `UserError` if the code or its configuration is invalid."""

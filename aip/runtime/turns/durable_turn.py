@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from ...base.ids import ACROSS_RUNS, is_standing, served_parts, type_of
+from ...base.ids import ACROSS_RUNS, ONCE, is_standing, served_parts, type_of
 from ...errors import AIPError, ApprovalNeeded, Cancelled, EffectInDoubt, Killed, Sleeping
 from .. import codec
 from ..agent_error import agent_error
@@ -43,6 +43,7 @@ from .actions import SENT, Actions
 from .acts import ids_as_twin
 from .clean_up import cancel_recorded_calls
 from .client_call import before_act, before_call
+from .key_use import name_of_effect
 from .recorded_costs import RecordedHold, durable_acts_of
 from .repeated_tools import audited, hold, once_per_of, result_on_record
 from .repeats import (
@@ -536,7 +537,9 @@ class DurableTurn:
         async def decide(*_: Any) -> bool:
             return self._recorder.is_patched(asked)
 
-        return bool(await self._step(asked, decide))
+        is_patched = bool(await self._step(asked, decide))
+        self.turn.whole.keys.is_unpatched |= not is_patched
+        return is_patched
 
     async def timer(self, origin: Origin, name: str, delay_s: float) -> None:
         """Wait for an asyncio timer through the recorder."""
@@ -616,6 +619,8 @@ class DurableTurn:
         turn, origin = self.turn, self._code.origin(key, action)
         payload = origin.arguments if callable(action) else codec.encode(request, turn.cell.limits)
         key = key or turn.idempotency_key
+        if key.startswith(ONCE):
+            turn.whole.keys.once_names[name_of_effect(turn, name, key)] = None
         return StepRequest(
             "effect", turn.keys.scope(), f"effect {name}", payload, "", name, key, False, origin
         )

@@ -38,6 +38,7 @@ from . import once
 from .actions import Actions
 from .acts import acts_of, ids_as_twin
 from .claimed_acts import note_act
+from .key_use import check_keyless
 from .once_per import once_per
 from .own_effect import of_call, of_capability
 from .planned_tools import FOLLOWERS, follow_plan
@@ -129,6 +130,8 @@ async def _answer(turn: CellTurn) -> bytes:
         return await once_per(
             turn, spec, terms, lambda: _begin(turn, instance, spec, terms, envelope.payload)
         )
+    if activation.keys:
+        await check_keyless(turn)
     # Refuse a duplicate of an earlier effect here, before a person is asked to approve it.
     if terms.effect and (AGAIN in envelope.idempotency_key or (envelope.chain and DIVERGED in turn.labels)):
         turn.check_may_act(envelope.capability, envelope.idempotency_key)

@@ -47,6 +47,7 @@ from .acts import ids_as_twin, work_of
 from .claimed_acts import change, is_within
 from .client_call import LABEL
 from .effect_ledger import marks_of
+from .key_use import name_of_effect, raise_if_held, use_of
 from .turn import CellTurn
 
 if TYPE_CHECKING:
@@ -73,6 +74,7 @@ class Request:
     marks: Summary = ()
     spellings: tuple[str, ...] = ()  # Further texts of the value (`durable/key_spellings.py`).
     rivals: tuple[str, ...] = ()
+    by: tuple[str, ...] = ()  # The arguments in `once_per`.
 
     @property
     def key(self) -> str:
@@ -117,16 +119,17 @@ def of_call(turn: CellTurn, spec: Capability | None, terms: Terms) -> Request:
         marks=marks_of(turn, given, without=terms.once_per),
         spellings=tuple(others),
         rivals=rivals(parts),
+        by=tuple(terms.once_per),
     )
 
 
 def of_effect(turn: CellTurn, effect: str, key: str, arguments: bytes) -> Request:
     """Describe a `ctx.effect` whose `key` comes from `ctx.once`."""
-    name, _, value = key.removeprefix(ONCE).partition("/")
+    value = key.partition("/")[2]
     digest = id_of(_agent_key(turn), arguments)[:16]
     works = tuple(id_of(work, digest) for work in (work_of(turn.whole), *ids_as_twin(turn.whole, turn.sent)))
     return Request(
-        name or f"{plain_type(turn.agent)}.{effect}",
+        name_of_effect(turn, effect, key),
         value,
         (digest,),
         works,
@@ -270,11 +273,11 @@ async def _take(turn: CellTurn, request: Request, asked: Claim, cancels: bool) -
     take = TakeClaim(
         request.name, request.value, asked, request.works, details,
         is_step=request.is_step, spellings=request.spellings, rivals=request.rivals,
-        is_outsider=is_outsider(turn.envelope.credential),
+        is_outsider=is_outsider(turn.envelope.credential), use=await use_of(turn, request.name, request.by),
     )  # fmt: skip
     patience_s = turn.remaining_s() / 2
     for tries in itertools.count(1):
-        claim = await change(turn, take)
+        raise_if_held(claim := await change(turn, take))
         # After a release, an outside system must not take the next act for a repeat of the last.
         key = business_key(
             request.key + f"#{claim.releases + 1}" * bool(claim.releases), claim.id, claim.work

@@ -11,9 +11,8 @@ from collections.abc import Sequence
 from ...base.formats.spelling import identity
 from .turn import CellTurn
 
-FOLLOWERS = frozenset(
-    {"aip.protocols.mcp.tool_server:ToolServer", "aip.protocols.a2a.remote_agent:RemoteAgent"}
-)
+TOOL_SERVER = "aip.protocols.mcp.tool_server:ToolServer"
+FOLLOWERS = frozenset({TOOL_SERVER, "aip.protocols.a2a.remote_agent:RemoteAgent"})
 # This precedes an outside agent's name in `planned_tools`, since a tool server may share that.
 OUTSIDE_AGENT = "a2a:"
 
