@@ -7,13 +7,13 @@ import itertools
 import os
 from collections.abc import AsyncIterator, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
 
 from msgspec.structs import replace
 
-from aip.base.ids import PROJECT, plain_type, sender_of, type_of
+from aip.base.ids import PROJECT, name_in_plan, plain_type, sender_of, type_of
 from aip.base.system.listing import folders_in
 from aip.errors import (
     AIPError,
@@ -31,6 +31,8 @@ from aip.governance.kill.check import refusal
 from aip.governance.kill.orders import MAY_STOP_ANYTHING, PLAN
 from aip.governance.projects import DEFAULT
 from aip.messaging import Message, Messages, NewMessage
+from aip.messaging.delivery import PartlyRead
+from aip.messaging.fit import NOT_TAKEN, unfit
 from aip.messaging.message_limits import KEPT_S
 from aip.messaging.messages import folder
 from aip.messaging.retries import person_waits
@@ -48,6 +50,7 @@ from ..clients.client_cell import ClientCell, OnDemandCell
 from ..ipc.paths import CONTROL
 from ..ipc.platform_keys import prover_of
 from ..ipc.request import handles
+from ..records.run_spec import read_spec
 from .guard import ATTEMPT_S, BrokerGuard, TypeCache
 from .partitions import Partitions
 from .project import Deliver, ProjectMessages, has_ended
@@ -80,13 +83,42 @@ class MessageStore:
         names = [path.name for path in folders_in(root, PROJECT) if folder(home, path.name, own).is_dir()]
         self.projects = {name: self._open(name) for name in names}
 
+    async def _attempt(self, message: Message, answers: bytes) -> bytes | PartlyRead:
+        try:
+            return await self._deliver(message, answers)
+        except AIPError as error:
+            if error.code not in NOT_TAKEN or person_waits(message):
+                raise
+            raise await self._after_release(message, error) from None
+
+    async def _after_release(self, message: Message, error: AIPError) -> AIPError:
+        """Return `error`, unless a release of the message's service has caused it."""
+        addresses, (public, _, pool) = (
+            self.guard.placement.addresses,
+            type_of(message.recipient).partition("@"),
+        )
+        by_pool = (service for service in addresses.services if service.pool == pool)
+        if (service := addresses.service_of(message.recipient) or next(by_pool, None)) is None:
+            return error
+        with suppress(NotFound):  # The service has just ended.
+            spec = await asyncio.to_thread(read_spec, self._broker.site.home, service.run)
+            # A repeating timer sends its messages long after it was set.
+            if (
+                spec.earlier
+                and spec.changed_s
+                and (message.accepted_at < spec.changed_s[1] or message.scheduled_at)
+            ):
+                name = name_in_plan(message.recipient) or public.removeprefix(f"{service.plan}.")
+                return unfit(spec.manifests().get(name), message, error)
+        return error
+
     def _open(self, name: str) -> ProjectMessages:
         project = ProjectMessages(
             self._broker,
             name,
             self.partitions,
             self._executor,
-            self._deliver,
+            self._attempt,
             self.webhook_sender,
             self.has_event_news,
             self._addresses,

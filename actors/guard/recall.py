@@ -23,7 +23,6 @@ from typing import Any, NamedTuple, Protocol, cast
 
 import msgspec
 
-from aip.base.formats.amounts import PER_DAY, PER_MONTH
 from aip.base.ids import unversioned
 from aip.base.principals import folded
 from aip.errors import AIPError, UsageError
@@ -32,6 +31,7 @@ from aip.governance.policy.origin import Demand, digest, written
 from aip.governance.policy.rule_memory import (
     ITEMS_MAX,
     KNOWN,
+    PERIODS,
     SUM_MAX,
     TYPED,
     Change,
@@ -47,6 +47,7 @@ from aip.governance.policy.rule_memory import (
     Wanted,
     conversation_name,
     encode,
+    series_of,
 )
 from aip.governance.policy.rules import DENIED, EARLIER, Concern, InheritedRule, Rule, Verdict
 from aip.orchestration.expressions.strict_conditions import value_strictly
@@ -69,7 +70,6 @@ VALUE_BYTES_MAX = 64 * 1024
 KNOWN_MAX = 2_000  # The maximum number of known values remembered from one result.
 UNSEEN = "unseen"  # The flag of a remembered call that may have succeeded, but whose result is unknown.
 SHOWN_CHARS_MAX = 80
-_PERIODS = {"day": PER_DAY, "month": PER_MONTH, "ever": ""}
 
 Items = list[tuple[str, str, bytes | None]]
 
@@ -237,9 +237,9 @@ class CallRecall:
             {key: group[key] for key in total.by},
             *filter(None, [rule.plan]),
         )
-        period, millionths = _PERIODS[total.per], in_millionths(amount)
+        period, millionths = PERIODS[total.per], in_millionths(amount)
         ends_with = conversation if "conversation" in total.by and not period else ""
-        return Sum(digest(*name), millionths, period, ends_with)
+        return Sum(digest(*name), millionths, period, ends_with, series_of(rule, self._tenant, rule.plan))
 
     def _lookup(self, listed: Listed) -> Lookup:
         values = []

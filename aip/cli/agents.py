@@ -516,6 +516,9 @@ def _let_target_be_missing(ctx: click.Context, _: click.Parameter, source: str |
     "before the upgrade.",
 )
 @click.option("--project", metavar="NAME", help="Upgrade the agents of this project instead of your own.")
+@click.option(
+    "--force", is_flag=True, help="Upgrade although stored work, states or keys do not fit this code."
+)
 def upgrade(
     session: Session,
     target: str,
@@ -527,6 +530,7 @@ def upgrade(
     back: bool,
     state: str | None,
     project: str | None,
+    force: bool,
 ) -> None:
     """Move agents to new code, with their state.
 
@@ -550,7 +554,14 @@ def upgrade(
         )
     if detach and not watch:
         raise UsageError("--detach needs --watch", hint="add --watch, or leave out --detach")
-    flags = {"share": share, "watch_s": watch, "back": back, "state": state, "project": project}
+    flags = {
+        "share": share,
+        "watch_s": watch,
+        "back": back,
+        "state": state,
+        "project": project,
+        "force": force,
+    }
     options: Any = {name: value for name, value in flags.items() if value}
     new_code, entry = _new_code(target, source)
     with session.local_platform() as platform:

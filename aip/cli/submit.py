@@ -66,6 +66,9 @@ CHAOS_POLL_S = 0.05
     is_flag=True,
     help="If this service is already running, give it this plan and code, and keep its state.",
 )
+@click.option(
+    "--force", is_flag=True, help="Go on although stored work, states, keys or sums do not fit this code."
+)
 @click.option("--rehearsal", type=RUN, help="Update only if this rehearsal tried these files, and passes.")
 @threshold_options
 @click.option(
@@ -115,6 +118,7 @@ def submit(
     folder: Path | None,
     chaos: int | None,
     rehearsal: RunAddress | None = None,
+    force: bool = False,
     **thresholds: Any,
 ) -> None:
     """Run a plan and follow it.
@@ -164,8 +168,7 @@ def submit(
     # Leave out inputs that are None, so that the platform applies their defaults.
     values = {name: value for name, value in resolved.items() if value is not None}
     options: dict[str, Any] = {"idempotency_key": idempotency_key, "by": person(), "rank_by": rank_by}
-    if update:
-        options["update"] = True
+    options |= {name: True for name, is_set in (("update", update), ("force", force)) if is_set}
     if address:
         from ..client.deployment.copy_warnings import warn_of_upload
         from ..client.deployment.environment import refuse_local_files

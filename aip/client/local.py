@@ -496,46 +496,48 @@ class Platform(LocalConnection, PlatformAPI):
 
         return list(cases_of(self.home, run_id))
 
-    def _submit(self, plan_path: Path, inputs: Json, key: str, by: str, rank_by: str, update: bool) -> str:
+    def _submit(
+        self, plan_path: Path, inputs: Json, key: str, by: str, rank_by: str, update: bool, force: bool
+    ) -> str:
         from ..compute.bundle import removed_if_refused
-        from .deployment.builtin_agents import fresh_start_warnings
         from .deployment.idempotency import first_run
         from .deployment.unreplicated_data import data_warnings
 
         spec = self._spec_of(plan_path, inputs, by, idempotency_key=key, rank_by=rank_by)
-        self._warn([*data_warnings(self.home, spec), *([] if update else fresh_start_warnings(self, spec))])
+        self._warn(data_warnings(self.home, spec))
         with removed_if_refused(self.home, spec.bundle):
             if update:
-                return self.submit_spec(spec, update=True)
-            return first_run(self.home, spec, self.submit_spec(spec))
+                return self.submit_spec(spec, update=True, force=force)
+            return first_run(self.home, spec, self.submit_spec(spec, force=force))
 
-    def submit_spec(self, spec: RunSpec, *, update: bool = False, of_others: bool = True) -> str:
+    def submit_spec(
+        self, spec: RunSpec, *, update: bool = False, of_others: bool = True, force: bool = False
+    ) -> str:
         """Submit a prepared run, and return its id.
 
         With `update`, the run replaces a running service. If `of_others` is false, both must have the same submitter.
         """
         if update and self.watches_updates:
-            self._check_update(spec)
+            self._check_update(spec, force)
         if not spec.rehearsal:
-            from .deployment.builtin_agents import continue_own_agents
+            from .deployment.keyed_agents import continue_keyed_agents
 
-            continue_own_agents(self, spec)
+            continue_keyed_agents(self, spec, force=force or not self.watches_updates, is_update=update)
         if not update:
             from ..orchestration.stored_runs import admission_warnings
 
             run = self.get(self.orchestrator.submit(spec, self.is_bound))
             self._warn(admission_warnings(self.home, run))
             return run
-        from .deployment.update_warnings import timer_warnings
+        return self.get(
+            self.orchestrator.update(spec, self.is_bound, of_others, is_watched=self.watches_updates)
+        )
 
-        updated = self.orchestrator.update(spec, self.is_bound, of_others, is_watched=self.watches_updates)
-        self._warn(timer_warnings(self, run := self.get(updated)))
-        return run
+    def _check_update(self, spec: RunSpec, force: bool) -> None:
+        from .deployment.update_check import check_release, runs_of
 
-    def _check_update(self, spec: RunSpec) -> None:
-        from .deployment.update_check import check_update
-
-        self._warn(check_update(self.home, spec))
+        subject = "the update is refused, since it"
+        self._warn(check_release(self.home, spec, runs_of(self.home, spec), subject, force=force).warnings)
 
     @per_start
     def _runs(self) -> LiveRuns:
@@ -724,12 +726,14 @@ class Platform(LocalConnection, PlatformAPI):
         The plan is checked and its code shipped now. Raises `PlanInvalid`, `UsageError`.
         """
         from .deployment.build import prepare_schedule
+        from .deployment.keyed_agents import continue_keyed_agents
 
         check_sent(inputs)
         density = self.record.in_force.density
         spec, declared = prepare_schedule(
             self.home, Path(plan_path), inputs, schedule, by or whoami(), density
         )
+        continue_keyed_agents(self, spec)
         return self.get(self.orchestrator.schedule_create(declared, spec))
 
     def schedules(self) -> list[ScheduleView]:
@@ -1024,16 +1028,12 @@ class Platform(LocalConnection, PlatformAPI):
             target: `module:Class` in that folder, or `module:Class/key`. The key in the returned address defaults to `any`.
             isolation: Where the instances run, like `isolation` in a plan. By default they share a cell with other agents.
         """
-        from aip.actors.records.deployed_types import TypeRecord
-
         from ..orchestration.plan import Isolation
         from .deployment.build import single
-        from .deployment.update_warnings import check_keys_of_deployment
 
         entry, _, key = target.partition("/")
         spec, manifests = single(self.home, Path(folder), entry, isolation or Isolation.CELL)
         kind = next(iter(spec.types))
-        check_keys_of_deployment(self, TypeRecord(kind, spec.pool, manifests[kind], time.time()))
         self.get(self.orchestrator.declare_pool(spec, manifests))
         return f"{kind}/{stored_key(kind, key or 'any')}"
 
@@ -1048,6 +1048,7 @@ class Platform(LocalConnection, PlatformAPI):
         back: bool = False,
         state: Literal["now", "before"] = "now",
         project: str = "",
+        force: bool = False,
     ) -> list[UpgradeRow]:
         """Move deployed agents to the current code in `folder`. Agents that belong to a run are not upgraded.
 
@@ -1065,6 +1066,7 @@ class Platform(LocalConnection, PlatformAPI):
             back: Roll back the last upgrade.
             state: The agents' state after a rollback: `now` keeps the current state, `before` restores the pre-upgrade state.
             project: Upgrade the agents of this project instead of the platform owner's.
+            force: Upgrade although the check finds stored work, states or keys that do not fit.
         """
         from ..governance.projects import DEFAULT
         from .deployment import upgrade
@@ -1082,7 +1084,15 @@ class Platform(LocalConnection, PlatformAPI):
         watch = upgrade.WatchFor(watch_s, before) if watch_s else None
         with code_of(self.home, folder) as code:
             return upgrade.upgrade(
-                self, code, entry, drain=drain, share=share, watch=watch, project=project, by=whoami()
+                self,
+                code,
+                entry,
+                drain=drain,
+                share=share,
+                watch=watch,
+                project=project,
+                by=whoami(),
+                force=force,
             )
 
     def trial(self, version: str) -> TrialView:

@@ -45,8 +45,8 @@ from ..client import Platform, approvals, connect
 from ..client.chat_client import ChatClient
 from ..client.conversations import erase_conversations
 from ..client.deployment.build import prepare
-from ..client.deployment.builtin_agents import continue_own_agents
 from ..client.deployment.idempotency import first_run
+from ..client.deployment.keyed_agents import continue_keyed_agents
 from ..client.deployment.project_use import StoredBytes
 from ..client.deployment.upload import Upload
 from ..compute.bundle import removed_if_refused
@@ -567,22 +567,24 @@ class Service:
 
         return await self._in_thread(work)
 
-    async def submit(self, caller: Caller, spec: RunSpec, *, update: bool) -> str:
+    async def submit(self, caller: Caller, spec: RunSpec, *, update: bool, force: bool = False) -> str:
         """Submit a run or update a service, and return the run's id. Raises `KeyReused`."""
         # This update may install packages, which outlasts the platform client's timeout. So call the orchestrator directly.
         if update and caller.deploys:
             await self.check_stored(caller)
-            await self._in_thread(self.platform._check_update, spec)
-            await self._in_thread(continue_own_agents, self.platform, spec)
+            await self._in_thread(self.platform._check_update, spec, force)
+            await self._in_thread(
+                partial(continue_keyed_agents, self.platform, spec, force=force, is_update=True)
+            )
             return await self.cell.orchestrator.update.within(INSTALL_S)(spec, True, preflight=True)
-        return await self._in_thread(self._update if update else self._submit, caller, spec)
+        return await self._in_thread(self._update if update else self._submit, caller, spec, force)
 
-    def _update(self, caller: Caller, spec: RunSpec) -> str:
+    def _update(self, caller: Caller, spec: RunSpec, force: bool) -> str:
         """Update a service. Only an admin may update another person's service, because the new code can read the old state."""
         self._check_stored(caller)
-        return self.platform.submit_spec(spec, update=True, of_others=caller.role >= Role.ADMIN)
+        return self.platform.submit_spec(spec, update=True, of_others=caller.role >= Role.ADMIN, force=force)
 
-    def _submit(self, caller: Caller, spec: RunSpec) -> str:
+    def _submit(self, caller: Caller, spec: RunSpec, force: bool) -> str:
         try:
             self._check_stored(caller)
         except QuotaExceeded:
@@ -590,7 +592,7 @@ class Service:
             if key and (earlier := platform.get(platform.orchestrator.run_with_key(key))):
                 return first_run(self.home, spec, earlier)
             raise
-        return first_run(self.home, spec, self.platform.submit_spec(spec))
+        return first_run(self.home, spec, self.platform.submit_spec(spec, force=force))
 
     async def check_stored(self, caller: Caller) -> None:
         """Raise `QuotaExceeded` if the project exceeds its storage quota."""

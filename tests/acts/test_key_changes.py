@@ -1,22 +1,19 @@
-"""Each declaration of a payment is changed into each other one, and a change that would pay again is refused (E15).
+"""Each declaration of a payment is changed into each other one, and a rollback that would pay again is refused (E15).
 
 One platform runs all declarations side by side, so its ledger shows which changes pay again.
 """
 
 import json
-import subprocess
 from itertools import product
 from pathlib import Path
 
 import msgspec
 import pytest
-from warm_python import WARM_PYTHON
 
 import aip
 from aip.actors.records.declared_keys import freed_keys
 from aip.actors.records.run_spec import read_spec
 from aip.client.deployment.build import prepare
-from aip.client.deployment.update_warnings import check_business_keys, kind_warnings
 from aip.storage.settings import Home
 
 # The class, the capability and its key.
@@ -63,41 +60,17 @@ def shop(tmp_path_factory):
 @pytest.mark.parametrize(
     ("old", "new"), [pair for pair in product(DECLARATIONS, repeat=2) if DECLARATIONS[pair[0]][2]]
 )
-def test_a_change_is_refused_if_and_only_if_it_would_pay_again(shop, tmp_path, old, new):
+def test_a_rollback_is_refused_if_and_only_if_it_would_pay_again(shop, tmp_path, old, new):
     ledger, spec = tmp_path / "ledger", read_spec(shop.home, shop.runs()[0]["run"])
     arguments = {"order": f"{old}-{new}", "usd": 5, "ledger": str(ledger)}
     for name in old, new:
         shop.call(f"shop.{name}/any", DECLARATIONS[name][1], arguments)
     pays_again = len(ledger.read_text().split()) > 1
     versions = [msgspec.structs.replace(spec, types={"till": spec.types[name]}) for name in (old, new)]
-    gives_key_up = DECLARATIONS[new][1] != DECLARATIONS[old][1] and not DECLARATIONS[new][2]
-    assert bool(freed_keys(*versions, is_automatic=True)) == pays_again
-    assert bool(freed_keys(*versions)) == (pays_again and not gives_key_up)
-    assert bool(kind_warnings(*versions)) == (pays_again and DECLARATIONS[new][1] == DECLARATIONS[old][1])
+    assert bool(freed_keys(*versions)) == pays_again
 
 
-@pytest.mark.matrix(first=1)
-@pytest.mark.parametrize(
-    ("new", "is_refused"),
-    [("keyless", True), ("renamed", True), ("renamed_keyless", False), ("renamed_as", False)],
-)
-def test_the_check_and_the_start_of_a_release_refuse_alike(tmp_path, new, is_refused):
-    def run(*arguments: str) -> tuple[bool, bool]:
-        done = subprocess.run(
-            [WARM_PYTHON, *arguments], cwd=tmp_path, capture_output=True, text=True, check=False
-        )
-        return done.returncode != 0, "under till.refund by order" in done.stderr
-
-    (tmp_path / "plan.yaml").write_text(plan_of(agents={"till": {"use": "till:Till"}}))
-    start = "-Bc", "import aip\nwith aip.embed('plan.yaml', home='.home'): pass"
-    (tmp_path / "till.py").write_text(CODE.format(*DECLARATIONS["keyed"], name="old"))
-    assert run(*start) == (False, False)
-    (tmp_path / "till.py").write_text(CODE.format(*DECLARATIONS[new], name=new))
-    check = "-Bm", "aip", "--home", ".home", "plan", "check", "plan.yaml", "--embedded"
-    assert run(*check) == run(*start) == (is_refused, is_refused)
-
-
-def test_a_tool_that_is_renamed_or_loses_its_key_is_refused(tmp_path: Path):
+def test_a_rollback_may_not_rename_a_tool_or_drop_its_key(tmp_path: Path):
     def spec(tool, has_key=True):
         server = {"command": ["bank"], "allow": ["*"], "once_per": {tool: "invoice"} if has_key else {}}
         plan = plan_of(tools={"bank": server}, tasks={"pay": {"agent": "tools.bank", "capability": tool}})
@@ -105,7 +78,6 @@ def test_a_tool_that_is_renamed_or_loses_its_key_is_refused(tmp_path: Path):
 
     (home := Home(tmp_path / "home")).make()
     (tmp_path / "app").mkdir()
-    check_business_keys(spec("pay"), spec("pay"), "the update")
-    for update in spec("pay_invoice"), spec("pay", has_key=False):
-        with pytest.raises(aip.AIPError, match=r"under bank\.pay by invoice"):
-            check_business_keys(spec("pay"), update, "the update")
+    assert not freed_keys(spec("pay"), spec("pay"))
+    for before in spec("pay_invoice"), spec("pay", has_key=False):
+        assert freed_keys(spec("pay"), before) == ["bank.pay by invoice"]

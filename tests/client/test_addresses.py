@@ -174,13 +174,15 @@ def test_a_second_subscription_of_one_agent_gets_a_warning(bank, caplog):
     assert "no longer gets topic/rates in deposit" in caplog.text
 
 
-def test_an_update_that_removes_an_agent_with_a_timer_gets_a_warning(bank, plan, caplog):
+def test_an_update_that_removes_an_agent_with_a_timer_is_refused_unless_it_is_forced(bank, plan, caplog):
     agents = {name: {"use": "one_address:Account"} for name in ("teller", "saver", "idler")}
     club = {"apiVersion": "aip/v3", "kind": "Plan", "metadata": {"name": "club"}, "agents": agents}
     (file := plan.with_name("club.yaml")).write_text(json.dumps(club))
     bank.submit(file, {})
     bank.call("club.saver/ada", "remind", {"key": "monthly"})
     file.write_text(json.dumps(club | {"agents": {"teller": agents["teller"]}}))
-    bank.submit(file, {}, update=True)
-    assert "club no longer has the agent saver, but any timers" in caplog.text
+    with pytest.raises(aip.AIPError, match=r"accepted messages or timers:\n  saver\.\w+ has no agent"):
+        bank.submit(file, {}, update=True)
+    bank.submit(file, {}, update=True, force=True)
+    assert "the forced release would stop accepted messages or timers" in caplog.text
     assert "idler" not in caplog.text

@@ -143,8 +143,10 @@ def test_a_playback_goes_past_a_new_step_or_says_that_it_cannot(platform, servic
         platform.submit(tmp_path / "plan.yaml", {}, update=True)
     made = str(tmp_path / "made")
     (tmp_path / "accounts.py").write_text(added.replace("abs, usd", f"touch, {made!r}") + TOUCH)
-    platform.submit(tmp_path / "plan.yaml", {}, update=True)
-    assert "could not be played back (1 of 1)" in caplog.text
+    with pytest.raises(StepsDiverged, match=r"could not be played back \(1\)"):
+        platform.submit(tmp_path / "plan.yaml", {}, update=True)
+    platform.submit(tmp_path / "plan.yaml", {}, update=True, force=True)
+    assert "could not be played back (1)" in caplog.text
     assert not (tmp_path / "made").exists()
 
 

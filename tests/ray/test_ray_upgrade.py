@@ -155,11 +155,14 @@ def test_no_upgrade_rollback_or_deployment_frees_a_business_key(platform, tmp_pa
     platform.upgrade(tmp_path, "cashiers:Cashier")
     assert platform.call(cashier, "refund", {"order": "A17"}) == 2
     write("", 3)
-    for change in partial(platform.upgrade, back=True), platform.upgrade, platform.deploy:
-        with pytest.raises(AIPError, match=r"done once under cashier\.refund by order"):
+    for change in partial(platform.upgrade, back=True), platform.upgrade:
+        with pytest.raises(AIPError, match=r"under cashier\.refund by order"):
             change(tmp_path, "cashiers:Cashier")
         for address in cashier, "cashier/ada":
             assert platform.call(address, "refund", {"order": "A17"}) == 2
+    with pytest.raises(AIPError, match="aip effects retire cashier.refund"):
+        platform.call(platform.deploy(tmp_path, "cashiers:Cashier"), "refund", {"order": "A17"})
+    platform.retire_business_key("cashier.refund")
 
 
 @pytest.mark.slow

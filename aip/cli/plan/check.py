@@ -268,17 +268,35 @@ def _running(session: Session) -> set[str]:
     return {run.plan for run in unfinished_runs(session.home)}
 
 
-def _replay(session: Session, plan: Plan, path: Path) -> tuple[int, list[Problem]]:
-    """Return how much waiting work was replayed, and warnings. Raises `StepsDiverged` if the release would stop some."""
-    from ...client.embedded.release_check import check_in_process
+def _has_run(session: Session, plan: Plan, is_embedded: bool) -> bool:
+    """Return whether the state may hold something of this plan."""
+    from ...orchestration.stored_runs.index import RunIndex
+    from ...orchestration.stored_runs.listing import RunList
+    from ...storage import stores
+
+    if session.is_remote or not stores.CHECKPOINTS.at(session.home).exists():
+        return False
+    return is_embedded or bool(RunList(RunIndex(session.home).rows, session.home).of_plan(plan.name, 1))
+
+
+def _against_store(session: Session, path: Path, is_embedded: bool) -> tuple[int, list[Problem]]:
+    """Return how much waiting work was replayed, and warnings. Raises `StepsDiverged` if the release does not fit."""
     from ...orchestration.parse import Problem
 
-    outcome = check_in_process(session.home, path)
-    if outcome.error is not None:
-        raise from_record(outcome.error)
-    return outcome.replayed, [
-        Problem("check.replay", str(path), 1, 1, warning, "") for warning in outcome.warnings
-    ]
+    if is_embedded:
+        from ...client.embedded.release_check import check_in_process
+
+        outcome = check_in_process(session.home, path)
+        if outcome.error is not None:
+            raise from_record(outcome.error)
+        replayed, warnings = outcome.replayed, outcome.warnings
+    else:
+        from ...client.deployment.build import prepare, read_plan
+        from ...client.deployment.update_check import check_release, runs_of
+
+        spec = prepare(session.home, read_plan(path), str(path), path.resolve().parent, None)
+        replayed, warnings = check_release(session.home, spec, runs_of(session.home, spec), "the release")
+    return replayed, [Problem("check.replay", str(path), 1, 1, warning, "") for warning in warnings]
 
 
 @click.command(
@@ -306,7 +324,7 @@ def check(
 ) -> None:
     """Check a plan and every call in it, and show its models with their prices.
 
-    For an application that embeds AIP, this also replays the work that waits in its state with the new code.
+    If the plan has run here, this also checks the new code against its stored work, states, keys, sums and timers.
 
     Warnings do not change the exit code. Examples are a task that may receive null, and a model whose key is not set.
     """
@@ -327,8 +345,8 @@ def check(
     warnings = [*unused_keys(plan), *cautions(plan), *model_warnings(session, plan)]
     for find in () if no_code else (rule_warnings, effect_warnings):
         warnings += find(session, plan, path, setup if embedded else None)
-    if replays := embedded and not no_code and plan.serves:
-        replayed, found = _replay(session, plan, path) if _running(session) else (0, [])
+    if is_stored := not no_code and _has_run(session, plan, bool(embedded)):
+        replayed, found = _against_store(session, path, bool(embedded))
         warnings += found
     if plan.schedules or plan.triggers:
         from ...orchestration.parse.schedules import cron_warnings
@@ -360,7 +378,7 @@ def check(
         "models": models,
         "warnings": [asdict(warning) for warning in warnings],
     }
-    if replays:
+    if plan.serves and not no_code and (embedded or is_stored):
         result["replayed"] = replayed
         session.say(f"replayed {text.count(replayed, 'piece')} of waiting work")
     if warnings and not session.machine:

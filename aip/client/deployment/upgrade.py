@@ -30,6 +30,7 @@ keep their checkpoints and the record of their effects. `with_current_code` rais
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Container, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -37,7 +38,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import msgspec
 
-from aip.actors.records.deployed_types import TypeRecord
+from aip.actors.records.declared_keys import freed_keys
 from aip.actors.records.pool import PoolSpec, is_sandboxed
 from aip.actors.records.run_spec import RunSpec, read_spec, renamed
 from aip.actors.runs.service_update import updated
@@ -54,9 +55,11 @@ from ...orchestration.plan import Isolation, Plan
 from ...results.deployment import UpgradeRow
 from ...results.runs import RunView, TaskView
 from ...runtime.state.version_routing import ALL
+from ...runtime.transcripts.transcript import StepsDiverged
 from ...storage.settings import DEFAULT_LIMITS, Home
 from .build import invalid, prepare, read_plan, single
-from .update_warnings import check_keys_of_types
+from .orphans import Orphans
+from .update_check import check_release, class_spec
 
 if TYPE_CHECKING:
     from ..connection import Connection
@@ -110,6 +113,7 @@ def upgrade(
     watch: WatchFor | None = None,
     project: str = "",
     by: str = "",
+    force: bool = False,
 ) -> list[UpgradeRow]:
     """Upgrade the agents of one class (`module:Class`), or of every class in the folder. Return one row per class.
 
@@ -120,6 +124,7 @@ def upgrade(
     (`aip/runtime/state/canary.py`).
 
     Raises `NotFound` if none of the classes is deployed, and `UsageError` if a class already has a canary of another version.
+    Without `force`, it raises `StepsDiverged` if a class does not fit what is stored (`update_check.py`).
     """
     if not 1 <= share <= ALL:
         raise UsageError(f"{share} % is not a valid share of the agents", hint="give 1 to 100")
@@ -133,11 +138,17 @@ def upgrade(
     # Prepare the new versions of all classes before upgrading any, so that an error in one class changes nothing.
     standing = platform.get(platform.shard.standing())
     versions = [_version(platform.home, folder, name, pools, project, standing) for name in entries]
-    known = _type_records(platform)
     for new in versions:
-        record = TypeRecord(new.kind, new.spec.pool, new.manifests[new.kind], time.time())
-        for old in [kind for kind in new.older if kind in standing and kind in known][:1]:
-            check_keys_of_types(known[old], record, is_canary=share < ALL)
+        spec = class_spec(new.spec, new.kind, new.manifests[new.kind], folder)
+        running = _class_specs(platform, pools, [kind for kind in new.older if kind in standing])[:1]
+        subject = f"the upgrade of {base_type(new.kind)} is refused, since it"
+        for warning in check_release(platform.home, spec, running, subject, force=force).warnings:
+            logging.getLogger("aip.submit").warning("%s", warning)
+        if share < ALL and running and (added := freed_keys(spec, running[0])):
+            raise UsageError(
+                f"{new.kind} cannot be a canary, since the other agents would ignore its new business key {'; '.join(added)}",
+                hint="add the key in an upgrade without --share and --watch",
+            )
     charges = [platform.get(platform.shard.versions(new.kind, new.older, share)) for new in versions]
     rows = [
         _upgrade(platform, version, charge, pools, share, watch, by)
@@ -175,17 +186,22 @@ def take_back(
             f"{entry or folder} has no upgrade that could be rolled back",
             hint="a rollback is possible until a day after all agents have moved; after that, upgrade to the older code",
         )
-    known = _type_records(platform)
-    for new, old in previous.items():
-        if new in known and old in known:
-            check_keys_of_types(known[new], known[old])
+    for spec in _class_specs(platform, pools, [*previous.values()]):
+        if (lost := Orphans(platform.home, spec, None).keys()).items:
+            raise StepsDiverged(f"the rollback is refused, since it {lost}", hint=lost.cure)
     rows = [_take_back(platform, pools, new, old, before, by) for new, old in previous.items()]
     _await_idle(platform, rows, drain)
     return rows
 
 
-def _type_records(platform: Connection) -> dict[str, TypeRecord]:
-    return {record.name: record for record in platform.get(platform.registry.manifests())}
+def _class_specs(platform: Connection, pools: list[PoolSpec], kinds: list[str]) -> list[RunSpec]:
+    manifests = {record.name: record.manifest for record in platform.get(platform.registry.manifests())}
+    by_kind = {kind: pool for pool in pools for kind in pool.types}
+    return [
+        class_spec(by_kind[kind], kind, manifests[kind])
+        for kind in kinds
+        if kind in manifests and kind in by_kind
+    ]
 
 
 def _pools_of(platform: Connection, project: str) -> list[PoolSpec]:

@@ -36,7 +36,7 @@ from ...storage.settings import DATABASE_SCHEMA, DEFAULT_LIMITS, Home
 from ..deployment import build, plan_code
 from ..deployment.move_to_ray import templates
 from ..deployment.plan_rules import checked_rules
-from ..deployment.update_warnings import check_business_keys, kind_warnings
+from ..deployment.update_check import kind_warnings
 from ..interface import whoami
 from ..local import Platform
 from ..worker_roster import short_hash
@@ -149,11 +149,10 @@ class Application:
                 check_settings(run)
         return bundles
 
-    def deploy(self, record: PlatformRecord, *, is_pinned: bool = False) -> None:
+    def deploy(self, record: PlatformRecord) -> None:
         """Start or update the application's plan, if that plan is a service.
 
         This process has imported only the new code, so the update is not watched. `release_check.py` replays the waiting work.
-        An operator has chosen a release that `is_pinned`, so that one may give up business keys.
 
         A service that is being cancelled is started anew after its end, in the background. Its clean-ups need the agents,
         which work only after this method has returned.
@@ -166,8 +165,6 @@ class Application:
                 for run in unfinished_runs(self.home)
                 if (run.project, run.plan) == (spec.project, spec.plan)
             ]
-            for run in (run for run in own if _is_same_service(run, spec) and not is_pinned):
-                check_business_keys(run, spec, "this release does not start, since it")
             for warning in {warning for run in own for warning in kind_warnings(run, spec)}:
                 _log.warning("%s", warning)
             if not spec.serves:

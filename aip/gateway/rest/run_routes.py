@@ -58,6 +58,7 @@ class RunBody(PlanBody):
     rank_by: Literal["measured", "hops"] = "measured"
     # Whether to update the plan's running service with this plan and code. The service keeps its state.
     update: bool = False
+    force: bool = False  # Whether to go on although stored work, states, keys or sums do not fit this code.
 
 
 class RunAction(RequestBody):
@@ -146,7 +147,7 @@ async def submit(request: Request) -> Response:
         caller, body.plan.encode(), body.file, body.inputs, body.bundle, key, body.rank_by
     )
     with removed_if_refused(service.home, spec.bundle):
-        run = await service.submit(caller, spec, update=body.update)
+        run = await service.submit(caller, spec, update=body.update, force=body.force)
     warnings = [
         *data_warnings(service.home, spec),
         *await asyncio.to_thread(admission_warnings, service.home, run),

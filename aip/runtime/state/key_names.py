@@ -37,7 +37,7 @@ from .shared_keys import BUSINESS
 NAMES_MAX = 256  # Beyond this many names of one class, the oldest is forgotten. Code may compute its names.
 RELEASES_KEPT = 64  # An earlier release is forgotten if another one has used all its names.
 EARLIER = "earlier"  # The release of the names that only the audit log shows.
-TOOL_SERVERS = "tool_server"  # The class of all MCP servers, which `KeyName.server` tells apart.
+TOOL_SERVERS = "tool-server"  # The class of all MCP servers, which `KeyName.server` tells apart.
 _NAMED = re.compile(r"(?:\A|:)once:([^/ ]+)/")
 
 
@@ -76,7 +76,7 @@ class KeyNames:
         return tuple(key for key in self._names.used if key.kind in kinds)
 
     def of_plan(self, plan: str) -> tuple[KeyName, ...]:
-        return tuple(key for key in self._names.used if key.plan == plan)
+        return tuple(key for key in self._names.used if key.plan == plan != "")
 
     def earlier_forms(self, use: KeyUse) -> Iterator[KeyName]:
         """Yield each earlier key that the request may stand for."""

@@ -1,4 +1,4 @@
-"""Checks whether a service's waiting durable work could resume on a given code version, by replaying the work.
+"""Checks whether waiting durable work could resume on a given code version, and whether stored states fit that version.
 
 `client/deployment/update_check.py` starts this module as a program.
 
@@ -26,9 +26,10 @@ from typing import Any
 
 import msgspec
 
-from aip.actors.records.run_spec import Addresses
+from aip.actors.records.run_spec import Addresses, RunSpec, read_spec
 
 from .... import testing
+from ....agent.stored_state import carried_over, loaded
 from ....base.ids import name_in_plan, plain_type, type_of
 from ....client.deployment.build import LLM_AGENTS
 from ....client.deployment.update_check import Request, Verdict
@@ -36,8 +37,11 @@ from ....compute.application_files import selection_of
 from ....compute.working_copy import keep_linked
 from ....errors import AIPError, Sleeping
 from ....migrations.plans import stored_plan
+from ....orchestration.artifact import ArtifactStore
 from ....orchestration.stored_runs.transcripts import transcript_reader
+from ....runtime import codec
 from ....runtime.durable.recorder import Recorder, StepRequest
+from ....runtime.durable.state_marks import declare, memory_of, restored
 from ....runtime.durable.step_request import PATCHED
 from ....runtime.guard.credential import Claims
 from ....runtime.state.checkpoint import CheckpointTable
@@ -182,6 +186,29 @@ class _Playback:
                     return Verdict(work.id, error.code, error.message)
         return Verdict(work.id, message=steps.failure)
 
+    async def load(self, name: str, agents: list[str], checkpoints: CheckpointTable) -> Verdict:
+        """Load the states with which these agents would start, as the class of the plan's agent `name` does."""
+        with tempfile.TemporaryDirectory(prefix="aip-replay-") as scratch:
+            kind = next(kind for kind in agent_types(self._version, Path(scratch)) if kind.name == name)
+        for agent in agents if hasattr(kind.load(), "State") else ():
+            stored, newest = checkpoints.store[agent], checkpoints.succession.successor(agent) or agent
+            if stored.state is None or checkpoints.upgrades.starting_state(newest) != stored.state:
+                continue
+            instance, version = kind.make(), (stored.written_by or type_of(agent)).partition("@")[2]
+            try:
+                state = await instance.on_upgrade(restored(instance, codec.decode(stored.state)), version)
+                declare(instance, state)
+                if (declared := memory_of(instance).declared) is not None:
+                    loaded(instance, name, carried_over(declared, name))
+            except Exception as error:  # noqa: BLE001 - `on_upgrade` may raise anything
+                why = (
+                    error.message
+                    if isinstance(error, AIPError)
+                    else f"`on_upgrade` of {name} has raised {error!r:.200}"
+                )
+                return Verdict(name, StepsDiverged.code, why)
+        return Verdict(name)
+
     def code_folders(self) -> Iterable[Path]:
         return {folder for entry, folder in self._code.values() if not entry.startswith(AIP_PREFIX)}
 
@@ -192,22 +219,37 @@ def main() -> None:
     results = os.fdopen(os.dup(1), "wb", buffering=0)
     os.dup2(2, 1)  # The agents' own output must not mix with the verdicts.
     home = Home(Path(request.home))
-    running = StoredRun.read(home, request.run)
-    plan = stored_plan(request.version.plan_source, request.version.plan_file)
-    version = replace(running, spec=request.version, plan=plan)
+
+    def stored(spec: RunSpec) -> StoredRun:
+        plan = stored_plan(spec.plan_source, spec.plan_file)
+        return StoredRun(home, spec.run, spec, plan, [], None, ArtifactStore(home.artifacts).get)
+
+    @functools.cache
+    def playback_of(run: str) -> _Playback:
+        """Runs with tasks have their own addresses, although they share their code."""
+        running = request.running
+        is_other = run and running.run not in ("", run) and not running.serves
+        return _Playback(stored(read_spec(home, run) if is_other else running), version)
+
+    version = stored(request.version)
     if selection := selection_of(bundle := home.code / version.spec.bundle):
         # The folder of an earlier release may be gone. The new release's folder then stands in for it.
         copy = keep_linked(
             bundle, Path(selection.folder if os.path.isdir(selection.folder) else request.folder)
         )
         sys.path[:0] = [str(copy / root) for root in selection.roots if root not in (".", "src")]
-    playback = _Playback(running, version)
+    playback = playback_of("")
     reader, checkpoints = transcript_reader(home), recorded_effects(home)
     logs = [log for id in request.works if (log := reader.log(id)) is not None]
 
     async def play(chosen: list[Log], blocked: list[str]) -> Replayed:
         for log in chosen:
-            results.write(msgspec.json.encode(await playback.play(log, checkpoints)) + b"\n")
+            results.write(msgspec.json.encode(await playback_of(log.work.run).play(log, checkpoints)) + b"\n")
+        return Replayed()
+
+    async def load(blocked: list[str]) -> Replayed:
+        for name, agents in request.states.items():
+            results.write(msgspec.json.encode(await playback.load(name, agents, checkpoints)) + b"\n")
         return Replayed()
 
     with contextlib.ExitStack() as importing, plan_environment(version):
@@ -218,6 +260,8 @@ def main() -> None:
         for is_sandboxed in (True, False):
             if chosen := [log for log in logs if playback.is_sandboxed(log) is is_sandboxed]:
                 confined(functools.partial(play, chosen), allows_side_effects=is_sandboxed)
+        if request.states:
+            confined(load, allows_side_effects=False)
 
 
 if __name__ == "__main__":

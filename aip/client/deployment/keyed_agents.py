@@ -1,0 +1,181 @@
+"""Carries the states and effect records of a plan's agents with a `key` over to their new code (semantics A6).
+
+The type of such an agent has the digest of its code, so each edit makes a new type, and so does an update of AIP for its own
+classes. A plan that is submitted makes that type the successor of all versions with the same class and `config`, as `aip upgrade`
+does. That includes a return to earlier code. A canary and the version beside it stay as they are.
+
+An agent with another class or `config` may be another agent, and other plans may share the earlier one. So its state stays, and
+the submission is refused until a person forces it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from aip.actors.records.pool import PoolSpec
+from aip.actors.records.run_spec import RunSpec, read_spec
+from aip.actors.records.unfinished import unfinished_runs
+
+from ...base.ids import OWN_CODE, base_type, is_well_known, plain_type, project_of, project_of_pool
+from ...compute.application_files import selection_of
+from ...errors import NotFound
+from ...migrations.plans import stored_plan
+from ...orchestration.stored_runs.index import RunIndex
+from ...orchestration.stored_runs.listing import RunList
+from ...runtime.state.version_routing import ALL
+from ...runtime.transcripts.transcript import StepsDiverged
+from ...storage.settings import Home
+
+if TYPE_CHECKING:
+    from ..connection import Connection
+
+RUNS_SEARCHED = 20  # The latest runs of a plan's name among which that of its project is searched.
+LEAVES = "would start agents with a `key` without their states and effect records"
+KEEP = "keep their class with its module, and their `config`"
+AFRESH = "to start afresh, add --force to `aip submit`, or pass force=True"
+
+
+def continue_keyed_agents(
+    platform: Connection, spec: RunSpec, *, force: bool = False, is_update: bool = False
+) -> None:
+    """Let the agents in `spec` that have a `key` inherit from their earlier versions. Raises `StepsDiverged`.
+
+    The update of a running service moves the agents of users' classes itself, once the new version has started.
+    """
+    if not (keyed := dict(_keyed(spec))):
+        return
+    standing = platform.get(platform.shard.standing())
+    pools = platform.get(platform.orchestrator.declared())
+    canaries = {
+        version
+        for kind, upgrade in platform.get(platform.shard.upgrades()).items()
+        if upgrade.share < ALL
+        for version in (kind, upgrade.before)
+    }
+
+    def is_left(kind: str) -> bool:
+        return kind in standing and not platform.get(platform.shard.successors([f"{kind}/any"]))[0]
+
+    running = (run for run in unfinished_runs(platform.home) if run.serves) if is_update else ()
+    if any((run.project, run.plan) == (spec.project, spec.plan) for run in running):
+        keyed = {
+            kind: pool
+            for kind, pool in keyed.items()
+            if _is_own(kind, pool) or kind not in spec.types.values()
+        }
+    elif not force and (left := left_behind(platform.home, spec, is_left)):
+        raise StepsDiverged(
+            f"the submission is refused, since it {LEAVES}: {'; '.join(left)}", hint=f"{KEEP}; {AFRESH}"
+        )
+    for kind, pool in keyed.items():
+        older = _older(kind, pool, pools)
+        if not older or kind in canaries or base_type(kind) not in map(base_type, standing):
+            continue
+        in_charge, _ = platform.get(platform.shard.versions(successor=kind, older=older, share=ALL))
+        if set(in_charge.values()) != {kind}:
+            older = [other for other in dict.fromkeys((*in_charge.values(), *older)) if other != kind]
+            platform.get(platform.orchestrator.declare_pool(pool, {}, {kind: older}))
+            platform.get(platform.shard.succeed(successor=kind, predecessors=older, by=spec.submitted_by))
+
+
+def _older(kind: str, pool: PoolSpec, pools: Sequence[PoolSpec]) -> list[str]:
+    """Return the other versions of a type, the newest first.
+
+    Two plans may run one class in pools with different settings, and then have separate agents. So another pool's settings
+    count as an edit only if no version has the same ones, and if the code or the plan's `apiVersion` has changed too.
+    """
+    versions = {
+        other: declared
+        for declared in reversed(pools)
+        for other, entry in declared.types.items()
+        if (base_type(other), project_of(other), entry)
+        == (base_type(kind), project_of(kind), pool.types[kind])
+        and other != kind
+        and not declared.rehearses
+    }
+    return [other for other, declared in versions.items() if _settings(declared) == _settings(pool)] or [
+        other
+        for other, declared in versions.items()
+        if declared.names and (_code(other, declared) != _code(kind, pool) or declared.salt != pool.salt)
+    ]
+
+
+def _code(kind: str, pool: PoolSpec) -> str:
+    return Path(pool.configs[kind]["code_root"] if pool.is_sandboxed else pool.code_root).name
+
+
+def left_behind(home: Home, spec: RunSpec, is_left: Callable[[str], bool]) -> list[str]:
+    """Name the agents with a `key` whose class or `config` has changed since the plan's last run.
+
+    `is_left` says whether a type has stored agents, and no successor.
+    """
+    keyed = {kind: pool for kind, pool in _keyed(spec) if not _is_own(kind, pool)}
+    for run in RunList(RunIndex(home).rows, home).of_plan(spec.plan, RUNS_SEARCHED) if keyed else ():
+        with suppress(NotFound):  # The run was just removed.
+            last = read_spec(home, run)
+            if last.project != spec.project or last.rehearsal:
+                continue
+            # Each release of an application may lie in a new folder.
+            is_edit = last.bundle != spec.bundle and (
+                last.code_from == spec.code_from or _is_application(home, spec)
+            )
+            before = {kind: pool.types[kind] for kind, pool in _keyed(last) if is_edit and is_left(kind)}
+            kept = {(base_type(kind), pool.types[kind]) for kind, pool in keyed.items()}
+            return [
+                f"{name}, which was {plain_type(old)}"
+                for name, old in last.types.items()
+                if old in before
+                and spec.types.get(name) in keyed
+                and (base_type(old), before[old]) not in kept
+            ]
+    return []
+
+
+def keyed_names(spec: RunSpec) -> list[str]:
+    """Return the names of a plan's agents that have a `key`."""
+    agents = stored_plan(spec.plan_source, spec.plan_file).agents
+    return [name for name, agent in agents.items() if agent.key is not None]
+
+
+def with_inner(spec: RunSpec | None) -> Iterator[RunSpec]:
+    """Yield a plan, and those that its tasks and schedules run."""
+    if spec is not None:
+        yield spec
+        for inner in (*spec.plans.values(), *(template for _, template in spec.schedules)):
+            yield from with_inner(inner)
+
+
+def _keyed(spec: RunSpec) -> Iterator[tuple[str, PoolSpec]]:
+    """Yield the type and pool of each agent that has a `key`, also in the plans that this one runs."""
+    for inner in with_inner(spec):
+        for kind in (inner.types[name] for name in keyed_names(inner)):
+            if not is_well_known(f"{kind}/any"):
+                yield kind, next(use.spec for use in inner.pools if kind in use.spec.types)
+
+
+def _is_application(home: Home, spec: RunSpec) -> bool:
+    return selection_of(home.code / spec.bundle) is not None
+
+
+def _is_own(kind: str, pool: PoolSpec) -> bool:
+    return pool.types[kind].startswith(OWN_CODE) and not pool.is_sandboxed
+
+
+def _settings(pool: PoolSpec) -> PoolSpec:
+    """Return a pool's settings, without its code and its types."""
+    project = project_of_pool(pool.pool)
+    return msgspec.structs.replace(
+        pool,
+        pool=project,
+        code_root="",
+        together=pool.together and "same",
+        types={},
+        configs={},
+        names={},
+        outside=frozenset(),
+    )

@@ -1,0 +1,133 @@
+"""A request is held if it may be an earlier business key in another form, and only then (semantics E15)."""
+
+import itertools
+
+import pytest
+
+from aip.errors import NotFound, UsageError
+from aip.runtime.ports import Claim, Details, KeyName, KeyUse, LeaveClaim, NoteAct, TakeClaim
+from aip.runtime.state.checkpoint import CheckpointTable
+from aip.runtime.state.checkpoint_records import NamesRecord, decode_record, encode_record
+from aip.runtime.state.key_names import NAMES_MAX, name_in
+from aip.runtime.state.shared_keys import business_key
+
+AGENT = "clerk@000000000000/a"
+PAY, TRANSFER, SHIP = (
+    KeyName(f"clerk.{name}", "clerk", "", "shop", "settle") for name in ("pay", "transfer", "ship")
+)
+WIRE = KeyName("bank.wire", "tool-server", "bank", "shop", "wire", ("order",))
+MOVED = KeyName("bank2.wire", "tool-server", "bank2", "shop", "wire", ("order",))
+numbers = itertools.count()
+
+
+class Shard:
+    def __init__(self) -> None:
+        self.table = CheckpointTable()
+        self.keep(self.table.decide_activate(AGENT, "cell", 1, False)[1])
+
+    def keep(self, record) -> None:
+        if record is not None:
+            self.table.apply(decode_record(encode_record(record)))
+
+    def change(self, change) -> Claim:
+        claim, record = self.table.decide_claim(AGENT, 1, change, next(numbers))
+        self.keep(record)
+        return claim
+
+    def ask(self, release: str, key: KeyName, value: str = "A", *, ends: bool = True, **use) -> str:
+        work = f"w-{next(numbers)}"
+        asked = Claim(work=work, arguments=("a",), root=work, attempt=work)
+        take = TakeClaim(
+            key.name, value, asked, (work,), Details(agent=AGENT), use=KeyUse(release, key, **use)
+        )
+        if (claim := self.change(take)).attempt != work:
+            return "held" if claim.held else claim.status
+        if ends:
+            self.change(NoteAct(business_key("", claim.id, work), "act", False))
+            self.change(LeaveClaim(key.name, value, work, b"\x01"))
+        return "acts"
+
+    def retire(self, name: str, successor: str = "") -> None:
+        self.table.apply(self.table.business.names_of("").decide_retire(name, successor))
+
+
+@pytest.fixture
+def shard() -> Shard:
+    shard = Shard()
+    assert shard.ask("one", PAY) == "acts"
+    return shard
+
+
+def test_keys_that_one_release_has_used_never_hold_each_other(shard):
+    assert [shard.ask("one", SHIP), shard.ask("two", PAY, "B"), shard.ask("three", SHIP, "B")] == ["acts"] * 3
+
+
+def test_a_new_name_is_held_only_for_taken_values_and_in_both_directions(shard):
+    assert [shard.ask("two", TRANSFER), shard.ask("two", TRANSFER, "B")] == ["held", "acts"]
+    assert [shard.ask("three", TRANSFER), shard.ask("one", PAY, "B")] == ["held", "held"]
+
+
+def test_a_value_is_taken_before_its_holder_acts(shard):
+    assert [shard.ask("one", PAY, "B", ends=False), shard.ask("two", TRANSFER, "B")] == ["acts", "held"]
+
+
+def test_held_work_shares_a_row_which_closes_when_its_release_uses_the_earlier_key(shard):
+    assert ([shard.ask("two", SHIP), shard.ask("two", SHIP)], len(shard.table.doubts)) == (["held"] * 2, 1)
+    with pytest.raises(UsageError, match="has no outcome"):
+        shard.table.decide_resolve(*shard.table.doubts, False, None)
+    shard.ask("two", PAY, "B")
+    assert (shard.table.doubts, shard.ask("two", SHIP)) == ({}, "acts")
+
+
+def test_a_replayed_or_declared_key_holds_nothing(shard):
+    assert shard.ask("two", TRANSFER, declared=((PAY.name, ()),)) == "acts"
+    assert shard.ask("three", SHIP, beside=(PAY, TRANSFER)) == "acts"
+
+
+def test_the_old_branch_of_a_patch_does_not_vouch_for_its_release(shard):
+    assert [shard.ask("two unpatched", PAY, "B"), shard.ask("two", TRANSFER)] == ["acts", "held"]
+
+
+def test_successors_share_their_claims_along_a_chain(shard):
+    shard.retire(PAY.name, TRANSFER.name)
+    assert [shard.ask("two", TRANSFER), shard.ask("two", TRANSFER, "B"), shard.ask("three", SHIP)] == [
+        "done",
+        "acts",
+        "held",
+    ]
+    shard.retire(TRANSFER.name, SHIP.name)
+    assert [shard.ask("three", SHIP), shard.ask("one", PAY, "B")] == ["done", "done"]
+    with pytest.raises(UsageError, match="one key already"):
+        shard.retire(SHIP.name, PAY.name)
+
+
+def test_a_retired_name_counts_again_once_a_later_release_uses_it(shard):
+    shard.retire(PAY.name)
+    assert [shard.ask("one", PAY, "B"), shard.ask("two", SHIP, "B")] == ["acts", "acts"]
+    with pytest.raises(NotFound, match="retired already"):
+        shard.retire(PAY.name)
+    assert [shard.ask("three", PAY), shard.ask("four", TRANSFER)] == ["done", "held"]
+
+
+@pytest.mark.parametrize(("declared", "step"), [((), "held"), (((WIRE.name, WIRE.by),), "acts")])
+def test_a_tool_of_a_renamed_server_is_held(shard, declared, step):
+    assert [shard.ask("bank", WIRE), shard.ask("bank2", MOVED, declared=declared)] == ["acts", step]
+
+
+def test_the_names_outlast_a_snapshot_and_are_bounded(shard):
+    many = tuple(KeyName(f"till.month-{number}", "till") for number in range(NAMES_MAX + 1))
+    shard.table.apply(NamesRecord("", "two", many))
+    names = CheckpointTable.restore(shard.table.snapshot()).business.names_of("")
+    assert (names.of_class("till"), names.of_class("clerk")) == (many[1:], (PAY,))
+
+
+@pytest.mark.parametrize(
+    ("key", "name"),
+    [
+        ("pay:" + business_key("once:clerk.pay/A", "1"), "clerk.pay"),
+        (business_key("once:rent/A#2", "1"), "rent"),
+        ("pay:A", None),
+    ],
+)
+def test_the_audit_log_shows_the_names_of_earlier_keys(key, name):
+    assert getattr(name_in(AGENT, key), "name", None) == name
