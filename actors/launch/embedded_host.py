@@ -170,9 +170,6 @@ class EmbeddedHost(ProcessHost):
         self.earlier_bundles: set[str] = set()  # Earlier code versions that runs and schedules still use.
         # All stored versions of the application. A timer or a message may still be addressed to an agent of any of them.
         self.own_bundles: set[str] = set()
-        self.release = (
-            code.digest
-        )  # Identifies the imported code, which also runs the agents of earlier bundles.
         self.has_failed = False  # Whether the platform has to be closed and reopened.
         # The holder calls this periodically. It sets `has_failed` if a file that clients need is gone.
         self.check_files: Callable[[], None] = lambda: None

@@ -39,7 +39,7 @@ from aip.orchestration.machine.run_driver import RunDriver
 from aip.orchestration.machine.run_events import SHARES_KEPT_MAX
 from aip.orchestration.machine.run_lifecycle import BY_KILL_ORDER, RunState
 from aip.orchestration.machine.run_tasks import DONE, FAILED
-from aip.orchestration.parse.agents import REMOTE_AGENT, TOOL_SERVER
+from aip.orchestration.parse.agents import REMOTE_AGENT
 from aip.orchestration.plan import Plan
 from aip.orchestration.stored_runs import VIEW_FILE, stored_run
 from aip.orchestration.views.run_view import short_view
@@ -58,7 +58,7 @@ from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.disk_space import is_no_room, with_room
 from aip.runtime.journal.log import DiskFull
 from aip.runtime.ports import CellLost, NotSent, PlannedTools
-from aip.runtime.turns.planned_tools import OUTSIDE_AGENT
+from aip.runtime.turns.planned_tools import OUTSIDE_AGENT, TOOL_SERVER
 from aip.runtime.waits import ApprovalWait, DoubtWait, ExternalEventWait
 from aip.storage.at_rest import remove_file, write_file
 
