@@ -171,6 +171,18 @@ def test_a_renamed_effect_is_held_until_its_successor_is_declared(shop):
     )
 
 
+def test_the_names_of_an_earlier_format_come_from_the_audit_log(tmp_path):
+    shop = Shop(tmp_path)
+    shop.life(
+        "from aip.runtime.state.key_names import KeyNames",
+        "KeyNames.decide_use = lambda *_: None",  # An earlier format has claims, and no names.
+        "[ask('settle', order='A'), ask('refund', order='A'), ask('settle', order='B'), ask('dispatch', order='A')]",
+    )
+    shop.edit('effect("pay"', 'effect("transfer"')
+    assert shop.life("[ask('settle', order='A'), ask('dispatch', order='B')]") == ["held", "done"]
+    assert shop.ledger == ["pay:A", "refund:A", "pay:B", "ship:A", "ship:B"]
+
+
 @pytest.mark.parametrize(
     ("old", "new", "capability"),
     [

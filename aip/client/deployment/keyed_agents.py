@@ -19,16 +19,10 @@ import msgspec
 
 from aip.actors.records.pool import PoolSpec
 from aip.actors.records.run_spec import RunSpec, read_spec
-from aip.actors.records.unfinished import unfinished_runs
 
 from ...base.ids import OWN_CODE, base_type, is_well_known, plain_type, project_of, project_of_pool
-from ...compute.application_files import selection_of
 from ...errors import NotFound
 from ...migrations.plans import stored_plan
-from ...orchestration.stored_runs.index import RunIndex
-from ...orchestration.stored_runs.listing import RunList
-from ...runtime.state.version_routing import ALL
-from ...runtime.transcripts.transcript import StepsDiverged
 from ...storage.settings import Home
 
 if TYPE_CHECKING:
@@ -49,6 +43,12 @@ def continue_keyed_agents(
     """
     if not (keyed := dict(_keyed(spec))):
         return
+    # Imported late, since most submissions have no such agent.
+    from aip.actors.records.unfinished import unfinished_runs
+
+    from ...runtime.state.version_routing import ALL
+    from ...runtime.transcripts.transcript import StepsDiverged
+
     standing = platform.get(platform.shard.standing())
     pools = platform.get(platform.orchestrator.declared())
     canaries = {
@@ -114,6 +114,10 @@ def left_behind(home: Home, spec: RunSpec, is_left: Callable[[str], bool]) -> li
 
     `is_left` says whether a type has stored agents, and no successor.
     """
+    from ...compute.application_files import selection_of
+    from ...orchestration.stored_runs.index import RunIndex
+    from ...orchestration.stored_runs.listing import RunList
+
     keyed = {kind: pool for kind, pool in _keyed(spec) if not _is_own(kind, pool)}
     for run in RunList(RunIndex(home).rows, home).of_plan(spec.plan, RUNS_SEARCHED) if keyed else ():
         with suppress(NotFound):  # The run was just removed.
@@ -122,7 +126,7 @@ def left_behind(home: Home, spec: RunSpec, is_left: Callable[[str], bool]) -> li
                 continue
             # Each release of an application may lie in a new folder.
             is_edit = last.bundle != spec.bundle and (
-                last.code_from == spec.code_from or _is_application(home, spec)
+                last.code_from == spec.code_from or selection_of(home.code / spec.bundle)
             )
             before = {kind: pool.types[kind] for kind, pool in _keyed(last) if is_edit and is_left(kind)}
             kept = {(base_type(kind), pool.types[kind]) for kind, pool in keyed.items()}
@@ -156,10 +160,6 @@ def _keyed(spec: RunSpec) -> Iterator[tuple[str, PoolSpec]]:
         for kind in (inner.types[name] for name in keyed_names(inner)):
             if not is_well_known(f"{kind}/any"):
                 yield kind, next(use.spec for use in inner.pools if kind in use.spec.types)
-
-
-def _is_application(home: Home, spec: RunSpec) -> bool:
-    return selection_of(home.code / spec.bundle) is not None
 
 
 def _is_own(kind: str, pool: PoolSpec) -> bool:
