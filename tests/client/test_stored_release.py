@@ -183,6 +183,7 @@ def test_the_names_of_an_earlier_format_come_from_the_audit_log(tmp_path):
     assert shop.ledger == ["pay:A", "refund:A", "pay:B", "ship:A", "ship:B"]
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("old", "new", "capability"),
     [
@@ -206,6 +207,7 @@ def test_a_changed_key_fails_the_check_and_holds_its_work_until_it_is_retired(sh
     assert (shop.check(), shop.ledger) == ("", ["refund:A"])
 
 
+@pytest.mark.matrix(first=2)
 @pytest.mark.parametrize(
     ("file", "old", "new", "refusal"),
     [
@@ -236,6 +238,7 @@ def test_the_check_names_what_a_release_would_orphan(shop, file, old, new, refus
     assert (bool(said), refusal in said) == (bool(refusal), True), said
 
 
+@pytest.mark.nightly
 def test_a_timer_that_does_not_fit_is_listed_and_fires_under_a_release_that_fits(shop):
     timer = shop.life("platform.call('shop.clerk/a', 'soon', {'at': time.time() + 3})")
     shop.edit("text: str", "note: str")

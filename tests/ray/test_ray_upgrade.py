@@ -160,7 +160,7 @@ def test_no_upgrade_rollback_or_deployment_frees_a_business_key(platform, tmp_pa
             change(tmp_path, "cashiers:Cashier")
         for address in cashier, "cashier/ada":
             assert platform.call(address, "refund", {"order": "A17"}) == 2
-    with pytest.raises(AIPError, match="aip effects retire cashier.refund"):
+    with pytest.raises(AIPError, match=r"aip effects retire cashier\.refund"):
         platform.call(platform.deploy(tmp_path, "cashiers:Cashier"), "refund", {"order": "A17"})
     platform.retire_business_key("cashier.refund")
 
