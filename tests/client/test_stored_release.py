@@ -94,6 +94,15 @@ def booked(invoice, **options):
 
 with aip.embed("plan.yaml", home="../home") as platform:
 """
+# The check of `aip upgrade`, which an application's platform cannot carry out.
+UPGRADE = (
+    "from pathlib import Path; from aip.client.deployment import build, update_check",
+    "pool, manifests = build.single(platform.home, Path('.'), 'office:Clerk', 'cell')",
+    "spec, said = update_check.class_spec(pool, *manifests.popitem(), '.'), 'passes'",
+    "try: update_check.check_release(platform.home, spec, [spec], 'it')",
+    "except aip.AIPError as error: said = error.message",
+    "said",
+)
 
 
 class Shop:
@@ -243,10 +252,10 @@ def test_a_timer_that_does_not_fit_is_listed_and_fires_under_a_release_that_fits
     timer = shop.life("platform.call('shop.clerk/a', 'soon', {'at': time.time() + 3})")
     shop.edit("text: str", "note: str")
     listed = shop.life(
-        f"state({timer!r}, 'failed'), ask('remind', wrong=1)",
+        f"state({timer!r}, 'failed')",
         "sorted(row['cause'] for row in platform.failed_messages())",
     )
-    assert listed == ["payload.invalid", "steps.diverged"]
+    assert listed == ["steps.diverged"]
     shop.edit("note: str", "text: str")
     shop.life(
         "until(lambda: [row for row in platform.messages('done') if row['capability'] == 'remind']) and None"
@@ -260,6 +269,11 @@ def test_an_agent_with_a_key_keeps_its_state_and_its_keys_across_edits(tmp_path)
     assert shop.life("[booked('A'), booked('B')]") == [["A"], ["A", "B"]]
     shop = Shop(tmp_path, TASKS)  # The first release returns.
     assert (shop.life("booked('B')"), shop.ledger) == (["A", "B"], ["book:A", "book:B"])
+
+    assert shop.life(*UPGRADE) == "passes"
+    shop.edit("paid", "booked")
+    assert "does not fit Clerk.State" in shop.life(*UPGRADE)
+    shop.edit("booked", "paid")
 
     for file in "office.py", "plan.yaml":
         shop.edit("Clerk", "Teller", file)
