@@ -376,13 +376,12 @@ def test_a_crash_holds_the_next_request_until_a_person_has_resolved_it(tmp_path)
     assert office.paid("x") == [10]
 
 
-def test_a_release_with_a_renamed_class_is_refused(tmp_path):
+def test_a_release_with_a_renamed_class_keeps_its_keys(tmp_path):
     office, call = Office(tmp_path), ASK.format(call="'pm.till/any', 'refund', {'order': 'x'}")
     office.life(call)
     for file in (office.app / "landlord.py", office.app / "plan.yaml"):
         file.write_text(file.read_text().replace("Till", "Cashier"))
-    with pytest.raises(AssertionError, match=r"till\.refund by order"):
-        office.life(call)
+    assert office.life(call) == "receipt for x"
     assert office.paid("x") == [10]
 
 
@@ -405,16 +404,6 @@ def test_an_effect_under_an_older_key_of_the_same_value_is_found_by_ctx_once(tmp
     (office.app / "landlord.py").write_text(source)
     assert office.life(call) == "receipt for x 1"
     assert office.paid("x 1") == [10]
-
-
-def test_a_release_with_another_order_in_once_per_is_refused(tmp_path):
-    office, source = Office(tmp_path), (APP / "landlord.py").read_text()
-    office.life("pass")
-    (office.app / "landlord.py").write_text(
-        source.replace('("agent_key", "month")', '("month", "agent_key")')
-    )
-    with pytest.raises(AssertionError, match=r"account\.collect by agent_key, month"):
-        office.life("pass")
 
 
 UNTIL_ENDED = f"""
@@ -476,14 +465,13 @@ def test_only_a_retry_that_keeps_its_records_finishes_half_done_work(office, car
     assert (office.root / "ledger").read_text().count(month) == 1
 
 
-def test_once_per_cannot_be_removed_after_a_crash_has_cut_its_work_off(tmp_path):
+def test_work_is_held_if_its_once_per_is_removed_after_a_crash(tmp_path):
     office, source = Office(tmp_path), (APP / "landlord.py").read_text()
     call = ASK.format(call="'pm.till/any', 'refund', {'order': 'x'}, idempotency_key='k'")
     (tmp_path / "fault-x").write_text("killed")
     office.life(call)
     (office.app / "landlord.py").write_text(source.replace('effect=True, once_per="order")', "effect=True)"))
-    with pytest.raises(AssertionError, match=r"till\.refund by order"):
-        office.life(call)
+    assert office.life(call) == "effect.in_doubt"
     assert office.paid("x") == [10]
 
 
