@@ -276,7 +276,7 @@ class ServiceUpdates:
 def _refuse_freed_keys(failing: RunSpec, before: RunSpec) -> None:
     from ..records.declared_keys import freed_keys  # Imported late: the parser of plans is slow to import.
 
-    if freed := freed_keys(failing, before, is_automatic=True):
+    if freed := freed_keys(failing, before):
         raise UsageError(
             f"the version before it would not find what was done once under {'; '.join(freed)}",
             hint="submit a mended update that keeps the key, and then run `aip messages retry`",

@@ -287,6 +287,7 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         by: str = "",
         rank_by: str = "measured",
         update: bool = False,
+        force: bool = False,
     ) -> str:
         """Check a plan, ship its code and start it. Returns the run's id.
 
@@ -298,18 +299,19 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
             by: The acting person; by default the operating system's user. A gateway always uses the API key's owner.
             rank_by: Tasks on the longest path start first. `measured` sums a path's earlier durations; `hops` counts its tasks.
             update: Update a running service to this plan and code. The service keeps its state.
+            force: Go on although stored work, states, keys or sums do not fit this code.
 
         Raises:
             PlanInvalid: The plan has mistakes, which `details["problems"]` lists.
             UsageError: The inputs do not fit the plan.
-            StepsDiverged: The update's code does not match the recorded steps of waiting work.
+            StepsDiverged: The new code does not fit what is stored, or the check cannot tell.
             KeyReused: The idempotency key belongs to a different submission.
         """
         check_sent(inputs)
-        return self._submit(Path(plan_path), inputs, idempotency_key, by, rank_by, update)
+        return self._submit(Path(plan_path), inputs, idempotency_key, by, rank_by, update, force)
 
     def _submit(
-        self, plan_path: Path, inputs: Json, key: str, by: str, rank_by: str, update: bool
+        self, plan_path: Path, inputs: Json, key: str, by: str, rank_by: str, update: bool, force: bool
     ) -> str: ...
 
     def _warn(self, warnings: Iterable[str]) -> None:

@@ -470,8 +470,11 @@ class RemotePlatform(PlatformAPI):
 
     # Runs -----------------------------------------------------------------------------------------------------------
 
-    def _submit(self, plan_path: Path, inputs: Json, key: str, by: str, rank_by: str, update: bool) -> str:
+    def _submit(
+        self, plan_path: Path, inputs: Json, key: str, by: str, rank_by: str, update: bool, force: bool
+    ) -> str:
         body = {**_with_folder(plan_path, inputs), "rank_by": rank_by, **({"update": True} if update else {})}
+        body |= {"force": True} if force else {}
         key = key or ("" if update else secrets.token_hex(16))  # An update needs no idempotency key.
         headers = {"Idempotency-Key": key} if key else {}
         answer = self._post("/runs", body, again=True, timeout=SUBMIT, headers=headers)

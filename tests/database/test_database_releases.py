@@ -121,7 +121,7 @@ def test_the_preceding_release_resumes_and_newer_work_goes_on_when_its_code_retu
 
 
 @pytest.mark.nightly
-def test_a_rollback_to_code_without_a_business_key_runs_only_if_it_is_pinned(machines):
+def test_a_rollback_to_code_without_a_business_key_holds_its_work(machines):
     till = (
         TILL + "\n    @aip.capability(effect=True, KEY)\n    async def repay(self, order: int) -> None: ...\n"
     )
@@ -129,13 +129,12 @@ def test_a_rollback_to_code_without_a_business_key_runs_only_if_it_is_pinned(mac
         machines.code(edition, plan=PLAN, till=till.replace("KEY", key))
     old, new = machines.start("a", program=HASTY), machines.start("b", "two")
     assert new.ask("call('edition')") == "two"
+    new.ask("platform.call('shop.till/a', 'repay', {'order': 1})")
     assert "under till.repay by order" in check(machines, "one").stderr
     new.stop()
-    until(lambda: "under till.repay by order" in old.ask("embedded.problem"))
-    [release] = [row["release"] for row in listed(machines) if row["worker"]]
-    assert machines.aip("c", "deployment", "pin", release).returncode == 0
     until(lambda: old.ask("call('edition')") == "one")
-    assert "may act again" in old.log
+    id = old.ask("platform.send('shop.till/a', {'order': 1}, 'repay')")
+    until(lambda: old.ask(f"platform.message('{id}')['state']") == "held")
 
 
 def test_a_release_whose_plan_has_another_name_fails_its_check(machines):

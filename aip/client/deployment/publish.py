@@ -23,6 +23,7 @@ from ...orchestration.plan import Plan
 from ...results.deployment import PublishedRow
 from ...storage.settings import DEFAULT_LIMITS
 from .build import PUBLISHED_PLAN, prepare, read_plan, single_own
+from .keyed_agents import continue_keyed_agents
 
 if TYPE_CHECKING:
     from ..connection import Connection
@@ -49,6 +50,7 @@ def publish(platform: Connection, plan_path: Path, by: str, density: int) -> Pub
             hint="change metadata.name in the plan",
         )
     template = prepare(home, source, str(plan_path), plan_path.resolve().parent, None, by=by, density=density)
+    continue_keyed_agents(platform, template)
     write_spec(templates(home), template)
     published = {"plan": plan.name, "template": template.run, "by": by, "at_s": time.time()}
     manifest = {**manifest_of(plan), "published": published}

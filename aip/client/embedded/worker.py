@@ -513,7 +513,7 @@ class Worker:
             application.audit(record, {"release": own.release, "replaced": mark.release, "cause": cause})
             if self._checked_against != mark:
                 self._begin_check()
-        application.deploy(record, is_pinned=is_pinned)
+        application.deploy(record)
         held = HeldCode(
             record.platform_id,
             application.name,

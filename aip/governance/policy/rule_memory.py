@@ -27,14 +27,21 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from ...base.formats.amounts import PER_DAY, PER_MONTH
 from ...base.ids import RUN
 from ...errors import BulkheadFull
 from ...runtime.guard.conversations import HASH_CHARS, conversation_owner
-from ...runtime.journal.records import Form, Record
+from ...runtime.journal.records import Form, Lift, Record
 from ...runtime.spending import DAY_S, period_end_s
 from .origin import digest, is_in_text
+from .rules import Rule
 
-FORM = Form()
+
+def _with_series(snapshot: bytes) -> bytes:
+    return msgspec.msgpack.encode([*msgspec.msgpack.decode(snapshot, type=list[msgspec.Raw]), {}])
+
+
+FORM = Form((Lift(state=_with_series),))  # Version 2 adds the `Series` of the sums.
 CHANGE = 1
 # The names of two lists that each conversation has: the person's prompts, and the values from trusted tool results. The lists
 # of a conversation's calls are named `earlier.TOOL` and `denied.TOOL`.
@@ -50,8 +57,32 @@ ITEMS_MAX_OF = {TYPED: 200, KNOWN: 10_000}
 BYTES_MAX = 128 * 2**20
 ITEM_BYTES = 200  # The memory overhead of an item, in addition to its data.
 
+PERIODS = {"day": PER_DAY, "month": PER_MONTH, "ever": ""}
+
 Path = tuple[str, ...]
 _COMPARED: dict[type, type] = {str: str, int: float, float: float}
+
+
+class Series(msgspec.Struct, frozen=True, array_like=True):
+    """The part of a rule that names its sums. The check of a release finds by it the sums that no rule counts any more."""
+
+    tenant: str
+    plan: str
+    capability: tuple[str, ...]
+    of: str
+    per: str
+    by: tuple[str, ...]
+
+    def __str__(self) -> str:
+        total = f"{{of: {self.of}, by: [{', '.join(self.by)}], per: {self.per}}}"
+        return f"capability: [{', '.join(self.capability)}], total: {total}"
+
+
+def series_of(rule: Rule, tenant: str, plan: str) -> Series | None:
+    """Return the series of a rule's sums, unless it has none that outlasts its conversation."""
+    if (total := rule.total) is None or ("conversation" in total.by and total.per == "ever"):
+        return None
+    return Series(tenant, plan, tuple(sorted(rule.capability)), total.of, total.per, tuple(total.by))
 
 
 class Sum(msgspec.Struct, frozen=True, array_like=True):
@@ -60,6 +91,7 @@ class Sum(msgspec.Struct, frozen=True, array_like=True):
     period: str  # The period's name, as passed to `period_end_s`.
     # If set, the running total has no period. It belongs to this conversation, and is deleted when the conversation ends.
     conversation: str = ""
+    series: Series | None = None
 
 
 class Lookup(msgspec.Struct, frozen=True, array_like=True):
@@ -232,7 +264,7 @@ class Conversation(msgspec.Struct, array_like=True, dict=True):
 encode = msgspec.msgpack.Encoder().encode
 _record = msgspec.msgpack.Decoder(tuple[float, Change])
 _snapshot = msgspec.msgpack.Decoder(
-    tuple[dict[int, dict[str, int]], dict[str, Reservation], dict[str, Conversation]]
+    tuple[dict[int, dict[str, int]], dict[str, Reservation], dict[str, Conversation], dict[Series, int]]
 )
 
 
@@ -245,6 +277,7 @@ class RuleMemory:
     def __init__(self) -> None:
         # `_sums[end][key]` is a rule's running total, where `end` is the time at which its period ends, or 0 for never.
         self._sums: dict[int, dict[str, int]] = {}
+        self._series: dict[Series, int] = {}  # The end of the latest period in which each series has counted.
         self._reservations: dict[str, Reservation] = {}
         self._conversations: dict[str, Conversation] = {}
         self._filled: dict[str, None] = {}  # The conversations that have items, least recently used first.
@@ -270,6 +303,12 @@ class RuleMemory:
         return Recalled(
             totals, matches, vouched, earlier.verdicts or {}, bool(earlier.sums) and earlier.verdicts is None
         )
+
+    def series(self, now: float, running: Iterable[Series]) -> set[Series]:
+        """Return the series that have sums now. Those that are `running` stand for the sums of version 1, which have none."""
+        named = {series for series, ends_s in self._series.items() if not 0 < ends_s <= now}
+        unnamed = {ends_s for ends_s, sums in self._sums.items() if sums} - set(self._series.values())
+        return named | {series for series in running if period_end_s(PERIODS[series.per], now) in unnamed}
 
     def _with(self, addend: Sum, now: float) -> int:
         before = self._sums.get(period_end_s(addend.period, now), {}).get(addend.key, 0)
@@ -318,6 +357,8 @@ class RuleMemory:
             if addend.key not in reservation.sums:
                 ends_s, total = period_end_s(addend.period, now), self._with(addend, now)
                 self._sums.setdefault(ends_s, {})[addend.key] = total
+                if addend.series is not None:
+                    self._series[addend.series] = ends_s
                 reservation.sums[addend.key] = ends_s, addend.amount, total
             if addend.conversation:
                 conversation = self._conversations.setdefault(addend.conversation, Conversation(now))
@@ -416,10 +457,10 @@ class RuleMemory:
         self.change(change, now)
 
     def snapshot(self) -> bytes:
-        return encode((self._sums, self._reservations, self._conversations))
+        return encode((self._sums, self._reservations, self._conversations, self._series))
 
     def restore(self, snapshot: bytes) -> None:
-        self._sums, self._reservations, self._conversations = _snapshot.decode(snapshot)
+        self._sums, self._reservations, self._conversations, self._series = _snapshot.decode(snapshot)
         for name, conversation in sorted(self._conversations.items(), key=lambda pair: pair[1].at_s):
             items = [item for by_key in conversation.lists.values() for item in by_key.values()]
             self.size_bytes += sum(ITEM_BYTES + len(item.data) for item in items)

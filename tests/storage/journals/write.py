@@ -326,6 +326,8 @@ def archived(journal: Journal) -> None:
     keep(record)
     keep(table.decide_claim(truck, 1, NoteAct(business_key("", claim.id, "w-1"), "act", False))[1])
     keep(table.decide_claim(truck, 1, LeaveClaim("truck.deliver", "A17", "1", b"\x09"))[1])
+    keep(checkpoint_records.NamesRecord("", "one", (ports.KeyName("truck.deliver", "truck", by=("order",)),)))
+    keep(table.business.names_of("").decide_retire("truck.deliver", "truck.bring"))
 
 
 def steps(journal: Journal) -> None:
@@ -614,6 +616,7 @@ def budgets(journal: Journal) -> None:
 def remembered(journal: Journal) -> None:
     """A snapshot with a sum and an earlier call, then each kind of change."""
     held = rule_memory.RuleMemory()
+    series = rule_memory.Series("acme", "shop", ("order",), "args.usd", "day", ("project",))
 
     def keep(*changes: rule_memory.Change) -> None:
         for change in changes:
@@ -621,7 +624,7 @@ def remembered(journal: Journal) -> None:
             held.change(change, 1_000.0)
 
     def reserve(name: str, amount: int, total: int) -> rule_memory.Reserve:
-        sums = (rule_memory.Sum("s", amount, "per_day"),)
+        sums = (rule_memory.Sum("s", amount, "per_day", "", series),)
         return rule_memory.Reserve(name, "1", False, sums, {"s": total}, {"rule": False})
 
     call = "earlier.order", "k", rule_memory.encode({"args": {"id": "A17"}})
