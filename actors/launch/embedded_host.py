@@ -330,7 +330,7 @@ class EmbeddedHost(ProcessHost):
     def agent_type(self, pool: PoolSpec, kind: AgentType) -> AgentType:
         if not pool.code_root:
             return kind
-        imported = replace(kind, code_root=str(self._code.folder), reproduction="")
+        imported = replace(kind, code_root=str(self._code.folder), reproduction="", release=self.release)
         imported.before_import = partial(self._load, pool, imported)
         return imported
 

@@ -59,7 +59,7 @@ from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.disk_space import is_no_room, with_room
 from aip.runtime.journal.log import DiskFull
 from aip.runtime.ports import CellLost, NotSent, PlannedTools
-from aip.runtime.turns.planned_tools import OUTSIDE_AGENT
+from aip.runtime.turns.planned_tools import OUTSIDE_AGENT, TOOL_SERVER
 from aip.runtime.waits import ApprovalWait, DoubtWait, ExternalEventWait
 from aip.storage.at_rest import remove_file, write_file
 
@@ -644,7 +644,11 @@ class ActiveRun:
     @handles(RunClient.planned_tools)
     async def _planned_tools(self) -> PlannedTools:
         marks = {REMOTE_AGENT: OUTSIDE_AGENT}
-        servers = (agent for agent in self.plan.agents.values() if agent.safe or agent.may_repeat)
+        servers = (
+            agent
+            for agent in self.plan.agents.values()
+            if agent.safe or agent.may_repeat or (agent.use == TOOL_SERVER and agent.config.get("once_per"))
+        )
         return {
             marks.get(agent.use, "") + agent.config["name"]: (agent.safe, agent.may_repeat)
             for agent in servers

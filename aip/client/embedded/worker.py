@@ -461,7 +461,7 @@ class Worker:
                 self._check.close()
             # This replay only logs the waiting work that will be held when it wakes.
             self._check = ReleaseCheck(self.home, application.spec())
-        application.deploy(record, is_pinned=is_pinned)
+        application.deploy(record)
         held = HeldCode(
             record.platform_id,
             application.name,

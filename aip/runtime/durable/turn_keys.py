@@ -110,9 +110,11 @@ class TurnKeys:
         "has_own_act",
         "has_updated",
         "hidden_rivals",
+        "is_unpatched",
         "key",
         "misuse",
         "model_calls",
+        "once_names",
         "refusal",
         "report_log",
         "reports",
@@ -146,14 +148,16 @@ class TurnKeys:
         self.has_begun_tools: asyncio.Task[bool | AIPError] | None = None
         self.followed: tuple[Followed, ...] = ()  # The acts under shared keys since the last update.
         self.has_effect = False  # Whether an effect of this attempt or of a callee has ended well.
-        self.has_own_act = (
-            False  # Whether an effect or a call under a key of this work has followed the last update.
-        )
+        # Whether an effect or a call under a key of this work has followed the last update.
+        self.has_own_act = False
         self.has_updated = False
         self.reports: dict[str, list[str]] = {}  # The callees' reports that are not taken yet, by call.
         self.report_log: Any = None  # The `Acts` that keep the reports if the capability is AIP's own.
         # The rivals of each key whose text is only a digest (`key_spellings.py`).
         self.hidden_rivals: dict[str, Sequence[str]] = {}
+        # The names of the keys from `ctx.once` that durable work has reached.
+        self.once_names: dict[str, None] = {}
+        self.is_unpatched = False  # Whether the work has taken the old branch of a `ctx.patched`.
         self.steps_run = 0  # How many steps this attempt has performed rather than replayed.
         # The calls of a framework's tools that the code has cancelled in this attempt, by name and arguments.
         self.cancelled_tools: dict[tuple[str, bytes], bool] = {}
