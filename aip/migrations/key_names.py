@@ -41,8 +41,8 @@ def survey(home: Home, declared: list[tuple[str, KeyName]]) -> list[NamesRecord]
         found[project][key] = None
     try:
         for agent, text in _logged(home):
-            if (key := name_in(agent, text)) and (project_of(agent), key.name) not in known:
-                found[project_of(agent)][key] = None
+            if (logged := name_in(agent, text)) and (project_of(agent), logged.name) not in known:
+                found[project_of(agent)][logged] = None
     except (AIPError, OSError, ValueError) as error:
         _log.warning(
             "the audit log cannot be read, so a renaming of an earlier business key may go unseen: %s", error

@@ -329,7 +329,7 @@ class BusinessKeys:
         project, details, names = project_of(agent), None, None
         if isinstance(change, KeyUse):
             earlier = next(self.names_of(project).earlier_forms(change), None)
-            return Claim(held=earlier and ("", why_held(change.asked, earlier))), None
+            return Claim(held=("", why_held(change.asked, earlier)) if earlier else None), None
         if isinstance(change, NoteAct):
             claim = _noted(before := self.held(agent, change.key), change)
         elif isinstance(change, LeaveClaim):

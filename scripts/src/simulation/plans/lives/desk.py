@@ -99,7 +99,7 @@ class Desk:
         for view in ask(platform.schedules):
             listed[piece_in(view["name"])].schedule = view
         for row in inbox:
-            if row["kind"] not in ("failed", "stalled"):
+            if row["kind"] not in ("failed", "stalled", "failing_update"):
                 id = piece_in(*(row[key] for key in ("capability", "plan", "worker", "agent", "name")))
                 listed[id].inbox.append(row)
         self.listed, self.books = listed, books_of(self._ledger.lines())
