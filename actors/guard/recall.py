@@ -17,8 +17,10 @@ from __future__ import annotations
 
 import os
 import unicodedata
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from itertools import chain
 from typing import Any, NamedTuple, Protocol, cast
 
 import msgspec
@@ -42,6 +44,7 @@ from aip.governance.policy.rule_memory import (
     Release,
     Remember,
     Reserve,
+    Series,
     Sum,
     Wait,
     Wanted,
@@ -49,7 +52,7 @@ from aip.governance.policy.rule_memory import (
     encode,
     series_of,
 )
-from aip.governance.policy.rules import DENIED, EARLIER, Concern, InheritedRule, Rule, Verdict
+from aip.governance.policy.rules import DENIED, EARLIER, Concern, InheritedRule, Rule, Total, Verdict
 from aip.orchestration.expressions.strict_conditions import value_strictly
 from aip.orchestration.platform_ledger import pseudonym
 from aip.runtime import codec
@@ -100,6 +103,13 @@ def is_typed(envelope: Envelope) -> bool:
     ).startswith("client/")
 
 
+def _sum_name(
+    tenant: str, plan: str, capabilities: Sequence[str], total: Total | Series, group: dict[str, str]
+) -> str:
+    by = {key: group[key] for key in total.by}
+    return digest(tenant, sorted(capabilities), total.of, total.per, by, *filter(None, [plan]))
+
+
 class CallRecall:
     """Evaluates the stateful rules for one call (implements `Recall`).
 
@@ -123,6 +133,7 @@ class CallRecall:
         self._is_clean_up = CANCEL in dict(envelope.labels)
         self._only_logs = all(rule.mode == "log" for rule in rules)
         self._sums: dict[str, Sum] = {}  # This dict, `_demands`, `_lookups` and `_verdicts` are by rule id.
+        self._groups: dict[str, dict[str, str]] = {}  # The values that each sum is grouped by, by its key.
         self._demands: dict[str, list[Demand]] = {}
         self._lookups: dict[str, list[tuple[Listed, Lookup]]] = {}
         self._verdicts: dict[str, Verdict] = {}
@@ -191,12 +202,36 @@ class CallRecall:
         )
         try:
             self._recalled = await self._memory.recall(self._query)
+            if self._recalled.formers:
+                await self._carry_over()
         except AIPError as error:
             if not self._only_logs:
                 raise
             self._verdicts, self._lookups = {rule.id: failed(rule, error) for rule in self._rules}, {}
         else:
             self._verdicts |= self._judged(self._recalled.totals)
+
+    async def _carry_over(self) -> None:
+        """Begin each new total with those of the rules that are gone, so that an edit of a rule frees no amount."""
+        replace, formers = msgspec.structs.replace, defaultdict[str, list[Sum]](list)
+        for key, candidates in self._recalled.formers.items():
+            for series in candidates:
+                if (
+                    replace(series, tenant="") not in self._needs.series
+                    and {*series.by} <= self._groups[key].keys()
+                ):
+                    name = _sum_name(series.tenant, series.plan, series.capability, series, self._groups[key])
+                    formers[key].append(Sum(name, 0, PERIODS[series.per]))
+        if not formers:
+            return
+        asked = Query("", "", "", False, tuple(chain.from_iterable(formers.values())), (), ())
+        totals = (await self._memory.recall(asked)).totals
+        for id, addend in self._sums.items():
+            self._sums[id] = replace(
+                addend, carried=max((totals[old.key] for old in formers[addend.key]), default=0)
+            )
+        self._query = replace(self._query, sums=tuple(dict.fromkeys(self._sums.values())))
+        self._recalled = await self._memory.recall(self._query)
 
     def _prepare(self, rule: Rule) -> None:
         if rule.total:
@@ -229,17 +264,11 @@ class CallRecall:
                 )
             # Normalise the value: the tool may treat `C17 ` as `c17`, so both must count toward the same total.
             group[text] = " ".join(unicodedata.normalize("NFKC", written(value)).casefold().split())
-        name = (
-            self._tenant,
-            sorted(rule.capability),
-            total.of,
-            total.per,
-            {key: group[key] for key in total.by},
-            *filter(None, [rule.plan]),
-        )
+        name = _sum_name(self._tenant, rule.plan, rule.capability, total, group)
+        self._groups[name] = group
         period, millionths = PERIODS[total.per], in_millionths(amount)
         ends_with = conversation if "conversation" in total.by and not period else ""
-        return Sum(digest(*name), millionths, period, ends_with, series_of(rule, self._tenant, rule.plan))
+        return Sum(name, millionths, period, ends_with, series_of(rule, self._tenant, rule.plan))
 
     def _lookup(self, listed: Listed) -> Lookup:
         values = []

@@ -15,7 +15,7 @@ import msgspec
 from aip.base.formats.spelling import identity
 from aip.errors import AIPError
 from aip.governance.policy.origin import digest
-from aip.governance.policy.rule_memory import Path
+from aip.governance.policy.rule_memory import Path, series_of
 from aip.governance.policy.rules import (
     DENIED,
     EARLIER,
@@ -58,6 +58,7 @@ class Needs:
         self.lists = {
             list_name(listed.root, listed.tool) for needs in self._of.values() for listed in needs.lists
         }
+        self.series = {series_of(rule, "", rule.plan) for rule in book.rules}  # These name no project.
         self.has_origins = any(rule.origin is not None for rule in book.rules)
         self._kinds = tuple(book.untrusted.known), tuple(book.plan_untrusted.known)
         self.shared_conversation = book.shared_conversation

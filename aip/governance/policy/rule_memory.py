@@ -78,6 +78,14 @@ class Series(msgspec.Struct, frozen=True, array_like=True):
         return f"capability: [{', '.join(self.capability)}], total: {total}"
 
 
+class Counted(NamedTuple):
+    """The times of a series' first and latest amount, and the end of the latest one's period."""
+
+    first_s: float
+    last_s: float
+    ends_s: int
+
+
 def series_of(rule: Rule, tenant: str, plan: str) -> Series | None:
     """Return the series of a rule's sums, unless it has none that outlasts its conversation."""
     if (total := rule.total) is None or ("conversation" in total.by and total.per == "ever"):
@@ -92,6 +100,7 @@ class Sum(msgspec.Struct, frozen=True, array_like=True):
     # If set, the running total has no period. It belongs to this conversation, and is deleted when the conversation ends.
     conversation: str = ""
     series: Series | None = None
+    carried: int = 0  # The value at which a new total begins: that of the rules which its rule has replaced.
 
 
 class Lookup(msgspec.Struct, frozen=True, array_like=True):
@@ -142,6 +151,7 @@ class Recalled(msgspec.Struct, frozen=True, array_like=True):
     # If an earlier attempt of this call was allowed, this maps each rule's digest to the rule's result in that attempt.
     verdicts: dict[str, bool]
     is_reserved: bool = False  # Whether an earlier attempt made a reservation but was not admitted.
+    formers: dict[str, list[Series]] = {}  # For each new total, the series that its rule may have replaced.
 
 
 class Reserve(msgspec.Struct, frozen=True, array_like=True, tag="r"):
@@ -264,7 +274,7 @@ class Conversation(msgspec.Struct, array_like=True, dict=True):
 encode = msgspec.msgpack.Encoder().encode
 _record = msgspec.msgpack.Decoder(tuple[float, Change])
 _snapshot = msgspec.msgpack.Decoder(
-    tuple[dict[int, dict[str, int]], dict[str, Reservation], dict[str, Conversation], dict[Series, int]]
+    tuple[dict[int, dict[str, int]], dict[str, Reservation], dict[str, Conversation], dict[Series, Counted]]
 )
 
 
@@ -277,7 +287,7 @@ class RuleMemory:
     def __init__(self) -> None:
         # `_sums[end][key]` is a rule's running total, where `end` is the time at which its period ends, or 0 for never.
         self._sums: dict[int, dict[str, int]] = {}
-        self._series: dict[Series, int] = {}  # The end of the latest period in which each series has counted.
+        self._series: dict[Series, Counted] = {}
         self._reservations: dict[str, Reservation] = {}
         self._conversations: dict[str, Conversation] = {}
         self._filled: dict[str, None] = {}  # The conversations that have items, least recently used first.
@@ -300,18 +310,40 @@ class RuleMemory:
             or any(_has(prompt.data, value.text) for prompt in reversed(typed))
             for value in query.wanted
         ]
-        return Recalled(
-            totals, matches, vouched, earlier.verdicts or {}, bool(earlier.sums) and earlier.verdicts is None
-        )
+        is_reserved = bool(earlier.sums) and earlier.verdicts is None
+        formers = {addend.key: found for addend in query.sums if (found := self._formers(addend, now))}
+        return Recalled(totals, matches, vouched, earlier.verdicts or {}, is_reserved, formers)
+
+    def _formers(self, addend: Sum, now: float) -> list[Series]:
+        """Return the series that have added up the same amount, and name the same capability or ended before this one began."""
+        if (own := addend.series) is None or addend.key in self._sums.get(
+            period_end_s(addend.period, now), {}
+        ):
+            return []
+        began_s = self._series[own].first_s if own in self._series else now
+        names = {pattern.rpartition(".")[2] for pattern in own.capability}
+        return [
+            other
+            for other, counted in self._series.items()
+            if other != own
+            and (other.tenant, other.plan, other.of) == (own.tenant, own.plan, own.of)
+            and not 0 < counted.ends_s <= now
+            and (
+                counted.last_s <= began_s
+                or any(pattern.rpartition(".")[2] in names for pattern in other.capability)
+            )
+        ]
 
     def series(self, now: float, running: Iterable[Series]) -> set[Series]:
         """Return the series that have sums now. Those that are `running` stand for the sums of version 1, which have none."""
-        named = {series for series, ends_s in self._series.items() if not 0 < ends_s <= now}
-        unnamed = {ends_s for ends_s, sums in self._sums.items() if sums} - set(self._series.values())
+        named = {series for series, counted in self._series.items() if not 0 < counted.ends_s <= now}
+        unnamed = {ends_s for ends_s, sums in self._sums.items() if sums} - {
+            counted.ends_s for counted in self._series.values()
+        }
         return named | {series for series in running if period_end_s(PERIODS[series.per], now) in unnamed}
 
     def _with(self, addend: Sum, now: float) -> int:
-        before = self._sums.get(period_end_s(addend.period, now), {}).get(addend.key, 0)
+        before = self._sums.get(period_end_s(addend.period, now), {}).get(addend.key, addend.carried)
         return min(before + addend.amount, SUM_MAX)
 
     def _continued(self, call: Query | Reserve, attempt: str) -> Reservation | None:
@@ -358,7 +390,8 @@ class RuleMemory:
                 ends_s, total = period_end_s(addend.period, now), self._with(addend, now)
                 self._sums.setdefault(ends_s, {})[addend.key] = total
                 if addend.series is not None:
-                    self._series[addend.series] = ends_s
+                    first_s = self._series.get(addend.series, (now,))[0]
+                    self._series[addend.series] = Counted(first_s, now, ends_s)
                 reservation.sums[addend.key] = ends_s, addend.amount, total
             if addend.conversation:
                 conversation = self._conversations.setdefault(addend.conversation, Conversation(now))
