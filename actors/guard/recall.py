@@ -224,7 +224,7 @@ class CallRecall:
                     formers[key].append(Sum(name, 0, PERIODS[series.per]))
         if not formers:
             return
-        asked = Query("", "", "", False, tuple(chain.from_iterable(formers.values())), (), ())
+        asked = Query(self._conversation, "", "", False, tuple(chain.from_iterable(formers.values())), (), ())
         totals = (await self._memory.recall(asked)).totals
         for id, addend in self._sums.items():
             self._sums[id] = replace(

@@ -111,7 +111,7 @@ class Orphans:
             if declared - earlier - stored:
                 lost += map(str, stored - declared)
         return Finding(
-            "would start a sum at zero, and no longer counts these",
+            "would begin a new sum, which may lack what these have counted",
             sorted(lost),
             "keep a rule with that `capability` and `total` beside the new one, until its period has ended",
         )
