@@ -9,7 +9,7 @@ from ray_kit import pids, until
 
 from aip.actors.records.run_spec import read_spec
 from aip.client import Platform
-from aip.errors import ApprovalNeeded, BudgetExceeded, NotFound, PlanInvalid, UsageError
+from aip.errors import AIPError, ApprovalNeeded, BudgetExceeded, NotFound, PlanInvalid, UsageError
 
 pytestmark = pytest.mark.ray
 
@@ -73,10 +73,10 @@ def test_an_update_keeps_the_state_of_a_service_and_a_failed_one_changes_nothing
     folder.mkdir()
     plan = folder / "plan.yaml"
 
-    def submit(version: str, tokens: int, agents: str, *, update: bool = True) -> str:
+    def submit(version: str, tokens: int, agents: str, *, update: bool = True, force: bool = False) -> str:
         (folder / "agents.py").write_text(AGENTS.replace("VERSION", version))
         plan.write_text(PLAN % tokens + agents)
-        return platform.submit(plan, {}, update=update)
+        return platform.submit(plan, {}, update=update, force=force)
 
     def call(agent: str, capability: str = "count") -> str:
         return platform.call(f"counter.{agent}/ada", capability)
@@ -102,7 +102,9 @@ def test_an_update_keeps_the_state_of_a_service_and_a_failed_one_changes_nothing
         submit("{", 1_000, SECOND)
     assert call("gone") == "one - 1"
 
-    assert submit("two", 2_000, SECOND) == run
+    with pytest.raises(AIPError, match="leave behind the stored states"):
+        submit("two", 2_000, SECOND)
+    assert submit("two", 2_000, SECOND, force=True) == run
     (tmp_path / "updated").touch()
     assert list(stream) == ["one"]
     assert [call("a"), call("b"), call("c"), call("c", "book")] == [
