@@ -93,7 +93,7 @@ SECTIONS = {
         "approve": Listed("run.approve:approve", "List your pending approvals, or approve or deny one."),
         "stranded": Listed(
             "stranded:stranded",
-            "Handle failed runs, abandoned calls and dropped times: list, continue, dismiss.",
+            "Handle failed runs, abandoned calls, dropped times and failing updates.",
         ),
         "event": Listed("event:event", "Deliver an event to work that waits for it."),
         "console": Listed(

@@ -29,7 +29,7 @@ _KIND = click.option(
     """,
 )
 def stranded() -> None:
-    """Handle failed runs, abandoned calls, dropped times and failing updates: list, continue, dismiss, rollback."""
+    """Handle failed runs, abandoned calls, dropped times and failing updates."""
 
 
 @stranded.command(

@@ -7,7 +7,7 @@ import aip.testing
 from aip.runtime.envelope import Envelope, Kind
 from aip.runtime.guard.credential import Claims
 from aip.runtime.guard.question import encode_answers
-from aip.runtime.turns.repeats import SHARED_CALL
+from aip.runtime.turns.bookings import SHARED_CALL
 from aip.testing.local_platform import CREDENTIALS
 
 

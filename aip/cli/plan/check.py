@@ -270,12 +270,13 @@ def _running(session: Session) -> set[str]:
 
 def _has_run(session: Session, plan: Plan, is_embedded: bool) -> bool:
     """Return whether the state may hold something of this plan."""
-    from ...orchestration.stored_runs.index import RunIndex
-    from ...orchestration.stored_runs.listing import RunList
     from ...storage import stores
 
     if session.is_remote or not stores.CHECKPOINTS.at(session.home).exists():
         return False
+    from ...orchestration.stored_runs.index import RunIndex
+    from ...orchestration.stored_runs.listing import RunList
+
     return is_embedded or bool(RunList(RunIndex(session.home).rows, session.home).of_plan(plan.name, 1))
 
 

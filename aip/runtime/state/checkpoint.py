@@ -326,8 +326,10 @@ class CheckpointTable:
         for id in self._doubted.get(key, ()):
             return Claim(held=(id, why)), None
         id = HELD_KEY + digest(key, str(now), size=8).hex()
-        doubt = Doubt(id, f"{plain_type(agent)}/any", key, "a business key", now, why, project=project)
-        return Claim(held=(id, why)), DoubtRecord(doubt)
+        doubt = effect_table.new_doubt(
+            id, f"{plain_type(agent)}/any", key, "a business key", now, "", project=project
+        )
+        return Claim(held=(id, why)), DoubtRecord(msgspec.structs.replace(doubt, id=id, why=why))
 
     def acts(self, agent: str, incarnation: int, key: str, attempt: str = "") -> list[Act]:
         self.check(agent, incarnation)
