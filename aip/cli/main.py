@@ -200,7 +200,7 @@ SECTIONS = {
         ),
         "effects": Listed(
             "effects:effects",
-            "Inspect what agents can do outside the platform: list, describe, check, reload, in-doubt, resolve, holder, release.",
+            "Inspect what agents can do outside the platform: their connectors, effects in doubt, and business keys.",
         ),
         "audit": Listed(
             "audit:audit", "Read the audit log, verify it and export it: tail, query, verify, export, report."

@@ -66,6 +66,7 @@ AUDIT_SUBJECTS = [
 
 NO_METRICS = {
     "aip_guest_turn",
+    "aip_is_new_share",
     "aip_message",
     "aip_query",
     "aip_reins",

@@ -80,4 +80,5 @@ def test_metrics_and_audit_entries_keep_their_names() -> None:
     ]
     said = "".join(sources)
     names = {*RELEASED["metrics"], *RELEASED["audit_kinds"]} - surface.NO_METRICS
+    names.remove("run.agents_forgotten")  # The end of a service no longer deletes its agents.
     assert [name for name in sorted(names) if f'"{name}"' not in said] == []

@@ -361,6 +361,7 @@ def test_stored_message_journal_is_read(folder: Path) -> None:
         assert [states.pop(id) for id in ("m-6", "m-7", "m-8")] == ["held", "accepted", "scheduled"]
         assert [grant.by for grant in held.get("m-7")[1].approved] == ["user:ada", "role:editor"]
         assert held.next_due() == (87_422.0, "m-8")
+    assert states.pop("m-17", "expired") == "expired"
     if states.pop("m-16", None):
         timer = held.get("m-16")[1]
         assert (list(held.dropping), timer.dropped.times) == (["m-16"], (90_010.0, 90_020.0))
