@@ -116,8 +116,13 @@ async def test_the_shard_counts_the_days_of_archived_effects(
     shard: Shard, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(checkpoint, "EFFECTS_KEPT_MAX", 1)
-    monkeypatch.setattr(effect_archive, "DAY_S", 0.0)
+    monkeypatch.setattr(effect_archive, "DAY_S", 1e-9)
     monkeypatch.setattr(process, "FINAL_EVERY_S", 0.0)
+    monkeypatch.setattr(process, "ASKED_EVERY_S", 0.0)
+    # This shard has no orchestrator to ask for its undecided work.
+    monkeypatch.setattr(
+        process.CheckpointShard, "_all_in_use", lambda self: asyncio.sleep(0, self._own_in_use())
+    )
     for key in ("old", "new"):
         await shard.ask("begin", [("clerk/bob", 1, key, False, "", ())])
         await shard.ask("end", [("clerk/bob", key, b"paid")])

@@ -196,6 +196,7 @@ class Double:
         by: str = "",
         rank_by: str = "measured",
         update: bool = False,
+        force: bool = False,
     ) -> str:
         if self.error:
             raise self.error

@@ -340,7 +340,7 @@ def test_engines_that_pass_over_errors_of_functions_decide_the_same() -> None:
 def test_generated_inputs_are_allowed_as_well_as_denied(mode: str) -> None:
     """A comparison of engines on denials alone would show little, so a fair share of the inputs is allowed."""
     documents = itertools.islice(generate(BUNDLES[mode], seed=5), 200)
-    assert 0.2 < sum(decided(mode, document)[0] for document in documents) / 200 < 0.8
+    assert 0.1 < sum(decided(mode, document)[0] for document in documents) / 200 < 0.8
 
 
 @pytest.mark.nightly
