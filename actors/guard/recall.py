@@ -212,7 +212,7 @@ class CallRecall:
             self._verdicts |= self._judged(self._recalled.totals)
 
     async def _carry_over(self) -> None:
-        """Begin each new total with those of the rules that are gone, so that an edit of a rule frees no amount."""
+        """Raise each total to those of the rules that are gone, so that an edit of a rule frees no amount."""
         replace, formers = msgspec.structs.replace, defaultdict[str, list[Sum]](list)
         for key, candidates in self._recalled.formers.items():
             for series in candidates:

@@ -53,3 +53,9 @@ def test_a_rule_takes_nothing_from_one_that_is_still_there(tmp_path):
         True,
         True,
     ]
+
+
+def test_a_rule_that_returns_to_its_spelling_keeps_what_was_counted_meanwhile(tmp_path):
+    for capability in "tip", "teller.tip":
+        assert allowed(tmp_path, [rule(capability)], ("tip", "ada", 20)) == [True]
+    assert allowed(tmp_path, [rule("tip")], ("tip", "ada", 11), ("tip", "ada", 10)) == [False, True]

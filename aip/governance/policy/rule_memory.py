@@ -100,7 +100,7 @@ class Sum(msgspec.Struct, frozen=True, array_like=True):
     # If set, the running total has no period. It belongs to this conversation, and is deleted when the conversation ends.
     conversation: str = ""
     series: Series | None = None
-    carried: int = 0  # The value at which a new total begins: that of the rules which its rule has replaced.
+    carried: int = 0  # The least value of the total: that of the rules which its rule has replaced.
 
 
 class Lookup(msgspec.Struct, frozen=True, array_like=True):
@@ -151,7 +151,7 @@ class Recalled(msgspec.Struct, frozen=True, array_like=True):
     # If an earlier attempt of this call was allowed, this maps each rule's digest to the rule's result in that attempt.
     verdicts: dict[str, bool]
     is_reserved: bool = False  # Whether an earlier attempt made a reservation but was not admitted.
-    formers: dict[str, list[Series]] = {}  # For each new total, the series that its rule may have replaced.
+    formers: dict[str, list[Series]] = {}  # For each total, the series that its rule may have replaced.
 
 
 class Reserve(msgspec.Struct, frozen=True, array_like=True, tag="r"):
@@ -316,9 +316,7 @@ class RuleMemory:
 
     def _formers(self, addend: Sum, now: float) -> list[Series]:
         """Return the series that have added up the same amount, and name the same capability or ended before this one began."""
-        if (own := addend.series) is None or addend.key in self._sums.get(
-            period_end_s(addend.period, now), {}
-        ):
+        if (own := addend.series) is None:
             return []
         began_s = self._series[own].first_s if own in self._series else now
         names = {pattern.rpartition(".")[2] for pattern in own.capability}
@@ -343,8 +341,8 @@ class RuleMemory:
         return named | {series for series in running if period_end_s(PERIODS[series.per], now) in unnamed}
 
     def _with(self, addend: Sum, now: float) -> int:
-        before = self._sums.get(period_end_s(addend.period, now), {}).get(addend.key, addend.carried)
-        return min(before + addend.amount, SUM_MAX)
+        before = self._sums.get(period_end_s(addend.period, now), {}).get(addend.key, 0)
+        return min(max(before, addend.carried) + addend.amount, SUM_MAX)
 
     def _continued(self, call: Query | Reserve, attempt: str) -> Reservation | None:
         if (reservation := self._reservations.get(call.reservation)) is None:
