@@ -146,15 +146,8 @@ class Remover:
         ending = Ending.DELETION if before_s is None else Ending.RETENTION
         scheduled = {run for entry in declarations.schedules.values() for run in entry.progress.running}
         reasons = await self._keeper.call(lambda: {run: self._why_by_files(run, before_s) for run in runs})
-        # A parent that is continued would start a removed child anew, and so pay again.
-        others = [work.run for work in declarations.failed.values() if work.run not in runs]
-        parents = await self._keeper.call(
-            lambda: {child: run for run in others for child in self._family(run)}
-        )
         for run in runs:
-            if not reasons[run] and run in parents:
-                reasons[run] = f"it belongs with {parents[run]}, which is stranded"
-            elif not reasons[run] and self._is_at_work(run):
+            if not reasons[run] and self._is_at_work(run):
                 reasons[run] = "its process is at work"
             elif not reasons[run] and (kind := used.obstacle(ending, run)):
                 reasons[run] = _WHY.get(kind, _PENDING)
@@ -361,8 +354,6 @@ def _why_not_ended(home: Home, run: str) -> str:
 def _cure(run: str, why: str) -> str:
     if "cannot be read" in why:
         return f"restore runs/{run} from a backup, or move it out of the data directory"
-    if why.endswith("is stranded"):
-        return "continue or dismiss that run first: `aip stranded list` shows it"
     if "message" in why:
         return "wait for it, or cancel it: `aip messages list` shows it"
     return f"end it first: aip cancel {run}" if why.startswith("it is ") else "repeat this when it has ended"

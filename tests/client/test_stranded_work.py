@@ -465,9 +465,6 @@ def test_gc_keeps_a_half_paid_run_until_it_is_decided(shop):
 
     until(lambda: run in {row["id"] for row in platform.stranded_work()})
     assert is_kept()
-    (child,) = (row["run"] for row in platform.runs() if row["plan"] == "payment")
-    with pytest.raises(aip.errors.UsageError, match="which is stranded"):
-        platform.get(platform.orchestrator.remove_run(child, "user:ada"))
     shop.open(order)
     platform.continue_work(run)
     until(lambda: not is_kept())
