@@ -57,7 +57,6 @@ from aip.governance.policy.rules import (
 from aip.runtime import codec
 from aip.runtime.delivery.placement import AgentFacts
 from aip.runtime.envelope import OWN, Envelope, Kind
-from aip.runtime.guard.approval import Grants, digest_of
 from aip.runtime.guard.checks import Callee, EffectReads
 from aip.runtime.guard.correction import STAYS_OPEN
 from aip.runtime.guard.credential import Credentials
@@ -506,7 +505,7 @@ class CallRules:
                     else None,
                 )
                 callee.demand(needed, duty["rule"])
-            elif not is_met(duty, Grants.of(envelope).approvers(digest_of(envelope)), excluded):
+            elif not is_met(duty, policy.approved_for(duty, envelope), excluded):
                 raise policy.unapproved_message(duty, envelope, excluded)
 
     def excluded(self, envelope: Envelope, decision: Decision) -> str:

@@ -81,6 +81,7 @@ from aip.runtime import codec
 from aip.runtime.delivery.placement import NO_FACTS, AgentFacts
 from aip.runtime.envelope import OWN, Envelope
 from aip.runtime.guard.approval import Grant, Grants, asked_again, digest, digest_of, used
+from aip.runtime.guard.approvers import without_confirmation
 from aip.runtime.guard.checks import Callee, Recall, action_of, admit_and_count
 from aip.runtime.guard.sessions import sessions_of, state_session
 from aip.runtime.guard.totals import covers_totals
@@ -669,7 +670,9 @@ class LocalPolicy:
                 self.labels.add(envelope, duty["labels"])
             elif duty.get("kind") not in (*MET, approval.KIND):
                 left.append(duty)
-            elif duty["kind"] == approval.KIND and not (is_replay or is_met(duty, approved, excluded)):
+            elif duty["kind"] == approval.KIND and not (
+                is_replay or is_met(duty, counted := self.approved_for(duty, envelope, approved), excluded)
+            ):
                 raise approval.approval_needed(
                     duty,
                     run=envelope.run,
@@ -677,7 +680,7 @@ class LocalPolicy:
                     description=approval.describe_effect(
                         envelope.run, proposal.stamp.agent, proposal.description, proposal.request
                     ),
-                    approved=approved,
+                    approved=counted,
                     excluded=excluded,
                     allows_requester=self.rules.allows_requester(envelope, duty),
                     effect_key=f"{proposal.connector}:{proposal.stamp.key}",
@@ -702,6 +705,14 @@ class LocalPolicy:
                 raise UnknownObligation(f"the policy has the unsupported obligation {kind!r}")
         return owes_nothing
 
+    def approved_for(
+        self, duty: Mapping[str, Any], envelope: Envelope, approved: Sequence[str] | None = None
+    ) -> Sequence[str]:
+        """Return the persons and roles whose approvals count for `duty`, by default among those of the message."""
+        approved = Grants.of(envelope).approvers(digest_of(envelope)) if approved is None else approved
+        requester = self.credentials.of(envelope).claims.person if approved else ""
+        return without_confirmation(approved, requester, duty.get("approvers", ()))
+
     def unapproved_message(
         self, duty: Mapping[str, Any], envelope: Envelope, excluded: str = ""
     ) -> ApprovalNeeded:
@@ -716,7 +727,7 @@ class LocalPolicy:
             run=run,
             digest=mark,
             description=what,
-            approved=Grants.of(envelope).approvers(mark),
+            approved=self.approved_for(duty, envelope),
             excluded=excluded,
             allows_requester=self.rules.allows_requester(envelope, duty),
             effect_key=f"{envelope.capability}:{envelope.idempotency_key}",

@@ -114,6 +114,7 @@ class RunSpec(msgspec.Struct, frozen=True):
     # schedule fires a trigger instead. `triggers` holds each `Trigger` as a dict.
     schedules: list[tuple[bytes, RunSpec | None]] = []
     triggers: tuple[dict[str, Any], ...] = ()
+    after_tasks: str = ""  # For a child run, the label `AFTER_TASKS` of its parent's task.
     chat_approvals: str = "blocking"
     bundle: str = ""  # The digest of the run's code folder.
     rehearsal: Rehearsal | None = None

@@ -42,7 +42,7 @@ from aip.runtime.guard.authority import Authority
 from aip.runtime.guard.credential import NOBODY, Credential, CredentialInvalid, is_named
 from aip.runtime.guard.question import encode_answers, questions_in
 from aip.runtime.guard.sessions import with_data
-from aip.runtime.new_message import AFTER_TASKS, AFTER_TASKS_MAX, SCHEDULED_AT
+from aip.runtime.new_message import AFTER_TASKS, SCHEDULED_AT
 from aip.runtime.waits import CANCEL, DIVERGED
 
 from ..clients.resolver import RegistryResolver
@@ -56,7 +56,7 @@ from .child_runs import ChildRuns
 from .full_disk import across_full_disk
 from .service_end import end_messages
 from .shared import Shared
-from .sub_run import inherited_session
+from .sub_run import after_tasks, inherited_session
 
 INPUT_CHARS_MAX = 2_000  # The maximum number of characters of an attempt's input that its error includes.
 
@@ -172,7 +172,7 @@ class RunAttempts:
             labels = {**labels, PLAN_RULES: rules} if rules or PLAN_RULES in labels else labels
         run, credential = active.run, active.people.credential(ends_at, task.spec.may)
         authority = Authority(active.spec.project, credential, run, account, run, tuple(labels.items()))
-        needs = [] if dispatch.cancels else [need.name for need in task.needs[:AFTER_TASKS_MAX]]
+        is_later = not dispatch.cancels and (task.needs or task.adder or active.spec.after_tasks)
         envelope = active.cell.request(
             f"run/{active.run}",
             active.next_sequence(),
@@ -185,7 +185,7 @@ class RunAttempts:
                 ("task", of_task),
                 ("attempt", attempt),
                 *causes_label(active.spec.causes),
-                *(((AFTER_TASKS, " ".join((run, *needs))),) if needs else ()),
+                *(((AFTER_TASKS, after_tasks(active.spec, task)),) if is_later else ()),
                 *(((UNDOABLE, of_task),) if task.spec.compensate else ()),
                 *(((SCHEDULED_AT, active.spec.scheduled_at),) if active.spec.scheduled_at else ()),
                 *(((CANCEL, "1"),) if dispatch.cancels else ()),

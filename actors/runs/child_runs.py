@@ -48,7 +48,16 @@ from ..records.run_spec import RunSpec, child_id, child_numbers, read_spec
 from .attempted_run import AttemptedRun
 from .family import IS_ALL_UNDONE, ask_relative
 from .shared import Shared
-from .sub_run import AWAY_S, LentBudgets, child_spec, inherited_session, outcome, outputs_of, stored_view
+from .sub_run import (
+    AWAY_S,
+    LentBudgets,
+    after_tasks,
+    child_spec,
+    inherited_session,
+    outcome,
+    outputs_of,
+    stored_view,
+)
 
 VIEW_WAIT_S = 0.02  # A run stores its last view a moment after it has shown its end.
 
@@ -233,7 +242,8 @@ class ChildRuns:
     async def _submit(self, start: msg.StartRun, number: int) -> str:
         active = self._active
         spec = with_outer_rules(active.site.home, self._spec(start, number))
-        spec = msgspec.structs.replace(spec, budget=self._lend(start, spec.run))
+        after = after_tasks(active.spec, active.machine.run.tasks[start.task])
+        spec = msgspec.structs.replace(spec, budget=self._lend(start, spec.run), after_tasks=after)
         self._pass_labels(start, spec.run)
 
         async def submit() -> None:

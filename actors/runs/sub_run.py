@@ -28,11 +28,13 @@ from aip.governance.projects.slot_market import most
 from aip.migrations.plans import stored_plan
 from aip.orchestration.machine.run_children import CHILD_STARTED, ENDED_CHILD
 from aip.orchestration.machine.run_lifecycle import ENDED
+from aip.orchestration.machine.run_tasks import TaskRun
 from aip.orchestration.parse import resolve_inputs
 from aip.orchestration.plan import OnExceeded, Plan
 from aip.orchestration.stored_runs import last_view
 from aip.results.runs import RunView
 from aip.runtime.guard.sessions import PLAN_SETTING
+from aip.runtime.new_message import AFTER_TASKS_MAX, ALL_TASKS
 from aip.runtime.ports import CellLost, NotSent
 from aip.storage.settings import Home
 
@@ -61,6 +63,18 @@ def child_spec(parent: RunSpec, path: str, key: str, arguments: Any) -> RunSpec:
     )
     # The child requests no quota, since its parent's quota already includes it.
     return msgspec.structs.replace(spec, demand=Demand())
+
+
+def after_tasks(spec: RunSpec, task: TaskRun) -> str:
+    """Return the label `AFTER_TASKS` of a task: all that it needs or was added by, however indirectly."""
+    earlier = [task]
+    for known in earlier:
+        before = (*known.needs[: AFTER_TASKS_MAX + 1], *filter(None, [known.adder]))
+        earlier += [other for other in dict.fromkeys(before) if other not in earlier]
+        if len(earlier) > AFTER_TASKS_MAX + 1:
+            break
+    names = [ALL_TASKS] if len(earlier) > AFTER_TASKS_MAX + 1 else [other.name for other in earlier[1:]]
+    return ";".join(filter(None, (" ".join((f"{spec.run}/{task.name}", *names)), spec.after_tasks)))
 
 
 def inherited_session(run: str) -> str:

@@ -20,9 +20,11 @@ GIVEN_KEY = "aip:key"
 CHAT = "aip.chat"
 # The label of all work for a chat turn: the id of the first turn that has answered the person's request, a space, and its own id.
 ANSWER = "aip:answer"
-# The label of the work of a task that depends on others: its run and their names, with spaces (`turns/bookings.py`).
+# The label of the work of a task that comes after others (`turns/bookings.py`). It has `RUN/TASK` and the names of those tasks,
+# with spaces. For a task of a child run, a semicolon and the label of the parent's task follow.
 AFTER_TASKS = "aip:after"
-AFTER_TASKS_MAX = 64
+AFTER_TASKS_MAX = 16  # Beyond so many names, `ALL_TASKS` takes their place.
+ALL_TASKS = "*"
 # The label of the work of a timer, a cron trigger or a schedule: its planned time, as RFC 3339.
 SCHEDULED_AT = "aip.scheduled_at"
 # A message to these capabilities of a conversation's agent opens a turn.

@@ -22,6 +22,13 @@ obligations contains duty if {
 met(demand) if {
 	some person in input.approved
 	person in demand.approvers
+	not has_only_confirmed(person, demand)
+}
+
+has_only_confirmed(person, demand) if {
+	person == input.principal.id
+	"role:user" in input.approved
+	count(demand.approvers) > 1
 }
 
 # The requester may have approved only as the one who confirms. An approval in a role has that role in `input.approved`.

@@ -24,6 +24,11 @@ test_a_requester_with_the_role_has_not_met_it_by_a_confirmation if {
 	asked(object.union(post, confirmed)) == {"May this go out?"}
 }
 
+test_a_named_requester_has_not_met_it_by_a_confirmation if {
+	confirmed := {"approved": ["role:user", "user:root"], "principal": {"id": "user:root"}}
+	asked(object.union(post, confirmed)) == {"May this go out?"}
+}
+
 test_who_is_named_has_met_it if asked(object.union(post, {"approved": ["user:root"]})) == set()
 
 test_anybody_else_has_not if asked(object.union(post, {"approved": ["user:ada"]})) == {"May this go out?"}

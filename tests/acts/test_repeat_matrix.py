@@ -110,6 +110,14 @@ class Once(aip.LLMAgent):
         return pay(ref)
 
 
+class Approved(aip.LLMAgent):
+    model = "writer"
+
+    @aip.capability(effect=True, approval=aip.Approval("role:operator", exclude_requester=False))
+    def pay(self, ref: str) -> str:
+        return pay(ref)
+
+
 class Reworded(aip.LLMAgent):
     """The model never gives the same reason twice, but the effect is equal."""
 
@@ -221,7 +229,9 @@ def platform(tmp_path_factory):
             "agents": DESKS
             | BOOKERS
             | {"shipping": {"use": f"{__name__}:Shipping", "once_per": {"ship": "ref"}}}
-            | {name.lower(): {"use": f"{__name__}:{name}"} for name in ("Till", "Ledger", "Once")},
+            | {
+                name.lower(): {"use": f"{__name__}:{name}"} for name in ("Till", "Ledger", "Once", "Approved")
+            },
         }
         with aip.embed(plan, home=tmp_path_factory.mktemp("repeats") / "home") as platform:
             platform.subscribe("topic/expenses", "shop.till/1", "pay")
@@ -230,7 +240,7 @@ def platform(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def web(platform):
-    site, served = FastAPI(), [f"shop.{name}" for name in (*DESKS, "once")]
+    site, served = FastAPI(), [f"shop.{name}" for name in (*DESKS, "once", "approved")]
     site.mount("/aip", aip.routes(platform.home, app="shop", user=lambda: "ada", agents=served))
     with TestClient(site) as web:
         yield web
@@ -331,6 +341,20 @@ def test_an_act_that_has_certainly_failed_is_made_by_the_regenerated_answer(plat
     for count in 0, 1:
         openai(web, f"shop.{desk}", ref, [f"pay {ref}"], [], bool(count))
         assert settled(platform, ref) == (0, count)
+
+
+@pytest.mark.parametrize("protocol", [openai, ag_ui, ai_sdk])
+def test_a_first_message_that_is_regenerated_while_it_waits_pays_once(platform, web, ref, protocol):
+    for is_again in False, True:
+        send(protocol, web, "approved", ref, "pay", is_again=is_again)
+
+    def has_ended() -> bool:
+        for approval in platform.approvals():
+            platform.decide_approval(approval["id"], approve="repeats an act" not in approval["question"])
+        return all(message["ended_at"] or "queue/" in str(message) for message in platform.messages())
+
+    until(has_ended)
+    assert paid.count(ref) == 1
 
 
 def test_an_answer_that_a_business_key_has_kept_from_acting_is_not_called_a_repeat(platform, web, ref):

@@ -9,7 +9,9 @@ from test_doubts_for_people import PLAN as CHAT_PLAN
 from test_equal_requests import until
 
 import aip
+from aip.runtime.new_message import AFTER_TASKS_MAX
 from aip.runtime.turns import bookings
+from aip.runtime.turns.marks_and_holds import CARRIED_MAX
 from aip.testing import ScriptedModel, application, tool_call
 
 charged: list[str] = []
@@ -86,6 +88,8 @@ async def take(ctx: aip.Context, month: str, steps: list[str]) -> None:
             await ctx.call_own("debit", {"month": month}, idempotency_key=key)
         elif step == "once":
             await ctx.effect("charge", charge, month, key=ctx.once(month))
+        elif step.startswith("others "):
+            await ctx.effect("charge", charge, step, key=ctx.once(step))
         elif step == "per":
             await ctx.call("bank/main", "debit_once", {"month": month})
         elif "." in step:
@@ -315,6 +319,42 @@ def test_a_later_task_books_a_charge_in_one_run_only(run_tasks, road, booking):
     # A callee's record does not say whether its first caller has booked it.
     assert [run_tasks(charge=charge, book=book) for _ in range(2)] == [road == "callee", 1]
     assert charged.count(month) == 1
+
+
+def child_task(folder, name: str, task: dict) -> dict:
+    plan = {"apiVersion": "aip/v3", "kind": "Plan", "metadata": {"name": name}, "agents": OF_TASKS}
+    (folder / f"{name}.yaml").write_text(json.dumps(plan | {"tasks": {"inner": task}}))
+    return {"plan": f"./{name}.yaml"}
+
+
+@pytest.mark.parametrize("between", [1, AFTER_TASKS_MAX + 1])
+@pytest.mark.parametrize("in_child", ["neither", "charge", "book", "both"])
+def test_a_booking_is_held_however_far_it_is_from_its_charge(run_tasks, folder, between, in_child):
+    month = f"far-{between}-{in_child}"
+    charge, book = charging_tasks(month)["once_per"], steps_task(month, "book")
+    tasks = {"charge": child_task(folder, "charging", charge) if in_child in ("charge", "both") else charge}
+    tasks |= {f"wait{number}": steps_task(month) for number in range(between)}
+    tasks["book"] = child_task(folder, "booking", book) if in_child in ("book", "both") else book
+    assert [run_tasks(**tasks) for _ in range(2)] == [0, 1]
+    assert charged.count(month) == 1
+
+
+def test_a_booking_is_held_after_more_tasks_than_a_run_lists(run_tasks, monkeypatch):
+    monkeypatch.setattr(bookings, "TASK_MARKS_MAX", 1)
+
+    def run(*months: str) -> int:
+        charges = {month: charging_tasks(f"listed-{month}")["once_per"] for month in months}
+        return run_tasks(**charges, book=steps_task("", "book"))
+
+    assert [run("a", "b", "c"), run("d", "e", "c")] == [0, 1]
+
+
+@pytest.mark.parametrize("booking", ["book", "in call collect book"])
+def test_a_booking_is_held_after_more_effects_than_are_carried(collect, request, booking):
+    def batch(name: str) -> list[str]:
+        return [f"others {request.node.name}-{name}-{number}" for number in range(2 * CARRIED_MAX + 2)]
+
+    assert [collect("once", *batch(name), booking) for name in "ab"] == [0, 1]
 
 
 def test_a_task_books_a_new_charge_after_an_earlier_task_was_answered_from_its_record(run_tasks):

@@ -103,7 +103,9 @@ rules:
 
 class Shop:
     def __init__(self, stack: ExitStack, folder: Path, policy: Path) -> None:
-        self.home = Home(Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="aip-test-"))))
+        # A killed worker's check of a release runs in a child process, which may still make folders here.
+        folders = tempfile.TemporaryDirectory(prefix="aip-test-", ignore_cleanup_errors=True)
+        self.home = Home(Path(stack.enter_context(folders)))
         stack.callback(launcher.stop, self.home, drain_s=None)
         self._stack, self._ledger, self.plan = stack, folder / "ledger", folder / "app" / "plan.yaml"
         self._ledger.touch()

@@ -53,7 +53,7 @@ assert [file.read_text() for one in Path(__file__).parent.iterdir() for file in 
 class Support(aip.LLMAgent):
     model = "writer"
 
-    @aip.capability(effect=True, approval=aip.Approval("role:operator"))
+    @aip.capability(effect=True, approval=aip.Approval("role:operator", exclude_requester=False))
     async def refund(self, text: str, ctx: aip.Context) -> str:
         await ctx.memory("office").remember(text=text.replace("prompt", "memory"), person=ctx.principal.id)
         await ctx.note("refunded", {}, person=ctx.principal.id, personal={"text": text.replace("prompt", "note")})

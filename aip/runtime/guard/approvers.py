@@ -50,6 +50,12 @@ def barred(asked: AnyWait, requester: str) -> str:
     return "" if len(asked.approvers) == 1 and is_same(asked.approvers[0], requester) else requester
 
 
+def without_confirmation(approved: Sequence[str], requester: str, approvers: Sequence[str]) -> list[str]:
+    """Return the names in `approved` that count for `approvers`. A requester who has confirmed has not approved by name."""
+    has_confirmed = END_USERS in approved and END_USERS not in approvers and len(approvers) > 1
+    return [name for name in approved if not (has_confirmed and is_same(name, requester))]
+
+
 def excluded_from(asked: AnyWait, requester: str, is_for_owner: bool) -> str:
     """Return the person who may not approve a request, or ""."""
     excluded = asked.excluded if isinstance(asked, ApprovalWait) else ""

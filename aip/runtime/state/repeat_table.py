@@ -323,6 +323,11 @@ def followed_marks(agent: str, name: str, key: str, sharing: str, is_call: bool)
     return f"aip.followed:{id_of(name, key, keeper)}{IN_PROJECT}", older
 
 
+def first_run_mark(act: str, depth: int) -> str:
+    """Return the key of the mark of the run that has made an act first, or of that run's ancestor at `depth`."""
+    return f"aip.first-run:{id_of(act)}{f'^{depth}' * bool(depth)}{IN_PROJECT}"
+
+
 def task_mark(run: str, number: int) -> str:
     """Return the key of a mark that lists a task of `run` as its `act`, and the run that has made that task's effect first."""
     return f"aip.task:{run}#{number}{IN_PROJECT}"

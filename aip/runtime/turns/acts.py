@@ -41,6 +41,7 @@ from ...errors import (
     to_record,
 )
 from .. import codec
+from ..approval_deadlines import expire_in_time
 from ..durable.open_calls import OpenCall
 from ..durable.state_marks import Stored, memory_of
 from ..envelope import Envelope, Kind, postponed
@@ -322,6 +323,8 @@ class Acts:
         """Prepare the entries about the waits and refusals at which the attempt has stopped with `error`."""
         if isinstance(error, WAITS):
             self._take_back_updates()
+        deadlines = expire_in_time(error, self.earlier.results, self._turn.cell.clock())
+        self._unwritten += [Act("result", name, due) for name, due in deadlines.items()]
         if isinstance(error, AIPError) and REFUSAL in error.details:
             self._unwritten.append(Act("undone", error.details.pop(REFUSAL)))
         elif isinstance(end := self._turn.stopped or error, WAITS):

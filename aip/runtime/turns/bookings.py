@@ -18,10 +18,10 @@ from .. import codec
 from ..durable.step_request import kind_of
 from ..envelope import Envelope, Kind
 from ..guard import approval
-from ..new_message import AFTER_TASKS
+from ..new_message import AFTER_TASKS, ALL_TASKS
 from ..state import repeat_table
 from ..state.repeat_table import Fact, Followed, Mark, Occasion, Repeat, Verdict, id_of, judge, stop
-from ..state.shared_keys import IN_PROJECT, business_parts
+from ..state.shared_keys import business_parts
 from ..transcripts.transcript import party
 from .acts import Acts, acts_of, ids_as_twin, work_of
 from .effect_ledger import sharing
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 FOLLOWS = "aip:follows"  # The `Followed` acts that the callers have made since their last update, in JSON.
 # Other work can have the key of this call, so its caller asks whether it has had an effect.
 SHARED_CALL = "aip:shared-call"
-TASK_MARKS_MAX = 64  # How many pairs of a task and an earlier run are listed for one run.
+TASK_MARKS_MAX = 64  # A run lists so many pairs of a task and an earlier run. Any further one is a repeat.
 QUESTION = "This update follows {!r}, which other work has done and booked. Does it book something else?"
 
 
@@ -73,9 +73,15 @@ def booking_labels(turn: CellTurn, is_shared: bool = False) -> dict[str, str]:
     return {FOLLOWS: as_label(_followed(turn)), AFTER_TASKS: _earlier_tasks(turn)}
 
 
-def _follow(turn: CellTurn, act: Followed) -> None:
-    act = act._replace(capability=turn.envelope.capability)
-    turn.keys.followed = tuple(dict.fromkeys((*turn.keys.followed, act)))[-CARRIED_MAX:]
+async def _follow(turn: CellTurn, act: Followed) -> None:
+    """Add an act to those that the next update follows. If they are too many, take the mark of the oldest now."""
+    keys, act = turn.keys, act._replace(capability=turn.envelope.capability)
+    keys.followed = tuple(dict.fromkeys((*keys.followed, act)))
+    while len(keys.followed) > CARRIED_MAX:
+        oldest, keys.followed = keys.followed[0], keys.followed[1:]
+        first = await take(turn, oldest.mark, Mark(oldest.works[0])) if oldest.mark else Mark()
+        if first and first.holder not in oldest.works and all(other.mark for other in keys.followed):
+            keys.followed += (Followed(oldest.name, is_unclear=True),)
 
 
 async def note_effect(turn: CellTurn, name: str, key: str | None, callee: str = "") -> None:
@@ -85,7 +91,7 @@ async def note_effect(turn: CellTurn, name: str, key: str | None, callee: str = 
         marks = repeat_table.followed_marks(
             callee or turn.agent, name, key, await sharing(turn, key), bool(callee)
         )
-        _follow(turn, Followed(name, "", (work_of(turn), *ids_as_twin(turn, turn.sent)), *marks))
+        await _follow(turn, Followed(name, "", (work_of(turn), *ids_as_twin(turn, turn.sent)), *marks))
     else:
         turn.keys.has_own_act = True
 
@@ -139,7 +145,7 @@ async def note_call(turn: CellTurn, name: str, key: str, callee: str) -> None:
         if (act := msgspec.json.decode(line, type=Followed | None)) is None:
             await note_effect(turn, name, key, callee)
         else:
-            _follow(turn, act._replace(older_mark=""))
+            await _follow(turn, act._replace(older_mark=""))
 
 
 def report(turn: CellTurn, told: Sequence[Followed] = (), *, is_replayed: bool = False) -> None:
@@ -169,39 +175,45 @@ async def note_task(turn: CellTurn, business_key: str = "", *, is_replayed: bool
         return
     if not (attempt := turn.labels.get("attempt")):
         return
-    run, task = attempt.partition("/")[0], turn.labels["task"]
     acts = [(act.mark, not act.mark) for act in keys.followed]
     if business_key:
         acts = [(business_parts(business_key)[0], is_replayed)]
     elif is_across_runs:
-        acts = [
-            (
-                repeat_table.followed_marks(
-                    turn.agent, turn.envelope.capability, key, await sharing(turn, key), True
-                )[0],
-                False,
-            )
-        ]
+        name, shared_by = turn.envelope.capability, await sharing(turn, key)
+        acts = [(repeat_table.followed_marks(turn.agent, name, key, shared_by, True)[0], False)]
+    parents = [(run, task) for run, task, _ in _by_run(turn.labels.get(AFTER_TASKS, ""))[1:]]
     for id, is_of_other in acts:
-        own = Mark("" if is_of_other else run)
-        first = await take(turn, f"aip.first-run:{id_of(id)}{IN_PROJECT}", own) if id else own
-        entry = Mark(first.holder if first else "", task)
-        for number in range(TASK_MARKS_MAX):
-            if await take(turn, repeat_table.task_mark(run, number), entry) == entry:
-                break
+        for depth, (run, task) in enumerate([(attempt.partition("/")[0], turn.labels["task"]), *parents]):
+            own = Mark("" if is_of_other else run)
+            first = (await take(turn, repeat_table.first_run_mark(id, depth), own) if id else own) or Mark()
+            is_of_other |= first.holder != run
+            await _list(turn, run, Mark(first.holder, task))
+
+
+async def _list(turn: CellTurn, run: str, entry: Mark) -> None:
+    """Add an entry to a run's list. The last places stand for all tasks: first of the run's own effects, then of any."""
+    last = [Mark(run, ALL_TASKS)] + [Mark("", ALL_TASKS)] * (entry.holder != run)
+    for number, own in enumerate([entry] * TASK_MARKS_MAX + last):
+        if await take(turn, repeat_table.task_mark(run, number), own) == entry:
+            break
+
+
+def _by_run(label: str) -> list[tuple[str, str, list[str]]]:
+    """Return the run, the task and the earlier tasks in each part of the label `AFTER_TASKS`."""
+    parts = (part.split(" ") for part in label.split(";") if part)
+    return [(*own.partition("/")[::2], earlier) for own, *earlier in parts]
 
 
 async def _of_earlier_tasks(turn: CellTurn) -> list[Followed]:
-    """Return the shared effects of the tasks that the turn's task needs. AIP cannot tell which of them an update books."""
+    """Return the shared effects of the tasks before the turn's task. AIP cannot tell which of them an update books."""
     followed: list[Followed] = []
-    run, *tasks = _earlier_tasks(turn).split(" ")
-    for number in range(TASK_MARKS_MAX if tasks else 0):
-        if (entry := await take(turn, repeat_table.task_mark(run, number), None)) is None:
-            break
-        if entry.act in tasks:
-            followed.append(
-                Followed(entry.act, works=(run,), mark=repeat_table.run_mark(entry.holder), is_unclear=True)
-            )
+    for run, _, tasks in _by_run(_earlier_tasks(turn)):
+        for number in range(TASK_MARKS_MAX + 2 if tasks else 0):
+            if (entry := await take(turn, repeat_table.task_mark(run, number), None)) is None:
+                break
+            if entry.act in tasks or ALL_TASKS in (entry.act, *tasks):
+                mark = repeat_table.run_mark(entry.holder)
+                followed.append(Followed(entry.act, works=(run,), mark=mark, is_unclear=True))
     return followed
 
 

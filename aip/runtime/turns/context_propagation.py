@@ -38,6 +38,7 @@ from typing import Any, TextIO
 
 from ...base.signatures import signature_of
 from ..agent_error import agent_error
+from ..approval_deadlines import watch_time_outs
 from ..guard.credential import person_of
 from .frameworks import place_in_framework
 from .turn import CURRENT
@@ -205,6 +206,7 @@ def contain(loop: asyncio.AbstractEventLoop, code_root: Callable[[], str | None]
     asyncio lets a task's `SystemExit` or `KeyboardInterrupt` escape from `run_forever` (`__step` in asyncio/tasks.py). Here
     such a task fails like any other: its awaiter, or the `TaskGroup` or `gather` around it, gets an `AIPError`.
     """
+    watch_time_outs()
     before = loop.get_task_factory()
 
     def start(
