@@ -99,7 +99,7 @@ class Reader:
         self._environment["PATH"] = f"{folder}{os.pathsep}{self._environment['PATH']}"
 
     def follow(self, text: str) -> None:
-        folder = self.folder
+        folder, before = self.folder, ""
         commands = list(typed(text))
         assert commands
         for command, shown in commands:
@@ -123,7 +123,8 @@ class Reader:
                 if is_shown(printed, shown.replace("user:ada", f"user:{self._account}")):
                     break
             else:
-                pytest.fail(f"$ {command}\n{printed}\nbut the page shows\n{shown}")
+                pytest.fail(f"{before}$ {command}\n{printed}\nbut the page shows\n{shown}")
+            before = f"$ {command}\n{printed}\n"
             if MESSAGE.fullmatch(shown.strip()):
                 self._messages[shown.strip()] = printed.strip()
             if key := KEY.search(printed):

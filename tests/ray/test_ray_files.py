@@ -237,7 +237,8 @@ def test_a_write_after_a_file_waits_for_an_approval_also_across_a_crash(office):
     turn = say(office.eva, "archive", File("order.txt", "pay me"))
     assert turn["state"] == "held", turn["text"]
     kill9(pids(office.owner)["broker"])
-    office.eva.chat.resume(turn["conversation"], [{"id": turn["interrupts"][0]["id"], "approve": True}])
+    office.owner.decide_approval(until(lambda: office.owner.approvals(all=True, id=turn["turn"]))[0]["id"])
+    until(lambda: ended(office.eva, turn)["state"] != "held")
     assert returned(office.eva, ended(office.eva, turn)).data == b"archived pay me"
 
 

@@ -467,6 +467,8 @@ class Recorder:
                 if ended is None:
                     parts = Parts(asked.kind == "model", STEP_BYTES_MAX)
                     try:
+                        if end_playback := vars(self._steps).get("end_playback"):
+                            end_playback(asked)
                         async with aclosing(make(begun.target, begun.key)) as live:
                             async for part in live:
                                 # Hold back the model's final answer until it is recorded, since the reader may act on it.

@@ -43,7 +43,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     state: State
     request: EffectRequest = ANY_REQUEST
     result: bytes = codec.NIL
-    why: str = ""  # The error of a suspect try.
+    why: str = ""  # The class of a suspect try's error.
     # The address under which an outside system knows an open act, if the agent has another one now.
     begun_by: str = ""
     is_repeat: bool = False  # Whether an open try under a business key follows one that may have acted.

@@ -42,6 +42,7 @@ Source: Gray and Reuter, "Transaction Processing" (1993), 11.3, on "real" action
 from __future__ import annotations
 
 import hashlib
+import re
 from enum import Enum, auto
 from typing import Any, NamedTuple
 
@@ -54,7 +55,7 @@ from ..guard.credential import is_outsider, person_of
 from ..ports import EffectGrant, EffectRequest
 from ..transcripts.transcript import StepsDiverged
 from . import effect_record
-from .doubt import WHY_CHARS_MAX, Doubt
+from .doubt import Doubt
 from .effect_record import Record as Record, State as State, new_doubt as new_doubt, opened as opened
 from .shared_keys import BUSINESS
 
@@ -241,9 +242,12 @@ def intent(request: EffectRequest, begun_by: str = "", is_repeat: bool = False) 
 
 
 def ended(request: EffectRequest, outcome: Outcome, result: bytes = codec.NIL, why: str = "") -> bytes | None:
-    """Return the stored record of an outcome that is known. None frees the key for another try."""
-    state = ENDINGS[outcome].state
-    record = Record(state, request, result, why[:WHY_CHARS_MAX])
+    """Return the stored record of an outcome that is known. None frees the key for another try.
+
+    The record keeps only the class of the error `why`. Its text may quote a person, and is in the audit log, which erases it.
+    """
+    state, kind = ENDINGS[outcome].state, re.match(r"[A-Z]\w{0,99}(?=:|$)", why)
+    record = Record(state, request, result, kind[0] if kind else why and "an error")
     return None if state is State.NEW else effect_record.encode(record)
 
 

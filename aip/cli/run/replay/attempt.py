@@ -355,9 +355,10 @@ def plan_environment(stored: StoredRun) -> Iterator[None]:
     """Temporarily give this process the environment variables and working folder of the run's agents."""
     fields = next((use.spec.environment for use in stored.spec.pools if use.spec.environment), None)
     with contextlib.ExitStack() as stack:
+        stack.callback(os.environ.update, dict(os.environ))
+        stack.callback(os.environ.clear)
+        os.environ["AIP_HOME"] = str(stored.home.root)  # Skills and knowledge find their folders through it.
         if fields:
-            stack.callback(os.environ.update, dict(os.environ))
-            stack.callback(os.environ.clear)
             stack.callback(os.chdir, os.getcwd())
             Environment(**fields).enter(stored.home)
         yield

@@ -22,7 +22,7 @@ import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 import msgspec
 
@@ -79,6 +79,7 @@ class _StoredSteps:
         # Why a step failed in the replay, if one did. The later recorded steps are not checked.
         self.failure = ""
         self.watch = self._make  # The recorder calls this instead of executing a step.
+        self.end_playback = _end_playback  # It calls this before a stream that has no record.
 
     async def open(self, work: Work, first: bytes = b"") -> tuple[int, Sequence[bytes]]:
         return self._log.attempt + 1, self._log.entries
@@ -103,7 +104,13 @@ class _StoredSteps:
                 raise
             except Exception as error:  # noqa: BLE001 - the step may have failed only for lack of a network
                 self.failure = f"its step {asked.name} has raised {type(error).__name__}"
-        raise Sleeping("the replay cannot continue, because there are no more recorded steps")
+        return _end_playback(asked)
+
+
+def _end_playback(asked: StepRequest) -> NoReturn:
+    if asked.diverged:
+        raise StepsDiverged(asked.diverged)
+    raise Sleeping("the replay cannot continue, because there are no more recorded steps")
 
 
 class _Playback:
