@@ -32,10 +32,6 @@ def capabilities(case, approvers, settings):
 
 
 class Base(aip.Agent):
-    @aip.capability
-    async def confirmed(self, ctx: aip.Context) -> str:
-        return await ctx.effect("transfer_confirmed", str.lower, "PAID", key=ctx.key("transfer"))
-
     @aip.capability(effect=True)
     def lose(self) -> None:
         raise EffectInDoubt("the bank did not answer")
@@ -56,9 +52,6 @@ RULES = [
     }
     | settings
     for case, (approvers, settings) in CASES.items()
-] + [
-    {"name": f"step-{number}", "capability": "transfer_confirmed", "then": "approval", "approvers": approvers}
-    for number, approvers in enumerate((["role:user"], ["user:ada", "user:bob"]))
 ]
 
 

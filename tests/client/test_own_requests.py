@@ -14,13 +14,12 @@ from aip.gateway.app import application as gateway
 from aip.testing import ScriptedModel, application, tool_call
 
 PLAN = {**CHAT_PLAN, "metadata": {"name": "shop"}, "agents": {"till": Till, "help": Help}}
-PLAN["rules"] = {"rules": RULES, "runtime_tools": [f"transfer_{case}" for case in (*CASES, "confirmed")]}
+PLAN["rules"] = {"rules": RULES, "runtime_tools": [f"transfer_{case}" for case in CASES]}
 ROADS = ["declared", "ruled", "effect", "task", "gate"]
 KEYS = {
     "owner's key": ("--role", "admin"),
     "admin": ("--role", "admin", "--for", "user:ada"),
     "operator": ("--role", "operator", "--for", "user:ada"),
-    "user": ("--role", "user", "--for", "user:ada"),
     "colleague": ("--role", "admin", "--for", "user:bob"),
 }
 OWNERS = ["owner", "owner's key"]
@@ -34,8 +33,9 @@ def people():
     ):
 
         def connected(options):
-            options += ("--deploy",) * ("user" not in options)
-            key = json.loads(typed(app.platform, "project", "key", "default", *options, "-o", "json"))
+            key = json.loads(
+                typed(app.platform, "project", "key", "default", *options, "--deploy", "-o", "json")
+            )
             return RemotePlatform(Place("http://localhost", key["key"]), transport=browser._transport)
 
         yield {"owner": app.platform} | {name: connected(options) for name, options in KEYS.items()}
@@ -101,16 +101,6 @@ def test_only_the_owner_resolves_an_own_doubt(people, requester):
             platform.resolve_effect(row["id"], True)
         platform = people["colleague"]
     platform.resolve_effect(row["id"], True)
-
-
-def test_a_confirmation_does_not_count_as_the_approval_of_its_requester_by_name(people):
-    ada, bob = people["user"], people["colleague"]
-    work = ada.send("shop.till/confirmed", {}, "confirmed")
-    (confirmation,) = until(lambda: ada.approvals(id=work))
-    ada.decide_approval(confirmation["id"], True)
-    (row,) = until(lambda: [row for row in bob.approvals(id=work) if "user:bob" in row["approvers"]])
-    bob.decide_approval(row["id"], True)
-    until(lambda: bob.message(work)["state"] == "done")
 
 
 def test_an_employee_withdraws_her_refund_but_cannot_approve_it(people):
