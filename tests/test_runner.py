@@ -161,7 +161,9 @@ def files_of(chosen: list[parts.Part], kind: str) -> list[str]:
 
 
 def night_parts() -> list[parts.Part]:
-    return [part for group in parts.NIGHTLY_GROUPS for part in parts.nightly_parts(group, 0)]
+    """The parts of one night, and those that take turns with them."""
+    tonight = [part for group in parts.NIGHTLY_GROUPS for part in parts.nightly_parts(group, 0)]
+    return [*tonight, *parts.nightly_parts("own-platforms", 1)]
 
 
 def test_the_night_gives_each_file_to_one_part_of_each_kind_that_it_can_have() -> None:
@@ -170,6 +172,12 @@ def test_the_night_gives_each_file_to_one_part_of_each_kind_that_it_can_have() -
         expected = [file for file in files if file.startswith("tests/ray/") != (kind == parts.PLAIN)]
         expected += [parts.KILLS] * (len(parts.KILLED_HOSTS) - 1) * (kind == parts.OWN)
         assert files_of(night_parts(), kind) == sorted(expected)
+
+
+def test_a_file_that_runs_every_second_night_comes_to_all_of_its_cases() -> None:
+    first = [parts.nightly_parts("own-platforms", night)[0] for night in (0, 2, 4)]
+    assert {part.name for part in first} == {first[0].name}
+    assert [part.arguments[1] for part in first] == ["--turn=0", "--turn=1", "--turn=2"]
 
 
 def test_the_fixed_part_keeps_its_share_of_the_budget() -> None:
@@ -313,7 +321,8 @@ def test_the_night_keeps_its_budget_with_a_part_for_each_group_and_a_job_for_eac
     assert max(minutes.values()) <= 30
     assert sum(minutes.values()) <= 150
     for group in parts.NIGHTLY_GROUPS:
-        assert parts.elapsed_s(parts.nightly_parts(group, 0)) <= minutes[group] * 60, group
+        for turn in 0, 1:
+            assert parts.elapsed_s(parts.nightly_parts(group, turn)) <= minutes[group] * 60, group
     workflow = yaml.safe_load((HERE.parent / ".github/workflows/nightly.yml").read_text())
     assert workflow["jobs"]["nightly"]["strategy"]["matrix"]["part"] == [*minutes]
 

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import suppress
+from itertools import pairwise
 from typing import Any
 
 import msgspec
@@ -23,6 +24,7 @@ import msgspec
 from ..errors import AIPError, Denied, ErrorRecord, InputNeeded, from_record, to_record
 from ..runtime.guard import approval, transitions
 from ..runtime.guard.approval import COMMENT_CHARS_MAX, CORRECTED, denial_in
+from ..runtime.guard.approvers import END_USERS, without_confirmation
 from ..runtime.guard.credential import person_of
 from ..runtime.guard.question import decode_answers, encode_answers
 from ..runtime.guard.transitions import TRANSITIONS, Decider, Decision, Ending, Next, Verdict
@@ -161,8 +163,10 @@ def _is_decided(wait: Wait, progress: MessageProgress) -> bool:
     # Two policy rules may require different approvers for the same effect. So an approval counts only if it came from an
     # approver whom this request lists.
     approvers = asked.approvers if (asked := wait.approval) else ()
-    grantors = (grant.by for grant in progress.approved if grant.digest == wait.name)
-    is_given = any(by in approvers or by.startswith(CORRECTED) for by in grantors)
+    grantors = [grant.by for grant in progress.approved if grant.digest == wait.name]
+    confirmer = next((by for by, role in pairwise(grantors) if role == END_USERS), "")
+    counted = without_confirmation(grantors, confirmer, approvers)
+    is_given = any(by in approvers or by.startswith(CORRECTED) for by in counted)
     return is_given or wait.name in decode_answers(progress.answers)
 
 

@@ -27,6 +27,6 @@ def test_a_confirmation_does_not_count_as_the_approval_of_its_requester_by_name(
         (confirmation,) = until(ada.approvals)
         ada.decide_approval(confirmation["id"], True)
         until(lambda: app.platform.message(turn["turn"])["ended_at"] or app.platform.approvals())
-        assert (paid, app.platform.message(turn["turn"])["ended_at"]) == ([], None)
+        assert (paid, app.platform.message(turn["turn"])["state"]) == ([], "held")
         app.platform.decide_approval(app.platform.approvals()[0]["id"], True)
         assert until(lambda: paid) == ["rent"]

@@ -49,11 +49,12 @@ LEFT_OUT = (
 LONG = "--timeout=900"
 SEARCH = "--hypothesis-profile=search"
 # The night's groups of files, each with its kinds, its own number, and the count of groups that divide these kinds.
-FILE_GROUPS = {
+# A group without a number takes another in each turn.
+FILE_GROUPS: dict[str, tuple[tuple[str, ...], int | None, int]] = {
     "packages-1": ((PLAIN,), 0, 2),
     "packages-2": ((PLAIN,), 1, 2),
     "one-platform": ((SHARED, SLOW), 0, 1),
-    "own-platforms": ((OWN,), 0, 1),
+    "own-platforms": ((OWN,), None, 2),
     "quiet": ((QUIET,), 0, 1),
 }
 # This file kills each framework's loop at each step. Each host is a part.
@@ -166,6 +167,9 @@ def nightly_parts(group: str, turn: int) -> list[Part]:
     """Return the parts of a group in `NIGHTLY_GROUPS`."""
     if group == TIMERS:
         return [Part(TIMERS, TIMERS, ("--nightly-too", *_entries(TIMERS)), waits=True)]
+    kinds, number, count = FILE_GROUPS.get(group, ((), 0, 1))
+    if number is None:  # Each file counts only its own turns, so that it comes to all of its cases.
+        turn, number = divmod(turn, count)
     options = (REST, f"--turn={turn}", LONG, SEARCH, f"--hypothesis-seed={turn}")
     if group not in FILE_GROUPS:
         share = Took(*(seconds / len(KILLED_HOSTS) for seconds in _rest_took(OWN, KILLS)))
@@ -173,7 +177,6 @@ def nightly_parts(group: str, turn: int) -> list[Part]:
             Part(f"kills, {host}", OWN, (*options, "-m", KINDS[OWN], "-k", words, KILLS), share)
             for host, words in KILLED_HOSTS.items()
         ]
-    kinds, number, count = FILE_GROUPS[group]
     parts: list[Part] = []
     for kind in kinds:
         files = [file for file in _files(kind) if (kind, file) != (OWN, KILLS)]
