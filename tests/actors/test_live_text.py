@@ -127,7 +127,9 @@ async def test_one_turn_needs_few_frames_and_requests(shop: Scene, monkeypatch: 
 
     def counted(self: Connection, method: str, payload: bytes) -> Any:
         if method == "deliver":
-            frames.append(" ".join(type(item).__name__ for item in decode_frame(payload).items))
+            # Only a slow machine sends `Waited`, which says that a message has queued.
+            names = [type(item).__name__ for item in decode_frame(payload).items]
+            frames.extend(filter(None, [" ".join(name for name in names if name != "Waited")]))
         else:
             requests[method] += 1
         return exchange(self, method, payload)

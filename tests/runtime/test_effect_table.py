@@ -75,13 +75,13 @@ def test_the_other_records_of_an_earlier_release_are_read():
 
 
 @given(st.sampled_from(Outcome), st.binary(max_size=40), st.text(max_size=20))
-def test_a_stored_outcome_is_read_as_it_was_written(outcome, result, why):
-    stored = effect_table.ended(call(), outcome, result, why)
+def test_a_stored_outcome_is_read_as_it_was_written_but_without_the_errors_text(outcome, result, why):
+    stored = effect_table.ended(call(), outcome, result, f"TypeError: {why}")
     state = ENDINGS[outcome].state
     assert (
         (stored is None)
         if state is State.NEW
-        else done(stored) == effect_table.Record(state, call(), result, why)
+        else done(stored) == effect_table.Record(state, call(), result, "TypeError")
     )
 
 
