@@ -19,12 +19,13 @@ from pydantic import BaseModel, ConfigDict, Field
 
 from aip.actors.bank.sales import DEPTH, PriceTooHigh
 from aip.actors.clients.bank import BankClient, Order
+from aip.actors.clients.shard import ShardClient
 from aip.actors.ipc.peers import Peers
 from aip.actors.records.running import find, sockets_of
 
 from .agent import Agent, Context
 from .base.formats.amounts import dollars
-from .base.ids import project_of, unversioned
+from .base.ids import as_written, escaped, project_of, unversioned
 from .economy.bank import USD_MICRO_MAX
 from .errors import InvalidPayload
 from .governance.projects import DEFAULT
@@ -61,6 +62,7 @@ class Offer(Agent):
         record = find(Home.find())
         assert record is not None  # The platform is running, since this agent runs in it.
         self._bank = BankClient(Peers(sockets_of(record)))
+        self._predecessors = await ShardClient(self._bank.peers).predecessors(escaped(ctx.agent))
         self._bids: dict[bytes, int] = {}  # Bid prices, by the digest of capability and arguments.
 
     async def on_stop(self, ctx: Context) -> None:
@@ -84,13 +86,17 @@ class Offer(Agent):
     async def _key_at_bank(self, ctx: Context, key: str) -> str:
         """Return the bank's key for an idempotency key. It belongs to this agent, or to all that share such a key's record.
 
-        It names no version of the code. A sale that is stored under the address of a version keeps that key.
+        It names no version of the code. A sale that is stored under the address of a version or of an earlier run keeps that key.
         """
         turn = cell_turn(ctx)
         mark, versions = await sharing(turn, key), turn.cell.locator.versions(ctx.agent)
+        versions += map(as_written, self._predecessors)
         owners = [shared_address(version, mark) for version in versions] if mark else versions
         owner = owners[0] if owners[0].startswith(KEYS_OF_PLANS) else unversioned(owners[0])
-        keys = [f"{address} {key}" for address in dict.fromkeys((owner, *versions, *owners))]
+        keys = [
+            f"{address} {key}"
+            for address in dict.fromkeys((owner, *versions, *owners, *map(unversioned, owners)))
+        ]
         return await self._bank.used_key(self.config.offer, _buyer(ctx), keys) or keys[0]
 
     async def handle(self, capability: str, arguments: dict[str, Any], ctx: Context) -> Any:

@@ -117,6 +117,10 @@ class RegistryResolver:
             self._names[run] = name
         return name
 
+    async def plan_types(self, run: str) -> list[str]:
+        plan: Names = await self._of_plan(run, "addresses", {})
+        return [type_of(first) for first, _ in plan.values()]
+
     async def planned_tools(self, run: str) -> PlannedTools:
         terms: PlannedTools = await self._of_plan(run, "planned_tools", {})
         return terms

@@ -17,10 +17,8 @@ from __future__ import annotations
 
 import os
 import unicodedata
-from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from itertools import chain
 from typing import Any, NamedTuple, Protocol, cast
 
 import msgspec
@@ -33,7 +31,6 @@ from aip.governance.policy.origin import Demand, digest, written
 from aip.governance.policy.rule_memory import (
     ITEMS_MAX,
     KNOWN,
-    PERIODS,
     SUM_MAX,
     TYPED,
     Change,
@@ -44,15 +41,14 @@ from aip.governance.policy.rule_memory import (
     Release,
     Remember,
     Reserve,
-    Series,
     Sum,
     Wait,
     Wanted,
     conversation_name,
     encode,
-    series_of,
 )
-from aip.governance.policy.rules import DENIED, EARLIER, Concern, InheritedRule, Rule, Total, Verdict
+from aip.governance.policy.rule_series import PERIODS, series_of, sum_name
+from aip.governance.policy.rules import DENIED, EARLIER, Concern, InheritedRule, Rule, Verdict
 from aip.orchestration.expressions.strict_conditions import value_strictly
 from aip.orchestration.platform_ledger import pseudonym
 from aip.runtime import codec
@@ -101,13 +97,6 @@ def is_typed(envelope: Envelope) -> bool:
     return (is_served or envelope.sender.startswith("client/")) and labels.get(
         "sender", "client/"
     ).startswith("client/")
-
-
-def _sum_name(
-    tenant: str, plan: str, capabilities: Sequence[str], total: Total | Series, group: dict[str, str]
-) -> str:
-    by = {key: group[key] for key in total.by}
-    return digest(tenant, sorted(capabilities), total.of, total.per, by, *filter(None, [plan]))
 
 
 class CallRecall:
@@ -199,39 +188,17 @@ class CallRecall:
             tuple(lookup for lookups in self._lookups.values() for _, lookup in lookups),
             tuple({_wanted(demand): None for demands in self._demands.values() for demand in demands}),
             self._call.callee.only_admits,
+            self._needs.series(self._tenant) if self._sums else frozenset(),
+            self._groups,
         )
         try:
             self._recalled = await self._memory.recall(self._query)
-            if self._recalled.formers:
-                await self._carry_over()
         except AIPError as error:
             if not self._only_logs:
                 raise
             self._verdicts, self._lookups = {rule.id: failed(rule, error) for rule in self._rules}, {}
         else:
             self._verdicts |= self._judged(self._recalled.totals)
-
-    async def _carry_over(self) -> None:
-        """Raise each total to those of the rules that are gone, so that an edit of a rule frees no amount."""
-        replace, formers = msgspec.structs.replace, defaultdict[str, list[Sum]](list)
-        for key, candidates in self._recalled.formers.items():
-            for series in candidates:
-                if (
-                    replace(series, tenant="") not in self._needs.series
-                    and {*series.by} <= self._groups[key].keys()
-                ):
-                    name = _sum_name(series.tenant, series.plan, series.capability, series, self._groups[key])
-                    formers[key].append(Sum(name, 0, PERIODS[series.per]))
-        if not formers:
-            return
-        asked = Query(self._conversation, "", "", False, tuple(chain.from_iterable(formers.values())), (), ())
-        totals = (await self._memory.recall(asked)).totals
-        for id, addend in self._sums.items():
-            self._sums[id] = replace(
-                addend, carried=max((totals[old.key] for old in formers[addend.key]), default=0)
-            )
-        self._query = replace(self._query, sums=tuple(dict.fromkeys(self._sums.values())))
-        self._recalled = await self._memory.recall(self._query)
 
     def _prepare(self, rule: Rule) -> None:
         if rule.total:
@@ -264,7 +231,7 @@ class CallRecall:
                 )
             # Normalise the value: the tool may treat `C17 ` as `c17`, so both must count toward the same total.
             group[text] = " ".join(unicodedata.normalize("NFKC", written(value)).casefold().split())
-        name = _sum_name(self._tenant, rule.plan, rule.capability, total, group)
+        name = sum_name(self._tenant, rule.plan, rule.capability, total, group)
         self._groups[name] = group
         period, millionths = PERIODS[total.per], in_millionths(amount)
         ends_with = conversation if "conversation" in total.by and not period else ""
@@ -333,7 +300,7 @@ class CallRecall:
     async def reserve(self) -> bool:
         name = list_name(DENIED, self._call.envelope.capability)
         items: Items = [(name, self._id, None)] if name in self._needs.lists else []
-        sums, once, totals = self._query.sums, self._query.acts_once, self._recalled.totals
+        sums, once, totals = self._recalled.sums, self._query.acts_once, self._recalled.totals
         admits = self._call.callee.only_admits
         if self._call.callee.is_replay or not self._lookups or not (sums or once or admits):
             await self._change(items)

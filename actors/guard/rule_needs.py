@@ -15,7 +15,8 @@ import msgspec
 from aip.base.formats.spelling import identity
 from aip.errors import AIPError
 from aip.governance.policy.origin import digest
-from aip.governance.policy.rule_memory import Path, series_of
+from aip.governance.policy.rule_memory import Path
+from aip.governance.policy.rule_series import Series, series_of
 from aip.governance.policy.rules import (
     DENIED,
     EARLIER,
@@ -58,7 +59,7 @@ class Needs:
         self.lists = {
             list_name(listed.root, listed.tool) for needs in self._of.values() for listed in needs.lists
         }
-        self.series = {series_of(rule, "", rule.plan) for rule in book.rules}  # These name no project.
+        self._summing = [rule for rule in book.rules if rule.total]
         self.has_origins = any(rule.origin is not None for rule in book.rules)
         self._kinds = tuple(book.untrusted.known), tuple(book.plan_untrusted.known)
         self.shared_conversation = book.shared_conversation
@@ -68,6 +69,9 @@ class Needs:
 
     def of(self, rule: Rule) -> RuleNeeds:
         return self._of[rule.id]
+
+    def series(self, tenant: str) -> frozenset[Series]:
+        return frozenset(filter(None, (series_of(rule, tenant, rule.plan) for rule in self._summing)))
 
     def kinds(self, rule: Rule) -> tuple[str, ...]:
         """Return the kinds of trusted values (`untrusted.known`) that `rule` can use.

@@ -93,6 +93,7 @@ from .membership import MembershipPublisher
 from .pools import Pools
 from .project_quotas import ProjectQuotas
 from .readiness import Readiness
+from .rule_memory import RuleMemoryKeeper
 from .run_supervisors import RunSupervisors
 from .scheduled_backups import ScheduledBackups
 from .schedules import Schedules
@@ -155,6 +156,7 @@ class Orchestrator(Process):
             from aip.migrations.waiting_work import record_survey
 
             record_survey(home)
+        await RuleMemoryKeeper(home, self.clock).name_sums()
         record_formats(home)
         self._declarations = declarations = Declarations()
         storage = DiskStorage(stores.ORCHESTRATOR.at(home), holder=f"{self.name} pid {os.getpid()}")

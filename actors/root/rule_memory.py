@@ -30,6 +30,7 @@ from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.state_journal import StateJournal
 from aip.storage import stores
 from aip.storage.settings import Home
+from aip.storage.stores import formats
 
 from ..base.process import only_clients
 from ..clients.bank import BankClient
@@ -106,11 +107,23 @@ class RuleMemoryKeeper:
     @handles(RuleMemoryClient.raise_sums)
     async def raise_sums(self, sums: list[tuple[int, str, int]]) -> None:
         only_clients("raise the sums of rules")
-        state, now = self._state, self._clock()
-        # This record changes nothing, but a snapshot needs a record that is newer than the last one.
-        self._journal.append((CHANGE, encode((now, Wait("", "")))))
+        state = self._state
         for ends_s, key, total in sums:
             state.raise_to(ends_s, key, total)
+        await self._keep_snapshot()
+
+    async def name_sums(self) -> None:
+        """Store to which rules the sums of version 1 belong, and close. Call this before the formats are recorded."""
+        if self._folder.exists() and formats.recorded(self._home).get(stores.RULE_MEMORY.name, 1) == 1:
+            from aip.migrations.rule_sums import stored_series
+
+            self._state.name_sums(stored_series(self._home), self._clock())
+            await self._keep_snapshot()
+            await self.close()
+
+    async def _keep_snapshot(self) -> None:
+        # This record changes nothing, but a snapshot needs a record that is newer than the last one.
+        self._journal.append((CHANGE, encode((self._clock(), Wait("", "")))))
         await self._journal.compact()
 
     @handles(RuleMemoryClient.forget_conversations)

@@ -57,8 +57,8 @@ class Context:
 
     @property
     def agent(self) -> str:
-        """This agent's address, `type@digest/key`."""
-        return ids.as_written((self._turn.is_durable and self._turn.keys.twin) or self._turn.agent)
+        """This agent's address, `type@digest/key`. Durable work keeps the one with which it began, which stays valid."""
+        return ids.as_written((self._turn.is_durable and self._turn.keys.first_address) or self._turn.agent)
 
     @property
     def agent_key(self) -> str:

@@ -9,7 +9,7 @@ import click
 
 from ..base.ids import as_written, is_channel
 from ..errors import AIPError, UsageError
-from ..runtime.waits import how_to_resolve
+from ..runtime.waits import DIVERGED, RETRIED_BY_RELEASE, how_to_resolve
 from .framework import text
 from .framework.arguments import (
     DURATION,
@@ -272,6 +272,8 @@ def failed(session: Session, **chosen: Any) -> None:
         "dead letters are grouped without keys; for one agent, use `aip messages list --state failed --agent`"
     )
     show_rows(session, rows, FAILED, nothing=of_key if has_key else "no message has failed")
+    if any(row["cause"] == DIVERGED for row in rows):
+        session.say(RETRIED_BY_RELEASE)
 
 
 @messages.command(

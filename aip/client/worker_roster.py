@@ -8,7 +8,8 @@ such an arrival. One case is ambiguous: a worker that starts in an older release
 still run. It may replace a recycled worker during a rolling deployment, so it keeps their rank. It counts as a rollback only
 once the newer release has no workers left (`is_returning`).
 
-A release whose start has failed outranks no other. Releases are compared only within one plan name.
+A release whose start has failed outranks no other, and its workers refuse requests. Releases are compared only within one
+plan name.
 
 With a database, the process that keeps the folder lists the entries of the other machines in the file `elsewhere`
 (`actors/database/machine.py`), and tickets come from the database. A container that restarts has lost its folder, and may
@@ -248,6 +249,11 @@ class Roster:
     def rivals(self) -> list[Entry]:
         """Return `entries`, or an empty list without testing any lock if all have this worker's release."""
         return self.entries() if any(entry.release != self.own.release for entry in self._listed()) else []
+
+    def has_failed_to_start(self) -> bool:
+        """Return whether a worker of this release has failed to start it, while another release has run last."""
+        states = {entry.state for entry in self.rivals() if entry.release == self.own.release}
+        return FAILED in states and DEPLOYED not in states
 
     def is_asked(self) -> bool:
         """Return whether a worker of a newer release asks for the platform, or another release is pinned."""

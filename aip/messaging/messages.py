@@ -553,7 +553,8 @@ class Messages:
         if state is State.CANCELLED:
             return []
         if state in ENDED:
-            raise UsageError(f"cannot cancel: message {id} has ended: it is {state}")
+            hint = f"to keep it from being retried: aip messages dismiss {id}" * (id in self.dead_letters)
+            raise UsageError(f"cannot cancel: message {id} has ended: it is {state}", hint=hint)
         return [(self.stop if cleans_up else self.move)(id, State.CANCELLED, now)]
 
     def stop(self, id: str, state: State, now: float, **changes: Any) -> Written:

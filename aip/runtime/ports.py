@@ -48,6 +48,7 @@ class KeyName(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     plan: str = ""
     capability: str = ""
     by: tuple[str, ...] = ()  # The arguments in `once_per`. A key from `ctx.once` has none.
+    effect: str = ""  # The name of the `ctx.effect`, unless it is the last part of `name`.
 
 
 class Activated(msgspec.Struct, frozen=True, array_like=True):
@@ -197,7 +198,7 @@ class Details(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
 
 
 class KeyUse(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Says which code asks under which name. By itself, it asks whether a capability may run without a key."""
+    """Says which code asks under which name. By itself, it asks whether a capability or an effect may run without a key."""
 
     release: str
     asked: KeyName
@@ -205,6 +206,9 @@ class KeyUse(msgspec.Struct, frozen=True, array_like=True, tag=True):
     declared: tuple[
         tuple[str, tuple[str, ...]], ...
     ] = ()  # The `name` and `by` of each key that the code declares.
+    kinds: tuple[str, ...] = ()  # The classes of the plan's agents.
+    lost: tuple[KeyName, ...] = ()  # The stored keys that an effect without a key may have had.
+    request: str = ""  # The digest of all that a value from `ctx.once` is expected to be made of.
 
 
 class TakeClaim(msgspec.Struct, frozen=True, array_like=True, tag=True):
@@ -373,6 +377,7 @@ class Resolver(Protocol):
         """
 
     async def plan_name(self, run: str) -> str: ...
+    async def plan_types(self, run: str) -> list[str]: ...
     async def planned_tools(self, run: str) -> PlannedTools: ...
 
     async def is_open(self, tenant: str, root: str, asker: str = "") -> bool | None:

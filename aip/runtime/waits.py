@@ -47,6 +47,10 @@ OPERATORS = ("role:operator",)
 RESTORED = "restored"  # The wait id of work that is on hold after a restore.
 # The error code of work that needs a code change. After the change, a manual retry continues the work.
 DIVERGED = "steps.diverged"
+# AIP cannot know of work that a person has finished outside it, so each list of diverged messages says this.
+RETRIED_BY_RELEASE = (
+    "A later release retries these by itself. If you finish one by hand, run `aip messages dismiss ID`."
+)
 CANCEL = "aip.cancel"  # The label of an attempt that cancels its work, so that the `finally` blocks run.
 # The key in the details of a wait that a called durable capability has ended in. Its callers' clean-ups must reach that work.
 OF_DURABLE_WORK = "of_durable_work"

@@ -207,6 +207,9 @@ class LocalResolver:
     async def plan_name(self, run: str) -> str:
         return "test"
 
+    async def plan_types(self, run: str) -> list[str]:
+        return [kind.name for kind in self._kinds]
+
     async def planned_tools(self, run: str) -> PlannedTools:
         return {}
 

@@ -25,6 +25,7 @@ from aip.actors.bank.stakes import Declared, OfferClosed, PromiseBroken
 from aip.actors.clients.bank import BankClient
 from aip.actors.clients.client_cell import ClientCell
 from aip.actors.clients.proxy_ledger import ProxyLedger
+from aip.actors.clients.shard import ShardClient
 from aip.actors.ipc.platform_keys import credentials_of
 from aip.actors.ipc.request import handlers_of
 from aip.actors.root.ledger import LedgerKeeper
@@ -579,10 +580,10 @@ async def test_a_purchase_is_paid_once_across_versions_of_its_agent(
     if is_key_versioned:  # An earlier release has stored the sale.
         order = {"offer": "default/echo", "buyer": "beta", "arguments": {"n": 3}, "by": "", "timeout_s": 60}
         await client.bank.purchase(order | {"key": f"{old}/1 a"})
-    # Only a sale under a version's address needs that version to be known.
-    for kinds in [[old, new]] if is_key_versioned else [[old], [new]]:
-        async with aip.testing.platform(*(dataclasses.replace(buyer, name=kind) for kind in kinds)) as p:
-            assert await p.call(f"{kinds[-1]}/1", "work", n=3, fields={"idempotency_key": "a"}) == 3
+        await ShardClient(client.bank.peers).succeed(successor=new, predecessors=[old])
+    for kind in [new] if is_key_versioned else [old, new]:  # The code of the other version is gone.
+        async with aip.testing.platform(dataclasses.replace(buyer, name=kind)) as p:
+            assert await p.call(f"{kind}/1", "work", n=3, fields={"idempotency_key": "a"}) == 3
     assert (await client.ask("statement", project="beta"))["usd_micro"] == 6
 
 

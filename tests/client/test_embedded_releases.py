@@ -111,8 +111,7 @@ def test_a_release_that_fails_to_start_gives_the_platform_back(tmp_path, start):
     assert "ZeroDivisionError" in new.ask()
     assert old.ask() == "one"
     until(lambda: "has failed to start" in new.log)
-    assert new.ask() == "one"
-    assert "ZeroDivisionError" in new.ask("embedded.problem")
+    assert "ZeroDivisionError" in new.ask()  # The old code serves only its own workers.
     assert old.log.count("hands the platform over") == 1
 
 

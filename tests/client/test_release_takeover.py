@@ -92,6 +92,9 @@ def test_new_work_gets_the_new_code_and_waiting_messages_go_on_under_a_release_t
     held = "sum(row['count'] for row in platform.failed_messages() if row['cause'] == 'steps.diverged')"
     until(lambda: new.ask(held) == "2")
     assert sorted(ledger()) == ["10", "reserved-a", "reserved-own"]
+    for words in ("messages", "failed"), ("approve",):
+        listing = aip(*words)
+        assert "aip messages dismiss" in listing.stdout + listing.stderr
     old.stop()
     new.stop()
 

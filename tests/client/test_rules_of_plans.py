@@ -139,6 +139,16 @@ def test_no_other_address_of_an_agent_bypasses_its_rules(branches):
         platform.call(branches.refund("north", "max", 0, "address"), "refund", arguments)
 
 
+def test_a_message_that_starts_an_agent_at_its_own_address_meets_its_rules(branches):
+    platform, own = branches.platform, branches.refund("north", "eve", 0, "address").removesuffix("any")
+    assert platform.call(f"{own}new", "refund", {"usd": 5, "customer": "eve"}) == 5
+    with pytest.raises(Denied, match=r"plan\.rules\.most"):
+        platform.call(f"{own}newer", "refund", {"usd": 9000, "customer": "eve"})
+    platform.subscribe("topic/refunds", f"{own}subscriber", "refund")
+    platform.send("topic/refunds", {"usd": 7, "customer": "eve"})
+    until(lambda: branches.paid("eve") == [5, 7])
+
+
 def test_the_messages_of_an_agent_meet_the_rules_of_its_plan(branches):
     message = branches.refund("north", "eve", 2500, "later")
     until(lambda: branches.platform.message(message)["ended_at"])

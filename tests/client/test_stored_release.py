@@ -1,5 +1,6 @@
 """A release is checked against what is stored, and a changed business key holds its work (semantics E15, R14, A6)."""
 
+import itertools
 import json
 import shutil
 import subprocess
@@ -180,6 +181,63 @@ def test_a_renamed_effect_is_held_until_its_successor_is_declared(shop):
     )
 
 
+@pytest.mark.matrix(first=3)
+@pytest.mark.parametrize(
+    ("edits", "says"),
+    [
+        ([('"pay", order, key=ctx.once(order)', '"pay", order')], "now has no `ctx.once`"),
+        (
+            [('"pay", order, key=ctx.once(order)', '"pay", order, key=ctx.once("order", order)')],
+            "another value",
+        ),
+        (
+            [('effect("pay"', 'effect("transfer"'), ("Clerk", "Teller"), ("{clerk:", "{teller:")],
+            "under a new name",
+        ),
+        ([('effect("pay"', 'effect("transfer"'), ("Clerk", "Teller")], "under a new name"),
+        ([('effect("pay"', 'effect("transfer"'), ('effect("ship"', 'effect("pay"')], "under a new name"),
+    ],
+    ids=["dropped", "other value", "agent, class and effect", "class and effect", "old name elsewhere"],
+)
+def test_an_edit_of_ctx_once_holds_a_paid_value_until_the_key_is_retired(shop, edits, says):
+    for (old, new), file in itertools.product(edits, ("office.py", "plan.yaml")):
+        if old in (shop.app / file).read_text():
+            shop.edit(old, new, file)
+    agent = "teller" if "{teller:" in (shop.app / "plan.yaml").read_text() else "clerk"
+    states, (row,), ledger = shop.life(
+        f"send = lambda capability, **given: platform.send('shop.{agent}/' + capability, given, capability)",
+        "states = [ask('dispatch', order='B'), state(id := send('settle', order='A'))]",
+        "rows = [row['question'] for row in platform.approvals() if row['kind'] == 'doubt']",
+        "ledger = open('../ledger').read().split()",
+        "states[1] == 'held' and platform.retire_business_key('clerk.pay')",
+        "state(id, 'done')",
+        "[states, rows or [''], ledger]",
+    )
+    assert (states, says in row, ledger, shop.ledger) == (
+        ["done", "held"],
+        True,
+        ["ship:B"],
+        ["ship:B", "pay:A"],
+    )
+
+
+def test_a_second_effect_of_one_piece_of_work_is_not_held(shop):
+    second = 'await ctx.effect("mail", act, "mail", order, key=ctx.once(order))'
+    shop.edit('return await ctx.effect("ship"', f'{second}\n        return await ctx.effect("ship"')
+    assert shop.life("[ask('dispatch', order=order) for order in 'BA']") == ["done"] * 2
+    assert shop.ledger == ["mail:B", "ship:B", "mail:A"]
+
+
+def test_a_step_may_have_the_address_of_its_agent_across_a_release(tmp_path):
+    shop, read = Shop(tmp_path), 'await ctx.step("read", int)'
+    shop.edit(read, 'await ctx.effect("sign", act, "sign", ctx.agent)')
+    shop.edit('("signed")', '("signed")\n        await ctx.call(ctx.agent, "tip", {"usd": 1})')
+    id = shop.life("state(id := send('later'), 'scheduled')", "id")
+    shop.edit("import aip", "import aip  # The second release.")
+    assert shop.check() == ""
+    assert (shop.life("platform.send_event('signed')", f"state({id!r})"), len(shop.ledger)) == ("done", 1)
+
+
 def test_the_names_of_an_earlier_format_come_from_the_audit_log(tmp_path):
     shop = Shop(tmp_path)
     shop.life(
@@ -233,12 +291,8 @@ def test_a_changed_key_fails_the_check_and_holds_its_work_until_it_is_retired(sh
         ),
         ("plan.yaml", "{clerk:", "{teller:", "stored states of agents that it no longer has:\n  clerk"),
         ("plan.yaml", "total > 50", "total > 40", ""),
-        (
-            "plan.yaml",
-            "capability: tip",
-            "capability: [tip, refund]",
-            "capability: [tip], total: {of: args.usd",
-        ),
+        ("plan.yaml", "capability: tip", "capability: [tip, refund]", ""),
+        ("plan.yaml", "of: args.usd", "of: args.usd * 100", "capability: [tip], total: {of: args.usd"),
     ],
 )
 def test_the_check_names_what_a_release_would_orphan(shop, file, old, new, refusal):

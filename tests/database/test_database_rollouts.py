@@ -162,8 +162,10 @@ def test_a_release_that_fails_to_start_gives_the_platform_back_to_another_machin
     assert "ZeroDivisionError" in new.ask("call('edition')")
     assert [old.ask("call('add')"), *editions(old)] == ["2", "one"]
     until(lambda: "has failed to start" in new.log)
-    assert editions(new) == ["one"]
-    assert "ZeroDivisionError" in new.ask("embedded.problem")
+    assert "ZeroDivisionError" in new.ask("call('edition')")  # The old code serves only its own workers.
+    assert "ZeroDivisionError" in new.ask(
+        "type(platform)._ask()"
+    )  # A send in a transaction begins with this.
     new.stop()
     assert editions(machines.start("c", "three")) == ["three"]
 

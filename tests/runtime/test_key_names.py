@@ -4,6 +4,7 @@ import itertools
 
 import pytest
 
+from aip.base.ids import CALL_ROOT
 from aip.errors import NotFound, UsageError
 from aip.runtime.ports import Claim, Details, KeyName, KeyUse, LeaveClaim, NoteAct, TakeClaim
 from aip.runtime.state.checkpoint import CheckpointTable
@@ -34,9 +35,11 @@ class Shard:
         self.keep(record)
         return claim
 
-    def ask(self, release: str, key: KeyName, value: str = "A", *, ends: bool = True, **use) -> str:
+    def ask(
+        self, release: str, key: KeyName, value: str = "A", *, ends: bool = True, root: str = "", **use
+    ) -> str:
         work = f"w-{next(numbers)}"
-        asked = Claim(work=work, arguments=("a",), root=work, attempt=work)
+        asked = Claim(work=work, arguments=("a",), root=root or work, attempt=work)
         take = TakeClaim(
             key.name, value, asked, (work,), Details(agent=AGENT), use=KeyUse(release, key, **use)
         )
@@ -71,12 +74,59 @@ def test_a_value_is_taken_before_its_holder_acts(shard):
     assert [shard.ask("one", PAY, "B", ends=False), shard.ask("two", TRANSFER, "B")] == ["acts", "held"]
 
 
-def test_held_work_shares_a_row_which_closes_when_its_release_uses_the_earlier_key(shard):
+def test_held_work_shares_a_row_which_closes_when_other_work_uses_both_keys(shard):
     assert ([shard.ask("two", SHIP), shard.ask("two", SHIP)], len(shard.table.doubts)) == (["held"] * 2, 1)
     with pytest.raises(UsageError, match="has no outcome"):
         shard.table.decide_resolve(*shard.table.doubts, False, None)
-    shard.ask("two", PAY, "B")
+    assert [shard.ask("two", PAY, "B"), shard.ask("two", SHIP, "B", beside=(PAY,))] == ["acts"] * 2
     assert (shard.table.doubts, shard.ask("two", SHIP)) == ({}, "acts")
+
+
+def test_a_release_that_keeps_the_old_name_on_another_road_does_not_free_its_values(shard):
+    assert [shard.ask("two", PAY, "B"), shard.ask("two", TRANSFER, "C")] == ["acts"] * 2
+    assert [shard.ask("two", TRANSFER), shard.ask("two", TRANSFER, "B"), shard.ask("two", PAY, "C")] == [
+        "held"
+    ] * 3
+    shard.retire(PAY.name)
+    assert [shard.ask("three", PAY, "D"), shard.ask("three", TRANSFER, "D")] == ["acts"] * 2
+
+
+@pytest.mark.parametrize("roots", [("m-1", "m-1"), (f"{CALL_ROOT}1",) * 2, ("r-1/pay/0/0", "r-1/ship/0/0")])
+def test_two_calls_of_one_piece_of_work_tell_their_keys_apart(shard, roots):
+    dispatch = KeyName("clerk.ship", "clerk", "", "shop", "dispatch")
+    assert [
+        shard.ask("two", key, "B", root=root) for key, root in zip((PAY, dispatch), roots, strict=True)
+    ] == ["acts"] * 2
+    assert shard.ask("two", dispatch) == "acts"
+
+
+@pytest.mark.parametrize(("kinds", "step"), [(("teller",), "held"), (("teller", "clerk"), "acts")])
+def test_a_key_of_a_class_that_its_plan_has_lost_holds_any_name(shard, kinds, step):
+    assert shard.ask("two", KeyName("teller.transfer", "teller", "", "shop", "settle"), kinds=kinds) == step
+
+
+def test_an_equal_request_with_another_value_is_held_after_a_release_until_the_key_is_retired(shard):
+    assert [shard.ask("one", PAY, value, request=value) for value in "BC"] == ["acts"] * 2
+    asked = [shard.ask("two", PAY, f"order-{value}", request=value) for value in "BD"]
+    assert [*asked, shard.ask("two", PAY, "B", request="B")] == ["held", "acts", "done"]
+    shard.retire(PAY.name)
+    assert [shard.ask("three", PAY, f"order-{value}", request=value) for value in "BC"] == ["acts"] * 2
+
+
+def test_a_key_that_has_varied_within_a_release_may_vary_after_it(shard):
+    steps = [
+        shard.ask(release, PAY, month, request="rent")
+        for release, month in zip(("one", "one", "two"), "JFM", strict=True)
+    ]
+    assert steps == ["acts"] * 3
+
+
+def test_an_effect_may_lack_its_key_if_one_release_has_made_it_in_both_ways(shard):
+    def is_held(release: str) -> bool:
+        keyless = KeyName("", "clerk", "", "shop", "settle", effect="pay")
+        return bool(shard.change(KeyUse(release, keyless, lost=(PAY,))).held)
+
+    assert [is_held("two"), is_held("one"), is_held("two")] == [True, False, False]
 
 
 def test_a_replayed_or_declared_key_holds_nothing(shard):

@@ -202,7 +202,12 @@ class Worker:
         return False
 
     def _ask(self) -> None:
-        """Ask an older release for the platform, without waiting. Its holder takes no message from the inbox after this."""
+        """Ask an older release for the platform, without waiting. Its holder takes no message from the inbox after this.
+
+        Raises `PlatformUnavailable` if this worker's release has failed to start, and an older one would take the message.
+        """
+        if self._has_entered and (problem := self.problem) and self._roster.has_failed_to_start():
+            raise PlatformUnavailable(problem.message, hint=problem.hint) from problem.__cause__
         if (
             self._attachment
             and self._has_entered
@@ -402,11 +407,12 @@ class Worker:
                 f"{holder}, with the release from {code.folder}; this worker is only its client, "
                 "since a later deployment or a rollback has replaced its own release; `aip deployment pin` makes it run again"
             )
-        elif any(entry.state == FAILED and entry.release == roster.own.release for entry in roster.entries()):
+        elif roster.has_failed_to_start():
             text = f"{holder}, with an older release, since this worker's release has failed to start"
             self._warn(text)
             hint = "see the application's log, under the logger aip.embedded; then restart the new workers"
-            return self._settle(record.platform_id, self.problem or PlatformUnavailable(text, hint=hint))
+            # This worker's requests are refused, since the older code would do them at its old amounts.
+            return self._settle("", self.problem or PlatformUnavailable(text, hint=hint))
         else:
             if time.monotonic() > self._ask_at_s:
                 roster.set_state(ASKS)

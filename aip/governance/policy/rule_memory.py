@@ -15,9 +15,9 @@ dies.
 A retry normally counts again, since the first attempt may have acted. In two cases, the retry reuses the first attempt's
 amounts and rule results instead. Either the call takes effect at most once, or the first attempt stopped to wait before acting.
 
-Each sum is stored under a digest, and is deleted when its period or conversation ends. The lists have size limits. A list is
-flagged (`is_cut`) once it has dropped items. So a rule's condition never mistakes a dropped call for a call that never
-happened.
+Each sum is stored under a digest, and is deleted when its period or conversation ends. An edited rule goes on from the sums
+of the rule that it replaces (`rule_series.py`). The lists have size limits. A list is flagged (`is_cut`) once it has dropped
+items. So a rule's condition never mistakes a dropped call for a call that never happened.
 """
 
 from __future__ import annotations
@@ -27,14 +27,13 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from ...base.formats.amounts import PER_DAY, PER_MONTH
 from ...base.ids import RUN
 from ...errors import BulkheadFull
 from ...runtime.guard.conversations import HASH_CHARS, conversation_owner
 from ...runtime.journal.records import Form, Lift, Record
 from ...runtime.spending import DAY_S, period_end_s
 from .origin import digest, is_in_text
-from .rules import Rule
+from .rule_series import PERIODS, Counted, Series, added_up, replaced_by, resumes
 
 
 def _with_series(snapshot: bytes) -> bytes:
@@ -57,40 +56,8 @@ ITEMS_MAX_OF = {TYPED: 200, KNOWN: 10_000}
 BYTES_MAX = 128 * 2**20
 ITEM_BYTES = 200  # The memory overhead of an item, in addition to its data.
 
-PERIODS = {"day": PER_DAY, "month": PER_MONTH, "ever": ""}
-
 Path = tuple[str, ...]
 _COMPARED: dict[type, type] = {str: str, int: float, float: float}
-
-
-class Series(msgspec.Struct, frozen=True, array_like=True):
-    """The part of a rule that names its sums. The check of a release finds by it the sums that no rule counts any more."""
-
-    tenant: str
-    plan: str
-    capability: tuple[str, ...]
-    of: str
-    per: str
-    by: tuple[str, ...]
-
-    def __str__(self) -> str:
-        total = f"{{of: {self.of}, by: [{', '.join(self.by)}], per: {self.per}}}"
-        return f"capability: [{', '.join(self.capability)}], total: {total}"
-
-
-class Counted(NamedTuple):
-    """The times of a series' first and latest amount, and the end of the latest one's period."""
-
-    first_s: float
-    last_s: float
-    ends_s: int
-
-
-def series_of(rule: Rule, tenant: str, plan: str) -> Series | None:
-    """Return the series of a rule's sums, unless it has none that outlasts its conversation."""
-    if (total := rule.total) is None or ("conversation" in total.by and total.per == "ever"):
-        return None
-    return Series(tenant, plan, tuple(sorted(rule.capability)), total.of, total.per, tuple(total.by))
 
 
 class Sum(msgspec.Struct, frozen=True, array_like=True):
@@ -101,6 +68,7 @@ class Sum(msgspec.Struct, frozen=True, array_like=True):
     conversation: str = ""
     series: Series | None = None
     carried: int = 0  # The least value of the total: that of the rules which its rule has replaced.
+    resumes: bool = False  # Whether its rule returns after another one has taken its place.
 
 
 class Lookup(msgspec.Struct, frozen=True, array_like=True):
@@ -137,6 +105,8 @@ class Query(msgspec.Struct, frozen=True, array_like=True):
         # platform's knowledge. So a retry is added to the running totals again, even if the earlier attempt stopped to wait.
         False
     )
+    in_force: frozenset[Series] = frozenset()  # The series of all rules that bind the call's work.
+    groups: dict[str, dict[str, str]] = {}  # The values that each total is grouped by, by its key.
 
 
 class Found(msgspec.Struct, frozen=True, array_like=True):
@@ -151,7 +121,7 @@ class Recalled(msgspec.Struct, frozen=True, array_like=True):
     # If an earlier attempt of this call was allowed, this maps each rule's digest to the rule's result in that attempt.
     verdicts: dict[str, bool]
     is_reserved: bool = False  # Whether an earlier attempt made a reservation but was not admitted.
-    formers: dict[str, list[Series]] = {}  # For each total, the series that its rule may have replaced.
+    sums: tuple[Sum, ...] = ()  # The query's sums, with the amounts that they take over from replaced rules.
 
 
 class Reserve(msgspec.Struct, frozen=True, array_like=True, tag="r"):
@@ -287,7 +257,7 @@ class RuleMemory:
     def __init__(self) -> None:
         # `_sums[end][key]` is a rule's running total, where `end` is the time at which its period ends, or 0 for never.
         self._sums: dict[int, dict[str, int]] = {}
-        self._series: dict[Series, Counted] = {}
+        self.series: dict[Series, Counted] = {}
         self._reservations: dict[str, Reservation] = {}
         self._conversations: dict[str, Conversation] = {}
         self._filled: dict[str, None] = {}  # The conversations that have items, least recently used first.
@@ -295,9 +265,10 @@ class RuleMemory:
 
     def recall(self, query: Query, now: float) -> Recalled:
         earlier = self._continued(query, "") or Reservation("")
+        sums = tuple(self._carrying(addend, query, now) for addend in query.sums)
         totals = {
             addend.key: earlier.sums[addend.key][2] if addend.key in earlier.sums else self._with(addend, now)
-            for addend in query.sums
+            for addend in sums
         }
         conversation = self._conversations.get(query.conversation) or Conversation(now)
         matches = [
@@ -311,34 +282,25 @@ class RuleMemory:
             for value in query.wanted
         ]
         is_reserved = bool(earlier.sums) and earlier.verdicts is None
-        formers = {addend.key: found for addend in query.sums if (found := self._formers(addend, now))}
-        return Recalled(totals, matches, vouched, earlier.verdicts or {}, is_reserved, formers)
+        return Recalled(totals, matches, vouched, earlier.verdicts or {}, is_reserved, sums)
 
-    def _formers(self, addend: Sum, now: float) -> list[Series]:
-        """Return the series that have added up the same amount, and name the same capability or ended before this one began."""
-        if (own := addend.series) is None:
-            return []
-        began_s = self._series[own].first_s if own in self._series else now
-        names = {pattern.rpartition(".")[2] for pattern in own.capability}
-        return [
-            other
-            for other, counted in self._series.items()
-            if other != own
-            and (other.tenant, other.plan, other.of) == (own.tenant, own.plan, own.of)
-            and not 0 < counted.ends_s <= now
-            and (
-                counted.last_s <= began_s
-                or any(pattern.rpartition(".")[2] in names for pattern in other.capability)
-            )
-        ]
-
-    def series(self, now: float, running: Iterable[Series]) -> set[Series]:
-        """Return the series that have sums now. Those that are `running` stand for the sums of version 1, which have none."""
-        named = {series for series, counted in self._series.items() if not 0 < counted.ends_s <= now}
-        unnamed = {ends_s for ends_s, sums in self._sums.items() if sums} - {
-            counted.ends_s for counted in self._series.values()
+    def _carrying(self, addend: Sum, query: Query, now: float) -> Sum:
+        """Return a sum with the totals of the rules that its rule has replaced."""
+        if (own := addend.series) is None or not query.in_force:
+            return addend
+        formers, group = replaced_by(own, query.in_force, self.series, now), query.groups[addend.key]
+        totals = {
+            former: max(self.total(self.series[former].ends_s, key) for key in former.keys_for(own, group))
+            for former in formers
         }
-        return named | {series for series in running if period_end_s(PERIODS[series.per], now) in unnamed}
+        is_back = own in self.series and any(resumes(own, former, self.series) for former in formers)
+        return msgspec.structs.replace(addend, carried=added_up(totals), resumes=is_back)
+
+    def name_sums(self, declared: Iterable[Series], now: float) -> None:
+        """Take the sums of version 1, which have no series, for those of the `declared` rules. A snapshot must follow."""
+        for series in () if self.series else declared:
+            if self._sums.get(ends_s := period_end_s(PERIODS[series.per], now)):
+                self.series[series] = Counted(0.0, now, ends_s)
 
     def _with(self, addend: Sum, now: float) -> int:
         before = self._sums.get(period_end_s(addend.period, now), {}).get(addend.key, 0)
@@ -388,8 +350,12 @@ class RuleMemory:
                 ends_s, total = period_end_s(addend.period, now), self._with(addend, now)
                 self._sums.setdefault(ends_s, {})[addend.key] = total
                 if addend.series is not None:
-                    first_s = self._series.get(addend.series, (now,))[0]
-                    self._series[addend.series] = Counted(first_s, now, ends_s)
+                    first_s = now if addend.resumes else self.series.get(addend.series, (now,))[0]
+                    self.series[addend.series] = Counted(first_s, now, ends_s)
+                    if addend.series.groups:
+                        whole = addend.series.whole_key
+                        self.raise_to(ends_s, whole, self.total(ends_s, whole) + addend.amount)
+                        reservation.sums[whole] = ends_s, addend.amount, 0
                 reservation.sums[addend.key] = ends_s, addend.amount, total
             if addend.conversation:
                 conversation = self._conversations.setdefault(addend.conversation, Conversation(now))
@@ -504,10 +470,10 @@ class RuleMemory:
         self.change(change, now)
 
     def snapshot(self) -> bytes:
-        return encode((self._sums, self._reservations, self._conversations, self._series))
+        return encode((self._sums, self._reservations, self._conversations, self.series))
 
     def restore(self, snapshot: bytes) -> None:
-        self._sums, self._reservations, self._conversations, self._series = _snapshot.decode(snapshot)
+        self._sums, self._reservations, self._conversations, self.series = _snapshot.decode(snapshot)
         for name, conversation in sorted(self._conversations.items(), key=lambda pair: pair[1].at_s):
             items = [item for by_key in conversation.lists.values() for item in by_key.values()]
             self.size_bytes += sum(ITEM_BYTES + len(item.data) for item in items)

@@ -101,6 +101,7 @@ class TurnKeys:
         "cancelled_tools",
         "code",
         "effects_begun",
+        "first_address",
         "followed",
         "functions",
         "graph_tasks",
@@ -120,7 +121,6 @@ class TurnKeys:
         "reports",
         "steps_run",
         "task",
-        "twin",
         "undecided",
     )
 
@@ -155,8 +155,8 @@ class TurnKeys:
         self.report_log: Any = None  # The `Acts` that keep the reports if the capability is AIP's own.
         # The rivals of each key whose text is only a digest (`key_spellings.py`).
         self.hidden_rivals: dict[str, Sequence[str]] = {}
-        # The names of the keys from `ctx.once` that durable work has reached.
-        self.once_names: dict[str, None] = {}
+        # The names of the keys from `ctx.once` that the attempt has reached, each with the name of its effect.
+        self.once_names: dict[str, str] = {}
         self.is_unpatched = False  # Whether the work has taken the old branch of a `ctx.patched`.
         self.steps_run = 0  # How many steps this attempt has performed rather than replayed.
         # The calls of a framework's tools that the code has cancelled in this attempt, by name and arguments.
@@ -164,7 +164,9 @@ class TurnKeys:
         # The arguments of each tool call that a model requested, by idempotency key. Lists and objects that the model sent as
         # JSON strings are decoded here. The transcript keeps the arguments as the model sent them.
         self.model_calls: dict[str, dict[str, Any]] = {}
-        self.twin = ""  # The value of `ctx.agent` in durable work that the agent's twin has begun.
+        self.first_address = (
+            ""  # The value of `ctx.agent` in durable work, which a replay must find unchanged.
+        )
         self.code: Code | None = None  # Set only in durable work.
         self.has_ended_waits = False  # Whether the end of a durable attempt has cancelled a step that waited.
         # The turn's `aip.adapters.TurnLimits`; None until an agent framework is used.

@@ -50,7 +50,9 @@ from ...base.principals import is_same
 from ...errors import ErrorRecord, InputNeeded, UsageError, from_record
 from ..failure_selection import failure_id
 from ..waits import (
+    DIVERGED,
     HELD_KEY,
+    RETRIED_BY_RELEASE,
     AnyWait,
     ExternalEventWait,
     LoginWait,
@@ -348,8 +350,9 @@ def of_doubt(doubt: Any, work: Mapping[str, Any], is_mine: bool) -> DoubtRow:
 def of_failure(failure: FailureRow) -> FailedRow:
     kind, count = failure["kind"], failure["count"]
     messages = "1 message" if count == 1 else f"{count:,} messages"
+    retried = f"{RETRIED_BY_RELEASE} " * (failure["cause"] == DIVERGED)
     known = {
-        "question": f"{messages} to {failure['agent']} {kind} ({failure['cause']}). {failure['error']}".strip(),
+        "question": f"{messages} to {failure['agent']} {kind} ({failure['cause']}). {retried}{failure['error']}".strip(),
         "expires_at_s": failure["expires_at"],
         "project": failure["project"],
         "since_s": failure["first_at"],

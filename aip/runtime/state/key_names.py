@@ -4,15 +4,19 @@ A claim is stored under a hash of its key's name and value (`business_keys.py`).
 invoice looks new. But `ship` may rightly follow `charge` under one order's id, and the name of a `ctx.effect` shows only when it
 runs. So the shard notes which release has used which names, and *holds* a request that may be an earlier key in another form:
 
-    the request has                  and an earlier key has        it is held
-    another name                     its class, or its place       if the earlier key has taken the same value
-    other arguments in `once_per`    its name                      always, since the values cannot be compared
-    no key                           its capability                always
+    the request has                  and an earlier key has                        it is held
+    another name                     its class, its place, or a class of its       if the earlier key has taken the same value
+                                     plan that is gone
+    other arguments in `once_per`    its name                                      always, since the values cannot be compared
+    another value in `ctx.once`      its name, in another release                  if all its arguments were the same then
+    no key                           its capability, or the name of its effect     always
 
 A key's *place* is the last part of its name, in one plan. It outlasts the renaming of a class or of a tool server.
 
 An earlier key holds nothing if the running code still declares it, or if one release has used both keys. Work that takes the
-old branch of a `ctx.patched` counts as a release of its own, since that branch may keep an old name.
+old branch of a `ctx.patched` counts as a release of its own, since that branch may keep an old name. A release may also keep an
+old name on one road, and rename it on another. So two names from `ctx.once` in one class must have come with the same release,
+or one piece of work must have used both.
 
 A held request neither acts nor takes a claim. It waits as for an effect in doubt, with one row in the inbox for each pair of
 keys. Each change of a project's names closes these rows, and their work asks again. A person makes such a change by *retiring*
@@ -47,6 +51,9 @@ class Names(msgspec.Struct, array_like=True):
     used: list[KeyName] = []  # The oldest comes first. A retired name is removed.
     releases: dict[str, set[KeyName]] = {}  # The names that each release has used, also the retired ones.
     successors: dict[str, str] = {}
+    first_releases: dict[str, str] = {}  # The release that has first used each name.
+    together: set[tuple[str, str]] = set()  # Sorted pairs of names that one piece of work has used.
+    retirements: dict[str, int] = {}  # How often a person has retired each name.
 
 
 class KeyNames:
@@ -54,6 +61,8 @@ class KeyNames:
 
     def __init__(self, project: str, names: Names, namesakes: Mapping[str, list[str]]) -> None:
         self._project, self._names, self._namesakes = project, names, namesakes
+        if not names.first_releases:  # An earlier format has not noted them.
+            names.first_releases = {key.name: EARLIER for key in names.used}
 
     def _kinds(self, kind: str) -> list[str]:
         return self._namesakes.get(f"{self._project}/{kind}", [kind])
@@ -78,20 +87,23 @@ class KeyNames:
     def of_plan(self, plan: str) -> tuple[KeyName, ...]:
         return tuple(key for key in self._names.used if key.plan == plan != "")
 
-    def earlier_forms(self, use: KeyUse) -> Iterator[KeyName]:
-        """Yield each earlier key that the request may stand for."""
+    def earlier_forms(self, use: KeyUse) -> Iterator[tuple[KeyName, bool]]:
+        """Yield each earlier key that the request may stand for, and whether one release has used both."""
         asked, releases = use.asked, self._names.releases
         own = self.aliases(asked.name)
         apart = {*use.declared, *_forms(use.beside), *_forms(releases.get(use.release, ()))}
         for keys in releases.values():
-            if any(key.name in own and (key.by == asked.by or not key.by) for key in keys):
+            if any(key.name and key.name in own and (key.by == asked.by or not key.by) for key in keys):
                 apart |= _forms(keys)
         apart = {(alias, by) for name, by in apart for alias in self.aliases(name)}
         names = {name for name, _ in apart}
+        at_hand = {alias for name, _ in (*use.declared, *_forms(use.beside)) for alias in self.aliases(name)}
         for other in self._names.used:
             is_of_class = other.kind in self._kinds(asked.kind) and other.server == asked.server
             is_of_plan = other.plan == asked.plan or not (other.plan and asked.plan)
-            if not asked.name:
+            if not asked.name and asked.effect:
+                may_be = is_of_class and is_of_plan and self._has_lost(use, other)
+            elif not asked.name:
                 is_its_key = is_of_class and is_of_plan and other.by and other.capability == asked.capability
                 may_be = is_its_key and other.name not in names
             elif other.name in own:
@@ -99,17 +111,60 @@ class KeyNames:
                     other.by and asked.by and (other.name, other.by) not in apart and other.by != asked.by
                 )
                 may_be = has_other_by and is_of_plan and other.name in self.in_namesakes(asked.name)
+            elif other.name in names:
+                is_plain = asked.by or other.by or other.name in at_hand
+                may_be = is_of_class and not (is_plain or self._are_two_acts(use, other.name))
             else:
-                has_place = other.plan == asked.plan != "" and _place(other) == _place(asked)
-                may_be = (is_of_class or has_place) and other.name not in names
+                is_gone = not (other.server or asked.server) and {*use.kinds}.isdisjoint(
+                    self._kinds(other.kind)
+                )
+                may_be = is_of_class or (
+                    other.plan == asked.plan != "" and (is_gone or _place(other) == _place(asked))
+                )
             if may_be:
-                yield other
+                yield other, other.name in names
 
-    def decide_use(self, use: KeyUse) -> NamesRecord | None:
-        """Return the record that notes the names of a request which is not held, or None if they are known."""
-        known = self._names.releases.get(use.release, ())
-        new = tuple(key for key in dict.fromkeys((*use.beside, use.asked)) if key.name and key not in known)
-        return NamesRecord(self._project, use.release, new) if new else None
+    def _has_lost(self, use: KeyUse, other: KeyName) -> bool:
+        """Return whether an effect without a key had the key `other`, and no release is known to make it in both ways."""
+        asked, names = use.asked, self.aliases(other.name)
+        has_moved = other.capability != asked.capability
+        return other in use.lost and not any(
+            key.name in names and (has_moved or key.capability == asked.capability)
+            for release, keys in self._names.releases.items()
+            if release == use.release or asked in keys
+            for key in keys
+        )
+
+    def _are_two_acts(self, use: KeyUse, other: str) -> bool:
+        """Return whether the request's name and `other` have come together, or work or a person has told them apart."""
+        names, first = self._names, self._names.first_releases
+        return any(
+            first.get(own, use.release) == first.get(name, use.release)
+            or _pair(own, name) in names.together
+            or not names.retirements.keys().isdisjoint((own, name))
+            for own in self._known_aliases(use.asked.name)
+            for name in self._known_aliases(other)
+        )
+
+    def _known_aliases(self, name: str) -> list[str]:
+        return [alias for alias in self.aliases(name) if alias in self._names.first_releases] or [name]
+
+    def origin_id(self, use: KeyUse) -> str:
+        """Return the id under which the claim of a request is noted. A retirement makes all earlier requests unknown."""
+        names = self.in_namesakes(use.asked.name)
+        return f"{names[0]} {sum(self._names.retirements.get(name, 0) for name in names)} {use.request}"
+
+    def decide_use(self, use: KeyUse, of_work: Iterable[str] = ()) -> NamesRecord | None:
+        """Return the record that notes the names of a request which is not held, or None if they are known.
+
+        `of_work` has the names under which the request's work has taken the same value in other calls.
+        """
+        asked, known = use.asked, self._names.releases.get(use.release, ())
+        keys = dict.fromkeys((*use.beside, asked))
+        new = tuple(key for key in keys if (key.name or key.effect) and key not in known)
+        others = {*of_work, *(key.name for key in use.beside)} if asked.name else ()
+        pairs = tuple(_pair(asked.name, name) for name in sorted(others) if not self._are_two_acts(use, name))
+        return NamesRecord(self._project, use.release, new, together=pairs) if new or pairs else None
 
     def decide_retire(self, name: str, successor: str = "") -> NamesRecord:
         """Return the record that retires a name, or gives it a successor. Raises `NotFound` and `UsageError`.
@@ -137,14 +192,24 @@ class KeyNames:
             names.successors[record.retired] = record.successor
         elif record.retired:
             names.used = [key for key in names.used if key.name not in self.in_namesakes(record.retired)]
+            names.retirements[record.retired] = names.retirements.get(record.retired, 0) + 1
+        names.together.update(record.together)
         if not record.used:
             return
-        names.used += [key for key in record.used if key not in names.used]
+        names.used += [key for key in record.used if key.name and key not in names.used]
+        names.first_releases = {
+            key.name: record.release for key in record.used if key.name
+        } | names.first_releases
         names.releases[record.release] = {*names.releases.pop(record.release, ()), *record.used}
         for kind in {key.kind for key in record.used}:
             if forgotten := {*[key for key in names.used if key.kind == kind][:-NAMES_MAX]}:
                 names.used = [key for key in names.used if key not in forgotten]
                 names.releases = {release: keys - forgotten for release, keys in names.releases.items()}
+                gone = {key.name for key in forgotten} - {key.name for key in names.used}
+                names.first_releases = {
+                    name: at for name, at in names.first_releases.items() if name not in gone
+                }
+                names.together = {pair for pair in names.together if gone.isdisjoint(pair)}
         for release in [*names.releases][:-RELEASES_KEPT]:
             keys = names.releases[release]
             if any(keys <= others for other, others in names.releases.items() if other != release):
@@ -163,6 +228,15 @@ def _forms(keys: Iterable[KeyName]) -> set[tuple[str, tuple[str, ...]]]:
     return {(key.name, key.by) for key in keys}
 
 
+def _pair(first: str, second: str) -> tuple[str, str]:
+    return min(first, second), max(first, second)
+
+
+def effect_of(key: KeyName) -> str:
+    """Return the name of the effect that has used a key from `ctx.once`, or "" for a key from `once_per`."""
+    return "" if key.by else key.effect or _place(key)
+
+
 def _place(key: KeyName) -> str:
     return key.name.rpartition(".")[2]
 
@@ -170,6 +244,16 @@ def _place(key: KeyName) -> str:
 def why_held(asked: KeyName, other: KeyName) -> str:
     """Return the cause of a hold, and its cures. The text has no value of a key."""
     retire, by = f"`aip effects retire {other.name}", ", ".join(other.by)
+    if not asked.name and asked.effect:
+        return (
+            f"the effect {asked.effect} has happened once per value as {other.name}, and now has no `ctx.once`, so it could "
+            f"act again. Deploy it with its `ctx.once`, or give the key up with {retire}`"
+        )
+    if asked == other:
+        return (
+            f"an equal request has had another value in the `ctx.once` of {other.name} under an earlier release, so it could "
+            f"act again. Deploy it with the earlier `ctx.once`, or accept the new values with {retire}`"
+        )
     if not asked.name:
         return (
             f"{asked.capability} has happened once per {by} as {other.name}, and now has no key, so it could act again. "

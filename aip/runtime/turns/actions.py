@@ -574,7 +574,7 @@ class Actions:
         turn = self.turn
         turn.cell.services.check_live("ctx.kill")
         if "/" in target:
-            target = turn.agent if target == turn.keys.twin else await turn.completed(target)
+            target = turn.agent if target == turn.keys.first_address else await turn.completed(target)
         fence, now = turn.cell.guard.fence, turn.cell.clock()
         await turn.cell.threads.run(CURRENT.get(), lambda: fence.stop(turn.agent, target, reason, now))
 

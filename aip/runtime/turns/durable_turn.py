@@ -125,11 +125,12 @@ async def _open(turn: CellTurn, is_effect: bool, sent: bytes, cancels: bool) -> 
     recorder = await Recorder.open(
         turn, cell.steps, cell.clock, claims, release, is_effect, refs, sent, cancels, as_twin
     )
-    # Steps may have the twin's address in their arguments. It stays valid, since the twin's messages are forwarded.
-    if recorder.id in as_twin[len(turn.activation.renamed_from) :] and is_standing(
-        twin := turn.activation.twin
-    ):
-        turn.keys.twin = f"{type_of(turn.agent)}/{twin.partition('/')[2]}"
+    # Steps may have the address of an earlier version or of the twin in their arguments. Both stay valid.
+    twin = turn.activation.twin
+    is_of_twin = recorder.id in as_twin[len(turn.activation.renamed_from) :] and is_standing(twin)
+    turn.keys.first_address = (
+        f"{recorder.first_version}/{(twin if is_of_twin else turn.agent).partition('/')[2]}"
+    )
     turn.envelope = msgspec.structs.replace(turn.envelope, trace=recorder.trace.for_callees())
     return recorder
 
@@ -612,7 +613,7 @@ class DurableTurn:
         payload = origin.arguments if callable(action) else codec.encode(request, turn.cell.limits)
         key = key or turn.idempotency_key
         if key.startswith(ONCE):
-            turn.whole.keys.once_names[name_of_effect(turn, name, key)] = None
+            turn.whole.keys.once_names[name_of_effect(turn, name, key)] = name
         return StepRequest(
             "effect", turn.keys.scope(), f"effect {name}", payload, "", name, key, False, origin
         )

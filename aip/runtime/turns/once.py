@@ -43,6 +43,7 @@ from ..guard.conversations import conversation_owner
 from ..guard.credential import is_outsider
 from ..guard.question import decode_answers
 from ..marks import Summary
+from ..new_message import SCHEDULED_AT
 from ..ports import Claim, Details, EffectGrant, LeaveClaim, TakeClaim
 from ..state import business_keys, effect_table
 from ..state.business_keys import SLEEP_S_MAX, State
@@ -83,6 +84,8 @@ class Request:
     spellings: tuple[str, ...] = ()  # Further texts of the value (`durable/key_spellings.py`).
     rivals: tuple[str, ...] = ()
     by: tuple[str, ...] = ()  # The arguments in `once_per`.
+    effect: str = ""  # The name of the `ctx.effect`.
+    digest: str = ""  # For `ctx.once`, the digest of its call, its planned time and its effect's arguments.
 
     @property
     def key(self) -> str:
@@ -136,14 +139,18 @@ def of_effect(turn: CellTurn, effect: str, key: str, arguments: bytes) -> Reques
     value = key.partition("/")[2]
     digest = id_of(_agent_key(turn), arguments)[:16]
     works = tuple(id_of(work, digest) for work in (work_of(turn.whole), *ids_as_twin(turn.whole, turn.sent)))
+    name, call = name_of_effect(turn, effect, key), codec.identity(turn.envelope.payload)
+    turn.whole.keys.once_names[name] = effect
     return Request(
-        name_of_effect(turn, effect, key),
+        name,
         value,
         (digest,),
         works,
         True,
         turn.whole.recorder is not None,
         rivals=rival_texts(value, turn.keys.hidden_rivals),
+        effect=effect,
+        digest=id_of(digest, call, turn.labels.get(SCHEDULED_AT, "")),
     )
 
 
@@ -280,7 +287,8 @@ async def _take(turn: CellTurn, request: Request, asked: Claim, cancels: bool) -
     take = TakeClaim(
         request.name, request.value, asked, request.works, details,
         is_step=request.is_step, spellings=request.spellings, rivals=request.rivals,
-        is_outsider=is_outsider(turn.envelope.credential), use=await use_of(turn, request.name, request.by),
+        is_outsider=is_outsider(turn.envelope.credential),
+        use=await use_of(turn, request.name, request.by, request.effect, request=request.digest),
     )  # fmt: skip
     patience_s = turn.remaining_s() / 2
     for tries in itertools.count(1):

@@ -61,6 +61,7 @@ from .effect_ledger import (
     rivals_label,
     sharing,
 )
+from .key_use import check_keyless_effect
 from .marks_and_holds import as_label, demand_approval, in_label, take
 from .rules import capability_of
 from .turn import CellTurn
@@ -150,6 +151,8 @@ async def keyed_effect(
     request = once.of_effect(turn, name, key, arguments()) if key and key.startswith(ONCE) else None
     if request is None:
         once.check_key(key or "")
+        if turn.activation.keys and arguments is not bytes and not only_reads:
+            await check_keyless_effect(turn, name)
     if request is None or (key := await _key_instead(turn, name, request)):
         async with _recorded_as(turn, name, key) as own_key:
             facts = {

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from ...base.ids import PLAN_RULES, plain_type
+from ...base.ids import PLAN_RULES, plain_type, served_parts
 from ...base.principals import is_outside_event
 from ...errors import AIPError, ApprovalNeeded, Denied, Refused
 from .. import codec
@@ -26,7 +26,7 @@ def under_own_rules(turn: CellTurn) -> Envelope:
     An agent outside any run has no such plan. Its message must already have a label for some plan's rules, or this raises
     `Denied`.
     """
-    envelope, run = turn.envelope, turn.activation.run
+    envelope, run = turn.envelope, served_parts(turn.agent)[0] or turn.activation.run
     label = plan_rules(envelope)
     if label and (not run or label.startswith(f"{run} ")):
         return envelope

@@ -143,6 +143,9 @@ class TurnServices:
     async def plan_name(self, run: str) -> str:
         return await self._resolver.plan_name(run) if self._resolver is not None else ""
 
+    async def plan_types(self, run: str) -> list[str]:
+        return await self._resolver.plan_types(run) if self._resolver is not None else []
+
     async def planned_tools(self, run: str) -> PlannedTools:
         return await self._resolver.planned_tools(run) if run and self._resolver else {}
 

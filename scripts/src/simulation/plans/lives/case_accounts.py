@@ -87,7 +87,7 @@ class History:
 
     @property
     def paid(self) -> dict[str, int]:
-        return {n: one.usd for n, one in self.occurrences.items() if one.usd is not None}
+        return {n: occurrence.usd for n, occurrence in self.occurrences.items() if occurrence.usd is not None}
 
     def read(self, kind: str, about: str, *rest: Any) -> None:
         match kind:
@@ -116,22 +116,24 @@ class History:
     def _release(self, revision: Revision, checked_s: float) -> None:
         self.released.append(revision)
         self.running = [revision]
-        for n, one in self.occurrences.items():
-            waits = one.usd is None and not one.is_cancelled and one.due_s > checked_s > 0
-            if waits and one.revisions[0].parameter != revision.parameter:
+        for n, occurrence in self.occurrences.items():
+            waits = (
+                occurrence.usd is None and not occurrence.is_cancelled and occurrence.due_s > checked_s > 0
+            )
+            if waits and occurrence.revisions[0].parameter != revision.parameter:
                 self.final.append(("unchecked release", f"{n} waits with a parameter that the update lacks"))
 
     def _pay(self, n: str, usd: int) -> None:
-        if (one := self.occurrences.get(n)) is None:
+        if (occurrence := self.occurrences.get(n)) is None:
             self.final.append(("wrong payment", f"no client has asked for {n}"))
             return
-        if one.usd is not None:
+        if occurrence.usd is not None:
             self.final.append(("paid twice", f"{n} is paid again under {self.deployed}"))
             return
-        one.usd = usd
-        if one.is_cancelled:
+        occurrence.usd = usd
+        if occurrence.is_cancelled:
             self.final.append(("paid after cancellation", f"{n} was cancelled, and has paid {usd}"))
-        if usd not in (amounts := {revision.usd for revision in one.revisions}):
+        if usd not in (amounts := {revision.usd for revision in occurrence.revisions}):
             self.final.append(("wrong amount", f"{n} has paid {usd}, and {sorted(amounts)} were deployed"))
         limit = max(revision.limit for revision in self.running)
         if self.case.has_rule and not is_of_backlog(n) and self.counted > limit:
@@ -142,13 +144,15 @@ class History:
         """The number of payments that the case's rule counts."""
         return sum(not is_of_backlog(n) for n in self.paid)
 
-    def explains(self, one: Occurrence) -> bool:
+    def explains(self, occurrence: Occurrence) -> bool:
         """Return whether an edit, a rule or a planted fault is a reason for which an occurrence needs a person."""
-        is_denied = self.case.has_rule and self.counted >= min(revision.limit for revision in one.revisions)
+        is_denied = self.case.has_rule and self.counted >= min(
+            revision.limit for revision in occurrence.revisions
+        )
         return (
-            one.fails
+            occurrence.fails
             or is_denied
-            or one.revisions[0].parameter != self.deployed.parameter
+            or occurrence.revisions[0].parameter != self.deployed.parameter
             or (len({revision.effect for revision in self.released}) > 1 and not self.has_successor)
             or len({(revision.rule, revision.prefix) for revision in self.released}) > 1
         )
@@ -176,28 +180,28 @@ def faults_of_lists(
     # Work that has stopped between its payment and its entry has left the books behind.
     behind = {
         n
-        for n, one in history.occurrences.items()
-        if n not in books and (one.is_cancelled or any(row.listed_as for row in carriers.get(n, ())))
+        for n, occurrence in history.occurrences.items()
+        if n not in books and (occurrence.is_cancelled or any(row.listed_as for row in carriers.get(n, ())))
     }
     if books != {n: usd for n, usd in paid.items() if n not in behind}:
         yield "books differ", f"the ledger has {paid}, and the books have {dict(books)}"
-    for n, one in history.occurrences.items():
+    for n, occurrence in history.occurrences.items():
         rows = [row for row in carriers.get(n, ()) if row.is_open or n not in paid]
-        if cause := _cause_of(history, one, rows, now_s):
-            yield cause, f"{n} of {one.revisions[0]} has {rows} under {history.deployed}"
+        if cause := _cause_of(history, occurrence, rows, now_s):
+            yield cause, f"{n} of {occurrence.revisions[0]} has {rows} under {history.deployed}"
 
 
-def _cause_of(history: History, one: Occurrence, rows: Sequence[Carrier], now_s: float) -> str:
+def _cause_of(history: History, occurrence: Occurrence, rows: Sequence[Carrier], now_s: float) -> str:
     states, listed = {row.state for row in rows}, {row.listed_as for row in rows} - {""}
-    if one.is_cancelled:
+    if occurrence.is_cancelled:
         return "not withdrawn" if states & set(IN_LINE) else ""
     if not rows:
-        return "lost work" if one.usd is None else ""
+        return "lost work" if occurrence.usd is None else ""
     if listed:
-        if CUT_OFF in listed or history.explains(one):
+        if CUT_OFF in listed or history.explains(occurrence):
             return ""
-        has_misfit = len({revision.parameter for revision in one.revisions}) > 1
+        has_misfit = len({revision.parameter for revision in occurrence.revisions}) > 1
         return "not resumed" if has_misfit or history.has_successor else "needless hold"
-    if one.due_s > now_s and states & {"scheduled", "running"}:
+    if occurrence.due_s > now_s and states & {"scheduled", "running"}:
         return ""
     return "stuck" if states & set(AT_WORK) else "unlisted wait"

@@ -124,7 +124,8 @@ class CaseDesk:
             now_s = time.time()
             self._look()
             self._for_each(
-                self._read_books, [one for one in suspects if self._books.get(one.case.id) != one.paid]
+                self._read_books,
+                [suspect for suspect in suspects if self._books.get(suspect.case.id) != suspect.paid],
             )
             faults = [
                 (id, cause, text)
@@ -170,12 +171,12 @@ class CaseDesk:
         again, capability = rng.sample(paid, min(1, len(paid))), f"handle_{case.id}"
         match case.kind:
             case "invoice":
-                for one in (n, *again):
-                    self._send(history, one, "teller", capability)
+                for number in (n, *again):
+                    self._send(history, number, "teller", capability)
             case "standing":
                 self._note(case, n)
                 plan = self._application.plan.with_name(f"{case.id}.yaml")
-                refs = [ref_of(case, one) for one in (*again, n)]
+                refs = [ref_of(case, number) for number in (*again, n)]
                 ask(self._platform.submit, plan, {"refs": refs}, idempotency_key=refs[-1])
             case "reminder":
                 down_s = events[phase].down_s * self._application.moves_clock if not is_last else 0
@@ -193,8 +194,8 @@ class CaseDesk:
             case "order" if not is_last:
                 self._send(history, n, "teller", capability, due_s=None)
             case "allowance":
-                for one in (n, f"{n}b"):
-                    self._send(history, one, "teller", capability)
+                for number in (n, f"{n}b"):
+                    self._send(history, number, "teller", capability)
             case "rows":
                 self._send(history, n, "intake", "take", {"is_bad": False})
                 if phase and events[phase - 1].kind == "release":
@@ -221,8 +222,8 @@ class CaseDesk:
     def _wake(self, history: History) -> None:
         """Send the events for which earlier work has waited long enough. Cancelled work gets its event too."""
         case, is_last = history.case, self._phase == len(self._application.life.events)
-        for n, one in history.occurrences.items():
-            if one.due_s != float("inf") or not (is_last or int(n) + case.pause <= self._phase):
+        for n, occurrence in history.occurrences.items():
+            if occurrence.due_s != float("inf") or not (is_last or int(n) + case.pause <= self._phase):
                 continue
             if case.kind == "order" and case.is_spoiled:
                 for row in self._carriers[case.id][n]:
@@ -234,7 +235,11 @@ class CaseDesk:
             ask(self._platform.send_event, f"go:{ref_of(case, n)}", idempotency_key=ref_of(case, n))
 
     def await_timers(self) -> None:
-        due = [one.due_s for history in self._histories.values() for one in history.occurrences.values()]
+        due = [
+            occurrence.due_s
+            for history in self._histories.values()
+            for occurrence in history.occurrences.values()
+        ]
         time.sleep(max([0.0, *(due_s - time.time() for due_s in due if due_s != float("inf"))]))
 
     # The operator
@@ -342,9 +347,9 @@ class CaseDesk:
             is_of_run = history.case.kind in ("run", "standing")
             cancelled = [
                 n
-                for n, one in history.occurrences.items()
+                for n, occurrence in history.occurrences.items()
                 if n not in self._books.get(id, ())
-                and (id in runs if is_of_run and n.isdigit() else not one.fails)
+                and (id in runs if is_of_run and n.isdigit() else not occurrence.fails)
             ]
             self._ledger.write("withdrawn", id, cancelled)
         self._read()

@@ -205,9 +205,7 @@ class _Phase:
             idempotency_key=f"open-{piece.id}",
         )
         if piece.kind == "topic":
-            # A plan with rules refuses a client's message to an agent's own address, since that would bypass them.
-            by_name = piece.how == "name" or any(case.has_rule for case in application.cases.values())
-            ask(platform.subscribe, f"topic/{piece.id}", address if by_name else own, "work")
+            ask(platform.subscribe, f"topic/{piece.id}", address if piece.how == "name" else own, "work")
         elif piece.kind == "repeating timer":
             set_s = min(
                 row["accepted_at"]
@@ -265,7 +263,7 @@ class _Phase:
         cut = [piece for piece in self._pieces if piece.cut and life.phases_of(piece)[-1] == self._number]
         clients = [
             threading.Thread(
-                target=self._reporting, args=(piece, lambda one: self._request(one, len(one.moments) - 1))
+                target=self._reporting, args=(piece, lambda cut: self._request(cut, len(cut.moments) - 1))
             )
             for piece in cut
         ]
