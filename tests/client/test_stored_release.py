@@ -181,7 +181,6 @@ def test_a_renamed_effect_is_held_until_its_successor_is_declared(shop):
     )
 
 
-@pytest.mark.matrix(first=3)
 @pytest.mark.parametrize(
     ("edits", "says"),
     [
@@ -204,16 +203,18 @@ def test_an_edit_of_ctx_once_holds_a_paid_value_until_the_key_is_retired(shop, e
         if old in (shop.app / file).read_text():
             shop.edit(old, new, file)
     agent = "teller" if "{teller:" in (shop.app / "plan.yaml").read_text() else "clerk"
+    # Each key that has taken the value and is no longer in use needs its own decision.
+    retired = ["clerk.pay", *["clerk.ship", "clerk.refund"] * (len(edits) > 1)]
     states, (row,), ledger = shop.life(
         f"send = lambda capability, **given: platform.send('shop.{agent}/' + capability, given, capability)",
         "states = [ask('dispatch', order='B'), state(id := send('settle', order='A'))]",
         "rows = [row['question'] for row in platform.approvals() if row['kind'] == 'doubt']",
         "ledger = open('../ledger').read().split()",
-        "states[1] == 'held' and platform.retire_business_key('clerk.pay')",
+        f"for name in {retired}: platform.retire_business_key(name)",
         "state(id, 'done')",
         "[states, rows or [''], ledger]",
     )
-    assert (states, says in row, ledger, shop.ledger) == (
+    assert (states, says in row and "clerk.pay" in row, ledger, shop.ledger) == (
         ["done", "held"],
         True,
         ["ship:B"],
@@ -221,21 +222,24 @@ def test_an_edit_of_ctx_once_holds_a_paid_value_until_the_key_is_retired(shop, e
     )
 
 
-def test_a_second_effect_of_one_piece_of_work_is_not_held(shop):
+def test_a_second_effect_of_one_piece_of_work_is_not_held(tmp_path):
+    (shop := Shop(tmp_path)).life("ask('dispatch', order='A')")
     second = 'await ctx.effect("mail", act, "mail", order, key=ctx.once(order))'
     shop.edit('return await ctx.effect("ship"', f'{second}\n        return await ctx.effect("ship"')
     assert shop.life("[ask('dispatch', order=order) for order in 'BA']") == ["done"] * 2
-    assert shop.ledger == ["mail:B", "ship:B", "mail:A"]
+    assert shop.ledger == ["ship:A", "mail:B", "ship:B", "mail:A"]
 
 
 def test_a_step_may_have_the_address_of_its_agent_across_a_release(tmp_path):
     shop, read = Shop(tmp_path), 'await ctx.step("read", int)'
     shop.edit(read, 'await ctx.effect("sign", act, "sign", ctx.agent)')
-    shop.edit('("signed")', '("signed")\n        await ctx.call(ctx.agent, "tip", {"usd": 1})')
+    shop.edit('("signed")', '("signed")\n        await ctx.send(ctx.agent, {"order": "A"}, "refund")')
     id = shop.life("state(id := send('later'), 'scheduled')", "id")
     shop.edit("import aip", "import aip  # The second release.")
     assert shop.check() == ""
-    assert (shop.life("platform.send_event('signed')", f"state({id!r})"), len(shop.ledger)) == ("done", 1)
+    refunded = "until(lambda: 'refund' in open('../ledger').read())"
+    assert shop.life("platform.send_event('signed')", f"state({id!r}) == 'done' and {refunded}")
+    assert [line.partition(":")[0] for line in shop.ledger] == ["sign", "refund"]
 
 
 def test_the_names_of_an_earlier_format_come_from_the_audit_log(tmp_path):
