@@ -330,6 +330,10 @@ class ShardClient(Client):
         """Return each agent's address under the version of the code that has replaced it, or "" if none has."""
 
     @idempotent
+    async def predecessors(self, agent: str, /) -> list[str]:
+        """Return an agent's addresses under all versions and runs that it has replaced, even if their code is removed."""
+
+    @idempotent
     async def staying(self, types: Sequence[str]) -> int: ...
 
     @idempotent

@@ -470,6 +470,10 @@ class CheckpointShard(Process):
     async def _successors(self, agents: list[str], /) -> list[str]:
         return [self._table.succession.successor(agent) for agent in agents]
 
+    @handles(ShardClient.predecessors)
+    async def _predecessors(self, agent: str, /) -> list[str]:
+        return [*self._table.succession.predecessors(agent)]
+
     @handles(ShardClient.staying)
     async def _staying(self, types: Sequence[str]) -> int:
         return self._table.upgrades.count_staying(types)

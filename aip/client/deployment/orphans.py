@@ -9,6 +9,7 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator, Sequence
 from functools import cached_property
+from itertools import filterfalse
 from typing import NamedTuple
 
 from aip.actors.records.declared_keys import keys_of_plan
@@ -18,11 +19,12 @@ from aip.actors.records.run_spec import RunSpec
 from ...base.formats.spelling import identity
 from ...base.ids import base_type, is_standing, lineage, name_in_plan, plain_type, project_of
 from ...governance.policy import rule_memory
-from ...governance.policy.plan_rules import decode_rules
+from ...governance.policy.rule_series import Series, replaced_by
 from ...messaging import messages
 from ...messaging.fit import wrong_names, wrong_values
 from ...messaging.states import ENDED, Message
 from ...migrations import key_names
+from ...migrations.rule_sums import series_of_run
 from ...runtime.journal.log import open_copy
 from ...runtime.journal.state_journal import replay
 from ...runtime.ports import KeyName
@@ -93,27 +95,25 @@ class Orphans:
         )
 
     def _sums(self) -> Finding:
-        """Find the sums that no rule counts any more, if a new sum may have taken their place."""
-        lost, now = list[str](), time.time()
-        earlier = {series for spec in with_inner(self._running) for series in _series_of(spec)}
+        """Find the sums that no rule counts any more, if a new sum takes their place and cannot be sure of their amounts."""
+        lost, now = list[Series](), time.time()
+        earlier = {series for spec in with_inner(self._running) for series in series_of_run(spec)}
         for spec in with_inner(self._new):
-            if not (declared := _series_of(spec)) - earlier:
+            if not (declared := series_of_run(spec)) - earlier:
                 continue
             replay(
                 open_copy(stores.RULE_MEMORY.at(self._home), rule_memory.FORM),
                 kept := rule_memory.RuleMemory(),
             )
-            stored = {
-                one
-                for one in kept.series(now, earlier)
-                if (one.tenant, one.plan) == (spec.project, spec.plan)
-            }
-            if declared - earlier - stored:
-                lost += map(str, stored - declared)
+            kept.name_sums(earlier, now)
+            counting = {series for series, times in kept.series.items() if not times.has_ended(now)}
+            for heir in declared - earlier - counting:
+                lost += filterfalse(heir.covers, replaced_by(heir, declared, kept.series, now))
         return Finding(
-            "would begin a new sum, which may lack what these have counted",
-            sorted(lost),
-            "keep a rule with that `capability` and `total` beside the new one, until its period has ended",
+            "would begin a sum with another `of`, fewer groups or a longer period, which may lack what these have counted",
+            sorted({*map(str, lost)}),
+            "keep a rule with that `capability` and `total` beside the new one, until its period has ended; "
+            "or force the release, and the new sum goes on from their present totals",
         )
 
     @cached_property
@@ -196,11 +196,6 @@ class Orphans:
             "keep the agent, the capability and its parameters, and give new ones a default; or let these messages end "
             "first, or cancel them: `aip messages cancel ID`",
         )
-
-
-def _series_of(spec: RunSpec) -> set[rule_memory.Series]:
-    rules = decode_rules(spec.rules or b"").rules
-    return {series for rule in rules if (series := rule_memory.series_of(rule, spec.project, spec.plan))}
 
 
 def _open_messages(home: Home, project: str) -> Iterator[Message]:

@@ -30,6 +30,7 @@ person, its agent and the result are its *details*, which expire and are erased 
     CLAIMS key                                        the claim
     DETAILS month key                                 its details
     OWNERS month person project conversation key      nothing; an erasure finds the details by it
+    ORIGINS request                                   the claim to which a `ctx.once` has led, which shows a changed value
 
 This module does no I/O.
 """
@@ -52,7 +53,7 @@ from ..guard.conversations import HASH_CHARS, conversation_of
 from ..ports import ANY_REQUEST, Claim, ClaimChange, Details, KeyName, KeyUse, LeaveClaim, NoteAct, TakeClaim
 from ..transcripts.transcript import Superseded
 from . import effect_table
-from .checkpoint_records import ClaimRecord, EffectRecord, NamesRecord
+from .checkpoint_records import ClaimRecord, EffectRecord, KeyOrigin, NamesRecord
 from .effect_archive import GENERATION_DAYS, KEPT_DAYS, EffectArchive
 from .effect_table import Outcome, Step
 from .key_names import KeyNames, Names, why_held
@@ -72,7 +73,7 @@ BY_RIVAL = (
     "write the time in UTC, as in at.astimezone(UTC); if that was another act, add what tells them apart to the key",
 )
 # No generation of the archive has a name that begins with such a byte.
-_CLAIMS, _DETAILS, _OWNERS = b"\xf0", b"\xf1", b"\xf2"
+_CLAIMS, _DETAILS, _OWNERS, _ORIGINS = b"\xf0", b"\xf1", b"\xf2", b"\xf3"
 _ID_BYTES = 16
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -326,10 +327,11 @@ class BusinessKeys:
 
         The claim of a request that is held has only the cause.
         """
-        project, details, names = project_of(agent), None, None
+        project, details, names, origin = project_of(agent), None, None, None
         if isinstance(change, KeyUse):
-            earlier = next(self.names_of(project).earlier_forms(change), None)
-            return Claim(held=("", why_held(change.asked, earlier)) if earlier else None), None
+            for lost, _ in self.names_of(project).earlier_forms(change):
+                return Claim(held=("", why_held(change.asked, lost))), None
+            return Claim(), self.names_of(project).decide_use(change)
         if isinstance(change, NoteAct):
             claim = _noted(before := self.held(agent, change.key), change)
         elif isinstance(change, LeaveClaim):
@@ -343,27 +345,53 @@ class BusinessKeys:
             # An open act stays its first person's, also while an operator's request waits for its outcome.
             claim, details = _taken(before, take), None if holder and before.status else take.details
             if take.use is not None:
-                if (earlier := self._earlier_form(project, take, take.use)) is None:
-                    names = self.names_of(project).decide_use(take.use)
-                elif claim.attempt == take.claim.attempt and not (claim.status or claim.acts):
+                is_new = claim.attempt == take.claim.attempt and not (claim.status or claim.acts)
+                earlier, of_work = self._earlier_form(project, take, take.use)
+                if is_new and earlier is None and take.use.request:
+                    origin = self._origin(project, take, take.use, claim)
+                    earlier = None if origin else take.use.asked
+                if earlier is None:
+                    names = self.names_of(project).decide_use(take.use, of_work)
+                elif is_new:
                     return Claim(held=("", why_held(take.use.asked, earlier))), None
-        return claim, names if claim == before else ClaimRecord(project, claim, details, names)
+        return claim, names if claim == before else ClaimRecord(project, claim, details, names, origin)
 
-    def _earlier_form(self, project: str, take: TakeClaim, use: KeyUse) -> KeyName | None:
-        """Return an earlier key under which the request's act may have happened, or may be about to."""
-        names = self.names_of(project)
-        for other in names.earlier_forms(use):
+    def _earlier_form(self, project: str, take: TakeClaim, use: KeyUse) -> tuple[KeyName | None, list[str]]:
+        """Return an earlier key under which the request's act may have happened, or may be about to.
+
+        Also return the names of those that its own work has taken, and that are other acts for that reason.
+        """
+        names, of_work, root = self.names_of(project), list[str](), take.claim.root
+        for other, is_of_release in names.earlier_forms(use):
             if other.name in names.aliases(take.name):
-                return other
+                return other, []
             claim = self._claim(project, other.name, take.value, *take.spellings, *take.rivals)
             # One message or task has asked for both keys, in the calls of two capabilities. Without its plan, a
             # name may stem from the audit log, which does not show its capability.
-            is_one_work = claim.root == take.claim.root and not claim.root.startswith(CALL_ROOT)
-            if is_one_work and other.plan and not other.by and other.capability != use.asked.capability:
-                continue
-            if claim.work or claim.status or claim.acts:
-                return other
-        return None
+            is_one_work = claim.root == root and not root.startswith(CALL_ROOT) and bool(other.plan)
+            # A run, or a client's key, may also have outlasted a release, so these count only if the name is still in use.
+            is_one_work |= is_of_release and claim.root.partition("/")[0] == root.partition("/")[0]
+            if is_one_work and not other.by and other.capability != use.asked.capability:
+                of_work.append(other.name)
+            elif claim.work or claim.status or claim.acts:
+                return other, []
+        return None, of_work
+
+    def _origin(self, project: str, take: TakeClaim, use: KeyUse, claim: Claim) -> KeyOrigin | None:
+        """Return the record of a request that takes `claim`, or None if it has taken another one under another release."""
+        id = _key(project, self.names_of(project).origin_id(use))
+        own = KeyOrigin(id.hex(), claim.id, digest(use.release, size=6).hex())
+        if (stored := self._map.get(_ORIGINS + id)) is None:
+            return own
+        known = KeyOrigin(own.id, *(part.hex() for part in msgspec.msgpack.decode(stored)))
+        if not known.claim:
+            return known
+        first = self.get(project, known.claim)
+        if known.claim == claim.id or not (first.work or first.status or first.acts):
+            return own
+        # The code takes its values from elsewhere. A replay of durable work has passed the first one.
+        is_varying = known.release == own.release or (take.is_step and first.root == claim.root)
+        return KeyOrigin(own.id) if is_varying else None
 
     def decide_release(self, project: str, claim: Claim) -> list[ClaimRecord]:
         """Return the records that free a key. The work that has done it keeps its result, since it may start again."""
@@ -396,6 +424,9 @@ class BusinessKeys:
             self._keep_details(project, key, month, details)
         stored = replace(claim, id="", month=month if claim.work or claim.status else 0)
         self._map.put(_CLAIMS + key, None if stored == Claim() else _encode(stored))
+        if origin := record.origin:
+            parts = bytes.fromhex(origin.claim), bytes.fromhex(origin.release)
+            self._map.put(_ORIGINS + bytes.fromhex(origin.id), _encode(parts))
         self._archive.keep_counting()
 
     def _keep_details(

@@ -130,6 +130,14 @@ class HeirRecord(msgspec.Struct, frozen=True, array_like=True, tag="heir"):
     heir: str
 
 
+class KeyOrigin(msgspec.Struct, frozen=True, array_like=True):
+    """Records the claim to which a request has led under a release. Both are empty if equal requests lead to several."""
+
+    id: str
+    claim: str = ""
+    release: str = ""
+
+
 class ClaimRecord(msgspec.Struct, frozen=True, array_like=True, tag="claim"):
     """Records the claim of a business key (`business_keys.py`). Without `details`, the earlier ones stay."""
 
@@ -137,6 +145,7 @@ class ClaimRecord(msgspec.Struct, frozen=True, array_like=True, tag="claim"):
     claim: Claim
     details: Details | None = None
     names: NamesRecord | None = None  # The names that its request has brought.
+    origin: KeyOrigin | None = None
 
 
 class NamesRecord(msgspec.Struct, frozen=True, array_like=True, tag="names"):
@@ -147,6 +156,7 @@ class NamesRecord(msgspec.Struct, frozen=True, array_like=True, tag="names"):
     used: tuple[KeyName, ...] = ()
     retired: str = ""
     successor: str = ""
+    together: tuple[tuple[str, str], ...] = ()  # Pairs of names that one piece of work has used.
 
 
 Record = (
