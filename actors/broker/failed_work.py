@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator
 
 import msgspec
 
-from aip.base.ids import type_of
+from aip.base.ids import BEGAN_IN, type_of
 from aip.errors import AIPError, Denied, UsageError, from_record
 from aip.messaging import views
 from aip.messaging.chat_log import Turn
@@ -22,7 +22,7 @@ from aip.messaging.retries import WOKEN_MAX
 from aip.messaging.states import ENDED, FRESH, Message, MessageProgress, State
 from aip.results.messages import FailureRow, MessageView, Retried
 from aip.runtime.failure_selection import Selection
-from aip.runtime.waits import DIVERGED
+from aip.runtime.waits import DIVERGED, UNFIT_STATE
 from aip.telemetry.metrics import Measure
 
 from ..base.process import Process
@@ -171,7 +171,14 @@ class FailedWork:
                 f"message {id} cannot start fresh: it cleans up after {again.cancels.id}, and needs its recorded steps",
                 hint="leave out --fresh",
             )
-        return msgspec.structs.replace(again, work="", given_key="", key=f"{id}/{FRESH}") if fresh else again
+        if fresh:
+            return msgspec.structs.replace(again, work="", given_key="", key=f"{id}/{FRESH}", began_in="")
+        # Without its records, cancelled work would skip the effects that its clean-up has undone, and go on.
+        own = messages.get(id)
+        for message, progress in (own, clean_up) if clean_up else (own,) * bool(again.cancels):
+            if run := message.began_in or (progress.error and progress.error.details.get(BEGAN_IN)):
+                return msgspec.structs.replace(again, began_in=str(run))
+        return again
 
     async def _continued(self, project: ProjectMessages, id: str, again: Message) -> Message:
         """Accept `again` as the retry of the message `id`, keeping the original's answers, approvals and chat history.
@@ -219,13 +226,23 @@ def _dead_letters(project: ProjectMessages, chosen: Selection) -> list[str]:
     def is_of_run(message: Message) -> bool:
         return message.run == chosen.run or f"/{chosen.run}." in message.recipient
 
+    def is_due(message: Message, progress: MessageProgress) -> bool:
+        if not (chosen.run_since_s and progress.error and progress.at < chosen.since_s):
+            return chosen.has_time(progress.at)
+        details = progress.error.details
+        return (
+            BEGAN_IN in details
+            if message.cancels
+            else UNFIT_STATE in details and progress.at >= chosen.run_since_s
+        )
+
     ids = list[str]()
     for group, members in messages.dead_letters.members.items():
         if is_chosen(group, chosen):
             ids += members
         elif chosen.run and is_chosen(group, of_any_agent):
             ids += (id for id in members if is_of_run(messages.get(id)[0]))
-    selected = [message for message, progress in map(messages.get, ids) if chosen.has_time(progress.at)]
+    selected = [message for message, progress in map(messages.get, ids) if is_due(message, progress)]
     return [letter.id for letter in sorted(selected, key=lambda letter: letter.accepted_at)]
 
 

@@ -26,7 +26,7 @@ from typing import Any
 
 import msgspec
 
-from aip.base.ids import TOPIC, plain_type, type_of, unversioned
+from aip.base.ids import BEGAN_IN, TOPIC, plain_type, type_of, unversioned
 from aip.errors import (
     AIPError,
     ApprovalNeeded,
@@ -330,6 +330,7 @@ class Broker(Process):
                 labels.append((FIRST_DUE, repr(message.first_due_at)))
             if message.cancels:
                 labels.append((CANCEL, "1"))
+            labels += [(BEGAN_IN, message.began_in)] if message.began_in else []
             if is_turn and any(turn.pauses for turn in project.messages.chats.turn(message.id)[0].turns):
                 await project.journal.durable()  # The chat history depends on the order of turns; persist it.
             if is_turn or (message.cancels and message.cancels.is_turn):

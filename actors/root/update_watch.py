@@ -119,14 +119,16 @@ class UpdateWatch:
         self.specs[spec.run], self._resume_at_s[spec.run] = spec, 0.0
 
     async def keep(self) -> None:
-        for run in {pool.spec.run for pool in self._pools.by_name.values()} - {""}:
-            with contextlib.suppress(AIPError):  # Starting the run reports an unreadable spec.
-                spec = await asyncio.to_thread(read_spec, self._process.site.home, run)
-                if run not in self.specs:
-                    self.follow(spec)
-        self.has_read.set()
+        known = set[str]()
         checks: dict[str, asyncio.Task[None]] = {}  # One task per run, since a rollback may take minutes.
         while True:
+            before, known = known, {pool.spec.run for pool in self._pools.by_name.values()} - {""}
+            for run in known - before:
+                with contextlib.suppress(AIPError):  # Starting the run reports an unreadable spec.
+                    spec = await asyncio.to_thread(read_spec, self._process.site.home, run)
+                    if run not in self.specs:
+                        self.follow(spec)
+            self.has_read.set()
             checks = {run: look for run, look in checks.items() if not look.done()}
             checks |= {run: self._process.task(self._look(run)) for run in self.specs.keys() - checks.keys()}
             await next_tick(LOOK_EVERY_S)
@@ -171,15 +173,17 @@ class UpdateWatch:
         return spec.run in self._problems and not (spec.on_trial and spec.on_trial.failing)
 
     async def _resume(self, spec: RunSpec) -> None:
-        """Retry the messages that have diverged between the first and the latest change of the code.
+        """Retry the messages that have diverged between the first and the latest change of the code, and earlier clean-ups.
 
         A retry that diverges again does so after the latest change, so this may be repeated.
         """
-        process, (first_s, latest_s) = self._process, spec.changed_s or (0.0, 0.0)
+        process, (first_s, latest_s) = self._process, spec.changed_s or (spec.submitted_at,) * 2
         self._resume_at_s[spec.run] = again_s = process.clock() + RESUME_AGAIN_S
         with contextlib.suppress(*_AWAY):
-            if first_s < latest_s and stores.has_messages(process.site.home):
-                chosen = Selection(DIVERGED, spec.plan, first_s, latest_s, run=spec.run)
+            if stores.has_messages(process.site.home):
+                chosen = Selection(
+                    DIVERGED, spec.plan, first_s, latest_s, run=spec.run, run_since_s=spec.submitted_at
+                )
                 if (await BrokerClient(process.peers).retry_failed(chosen, RESUMED_BY, spec.project))["left"]:
                     return
             if self._resume_at_s[spec.run] == again_s:  # Otherwise a further update has come meanwhile.

@@ -23,7 +23,7 @@ from typing import Any, ClassVar, Protocol
 import msgspec
 
 from aip.agent import Agent, Context
-from aip.base.ids import CALLER, FOR_TWIN, PLAN_RULES, WORKSPACE, base_type, plain_type, project_of
+from aip.base.ids import BEGAN_IN, CALLER, FOR_TWIN, PLAN_RULES, WORKSPACE, base_type, plain_type, project_of
 from aip.errors import (
     AgentLost,
     AIPError,
@@ -125,6 +125,8 @@ def passed_labels(envelope: Envelope, of_plan: Mapping[str, str], agent: str) ->
     incoming = dict(envelope.labels)
     incoming.pop(PLAN_RULES, None)  # The policy rules of the caller's plan do not apply to this service.
     incoming.pop(ONLY_CONTINUE[0], None)
+    if not (envelope.chain or envelope.origin.startswith(BROKER)):
+        incoming.pop(BEGAN_IN, None)
     labels = {**incoming, **with_data(of_plan, declared_data(incoming)), "task": agent}
     if incoming.get(PLAN_SETTING) == "deny":  # The caller's `untrusted: deny` overrides the service's.
         labels[PLAN_SETTING] = "deny"
@@ -149,12 +151,15 @@ def is_clean_up(envelope: Envelope) -> bool:
 def refuse_begun_before(envelope: Envelope, spec: RunSpec) -> tuple[tuple[str, str], ...]:
     """Raise `ServiceEnded` for a durable message that was first due before the service's current run was submitted.
 
-    A twin may have begun such a message, which only the agent can tell. Return the labels that ask the agent to check.
+    A twin may have begun such a message, and the retry of a clean-up may still find its records. Only the agent can tell that,
+    so return the labels that ask it to check.
     """
     first_due = dict(envelope.labels).get(FIRST_DUE) if envelope.origin.startswith(BROKER) else None
     if not first_due or float(first_due) >= spec.submitted_at:
         return ()
-    if (FOR_TWIN, spec.run) in envelope.labels:
+    if (FOR_TWIN, spec.run) in envelope.labels or (
+        is_clean_up(envelope) and BEGAN_IN in dict(envelope.labels)
+    ):
         return (ONLY_CONTINUE,)
     raise ServiceEnded(
         f"cannot continue: this message began in a run of the service {spec.plan} that has ended"
@@ -254,6 +259,8 @@ class ServiceAgent(Agent):
             error.hint = (
                 f"its owner can raise the budget: aip resume {self.config['run']} --budget UNIT=AMOUNT"
             )
+        if is_clean_up(call):
+            error.details[BEGAN_IN] = self.config["run"]
         if not isinstance(error, ApprovalNeeded | InputNeeded | Sleeping | Cancelled):
             self.run.log_failure(call, self.config["agent"], error)
 

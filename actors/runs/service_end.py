@@ -42,7 +42,10 @@ class CleanUpFailed(AIPError):
     """The clean-ups of some messages to a cancelled service did not finish. `details["messages"]` has their ids."""
 
     code = "work.clean_up_failed"
-    default_hint = "`aip messages show ID` has the cause; undo by hand what that work had done"
+    default_hint = (
+        "`aip messages show ID` has the cause; once the service is submitted again, "
+        "a clean-up that has diverged goes on by itself, and any other after `aip messages retry ID`"
+    )
 
 
 async def has_open_messages(peers: Peers, home: Home, spec: RunSpec) -> bool:

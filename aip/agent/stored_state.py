@@ -45,6 +45,7 @@ from ..runtime.transcripts.differences import (
     parts_of,
 )
 from ..runtime.transcripts.transcript import StepsDiverged
+from ..runtime.waits import UNFIT_STATE
 
 PROBLEMS_SHOWN = 5
 WARNINGS_MAX = 1_024  # A process remembers this many warnings, so as to give each once.
@@ -59,7 +60,19 @@ _log = logging.getLogger("aip.agent")
 
 
 def loaded(instance: Any, agent: str, stored: Stored) -> Any:
-    """Return a new copy of the stored state. Raises `UsageError` if it does not fit the agent's `State`."""
+    """Return a new copy of the stored state. Raises `StepsDiverged` if it does not fit the agent's `State`.
+
+    Each state has fitted the code that saved it, so the work can go on under another release.
+    """
+    try:
+        return _restored(instance, agent, stored)
+    except UsageError as error:
+        if codec.decode(stored.plain) is None:  # No state is stored, so the class lacks a default.
+            raise
+        raise StepsDiverged(error.message, hint=error.hint, **{UNFIT_STATE: True}) from None
+
+
+def _restored(instance: Any, agent: str, stored: Stored) -> Any:
     state = _validated(instance, agent, stored.plain)
     if not stored.exact:
         return state
@@ -244,7 +257,7 @@ class Draft:
             return Stored(plain)
         stored = Stored(plain, codec.encode(exact[None]))
         if found:
-            loaded(self._instance, self._agent, stored)  # A state that cannot be loaded is never saved.
+            _restored(self._instance, self._agent, stored)  # A state that cannot be loaded is never saved.
         return stored
 
     def _read_back(self) -> tuple[bytes, list[Difference]]:

@@ -80,6 +80,8 @@ CALLER = "aip:caller"
 CLIENT_CALL = "aip:call"
 # The name of a label on a message that was sent to a twin, and on the calls that it causes. Its value is the service's run id.
 FOR_TWIN = "aip:twin"
+# Names the run of a service in which work was cancelled: in the details of an error, and as a label of the retries.
+BEGAN_IN = "aip:began_in"
 UNDOABLE = (
     "aip:undoable"  # The name of a label on the work of a task that has `compensate`, and on its calls.
 )

@@ -122,8 +122,12 @@ def _check_continues(platform: Connection, run: Stranded) -> None:
         [] if run.tasks else ["none of its tasks has failed"],
     )
     if reason := next(filter(None, reasons), ""):
+        cure = (
+            "it names the `aip retry` for each compensation that has failed"
+            if run.not_undone
+            else f"if that may happen, use `aip retry {run.id}/TASK`, with --keep or --fresh"
+        )
         raise UsageError(
             f"cannot continue {run.id}: {reason}",
-            hint=f"see `aip run show {run.id}`; if that may happen, use `aip retry {run.id}/TASK`, with --keep or --fresh; "
-            f"`aip stranded dismiss {run.id}` gives the run up",
+            hint=f"see `aip run show {run.id}`; {cure}; `aip stranded dismiss {run.id}` gives the run up",
         )

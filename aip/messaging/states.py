@@ -150,6 +150,9 @@ class Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
     )
     # The labels by which its work notices a repeat (`runtime/turns/repeats.py`).
     repeats: tuple[tuple[str, str], ...] = ()
+    began_in: str = (
+        ""  # In a retry of cancelled work or of its clean-up, the service's run that has its records.
+    )
 
     @property
     def is_local(self) -> bool:

@@ -22,6 +22,9 @@ class Selection(msgspec.Struct, frozen=True, omit_defaults=True):
     is_admin: bool = False
     # The run of the service `agent`. A retry then also takes the timers and messages that use the addresses of that run.
     run: str = ""
+    # When that run began. A retry then takes two kinds of message from before `since_s` too: clean-ups, also those of earlier
+    # runs, and the messages of this run that have met a state which the code could not read.
+    run_since_s: float = 0.0
 
     def has_time(self, at: float) -> bool:
         return self.since_s <= at and (not self.until_s or at <= self.until_s)

@@ -129,6 +129,8 @@ def retry(address: RunAddress, each: bool, keep: bool, fresh: bool, dry_run: boo
     In a for_each task, only unfinished items run again; if all have finished, every item does.
 
     The task reuses its recorded steps, and effects are repeated only with --fresh.
+
+    A compensation or a clean-up that has failed runs again alone, and always keeps its records.
     """
     from ...client.interface import is_kept_by_default
 
@@ -143,7 +145,8 @@ def retry(address: RunAddress, each: bool, keep: bool, fresh: bool, dry_run: boo
         view = platform.run(run_id)
     keep = keep or is_kept_by_default(effects, fresh)
     items = view["tasks"][task].get("items") or {}
-    done = f"{task} and the tasks that depend on it run again"
+    is_alone = task.endswith(".compensate") or ".clean-up" in task
+    done = f"{task} runs again" if is_alone else f"{task} and the tasks that depend on it run again"
     done += f", except {text.count(items['kept'], 'finished item')}" if items.get("kept") else ""
     if effects["total"]:
         done += f", and {'keep' if keep else 'repeat'} {text.count(effects['total'], 'effect')}"

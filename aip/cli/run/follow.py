@@ -227,7 +227,7 @@ def _failed_task(session: Session, view: RunView, task: TaskView, tail: list[str
             hint = hint_through_gateway(hint)
         lines.append("\n  hint   ", "dim").append(text.block(hint, 800))
     address = f"{view.run_id}/{task.name}"
-    again = f"aip retry {address}"
+    again = "aip messages retry ID" if error.get("code") == "work.clean_up_failed" else f"aip retry {address}"
     if details.get("location"):  # The error is in the agent's code, so the same code would fail again.
         again = "aip submit PLAN" if session.is_remote else f"{again} --code current"
     return lines.append("\n  next   ", "dim").append(f"aip logs {address}   or, after a fix:   {again}")

@@ -20,8 +20,11 @@ class RetryScope(NamedTuple):
     def again_from(self, *names: str) -> list[TaskRun]:
         """Return the tasks that must run again if a person retries the tasks in `names`.
 
-        These are those tasks, every task that a compensation has undone, and all their dependants.
+        These are those tasks, every task that a compensation has undone, and all their dependants. A compensation or a clean-up
+        runs again alone.
         """
+        if names and (first := self.tasks[names[0]]).spec.role is Role.UNDO:
+            return [first]
         return downstream_with_added([*(self.tasks[name] for name in names), *self.undone()])
 
     def can_keep_items(self, name: str) -> bool:
@@ -41,6 +44,9 @@ class RetryScope(NamedTuple):
     def why_not_continued(self, name: str, only_failed: bool) -> str:
         """Return why a retry of the task `name` cannot keep its idempotency keys and its completed steps, or "" if it can."""
         task = self.tasks[name]
+        for undone in self.undone():
+            if not self.is_undone(undone) and task in downstream_with_added([undone]):
+                return f"the compensation of {undone.name} has begun, but has not succeeded"
         if task in downstream_with_added(self.undone()):
             return f"a compensation has undone {name}, or a task that it depends on"
         if task.spec.agent is None and task.spec.plan is None:

@@ -119,7 +119,8 @@ def _has_last_phases(step: RunStep) -> bool:
 
 
 def _begin_closing(step: RunStep, state: RunState, error: ErrorRecord | None) -> None:
-    if step.run.plan.closing:
+    # After the retry of a compensation, `finally` has run already.
+    if step.run.plan.closing.keys() - step.run.tasks.keys():
         step.emit(ev.ClosingBegan(step.now_s, state, error))
         step.take_in_new_tasks()
     else:

@@ -368,12 +368,12 @@ AnyEvent = (
     | AttemptFenced
 )
 
-# The journal format has eleven versions. Each adds something that an earlier AIP cannot read. Version 2: `CallsCharged`. 3:
+# The journal format has twelve versions. Each adds something that an earlier AIP cannot read. Version 2: `CallsCharged`. 3:
 # `BudgetReserved`. 4: `ServiceUpdated`. 5: work that waits for several approvals at once. 6: tasks that clean up cancelled
 # work. 7: `RunReleased`, and the policy totals (such as daily spending) shown to an approver. 8: child runs that are resumed.
 # 9: marks in values (`runtime/marks.py`). 10: `ShareChanged`, and approvals that allow their requester.
-# 11: the compensation of a half-finished `for_each`.
-FORM = Form((Lift(),) * 10)
+# 11: the compensation of a half-finished `for_each`. 12: the retry of a compensation.
+FORM = Form((Lift(),) * 11)
 RECORD = 1  # The journal record kind that holds an event.
 DAY_S = 86_400.0  # Days are counted in UTC.
 # A service keeps this many shares, since nothing shows that one has ended. Each takes about a kilobyte while it is open.

@@ -7,6 +7,8 @@
 
 The tasks that depend on these run again too, and so do the tasks that a compensation has undone. After `ResumeChild` and
 `FollowChild`, a task that has neither succeeded nor been undone keeps its idempotency keys, so it repeats no effect.
+
+A compensation or a clean-up that has failed runs again alone, and always with its keys. The run then ends as it did before.
 """
 
 from __future__ import annotations
@@ -19,16 +21,23 @@ from . import run_events as ev, run_messages as msg
 from .run_lifecycle import TaskState
 from .run_state import Run
 from .run_step import RunStep
-from .run_tasks import TaskRun, downstream
+from .run_tasks import MESSAGES_CLEAN_UP, TaskRun, downstream
 
 _UNFINISHED = (TaskState.FAILED, TaskState.CANCELLED)
 
 
 def retry_from(step: RunStep, task: TaskRun, act: msg.RetryFrom) -> None:
-    run = step.run
-    if task.spec.role is not Role.WORK:
+    run, undoes = step.run, task.spec.role is Role.UNDO
+    if task.name == MESSAGES_CLEAN_UP:
         raise UsageError(
-            f"cannot retry from {act.task}: it is an auxiliary task, such as an approval or a compensation",
+            f"cannot retry {act.task}: each of these clean-ups is a message",
+            hint="submit the service again; `aip messages failed` lists those that then need `aip messages retry`",
+        )
+    if undoes and task.state is TaskState.SUCCEEDED:
+        raise UsageError(f"cannot retry {act.task}: it has succeeded, and would undo the same work twice")
+    if task.spec.role is not Role.WORK and not undoes:
+        raise UsageError(
+            f"cannot retry from {act.task}: it is an auxiliary task, such as an approval",
             hint="retry from the task under `tasks:` that it belongs to",
         )
     if not task.state.terminal:

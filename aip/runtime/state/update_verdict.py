@@ -25,6 +25,7 @@ from ...base.ids import type_of
 from ...errors import AgentFailed, AgentLost, AIPError, UsageError
 from ..envelope import Envelope
 from ..unknown_outcome import UNKNOWN
+from ..waits import UNFIT_STATE
 from .canary import FALSE_ALARM, LOOKS, MEASURES, TURNS_MIN, chance
 
 FAILURES_MIN = 3
@@ -95,7 +96,7 @@ def blame(error: AIPError, *, is_of_tool: bool = False) -> str:
     Set `is_of_tool` if a tool raised the error. Then only programming errors such as `NameError` count, since tools raise
     `ValueError` on purpose to correct a model.
     """
-    if error.code == UsageError.code and not is_of_tool:
+    if (error.code == UsageError.code or UNFIT_STATE in error.details) and not is_of_tool:
         return error.code
     if error.code != AgentFailed.code or error.details.get(UNKNOWN):
         return ""

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeGuard, TypeVar, ca
 import msgspec
 
 from ...base.ids import (
+    BEGAN_IN,
     CALLER,
     FOR_TWIN,
     SERVERS,
@@ -292,14 +293,21 @@ class CellTurn:
             raise
         activation.stands_for_twin |= is_own
 
+    def as_begun(self, address: str) -> str:
+        """Return the address that an agent of this turn's service had in the run in which the turn's work began."""
+        return address.replace(f"/{self.run}.", f"/{self.labels.get(BEGAN_IN, self.run)}.", 1)
+
     def as_twin(self) -> list[Envelope]:
         """Return the forms in which the agent's twin may have received this turn's message, if the agent has taken one over.
 
         Work that the twin began is recorded under one of them. Its message came from the service, or from another run or none.
-        After the service has ended, the roles are reversed. The agent under an earlier name of its class counts as a twin here.
+        After the service has ended, the roles are reversed. The agent under an earlier name of its class counts as a twin here,
+        and for cancelled work so does the agent in an earlier run of its service.
         """
         message = self.envelope
         renamed = [msgspec.structs.replace(message, recipient=old) for old in self.activation.renamed_from]
+        if earlier := self.labels.get(BEGAN_IN):
+            renamed.append(msgspec.structs.replace(message, recipient=self.as_begun(self.agent), run=earlier))
         if not (twin := self.activation.twin):
             return renamed
         run, _, attempt = self.labels.get(CALLER, "").partition(" ")
