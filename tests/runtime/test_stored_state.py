@@ -16,6 +16,7 @@ from aip.agent.stored_state import UNSET, Draft, carried_over, loaded
 from aip.errors import InvalidPayload, UsageError
 from aip.runtime import codec
 from aip.runtime.durable.state_marks import Stored, declare, memory_of, restored, state_in
+from aip.runtime.transcripts.transcript import StepsDiverged
 from aip.testing import configured, platform
 
 WAKE_AT = datetime(2027, 3, 1, 9, tzinfo=ZoneInfo("Europe/Zurich"))
@@ -184,7 +185,7 @@ async def test_a_member_of_a_union_may_move_but_not_vanish():
 
     fields["payout"] = (Card | create_model("Iban", number=(str, ...)) | None, None)
     type(keeper).State = create_model("Profile", **fields)
-    with pytest.raises(UsageError, match="Account is gone"):
+    with pytest.raises(StepsDiverged, match="Account is gone"):
         state_of(keeper)
 
 
