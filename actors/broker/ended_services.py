@@ -17,7 +17,7 @@ import asyncio
 from collections.abc import Iterator
 from itertools import batched
 
-from aip.base.ids import is_channel, type_of
+from aip.base.ids import BEGAN_IN, is_channel, type_of
 from aip.errors import AIPError, Cancelled
 from aip.messaging.messages import Messages
 from aip.messaging.states import ENDED, Message, MessageProgress, State, kind_of
@@ -130,6 +130,7 @@ def _withdrawn(spec: RunSpec) -> AIPError:
         return ServiceEnded(
             f"the service {spec.plan} was cancelled, or has ended otherwise, before this message had ended",
             hint="if it is still wanted, submit the plan again, and then `aip messages retry`",
+            **{BEGAN_IN: spec.run},
         )
     return Cancelled(
         f"run {spec.run} has sent this message, and was cancelled before the message had ended",

@@ -14,7 +14,7 @@ from aip.orchestration.machine.run import RunMachine
 from aip.orchestration.machine.run_lifecycle import BY_RELEASE, RunState
 from aip.orchestration.machine.run_retries import unfinished_tasks
 from aip.orchestration.machine.run_state import Run
-from aip.orchestration.machine.run_tasks import CLEAN_UP_SUFFIX
+from aip.orchestration.machine.run_tasks import CLEAN_UP_SUFFIX, MESSAGES_CLEAN_UP
 from aip.orchestration.views.run_view import view
 from aip.results.runs import RunView
 from aip.runtime import codec
@@ -83,6 +83,7 @@ def failure_of(spec: RunSpec, run: Run) -> Stranded | None:
         about = spec.project, run.plan.name, DIVERGED, time.time(), spec.submitted_by, run.id, run.plan.name
         return Stranded(run.id, "failed_run", *about, held_by=by)
     left = run.error.details.get("not_undone", ()) if run.error else ()
+    left = [task for task in left if task != MESSAGES_CLEAN_UP]  # The broker lists these until their retry.
     not_undone = tuple(dict.fromkeys(task.partition(CLEAN_UP_SUFFIX)[0] for task in left))
     if (
         not (run.state is RunState.FAILED or not_undone)

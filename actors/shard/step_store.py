@@ -523,6 +523,8 @@ class StepStore:
         with suppress(NotFound, ValueError):
             view = await asyncio.to_thread(last_view, self._home, run)
             may_go_on = view is not None and view["state"] == RunState.FAILED
+            if view and (error := view.get("error")):  # A failed compensation or clean-up can be retried.
+                may_go_on |= "not_undone" in error["details"]
 
         def after(log: Log) -> Log | None:
             if at_s and log.started_s > at_s and self._end_of(run) is None:  # A person has retried the run.

@@ -542,9 +542,13 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
             effects = {"effects": [], "total": 0, "why_not_kept": ""}
         keep = keep or is_kept_by_default(effects, fresh)
         if keep and effects["why_not_kept"]:
+            hint = f"`aip retry {run_id}/{task} --fresh` starts anew, and repeats the effects"
+            for name, other in self.run(run_id)["tasks"].items():
+                if name != task and name.endswith(".compensate") and other["state"] == "failed":
+                    hint = f"first finish the undoing: `aip retry {run_id}/{name}`"
             raise UsageError(
                 f"the retry cannot keep the records of the task's steps and effects: {effects['why_not_kept']}",
-                hint=f"`aip retry {run_id}/{task} --fresh` starts anew, and repeats the effects",
+                hint=hint,
             )
         self._act(run_id, "retry", by, current_code=current_code, task=task, all=all, fresh=fresh, keep=keep)
         return effects

@@ -96,7 +96,8 @@ class Stranded(msgspec.Struct, frozen=True, omit_defaults=True):
             if not self.not_undone:
                 return f"A run of {self.about} has failed ({self.cause})."
             tasks = ", ".join(self.not_undone)
-            return f"A run of {self.about} has stopped ({self.cause}), and could not undo {tasks}: undo that by hand."
+            cure = "retry a failed compensation, or undo that by hand"
+            return f"A run of {self.about} has stopped ({self.cause}), and could not undo {tasks}: {cure}."
         if self.is_tell:
             return f"A tell to {self.about} was dropped ({self.cause})."
         if self.dropped is None:

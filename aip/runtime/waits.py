@@ -47,6 +47,8 @@ OPERATORS = ("role:operator",)
 RESTORED = "restored"  # The wait id of work that is on hold after a restore.
 # The error code of work that needs a code change. After the change, a manual retry continues the work.
 DIVERGED = "steps.diverged"
+# This key in the details of that error says that the code cannot read the agent's stored state.
+UNFIT_STATE = "unfit_state"
 CANCEL = "aip.cancel"  # The label of an attempt that cancels its work, so that the `finally` blocks run.
 # The key in the details of a wait that a called durable capability has ended in. Its callers' clean-ups must reach that work.
 OF_DURABLE_WORK = "of_durable_work"

@@ -309,11 +309,30 @@ def test_retry_reruns_compensated_tasks() -> None:
     assert world.replayed().run.snapshot() == world.machine.run.snapshot()
 
 
-def test_compensation_cannot_be_retried_by_name() -> None:
+def test_a_compensation_that_has_succeeded_cannot_be_retried() -> None:
     world = World(saga())
     world.run_through(fails("d"))
     world.tell(inp.RetryFrom("a.compensate", "ada"))
     assert world.refusals[0].error.code == "user.usage"
+
+
+@pytest.mark.parametrize("fresh", [False, True])
+def test_a_failed_compensation_is_retried_alone_and_with_its_key(fresh: bool) -> None:
+    steps = task("a", compensate=undo()), task("b", "a", compensate=undo()), task("c", "b", retry=ONCE)
+    world = World(plan(*steps, closing=[closing("tidy")]))
+    world.run_through(fails("c", "b.compensate", "a.compensate"))
+    keys = {one.task: one.idempotency_key for one in world.dispatched}
+    assert "has not succeeded" in world.machine.run.retry_scope.why_not_continued("b", False)
+    for name, left in ("b.compensate", ["a"]), ("a.compensate", None):
+        del world.dispatched[:]
+        world.tell(inp.RetryFrom(name, "ada", fresh=fresh))
+        world.run_through()
+        assert [(one.task, one.idempotency_key) for one in world.dispatched] == [(name, keys[name])]
+        assert (world.state, world.machine.run.error.details.get("not_undone")) == ("failed", left)
+    world.tell(inp.RetryFrom("c", "ada"))
+    world.run_through()
+    assert (world.state, started(world)[1:]) == ("succeeded", ["a", "b", "c", "tidy"])
+    assert world.replayed().run.snapshot() == world.machine.run.snapshot()
 
 
 # Finally

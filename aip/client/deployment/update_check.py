@@ -5,6 +5,7 @@
     sums of rules                   it drops a sum that is still counting, and begins another `orphans.py`
     states                          it lacks their agent, or they do not fit its `State`      `orphans.py`, the playback
     accepted messages and timers    their capability or their arguments no longer fit         `orphans.py`
+    unfinished runs                 it lacks the capability of a compensation or of `finally` their plans
     the steps of waiting work       their replay does not reach the point where they wait     the playback
 
 The *playback* runs each version of the code in a process of its own (`cli/run/replay/waiting.py`). A failed replay is repeated
@@ -35,6 +36,7 @@ from aip.actors.records.unfinished import unfinished_runs
 
 from ...base.ids import OWN_CODE, is_standing, plain_type, project_of, type_of
 from ...compute.inspection import environment
+from ...migrations.plans import stored_plan
 from ...migrations.stored_code import has_v1_code
 from ...migrations.versions import API_VERSION
 from ...orchestration.stored_runs.transcript_reader import LISTED_MAX
@@ -98,7 +100,7 @@ def check_release(
     for types in {tuple(run.types.items()) for run in running}:
         playback.replay([run for run in running if run.types == dict(types)])
     playback.load(orphans.states)
-    findings = [*playback.findings(), *orphans.findings()]
+    findings = [*playback.findings(), *orphans.findings(), *_lost_endings(new, running)]
     if findings and not force:
         raise StepsDiverged(
             f"{subject} " + "\nIt ".join(map(str, findings)),
@@ -108,6 +110,24 @@ def check_release(
         )
     warnings = [*playback.warnings, *(f"the forced release {finding}" for finding in findings)]
     return Checked(len(playback.works), [*warnings, *(kind_warnings(replaced, new) if replaced else ())])
+
+
+def _lost_endings(new: RunSpec, running: Sequence[RunSpec]) -> list[Finding]:
+    """Return a finding if an unfinished run may end with a call of a capability that the release has removed."""
+    lost, after = set[str](), new.manifests()
+    for run in {run.plan_source: run for run in running if run.run and not run.serves}.values():
+        plan, before = stored_plan(run.plan_source, run.plan_file), run.manifests()
+        for call in filter(
+            None, (*(task.compensate for task in plan.tasks.values()), *plan.closing.values())
+        ):
+            was, stays = (
+                call.capability in manifests.get(call.agent or "", {}).get("capabilities", ())
+                for manifests in (before, after)
+            )
+            if was and not stays:
+                lost.add(f"{call.agent}.{call.capability} is gone ({run.run})")
+    harm = "would break a compensation or a `finally` task of unfinished runs"
+    return [Finding(harm, sorted(lost), "keep the capability until those runs have ended")] if lost else []
 
 
 class _Playback:

@@ -413,7 +413,21 @@ class Run:
     def retry_scope(self) -> RetryScope:
         return RetryScope(self.tasks, self.order)
 
+    def _undoing_retried(self, task: TaskRun, event: ev.RunRetried) -> None:
+        self._reset(task)
+        task.begin_generation()
+        task.generation -= 1  # The next generation's keys belong to the compensation of a retried task.
+        for later in task.dependants:
+            later.count_needs()
+        self.ended_tasks = [number for number in self.ended_tasks if number != task.number]
+        self.ending = self.error = self.finished_at_s = None
+        self.phase, self.state, self.released_at_s = Role.UNDO, RunState.COMPENSATING, event.at_s
+        self.is_retried_by_hand = False  # A parent must not follow this retry, or the work would run again.
+
     def _run_retried(self, event: ev.RunRetried) -> None:
+        if event.task and (task := self.tasks[event.task]).spec.role is Role.UNDO:
+            self._undoing_retried(task, event)
+            return
         kept = {
             gate.number
             for name in event.continued

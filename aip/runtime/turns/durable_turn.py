@@ -577,6 +577,7 @@ class DurableTurn:
         if run and is_standing(address):  # The agent has got its record back from a service's agent.
             keys = (f"{run}.{name}:{address.partition('/')[2].replace('.', '=2E')}",)
         twins = [party(f"{type_of(address)}/{key}") for key in keys]
+        twins.append(party(self.turn.as_begun(address)))
         twins += map(party, self.turn.activation.renamed_from if own == party(self.turn.agent) else ())
         return next((twin for twin in twins if self._has_step(twin, capability)), own)
 

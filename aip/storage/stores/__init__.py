@@ -56,7 +56,7 @@ RUNS = Store(
     name="runs",
     path="runs/{run}",
     holds="each run's plan, journal and log",
-    version=11,
+    version=12,
     files=(
         *journal("journal"),
         Files("", r"log\.jsonl", Copy.LOG, Encryption.FILE),
