@@ -51,6 +51,8 @@ DIVERGED = "steps.diverged"
 RETRIED_BY_RELEASE = (
     "A later release retries these by itself. If you finish one by hand, run `aip messages dismiss ID`."
 )
+# This key in the details of that error says that the code cannot read the agent's stored state.
+UNFIT_STATE = "unfit_state"
 CANCEL = "aip.cancel"  # The label of an attempt that cancels its work, so that the `finally` blocks run.
 # The key in the details of a wait that a called durable capability has ended in. Its callers' clean-ups must reach that work.
 OF_DURABLE_WORK = "of_durable_work"
