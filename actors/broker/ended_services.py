@@ -3,22 +3,31 @@
     an open message that                     is withdrawn
     is addressed to the run's agents         always
     is a timer of the run's agents           always
-    a run with tasks has sent                unless it is a queued effect, or for a queue or a topic
     is addressed to a twin of the service    unless its work has begun, which the twin may finish
+    the run or a child run has sent          unless a compensation or `finally` has sent it
+    is an effect that either has queued      the same, and unless its task has `compensate`
 
-Durable work that may have begun gets a clean-up.
-A timer ends as `cancelled`. Any other message ends as `refused`, and so stays listed for a person to retry or dismiss. What a
-service's agents have sent to others stays: it follows from work that has finished, and the other agents' backlog is theirs.
+The agent of a queued effect has gone on as if it had happened, and a compensation would undo it. So the effect of a task with
+`compensate` goes on, or its refund would be paid alone.
+
+Durable work that may have begun gets a clean-up. A timer ends as `cancelled`. Any other message ends as `refused`, and so stays
+listed for a person to retry or dismiss.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from functools import cache
 from itertools import batched
+from typing import NamedTuple
 
-from aip.base.ids import is_channel, type_of
-from aip.errors import AIPError, Cancelled
+import msgspec
+
+from aip.base.ids import TOPIC, UNDOABLE, type_of
+from aip.errors import AIPError, Cancelled, NotFound
+from aip.governance.effects.store_and_forward import KeptEffect
 from aip.messaging.messages import Messages
 from aip.messaging.states import ENDED, Message, MessageProgress, State, kind_of
 from aip.runtime.settlement import Ending, Fate, Open, settle
@@ -29,12 +38,22 @@ from ..base.process import check_sender
 from ..clients.broker import BrokerClient
 from ..clients.run import run_process
 from ..ipc.request import handles
+from ..records.made_effects import current_children, read_journal
 from ..records.pool import service_pool_name
-from ..records.run_spec import RunSpec, read_spec
+from ..records.run_spec import FAMILY_CHARS, RunSpec, read_spec
 from .requests import WAIT_S
 from .store import MessageStore
 
 AT_ONCE = 1_000  # After this many withdrawals, the broker turns to other requests.
+
+
+class _Sender(NamedTuple):
+    """A run whose messages are withdrawn, if it has sent them by `until_s`."""
+
+    until_s: float
+    is_compensated: bool = (
+        False  # Whether the task that has started this run, or an ancestor, has `compensate`.
+    )
 
 
 class EndedServices:
@@ -67,20 +86,26 @@ class EndedServices:
             async with self._store.joined():
                 pass  # Connecting tells the broker which twins the service has.
         public = self._store.guard.placement.addresses.public
+        runs = {message.run for message, _ in messages.listed()}
+        senders = await asyncio.to_thread(_senders, self._home, spec.run, until_s, runs)
 
         def is_meant(message: Message, progress: MessageProgress) -> bool:
-            if progress.state in ENDED or message.cancels or message.keep_s:
+            if progress.state in ENDED or message.cancels:
                 return False
-            is_own = _is_for(message, spec)
-            if message.accepted_at > until_s:
+            is_own, sender = _is_for(message, spec), senders.get(message.run)
+            is_later = (
+                _sent_at(messages, message) > sender.until_s if sender else message.accepted_at > until_s
+            )
+            if is_later:
                 return with_begun and is_own and messages.needs_clean_up(message.id)
+            if message.keep_s:
+                return sender is not None and not (sender.is_compensated or _is_compensated(message))
             if messages.is_set(message.id) and message.timer:
                 # The repeating timer of another agent is that agent's to cancel.
-                return message.run == spec.run or (is_own and not message.timer.repeats)
-            if is_own or not spec.serves:
-                return is_own or (message.run == spec.run and not is_channel(message.recipient))
-            has_begun = progress.state is State.WORKING or messages.needs_clean_up(message.id)
-            return not has_begun and _is_public(public(message.recipient), spec)
+                return sender is not None or (is_own and not message.timer.repeats)
+            if not is_own and _is_public(public(message.recipient), spec):
+                return progress.state is not State.WORKING and not messages.needs_clean_up(message.id)
+            return is_own or sender is not None
 
         # The newest come first, so that no queue advances to a message that is about to end.
         found = [entry for entry in messages.listed() if is_meant(*entry)]
@@ -90,10 +115,10 @@ class EndedServices:
             for id in (message.id for message, _ in batch):
                 if id not in messages or not is_meant(*messages.get(id)):
                     continue
-                if messages.is_set(id) and messages.get(id)[0].run == spec.run:
+                if messages.is_set(id) and messages.get(id)[0].run in senders:
                     project.delivery.cancel(id)
                 else:
-                    project.delivery.refuse(id, _withdrawn(spec))
+                    project.delivery.refuse(id, _withdrawn(spec, *messages.get(id)))
             await project.journal.durable()
             await asyncio.sleep(0)
         await project.journal.durable()  # A repeated request may find only what is not on disk yet.
@@ -125,15 +150,53 @@ def _kind_of(entry: tuple[Message, MessageProgress]) -> Open:
     return Open.MESSAGE if (kind := kind_of(entry[1])) is Open.DOUBT else kind
 
 
-def _withdrawn(spec: RunSpec) -> AIPError:
-    if spec.serves:
+def _senders(home: Home, root: str, until_s: float, runs: Iterable[str]) -> dict[str, _Sender]:
+    """Return the run `root`, and those of `runs` that descend from it."""
+
+    @cache
+    def compensated_children(run: str) -> set[str]:
+        tasks = {task.name for task in read_journal(home, run)[0].order if task.spec.compensate}
+        return set(current_children(home, run, tasks))
+
+    @cache
+    def sender(run: str) -> _Sender | None:
+        if run == root:
+            return _Sender(until_s)
+        with suppress(NotFound):  # A removed run is no child of one that is still there.
+            if (parent := read_spec(home, run).parent) and (outer := sender(parent)):
+                return _Sender(
+                    min(outer.until_s, read_journal(home, run)[0].verdict_at_s or until_s),
+                    outer.is_compensated or run in compensated_children(parent),
+                )
+        return None
+
+    family = (run for run in (root, *runs) if run.startswith(root[:FAMILY_CHARS]))
+    return {run: found for run in family if (found := sender(run))}
+
+
+def _sent_at(messages: Messages, message: Message) -> float:
+    """Return when a message was sent. A subscriber's copy and a timer's firing are as old as the message that they come from."""
+    if message.causes and message.causes[0] in messages and not message.retry_of:
+        origin = messages.get(message.causes[0])[0]
+        if type_of(origin.recipient) == TOPIC or (origin.timer and origin.timer.repeats):
+            return _sent_at(messages, origin)
+    return message.accepted_at
+
+
+def _is_compensated(queued: Message) -> bool:
+    return UNDOABLE in dict(msgspec.msgpack.decode(queued.payload, type=KeptEffect).stamp.labels)
+
+
+def _withdrawn(spec: RunSpec, message: Message, progress: MessageProgress) -> AIPError:
+    if spec.serves and (message.run != spec.run or _is_for(message, spec)):
         return ServiceEnded(
             f"the service {spec.plan} was cancelled, or has ended otherwise, before this message had ended",
             hint="if it is still wanted, submit the plan again, and then `aip messages retry`",
         )
+    warning = "its receiver may have it already; " if message.keep_s or progress.lease else ""
     return Cancelled(
-        f"run {spec.run} has sent this message, and was cancelled before the message had ended",
-        hint="if it is still wanted, `aip messages retry` sends it",
+        f"run {message.run} has sent this message, and was cancelled before the message had ended",
+        hint=f"{warning}if it is still wanted, `aip messages retry` sends it",
     )
 
 

@@ -330,6 +330,10 @@ class OrchestratorClient(Client):
         """Return the run that was submitted with this idempotency key, or "" if there is none."""
 
     @idempotent
+    async def latest_run(self, project: str, plan: str) -> str:
+        """Return the id of a plan's latest run that is no rehearsal, or "" if none is stored."""
+
+    @idempotent
     async def slots_of(self, run: str) -> SlotBid | None: ...
 
     @idempotent

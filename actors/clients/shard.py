@@ -136,6 +136,10 @@ class ShardClient(Client):
     async def choose_state(self, agent: str, keep: str, by: str) -> None:
         """Durably let a service's agent go on with its own state or a twin's. Raises `NotFound` and `UsageError`."""
 
+    @idempotent
+    async def knows_service(self, project: str, plan: str) -> bool:
+        """Return whether a service of this name has run, and its agents have not been deleted since."""
+
     @at_most_once
     async def forget_service(self, project: str, plan: str, by: str, dry_run: bool = False) -> int:
         """Durably delete the agents of an ended service, and return how many had a state. Raises `NotFound` and `UsageError`."""
@@ -187,8 +191,8 @@ class ShardClient(Client):
         """
 
     @idempotent
-    async def resolved(self, ids: list[str]) -> list[str]:
-        """Return the ids in `ids` whose effects are not in doubt."""
+    async def resolved(self, ids: list[str]) -> dict[str, bool]:
+        """Return the ids in `ids` whose effects are not in doubt, each with False if a person has said that it did not happen."""
 
     @at_most_once
     async def resolve(self, id: str, happened: bool, result: Any, by: str, comment: str) -> None:

@@ -78,6 +78,32 @@ def why_not_gone_on(home: Home, run_id: str) -> Iterator[str]:
             yield from why_not_gone_on(home, child)
 
 
+def left_out_of_compensations(home: Home, run_id: str) -> Iterator[str]:
+    """Yield the tasks of an ended run whose `compensate`, or that of a child's task, has missed an effect for lack of a result.
+
+    Such an effect is in doubt, or the end of the run has cut off its work, and no clean-up has followed.
+    """
+    run, starts = read_journal(home, run_id)
+    starts = [
+        start
+        for start in starts
+        if (task := run.tasks.get(start.task))
+        and task.spec.role is Role.WORK
+        and not task.is_finished(start.unit)
+    ]
+    cut = {(work.task, work.unit) for work in run.unfinished.values()}
+    cut -= {(task.cleans.task, task.cleans.unit) for task in run.order if task.cleans}
+    own = [start for start in starts if (spec := run.tasks[start.task].spec).compensate and not spec.plan]
+    for effect in effects_of(home, run, own):
+        task, unit = run.tasks[effect["task"]], effect["unit"]
+        is_open = unit is None or not task.is_finished(unit)
+        if is_open and (effect["state"] == "unknown" or (task.name, unit) in cut):
+            yield task.name
+    for start, child in _children(home, run, starts, only_current=True):
+        if any(left_out_of_compensations(home, child)):
+            yield start.task
+
+
 def skipped_effect(home: Home, run_id: str) -> tuple[MadeEffect | None, bool]:
     """Return an undone effect that the run would skip if it went on, and whether all of the run's effects are undone.
 

@@ -4,23 +4,28 @@ A plan is released when it is submitted, updated, scheduled or published from it
 That includes the plans of its tasks and schedules. A run that starts from a stored specification releases nothing.
 
 Plans are matched by project and name, as the sums of their rules are. On Ray, a plan that never had rules has no record.
+Retention removes a record once no stored run, schedule or published plan has its plan, unless an application embeds that plan.
 """
 
 from __future__ import annotations
 
 import hashlib
 import os
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from functools import lru_cache
+from itertools import takewhile
 from pathlib import Path
 
 import msgspec
 
+from aip.base.system.listing import run_ids
+from aip.errors import NotFound
 from aip.storage import stores
 from aip.storage.at_rest import read_file, write_file
 from aip.storage.settings import Home
 
-from .run_spec import RunSpec
+from .run_spec import RunSpec, read_spec
 
 CACHED_MAX = 1_024
 
@@ -63,6 +68,22 @@ def release_rules(home: Home, spec: RunSpec) -> None:
     """Record the rules of a plan that was just read from its file, and those of its inner plans."""
     for plan, rules in dict(_rules_of(spec)).items():
         change_release(home, spec.project, plan, rules=rules)
+
+
+def unneeded_releases(home: Home, paths: Iterable[Path]) -> set[Path]:
+    """Return those of the records at `paths` that can bind no run any more.
+
+    The others are touched, so that the stored runs are searched only once in each period of retention.
+    """
+    unneeded = {path for path in paths if not _decode(read_file(path)).id}
+    for place in (Home(stores.SCHEDULES.at(home)), Home(stores.PUBLISHED.at(home)), home):
+        for run in takewhile(lambda _: unneeded, run_ids(place.runs)):
+            with suppress(NotFound):
+                spec = read_spec(place, run)
+                for path in unneeded & {_path(home, spec.project, plan) for plan, _ in _rules_of(spec)}:
+                    unneeded.remove(path)
+                    os.utime(path)
+    return unneeded
 
 
 def _rules_of(spec: RunSpec) -> Iterator[tuple[str, bytes]]:

@@ -26,6 +26,8 @@ from .pool import PoolSpec
 if TYPE_CHECKING:
     from aip.orchestration.plan import Plan
 
+FAMILY_CHARS = 12  # The ids of a run and its descendants begin with the same timestamp, which is this long.
+
 
 class PoolUse(msgspec.Struct, frozen=True):
     """A pool that a run uses, with the manifests of its types and the addresses that need a dedicated process."""
@@ -349,7 +351,7 @@ def child_id(parent: str, key: str) -> str:
     alphabet = "0123456789abcdefghjkmnpqrstvwxyz"
     number = int.from_bytes(hashlib.sha256(f"{parent}\0{key}".encode()).digest()[:8], "big")
     digits = "".join(alphabet[number >> 5 * place & 31] for place in range(8))
-    return parent[:12] + digits
+    return parent[:FAMILY_CHARS] + digits
 
 
 def child_numbers(home: Home, parent: str, key: str, attempts: int) -> list[int]:

@@ -1,4 +1,4 @@
-"""Lists the runs and services of a data directory that have not ended. No platform needs to run."""
+"""Lists the runs and services of a data directory that have not ended, and finds a plan's latest run, without a platform."""
 
 from __future__ import annotations
 
@@ -6,9 +6,12 @@ from contextlib import suppress
 
 from aip.errors import NotFound
 from aip.orchestration.stored_runs.index import RunIndex
+from aip.orchestration.stored_runs.listing import RunList
 from aip.storage.settings import Home
 
 from .run_spec import RunSpec, read_spec
+
+RUNS_SEARCHED = 20  # The latest runs of a plan's name among which that of its project is searched.
 
 
 def unfinished_runs(home: Home) -> list[RunSpec]:
@@ -19,3 +22,12 @@ def unfinished_runs(home: Home) -> list[RunSpec]:
             with suppress(NotFound):
                 specs.append(read_spec(home, row["run"]))
     return specs
+
+
+def latest_run(home: Home, project: str, plan: str) -> str:
+    """Return the id of a plan's latest run that is no rehearsal, or "" if none is stored."""
+    for run in RunList(RunIndex(home).rows, home).of_plan(plan, RUNS_SEARCHED):
+        with suppress(NotFound):  # The run was just removed.
+            if (spec := read_spec(home, run)).project == project and not spec.rehearsal:
+                return run
+    return ""

@@ -22,6 +22,7 @@ from aip.storage.settings.retention import RetentionSettings, load
 from aip.storage.stores.removal import older_files
 
 from ..clients.orchestrator import Amount, OrchestratorClient, SweepReport
+from ..records.plan_releases import unneeded_releases
 from . import artifacts
 from .catalog import BATCH_RUNS, DAY_S, CatalogKeeper
 from .code import CodeRemover
@@ -134,6 +135,11 @@ class Sweeper:
         for store in stores.ALL:
             if store.retention.by_age and (days := wanted.days_of(store)) is not None:
                 due = await asyncio.to_thread(dict, older_files(self._root.home, store, now - days * DAY_S))
+                if store is stores.PLAN_RELEASES:
+                    unneeded = await asyncio.to_thread(unneeded_releases, self._root.home, due)
+                    # A plan may have been released again during the search.
+                    older = older_files(self._root.home, store, now - days * DAY_S)
+                    due = {path: size for path, size in older if path in unneeded}
                 report.files.count += len(due)
                 report.files.size_bytes += sum(due.values())
                 if due and not report.dry_run:

@@ -28,7 +28,7 @@ from aip.runtime.stranded import Stranded, announce
 from aip.storage.settings import Home
 
 from ..base.host import SLOTS
-from ..base.process import Process
+from ..base.process import Process, only_clients
 from ..base.run_log import RunLogs
 from ..clients.orchestrator import OrchestratorClient
 from ..clients.registry import RegistryClient
@@ -38,6 +38,7 @@ from ..ipc.request import handles
 from ..records.declarations import Declarations, Kind, RunRecord
 from ..records.plan_releases import release_rules
 from ..records.run_spec import Ownership, RunSpec, folder, ownership, plan_name, plans_of, read_spec
+from ..records.unfinished import latest_run
 from ..retention.wiring import Retention
 from ..runs.service import service_pool
 from ..runs.service_update import keyed_agents
@@ -113,6 +114,11 @@ class Runs:
         except AIPError as error:  # The node that the run needs has left since its submission.
             problem = f"{error.message}: {error.hint}"
         return {"kind": "", "bid": None, "price": None, "problem": problem} if problem else None
+
+    @handles(OrchestratorClient.latest_run)
+    async def _latest_run(self, project: str, plan: str) -> str:
+        only_clients("look for a plan's runs")
+        return await asyncio.to_thread(latest_run, self._home, project, plan)
 
     # New runs
 

@@ -429,15 +429,15 @@ class ActiveRun:
 
     async def _take_resolved(self) -> None:
         """Resume the work whose effects are no longer in doubt, or whose awaited events have arrived."""
-        waits, ended = awaited(self.machine.run).values(), list[str]()
+        waits, ended = awaited(self.machine.run).values(), dict[str, bool]()
         if doubts := [wait.digest for wait in waits if isinstance(wait, DoubtWait)]:
-            ended += await ShardClient(self.peers).resolved.once(doubts)
+            ended |= await ShardClient(self.peers).resolved.once(doubts)
         events = [wait for wait in waits if isinstance(wait, ExternalEventWait)]
         if names := sorted({wait.event for wait in events}):
             ready = set(await BrokerClient(self.peers).ready_events(self.spec.project, names))
-            ended += (wait.digest for wait in events if wait.event in ready)
+            ended |= {wait.digest: True for wait in events if wait.event in ready}
         for id in () if self.driver.over else ended:
-            self.driver.submit(msg.Resolved(id))
+            self.driver.submit(msg.Resolved(id, ended[id]))
 
     # Commands and steps of the run's state machine
 
@@ -565,7 +565,7 @@ class ActiveRun:
     async def _report_end(self, state: str, wake_at: float) -> None:
         self._is_leaving = True
         try:
-            failure = failure_of(self.spec, self.machine.run)
+            failure = await failure_of(self.site.home, self.spec, self.machine.run)
             await with_room(lambda: self._orchestrator.run_ended(self.run, state, wake_at, failure))
         except AIPError:
             self._is_leaving = False
@@ -859,7 +859,7 @@ class ActiveRun:
         # The claim that an effect is resolved is not verified: if its outcome is still unknown, the resumed task waits again.
         elif verb == "resolved":
             asked = awaited(self.machine.run).get(task)
-            input = msg.Resolved(asked.digest if isinstance(asked, DoubtWait) else "")
+            input = msg.Resolved(asked.digest if isinstance(asked, DoubtWait) else "", approve)
         elif verb == "retry":
             input = msg.RetryFrom(task, by, only_failed=not all, fresh=fresh, keep=keep)
         elif verb == "resume":

@@ -5,9 +5,12 @@ Small values go into the run's journal, and large ones into the artifact store.
 
 from __future__ import annotations
 
+import asyncio
 import time
+from contextlib import suppress
 from typing import Any
 
+from aip.errors import AIPError
 from aip.orchestration.artifact import ArtifactRef
 from aip.orchestration.machine import run_events as ev
 from aip.orchestration.machine.run import RunMachine
@@ -20,8 +23,9 @@ from aip.results.runs import RunView
 from aip.runtime import codec
 from aip.runtime.stranded import Stranded
 from aip.runtime.waits import DIVERGED
-from aip.storage.settings import DEFAULT_LIMITS
+from aip.storage.settings import DEFAULT_LIMITS, Home
 
+from ..records.made_effects import left_out_of_compensations
 from ..records.run_spec import RunSpec
 from .full_disk import across_full_disk
 from .shared import Shared
@@ -77,19 +81,19 @@ def held_by(run: Run) -> str:
     return run.moved_by if run.state is RunState.PAUSED and run.moved_by.startswith(BY_RELEASE) else ""
 
 
-def failure_of(spec: RunSpec, run: Run) -> Stranded | None:
+async def failure_of(home: Home, spec: RunSpec, run: Run) -> Stranded | None:
     """Describe a run that has failed, is held, or has not undone all its work. A child's failure is its parent's to handle."""
     if by := held_by(run):
         about = spec.project, run.plan.name, DIVERGED, time.time(), spec.submitted_by, run.id, run.plan.name
         return Stranded(run.id, "failed_run", *about, held_by=by)
-    left = run.error.details.get("not_undone", ()) if run.error else ()
+    if run.finished_at_s is None or run.state is RunState.SUCCEEDED or spec.parent or spec.rehearsal:
+        return None
+    left = [*(run.error.details.get("not_undone", ()) if run.error else ())]
+    if run.state is not RunState.KILLED and any(task.spec.compensate or task.spec.plan for task in run.order):
+        with suppress(AIPError, OSError):  # A damaged journal or audit log must not keep the run from ending.
+            left += await asyncio.to_thread(list, left_out_of_compensations(home, run.id))
     not_undone = tuple(dict.fromkeys(task.partition(CLEAN_UP_SUFFIX)[0] for task in left))
-    if (
-        not (run.state is RunState.FAILED or not_undone)
-        or run.finished_at_s is None
-        or spec.parent
-        or spec.rehearsal
-    ):
+    if not (run.state is RunState.FAILED or not_undone):
         return None
     return Stranded(
         run.id,

@@ -178,8 +178,9 @@ class ShardDoubts:
         return heapq.nsmallest(DOUBTS_PAGE_MAX, doubts, key=lambda doubt: (doubt.at, doubt.id))
 
     @handles(ShardClient.resolved)
-    async def _resolved(self, ids: list[str]) -> list[str]:
-        resolved = [id for id in ids if id not in self._table.doubts]
+    async def _resolved(self, ids: list[str]) -> dict[str, bool]:
+        closed = {id: self._table.closed_doubts.get(id) for id in ids if id not in self._table.doubts}
+        resolved = {id: not doubt or not doubt.resolved_by or doubt.happened for id, doubt in closed.items()}
         await self._durable()
         return resolved
 

@@ -40,6 +40,11 @@ class ServiceStates:
         self._shard, self._table = shard, table
         self._forget, self._purge, self._members = forget, purge, members
 
+    @handles(ShardClient.knows_service)
+    async def _knows_service(self, project: str, plan: str) -> bool:
+        only_clients("look for a service's states")
+        return bool(self._table.succession.of_service(service_pool_name(project, plan)))
+
     @handles(ShardClient.forget_service)
     async def _forget_service(self, project: str, plan: str, by: str, dry_run: bool = False) -> int:
         only_clients("delete a service's states")

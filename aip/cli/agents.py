@@ -377,14 +377,13 @@ def forget(session: Session, service: str, project: str, dry_run: bool, yes: boo
     """
     from .audit.retention import confirm
 
-    project = "" if project == "default" else project
-    with session.local_platform() as platform:
-        count = platform.get(platform.shard.forget_service(project, service, person(), dry_run=True))
+    with session.platform() as platform:
+        count = platform.forget_service(service, project=project, dry_run=True)
         if not dry_run:
             confirm(
                 session, yes, f"Delete {text.count(count, 'state')} of {service}, and its records of effects?"
             )
-            count = platform.get(platform.shard.forget_service(project, service, person()))
+            count = platform.forget_service(service, project=project)
     done = f"{service}: {text.count(count, 'state')} {'would be deleted' if dry_run else 'deleted'}"
     show_value(session, {"service": service, "states": count, "dry_run": dry_run}, lambda: session.say(done))
 

@@ -373,7 +373,7 @@ def resolve(
         if messages:
             platform.get(platform.broker.take_resolved())
         for run, gate in gates:
-            platform._act(run, "resolved", by, task=gate)
+            platform._act(run, "resolved", by, task=gate, approve=happened)
     return {"id": id, "happened": happened, "continues": [*messages, *dict(gates)]}
 
 

@@ -227,6 +227,7 @@ class AsyncPlatform:
     continue_work = _awaited(PlatformAPI.continue_work)
     dismiss_work = _awaited(PlatformAPI.dismiss_work)
     roll_back_update = _awaited(PlatformAPI.roll_back_update)
+    forget_service = _awaited(PlatformAPI.forget_service)
     decide_approval = _awaited(PlatformAPI.decide_approval)
     retry = _awaited(PlatformAPI.retry)
     retry_effects = _awaited(PlatformAPI.retry_effects)

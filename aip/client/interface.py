@@ -447,6 +447,17 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
     def roll_back_update(self, id: str) -> StrandedEnded:
         """Give a service the plan and code from before a `failing_update` of `stranded_work`. Failed messages are not retried."""
 
+    def forget_service(self, service: str, *, project: str = "", dry_run: bool = False) -> int:
+        """Delete the states and the records of effects that an ended service has left, and return the number of states.
+
+        Raises `NotFound` if it has left none, and `UsageError` while it runs. Through a gateway, this needs an admin's key.
+
+        Args:
+            service: The name of its plan.
+            project: Its project, if that is not your own.
+            dry_run: Only count the states.
+        """
+
     def resolve_effect(self, id: str, happened: bool, result: Any = None, *, comment: str = "") -> Resolved:
         """Record whether an effect in doubt `happened`, and with which `result`. Work that waits for the effect continues."""
 

@@ -529,6 +529,15 @@ class Platform(LocalConnection, PlatformAPI):
         """
         if update and self.watches_updates:
             self._check_update(spec, force)
+        elif (
+            not (update or spec.rehearsal)
+            and spec.serves
+            and self.get(self.shard.knows_service(spec.project, spec.plan))
+        ):
+            from .deployment.update_check import check_release
+
+            subject = "the submission is refused, since it"
+            self._warn(check_release(self.home, spec, (), subject, force=force).warnings)
         if not spec.rehearsal:
             from .deployment.keyed_agents import continue_keyed_agents
 
@@ -655,6 +664,11 @@ class Platform(LocalConnection, PlatformAPI):
 
     def roll_back_update(self, id: str) -> StrandedEnded:
         return self._end_stranded(id, "rollback")
+
+    def forget_service(self, service: str, *, project: str = "", dry_run: bool = False) -> int:
+        return self.get(
+            self.shard.forget_service("" if project == "default" else project, service, whoami(), dry_run)
+        )
 
     def _end_stranded(self, id: str, action: Literal["continue", "dismiss", "rollback"]) -> StrandedEnded:
         from ..runtime.guard.waiting import Reader

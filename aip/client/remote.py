@@ -609,6 +609,10 @@ class RemotePlatform(PlatformAPI):
     def roll_back_update(self, id: str) -> StrandedEnded:
         return self._post(f"/stranded/{_part(id)}", {"action": "rollback"})
 
+    def forget_service(self, service: str, *, project: str = "", dry_run: bool = False) -> int:
+        wanted = {"dry_run": dry_run} | ({"project": project} if project else {})
+        return self._request("DELETE", f"/services/{_part(service)}/states", params=wanted)["states"]
+
     def resolve_effect(self, id: str, happened: bool, result: Any = None, *, comment: str = "") -> Resolved:
         return self._post(
             f"/effects/{_part(id)}/resolve", {"happened": happened, "result": result, "comment": comment}

@@ -400,14 +400,18 @@ def reads_items(task: TaskSpec) -> bool:
     return overlaps or task.for_each.source in task.compensate.arguments.source.values()
 
 
-def why_not_undone_by_item(task: TaskSpec) -> tuple[str, str] | None:
-    """Return (message, hint) if the task's compensation gets the list of all items, and not which of them have finished."""
-    if task.compensate is None or not reads_items(task):
+def why_not_undone_by_item(task: TaskSpec, has_items: bool = False) -> tuple[str, str] | None:
+    """Return (message, hint) if the task's compensation gets the list of all items, and not which of them have finished.
+
+    `has_items` says that it gets a value which may be a copy of that list.
+    """
+    if task.compensate is None or not (has_items or reads_items(task)):
         return None
     if any(path[:3] == ("tasks", task.name, "output") for path in _paths(task.compensate.arguments)):
         return None
     return (
-        f"the compensation of {task.name} reads the whole list of its `for_each`, so it would undo items that have not finished",
+        f"the compensation of {task.name} reads the whole list of its `for_each`"
+        f"{', or a list that may be a copy' * has_items}, so it would undo items that have not finished",
         f"pass it `${{{{ tasks.{task.name}.outputs }}}}`, which has null for each unfinished item, and let it skip those",
     )
 

@@ -167,8 +167,8 @@ class StrandedRow(ApprovalRow):
 
     A `failing_update` of a service is such a row too, and its `cause` says how many turns have failed. Otherwise,
     `cause` is an error's code, `overlap`, `downtime`, `paused` or `cancelled`. `key` is a call's idempotency key. `not_undone`
-    has the tasks of a run whose compensations have failed. `count` is the number of dropped times, and `times` has the latest
-    hundred, in seconds since the Unix epoch. `name` is the timer's key or the schedule's name.
+    has the tasks of a run whose compensations have failed or missed an effect. `count` is the number of dropped times, and
+    `times` has the latest hundred, in seconds since the Unix epoch. `name` is the timer's key or the schedule's name.
     """
 
     cause: str

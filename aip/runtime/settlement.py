@@ -24,6 +24,7 @@ nothing unasked. So the code of an ending only finds its open things and names t
     finished item       compensate     compensate   remove      remove
     unfinished item     withdraw       withdraw     remove      remove
     state               keep           keep         remove      remove
+    state of a service  keep           keep         keep        remove
     result              keep           keep         remove      remove
 
 `aip gc` is retention with an age of the operator's choice, and so it has no column. A deletion names its run or its states, and
@@ -69,6 +70,9 @@ class Open(StrEnum):
     )
     UNFINISHED_ITEM = "an unfinished item"
     STATE = "an agent's state"
+    SERVICE_STATE = (
+        "a service's state"  # It belongs to no single run, so the deletion of a run does not name it.
+    )
     RESULT = "a result"  # The work has ended, and waits for neither a decision nor a time.
 
 
@@ -85,24 +89,24 @@ FATES: Mapping[Ending, Mapping[Fate, tuple[Open, ...]]] = {
         Fate.WITHDRAW: (Open.MESSAGE, Open.TIMER, Open.APPROVAL, Open.RESTORED, Open.UNFINISHED_ITEM),
         Fate.COMPENSATE: (Open.FINISHED_ITEM,),
         Fate.LIST: (Open.DOUBT, Open.DEAD_LETTER, Open.STRANDED),
-        Fate.KEEP: (Open.STATE, Open.RESULT),
+        Fate.KEEP: (Open.STATE, Open.SERVICE_STATE, Open.RESULT),
     },
     Ending.FAILURE: {
         Fate.WITHDRAW: (Open.APPROVAL, Open.UNFINISHED_ITEM),
         Fate.COMPENSATE: (Open.FINISHED_ITEM,),
         Fate.LIST: (Open.DOUBT, Open.DEAD_LETTER, Open.STRANDED, Open.RESTORED),
-        Fate.KEEP: (Open.MESSAGE, Open.TIMER, Open.STATE, Open.RESULT),
+        Fate.KEEP: (Open.MESSAGE, Open.TIMER, Open.STATE, Open.SERVICE_STATE, Open.RESULT),
     },
     Ending.RETENTION: {
         Fate.LIST: (Open.APPROVAL, Open.DOUBT, Open.DEAD_LETTER, Open.STRANDED, Open.RESTORED),
-        Fate.KEEP: (Open.MESSAGE, Open.TIMER),
+        Fate.KEEP: (Open.MESSAGE, Open.TIMER, Open.SERVICE_STATE),
         Fate.REMOVE: (Open.FINISHED_ITEM, Open.UNFINISHED_ITEM, Open.STATE, Open.RESULT),
     },
     Ending.DELETION: {
         Fate.LIST: (Open.APPROVAL, Open.RESTORED),
         Fate.KEEP: (Open.MESSAGE, Open.TIMER),
         Fate.REMOVE: (
-            *(Open.DOUBT, Open.DEAD_LETTER, Open.STRANDED),
+            *(Open.DOUBT, Open.DEAD_LETTER, Open.STRANDED, Open.SERVICE_STATE),
             *(Open.FINISHED_ITEM, Open.UNFINISHED_ITEM, Open.STATE, Open.RESULT),
         ),
     },

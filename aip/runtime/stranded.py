@@ -66,7 +66,9 @@ class Stranded(msgspec.Struct, frozen=True, omit_defaults=True):
     owners: tuple[str, ...] = ()  # The owners of the conversations that the work belongs to.
     dropped: Dropped | None = None
     tasks: tuple[str, ...] = ()  # The tasks from which the run would go on.
-    not_undone: tuple[str, ...] = ()  # The tasks whose compensations or clean-ups have failed.
+    not_undone: tuple[
+        str, ...
+    ] = ()  # The tasks whose compensations or clean-ups have failed, or missed an effect.
     is_tell: bool = False  # The abandoned work is a tell that needs an approval, or was overtaken.
     held_by: str = ""  # The release that has paused the run.
     can_roll_back: bool = False  # The platform can run the code from before the failing update.

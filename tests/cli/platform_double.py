@@ -306,6 +306,9 @@ class Double:
     def roll_back_update(self, id: str) -> Json:
         raise not_stranded(id)
 
+    def forget_service(self, service: str, *, project: str = "", dry_run: bool = False) -> int:
+        raise NotFound(f"no service {service!r} has left states")
+
     def retry_effects(self, run_id: str, task: str, *, all: bool = False, fresh: bool = False) -> Json:
         return {"effects": [], "total": 0, "why_not_kept": ""}
 

@@ -2,17 +2,23 @@
 
 import asyncio
 import json
+import os
+import threading
 from collections import Counter
 from contextlib import closing
+from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 from click.testing import CliRunner
+from starlette.testclient import TestClient
 from test_embedded import until
 
+from aip.actors.records.plan_releases import change_release, latest_release
 from aip.actors.runs.run import ActiveRun
 from aip.cli.framework.session import Session
 from aip.cli.main import aip as command_line
-from aip.errors import PlanInvalid
+from aip.errors import AIPError, PlanInvalid
+from aip.gateway.app import application as gateway
 from aip.governance.session_labels import SessionLabels
 from aip.storage import stores
 from aip.testing import application
@@ -21,6 +27,7 @@ AGENTS = """
 import asyncio
 import json
 import os
+import time
 from pathlib import Path
 
 from pydantic import BaseModel
@@ -72,6 +79,14 @@ class Wallet(aip.Agent):
         return [*sent, await ctx.send(to, {"claim": 3}, "pay", after=3_600)]
 
     @aip.capability
+    async def post(self, to: list[str], ctx: aip.Context) -> list[str]:
+        return [await ctx.send(address, {"claim": 1}, "pay" if "." in address else "") for address in to]
+
+    @aip.capability
+    async def wire(self, text: str, ctx: aip.Context) -> dict:
+        return await ctx.effect("bank", {"method": "POST", "url": os.environ["BANK_URL"], "body": text})
+
+    @aip.capability
     async def hang(self) -> None:
         await asyncio.sleep(100)
 
@@ -79,7 +94,11 @@ class Wallet(aip.Agent):
     def charge(self, who: str) -> str:
         if has(who):
             raise aip.EffectFailed("the card is declined")
+        if has(f"lost {who}"):
+            raise TimeoutError("the bank does not answer")
         book(f"+{who}")
+        while has(f"slow {who}"):
+            time.sleep(0.01)
         return who
 
     @aip.capability(effect=True)
@@ -91,11 +110,11 @@ class Wallet(aip.Agent):
 """
 
 
-def plan(name="shop", tasks=None, agent="wallet"):
-    agents = {agent: {"use": "wallets:Wallet", **({} if tasks else {"message_limits": {"concurrency": 1}})}}
-    return {"apiVersion": "aip/v3", "kind": "Plan", "metadata": {"name": name}, "agents": agents} | (
-        {"tasks": tasks} if tasks else {}
-    )
+def plan(name="shop", tasks=None, agent="wallet", **settings):
+    limits = {} if tasks else {"message_limits": {"concurrency": 1}}
+    agents = {agent: {"use": "wallets:Wallet", **limits, **settings}}
+    head = {"apiVersion": "aip/v3", "kind": "Plan", "metadata": {"name": name}, "untrusted": "allow"}
+    return head | {"agents": agents} | ({"tasks": tasks} if tasks else {})
 
 
 def task(capability, **more):
@@ -118,10 +137,10 @@ class Shop:
         for name in names:
             (troubles / name).touch()
 
-    def submit(self, inputs=None, **how):
+    def submit(self, inputs=None, force=False, **how):
         document = plan(**how) | ({"inputs": {name: {"type": "array"} for name in inputs}} if inputs else {})
         (file := self.folder / f"{document['metadata']['name']}.yaml").write_text(json.dumps(document))
-        return self.platform.submit(file, inputs or {})
+        return self.platform.submit(file, inputs or {}, force=force)
 
     def cancel(self, run=""):
         run = run or next(row["run"] for row in self.platform.runs() if row["state"] == "serving")
@@ -131,6 +150,9 @@ class Shop:
 
     def ended(self, run, state):
         until(lambda: self.platform.run(run)["state"] == state)
+
+    def hanging(self, run):
+        until(lambda: self.platform.run(run)["tasks"].get("b", {}).get("state") == "running")
 
     def add(self, amount, address="shop.wallet/ada", **more):
         return self.platform.call(address, "add", {"amount": amount}, **more)
@@ -206,7 +228,7 @@ def test_a_cancelled_run_takes_back_what_it_has_sent_but_not_what_its_compensati
     order = task("order", **{"with": {"to": "shop.wallet/bob"}})
     undo = {"capability": "order", "with": {"to": "shop.wallet/eve"}}
     run = shop.submit(name="job", tasks={"a": order | {"compensate": undo}, "b": task("hang", needs=["a"])})
-    until(lambda: shop.platform.run(run)["tasks"].get("b", {}).get("state") == "running")
+    shop.hanging(run)
     ids = [row["message"] for row in shop.platform.messages()]
     shop.platform.cancel(run)
     assert Counter(shop.states(ids)) == {"refused": 2, "cancelled": 1}
@@ -214,6 +236,90 @@ def test_a_cancelled_run_takes_back_what_it_has_sent_but_not_what_its_compensati
     shop.platform.resume(service)
     until(lambda: len(shop.ledger) == 2)
     assert sorted(shop.ledger) == [1, 2]
+
+
+def test_a_cancelled_service_takes_back_what_it_has_sent_to_agents_queues_and_subscribers(shop):
+    platform, run = shop.platform, shop.platform.runs()[0]["run"]
+    platform.pause(other := shop.submit(name="depot"))
+    platform.subscribe("topic/claims", "queue/copies")
+    *ids, published = platform.call(
+        "shop.wallet/ada", "post", {"to": ["depot.wallet/bob", "queue/claims", "topic/claims"]}
+    )
+    ids += [copy["message"] for copy in shop.app.wait_for(published)["answer"]]
+    foreign = platform.send("queue/claims", {"claim": 2})
+    platform.cancel(run)
+    assert shop.states(ids) == ["refused"] * 3
+    assert sum(row["count"] for row in platform.failed_messages()) == 3
+    assert [taken["message"] for taken in platform.take_messages("queue/claims", 9)] == [foreign]
+    shop.ended(run, "cancelled")
+    platform.resume(other)
+    shop.app.wait_for(platform.retry_message(ids[0])["message"])
+    assert shop.ledger == [1]
+
+
+def test_a_cancellation_reaches_finished_children_but_not_what_their_finally_has_sent(shop):
+    shop.platform.pause(shop.platform.runs()[0]["run"])
+    order, last = (task("order", **{"with": {"to": f"shop.wallet/{who}"}}) for who in ("bob", "eve"))
+    (shop.folder / "inner.yaml").write_text(
+        json.dumps(plan("inner", {"a": order}) | {"finally": {"z": last}})
+    )
+    (shop.folder / "child.yaml").write_text(json.dumps(plan("child", {"a": {"plan": "inner.yaml"}})))
+    run = shop.submit(name="job", tasks={"a": {"plan": "child.yaml"}, "b": task("hang", needs=["a"])})
+    shop.hanging(run)
+    shop.platform.cancel(run)
+    ended = Counter(
+        (row["recipient"][-3:], row["state"])
+        for row in shop.platform.messages()
+        if row["state"] in ("refused", "cancelled")
+    )
+    assert (ended, len(shop.platform.messages())) == ({("bob", "refused"): 2, ("bob", "cancelled"): 1}, 6)
+
+
+@pytest.fixture
+def bank(shop, monkeypatch):
+    """The requests that the connector `bank` has delivered. It queues them during the trouble `closed`."""
+    accepted = []
+
+    class Bank(BaseHTTPRequestHandler):
+        def do_POST(self):
+            body = self.rfile.read(int(self.headers["content-length"])).decode()
+            if is_open := not (shop.folder.parent / "troubles/closed").exists():
+                accepted.append(body)
+            self.send_response(204 if is_open else 503)
+            self.end_headers()
+
+    with HTTPServer(("127.0.0.1", 0), Bank) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
+        monkeypatch.setenv("BANK_URL", url := f"http://127.0.0.1:{server.server_port}/wire")
+        connector = {"connector": "http", "allow": [{"url": url, "methods": ["POST"]}], "keep": "1h"}
+        connectors = {"bank": connector | {"private": ["127.0.0.1/32"]}}
+        (shop.platform.home.root / "effects.yaml").write_text(json.dumps({"connectors": connectors}))
+        yield accepted
+        server.shutdown()
+
+
+def test_a_queued_effect_is_withdrawn_and_listed_unless_a_compensation_undoes_it(shop, bank):
+    def wire(text, **more):
+        return task("wire", **{"with": {"text": text}}, **more)
+
+    shop.trouble("closed")
+    (shop.folder / "child.yaml").write_text(json.dumps(plan("child", {"a": wire("+2")}, effects=["bank"])))
+    tasks = {
+        "fee": wire("fee"),
+        "own": wire("+1", compensate=wire("-1")),
+        "child": {"plan": "child.yaml", "compensate": wire("-2")},
+        "b": task("hang", needs=["fee", "own", "child"]),
+    }
+    shop.hanging(run := shop.submit(name="job", tasks=tasks, effects=["bank"]))
+    shop.platform.cancel(run)
+    (withdrawn,) = shop.platform.messages("refused")
+    assert [row["count"] for row in shop.platform.failed_messages()] == [1]
+    shop.ended(run, "cancelled")
+    shop.trouble()
+    until(lambda: len(bank) == 4)
+    assert sorted(bank) == ["+1", "+2", "-1", "-2"]
+    shop.app.wait_for(shop.platform.retry_message(withdrawn["message"])["message"])
+    assert bank[4:] == ["fee"]
 
 
 # States
@@ -228,16 +334,27 @@ def test_states_and_effects_return_with_each_submission_even_after_their_run_is_
     shop.submit()
     assert shop.add(1) == 501
     shop.cancel()
-    shop.submit(agent="purse")
+    with pytest.raises(AIPError, match="states of agents that it no longer has:\n  wallet, with 2"):
+        shop.submit(agent="purse")
+    shop.submit(agent="purse", force=True)
     assert shop.add(0, "shop.purse/ada") == 0
     shop.cancel()
-    shop.submit()
+    shop.submit(force=True)
     shop.app.skip(1)
     assert (shop.add(1), shop.add(0, "shop.wallet/bob")) == (502, 7)
     stored = [call("shop.wallet/eve", "add_at", {"address": old, "amount": 0}) for old in (own, child)]
     assert stored == [502, 3]
     call("shop.wallet/ada", "charge", {"who": "ann"}, idempotency_key="invoice 1")
     assert shop.ledger == ["+ann"]
+
+
+def test_an_update_is_checked_against_the_states_of_earlier_runs(shop):
+    shop.add(500)
+    shop.cancel()
+    shop.submit()
+    (file := shop.folder / "shop.yaml").write_text(json.dumps(plan(agent="purse")))
+    with pytest.raises(AIPError, match="wallet, with 1"):
+        shop.platform.submit(file, {}, update=True)
 
 
 def test_the_labels_of_a_state_return_with_it(shop):
@@ -269,6 +386,43 @@ def test_states_are_deleted_only_after_a_cancellation_and_a_confirmation(shop, m
     assert shop.add(1) == 1
 
 
+def test_only_an_admin_deletes_states_through_the_gateway(shop):
+    def forget(role, **parameters):
+        key = shop.typed("project", "key", "default", "--for", f"user:{role}", "--role", role).stdout.strip()
+        with TestClient(gateway(shop.platform.home), base_url="http://127.0.0.1") as client:
+            headers = {"authorization": f"Bearer {key}"}
+            answer = client.delete("/v1/services/shop/states", params=parameters, headers=headers)
+        return answer.json() if answer.is_success else answer.status_code
+
+    shop.add(500)
+    shop.cancel()
+    assert [forget("operator"), forget("admin", project="acme")] == [403, 404]
+    assert [forget("admin", dry_run=True), shop.platform.forget_service("shop", dry_run=True)] == [
+        {"states": 1},
+        1,
+    ]
+    assert [forget("admin"), forget("admin")] == [{"states": 1}, 404]
+
+
+def test_the_rules_of_a_plan_are_removed_once_nothing_can_run_it(shop):
+    (shop.folder / "child.yaml").write_text(json.dumps(plan("child", {"a": task("hang")})))
+    run = shop.submit(name="job", tasks={"a": {"plan": "child.yaml", "if": "${{ false }}"}})
+    shop.ended(run, "succeeded")
+    home, names = shop.platform.home, ("gone", "job", "child")
+
+    def kept():
+        for file in stores.PLAN_RELEASES.at(home).iterdir():
+            os.utime(file, (0, 0))
+        assert shop.typed("gc", "--yes").exit_code == 0
+        return [name for name in names if latest_release(home, "", name).rules]
+
+    for name in names:
+        change_release(home, "", name, rules=b"\x80")
+    assert kept() == ["job", "child"]
+    shop.remove(run)
+    assert (kept(), bool(latest_release(home, "", "shop").id)) == ([], True)
+
+
 # Compensations
 
 PEOPLE = {"people": ["ann", "bob", "cy"]}
@@ -293,6 +447,29 @@ def test_a_failed_batch_is_refunded_after_a_verdict_and_charged_again_by_a_retry
     shop.platform.retry(run, "charge")
     shop.ended(run, "succeeded")
     assert shop.ledger == ["+ann", "+bob", "-ann", "-bob", "+ann", "+bob", "+cy"]
+
+
+@pytest.mark.parametrize("happened", [True, False])
+def test_an_item_in_doubt_is_refunded_if_it_has_happened(shop, happened):
+    shop.trouble("lost bob", "cy")
+    run = shop.submit(PEOPLE, **charges())
+    until(lambda: shop.platform.run(run)["state"] in ("held", "failed"))
+    shop.trouble()
+    (doubt,) = shop.platform.approvals(kinds=["doubt"])
+    shop.platform.resolve_effect(doubt["id"], happened, "bob" if happened else None)
+    shop.ended(run, "failed")
+    assert shop.ledger == ["+ann", "-ann", *["-bob"] * happened]
+
+
+@pytest.mark.parametrize("trouble", ["lost bob", "slow bob"])
+def test_a_cancellation_lists_an_item_that_has_acted_and_cannot_be_refunded(shop, trouble):
+    shop.trouble(trouble)
+    run = shop.submit(PEOPLE, **charges())
+    until(lambda: shop.platform.run(run)["state"] == "held" if "lost" in trouble else "+bob" in shop.ledger)
+    shop.platform.cancel(run)
+    shop.trouble()
+    rows = until(shop.platform.stranded_work)
+    assert [(row["run"], row["not_undone"]) for row in rows] == [(run, ["charge"])]
 
 
 def test_a_compensation_that_reads_the_whole_list_is_refused(shop):

@@ -235,6 +235,38 @@ def test_a_cancelled_map_task_undoes_an_item_that_finishes_in_time() -> None:
     assert (undone_with(world), world.state) == ([{"ids": ["receipt", None, None, None]}], "cancelled")
 
 
+IN_DOUBT = to_record(EffectInDoubt("unknown", doubt="e-1"))
+
+
+@pytest.mark.parametrize("order", [(0, 1), (1, 0)])
+@pytest.mark.parametrize("happened", [True, False])
+def test_a_failed_map_task_waits_for_the_verdict_on_an_item(happened, order) -> None:
+    mapped = task("m", for_each=[*"abcd"], compensate=undo({"ids": "${{ tasks.m.outputs }}"}))
+    world = World(plan(mapped, concurrency=4))
+    world.fail("m", TRANSIENT, 3)
+    world.succeed("m", "c", 2)
+    for unit in order:
+        world.fail("m", (IN_DOUBT, PERMANENT)[unit], unit)
+    world.crash()
+    world.wait(60)
+    assert (world.state, world.open) == ("held", {})
+    world.tell(inp.Resolved("e-1", happened))
+    world.crash()
+    world.run_through(lambda one: "a")
+    assert undone_with(world)[-1] == {"ids": ["a" if happened else None, None, "c", None]}
+    assert (world.state, world.finish.error.code) == ("failed", PERMANENT.code)
+
+
+def test_a_failed_map_task_finishes_and_undoes_an_item_that_a_crash_has_cut_off() -> None:
+    world = World(
+        plan(task("m", for_each=[*"abc"], compensate=undo({"ids": "${{ tasks.m.outputs }}"})), concurrency=2)
+    )
+    world.fail("m", PERMANENT, 1)
+    world.crash()
+    world.run_through(lambda one: "a")
+    assert undone_with(world) == [{"ids": ["a", None, None]}]
+
+
 def test_a_map_task_without_a_finished_item_is_not_undone() -> None:
     world = World(batch())
     world.run_through(fails("m"))
@@ -253,6 +285,9 @@ def test_other_compensations_see_no_output_of_a_failed_map_task() -> None:
     ("with_", "result"),
     [
         ({"all": ["a", "b", "c", "d"]}, 1),
+        ({"copy": {"ids": ["D", "C", "B", "A"]}}, 1),
+        ({"amounts": {"a": 1, "b": 2, "c": 3, "d": 4}}, 1),
+        ({"copy": ["d", "c", "b", "a"], "ids": "${{ tasks.m.output }}"}, None),
         ({"all": ["a", "b", "c", "d"], "ids": "${{ tasks.m.output }}"}, None),
     ],
 )
@@ -283,7 +318,7 @@ def test_work_in_doubt_at_the_end_of_a_run_waits_for_its_verdict(name) -> None:
     world = World(plan(*tasks, closing=(closing("last", retry=ONCE),)))
     for done in ("a", "b", "c", "b.compensate", "a.compensate", "last"):
         if done == name:
-            world.fail(name, to_record(EffectInDoubt("unknown", doubt="e-1")))
+            world.fail(name, IN_DOUBT)
             world.crash()
             assert (world.open, world.states()[f"{name}.doubt-1"]) == ({}, "waiting")
             world.tell(inp.Resolved("e-1"))

@@ -72,7 +72,7 @@ def _empty_services() -> None:
             if row["state"] == "cancelled" and row["run"] not in _emptied:
                 _emptied.add(row["run"])
                 with suppress(NotFound, UsageError):
-                    platform.get(platform.shard.forget_service("", row["plan"], "user:tests"))
+                    platform.forget_service(row["plan"])
 
 
 @pytest.fixture

@@ -50,6 +50,7 @@ THROUGH_GATEWAY = frozenset(
         "agents list",
         "agents show",
         "agents call",
+        "agents forget",
         *(
             f"memory {verb}"
             for verb in ("list", "add", "search", "show", "history", "import", "export", "forget", "erase")

@@ -1,8 +1,11 @@
 """Carries the states and effect records of a plan's agents with a `key` over to their new code (semantics A6).
 
 The type of such an agent has the digest of its code, so each edit makes a new type, and so does an update of AIP for its own
-classes. A plan that is submitted makes that type the successor of all versions with the same class and `config`, as `aip upgrade`
-does. That includes a return to earlier code. A canary and the version beside it stay as they are.
+classes. A plan that is submitted makes that type the successor of its earlier versions with the same class and `config`, as
+`aip upgrade` does. That includes a return to earlier code. A canary and the version beside it stay as they are.
+
+A version of a user's class is an earlier one only if a plan of the same name, from the same folder or of the same application has
+used it. Unrelated plans may well have a class of the same name, and must not see each other's states.
 
 An agent with another class or `config` may be another agent, and other plans may share the earlier one. So its state stays, and
 the submission is refused until a person forces it.
@@ -12,6 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -28,7 +32,6 @@ from ...storage.settings import Home
 if TYPE_CHECKING:
     from ..connection import Connection
 
-RUNS_SEARCHED = 20  # The latest runs of a plan's name among which that of its project is searched.
 LEAVES = "would start agents with a `key` without their states and effect records"
 KEEP = "keep their class with its module, and their `config`"
 AFRESH = "to start afresh, add --force to `aip submit`, or pass force=True"
@@ -44,8 +47,6 @@ def continue_keyed_agents(
     if not (keyed := dict(_keyed(spec))):
         return
     # Imported late, since most submissions have no such agent.
-    from aip.actors.records.unfinished import unfinished_runs
-
     from ...runtime.state.version_routing import ALL
     from ...runtime.transcripts.transcript import StepsDiverged
 
@@ -61,19 +62,38 @@ def continue_keyed_agents(
     def is_left(kind: str) -> bool:
         return kind in standing and not platform.get(platform.shard.successors([f"{kind}/any"]))[0]
 
-    running = (run for run in unfinished_runs(platform.home) if run.serves) if is_update else ()
-    if any((run.project, run.plan) == (spec.project, spec.plan) for run in running):
+    @cache
+    def latest_run(plan: str) -> str:
+        return platform.get(platform.orchestrator.latest_run(spec.project, plan))
+
+    @cache
+    def plans_by_type() -> dict[str, set[str]]:
+        return {record.name: set(record.plans) for record in platform.get(platform.registry.manifests())}
+
+    def is_related(kind: str, pool: PoolSpec) -> bool:
+        home, own = platform.home, {inner.plan for inner in with_inner(spec)}
+        plans = plans_by_type().get(kind, set())
+        if own & plans or _applications(home, _code(kind, pool)) & _applications(home, spec.bundle):
+            return True
+        # A type from an earlier format names no plans, and a plan may have been renamed in its folder.
+        return any(
+            kind in dict(_keyed(last)) if plan in own else last.code_from == spec.code_from != ""
+            for plan in plans or own
+            if (last := _stored_spec(home, latest_run(plan)))
+        )
+
+    if is_update and _is_serving(platform.home, spec):
         keyed = {
             kind: pool
             for kind, pool in keyed.items()
             if _is_own(kind, pool) or kind not in spec.types.values()
         }
-    elif not force and (left := left_behind(platform.home, spec, is_left)):
+    elif not force and (left := left_behind(platform.home, spec, latest_run(spec.plan), is_left)):
         raise StepsDiverged(
             f"the submission is refused, since it {LEAVES}: {'; '.join(left)}", hint=f"{KEEP}; {AFRESH}"
         )
     for kind, pool in keyed.items():
-        older = _older(kind, pool, pools)
+        older = _older(kind, pool, pools, is_related)
         if not older or kind in canaries or base_type(kind) not in map(base_type, standing):
             continue
         in_charge, _ = platform.get(platform.shard.versions(successor=kind, older=older, share=ALL))
@@ -83,7 +103,17 @@ def continue_keyed_agents(
             platform.get(platform.shard.succeed(successor=kind, predecessors=older, by=spec.submitted_by))
 
 
-def _older(kind: str, pool: PoolSpec, pools: Sequence[PoolSpec]) -> list[str]:
+def _is_serving(home: Home, spec: RunSpec) -> bool:
+    from aip.actors.records.unfinished import unfinished_runs
+
+    return any(
+        run.serves and (run.project, run.plan) == (spec.project, spec.plan) for run in unfinished_runs(home)
+    )
+
+
+def _older(
+    kind: str, pool: PoolSpec, pools: Sequence[PoolSpec], is_related: Callable[[str, PoolSpec], bool]
+) -> list[str]:
     """Return the other versions of a type, the newest first.
 
     Two plans may run one class in pools with different settings, and then have separate agents. So another pool's settings
@@ -97,6 +127,7 @@ def _older(kind: str, pool: PoolSpec, pools: Sequence[PoolSpec]) -> list[str]:
         == (base_type(kind), project_of(kind), pool.types[kind])
         and other != kind
         and not declared.rehearses
+        and (_is_own(kind, pool) or is_related(other, declared))
     }
     return [other for other, declared in versions.items() if _settings(declared) == _settings(pool)] or [
         other
@@ -109,35 +140,35 @@ def _code(kind: str, pool: PoolSpec) -> str:
     return Path(pool.configs[kind]["code_root"] if pool.is_sandboxed else pool.code_root).name
 
 
-def left_behind(home: Home, spec: RunSpec, is_left: Callable[[str], bool]) -> list[str]:
+def left_behind(home: Home, spec: RunSpec, last_run: str, is_left: Callable[[str], bool]) -> list[str]:
     """Name the agents with a `key` whose class or `config` has changed since the plan's last run.
 
     `is_left` says whether a type has stored agents, and no successor.
     """
-    from ...compute.application_files import selection_of
-    from ...orchestration.stored_runs.index import RunIndex
-    from ...orchestration.stored_runs.listing import RunList
-
     keyed = {kind: pool for kind, pool in _keyed(spec) if not _is_own(kind, pool)}
-    for run in RunList(RunIndex(home).rows, home).of_plan(spec.plan, RUNS_SEARCHED) if keyed else ():
-        with suppress(NotFound):  # The run was just removed.
-            last = read_spec(home, run)
-            if last.project != spec.project or last.rehearsal:
-                continue
-            # Each release of an application may lie in a new folder.
-            is_edit = last.bundle != spec.bundle and (
-                last.code_from == spec.code_from or selection_of(home.code / spec.bundle)
-            )
-            before = {kind: pool.types[kind] for kind, pool in _keyed(last) if is_edit and is_left(kind)}
-            kept = {(base_type(kind), pool.types[kind]) for kind, pool in keyed.items()}
-            return [
-                f"{name}, which was {plain_type(old)}"
-                for name, old in last.types.items()
-                if old in before
-                and spec.types.get(name) in keyed
-                and (base_type(old), before[old]) not in kept
-            ]
-    return []
+    if not keyed or (last := _stored_spec(home, last_run)) is None or last.bundle == spec.bundle:
+        return []
+    # Each release of an application may lie in a new folder.
+    if last.code_from != spec.code_from and not _applications(home, spec.bundle):
+        return []
+    before = {kind: pool.types[kind] for kind, pool in _keyed(last) if is_left(kind)}
+    kept = {(base_type(kind), pool.types[kind]) for kind, pool in keyed.items()}
+    return [
+        f"{name}, which was {plain_type(old)}"
+        for name, old in last.types.items()
+        if old in before and spec.types.get(name) in keyed and (base_type(old), before[old]) not in kept
+    ]
+
+
+def _stored_spec(home: Home, run: str) -> RunSpec | None:
+    with suppress(NotFound):  # The run was just removed.
+        return read_spec(home, run) if run else None
+    return None
+
+
+def _applications(home: Home, bundle: str) -> set[str]:
+    """Return the marks of the applications that have had this code (`embedded/application.py`)."""
+    return {mark.name.partition(".")[2] for mark in home.code.glob(f"{bundle}.embedded-*")}
 
 
 def keyed_names(spec: RunSpec) -> list[str]:

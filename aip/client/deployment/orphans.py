@@ -12,8 +12,9 @@ from functools import cached_property
 from typing import NamedTuple
 
 from aip.actors.records.declared_keys import keys_of_plan
-from aip.actors.records.pool import run_of
+from aip.actors.records.pool import run_of, service_pool_name
 from aip.actors.records.run_spec import RunSpec
+from aip.actors.records.unfinished import latest_run
 
 from ...base.formats.spelling import identity
 from ...base.ids import base_type, is_standing, lineage, name_in_plan, plain_type, project_of
@@ -54,6 +55,7 @@ class Orphans:
     def __init__(self, home: Home, new: RunSpec, running: RunSpec | None) -> None:
         self._home, self._new, self._running = home, new, running
         self._before = running.types if running else {}
+        self._service = service_pool_name(new.project, new.plan)
 
     @cached_property
     def _table(self) -> CheckpointTable:
@@ -140,20 +142,26 @@ class Orphans:
         """The addresses of the agents that have a checkpoint, by their names in the plan."""
         store, runs = self._table.store, [self._running.run] if self._running and self._running.run else []
         standing = (kind for kind in store.standing() if base_type(kind) in self._keyed)
+        # A service's agent stays under the address of an earlier run until its next message.
+        versions = self._table.succession.of_service(self._service) if self._new.serves else ()
+        inherited = {lineage(f"{version}.") for version in versions}
         found: dict[str, list[str]] = {}
-        for address in store.of_lineages({*map(lineage, store.of_runs(runs)), *standing}, STATE):
-            if name := self._name_of(address):
+        for address in store.of_lineages({*map(lineage, store.of_runs(runs)), *standing, *inherited}, STATE):
+            if name := name_in_plan(address) if lineage(address) in inherited else self._name_of(address):
                 found.setdefault(name, []).append(address)
         return found
 
     def _states(self) -> Finding:
         """Find the states of agents that the release removes, or that an earlier one has removed and that may be back."""
-        types = self._new.types
-        added = {plain_type(kind) for name, kind in types.items() if name not in self._before}
+        types, before = (
+            self._new.types,
+            self._before.keys() or self._table.succession.last_names(self._service),
+        )
+        added = {plain_type(kind) for name, kind in types.items() if name not in before}
         lost = [
             f"{name}, with {len(agents):,}"
             for name, agents in sorted(self.states.items())
-            if name not in types and (name in self._before or plain_type(agents[0]) in added)
+            if name not in types and (name in before or plain_type(agents[0]) in added)
         ]
         return Finding(
             "would leave behind the stored states of agents that it no longer has",
@@ -164,9 +172,8 @@ class Orphans:
     def _keyed_states(self) -> Finding:
         """An update moves the agents with a `key` by their names, but a submission does not."""
         stored = self._table.store.standing().keys() - self._table.succession.successors.keys()
-        return Finding(
-            LEAVES, [] if self._running else left_behind(self._home, self._new, stored.__contains__), KEEP
-        )
+        last = "" if self._running else latest_run(self._home, self._new.project, self._new.plan)
+        return Finding(LEAVES, left_behind(self._home, self._new, last, stored.__contains__), KEEP)
 
     def _messages(self) -> Finding:
         """Find the accepted messages and timers that the release's capabilities would not take."""

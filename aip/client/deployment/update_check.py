@@ -51,7 +51,7 @@ PLAYBACK_S_MAX = 120.0
 SEARCH_S_MAX = 30.0
 LOOK_EVERY_S = 0.05
 NOT_PLAYED = "the playback has ended early, or its time has run out"
-FORCE = "to deploy it anyway, add --force to `aip submit --update` or `aip upgrade`"
+FORCE = "to deploy it anyway, add --force to `aip submit` or `aip upgrade`"
 
 
 class Request(msgspec.Struct, frozen=True):

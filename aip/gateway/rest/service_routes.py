@@ -53,6 +53,21 @@ async def service_activity(request: Request) -> Response:
     return json_response(await service.with_run(caller, request.path_params["run"], figures))
 
 
+async def forget_service(request: Request) -> Response:
+    caller, platform = caller_of(request, "runs", Role.ADMIN), service_of(request).platform
+    if request.query_params.get("project", caller.project.name) != caller.project.name:
+        raise NotFound("this key cannot delete the states of another project")
+    wanted = (
+        caller.project.tenant,
+        request.path_params["service"],
+        caller.person,
+        bool_parameter(request, "dry_run"),
+    )
+    return json_response(
+        {"states": await asyncio.to_thread(lambda: platform.get(platform.shard.forget_service(*wanted)))}
+    )
+
+
 def _services(home: Home, runs: list[RunRow]) -> Iterator[Json]:
     for row in sorted(runs, key=lambda row: row["plan"]):
         if row["tasks"] or row["state"] in (*ENDED, "unreadable"):
@@ -97,6 +112,16 @@ SERVICE_ROUTES = [
                 "With the counts of open messages, or null if the broker does not answer",
                 "boolean",
             ),
+        ],
+    ),
+    Operation(
+        "/services/{service}/states",
+        forget_service,
+        "Delete the states and the records of effects that an ended service has left",
+        methods=["DELETE"],
+        parameters=[
+            Parameter("dry_run", "Only count the states", "boolean"),
+            Parameter("project", "The key's own project; any other is not found"),
         ],
     ),
     Operation(

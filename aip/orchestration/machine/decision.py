@@ -77,15 +77,15 @@ class TooManyGates(Refused):
 def needed_of_people(run: Run, attempt: Attempt, error: ErrorRecord) -> dict[str, AnyWait]:
     """Return the approval requests and questions in `error` that block the attempt, keyed by the task name of their gate.
 
-    The result is empty if the attempt has simply failed. Compensation and `finally` tasks wait only for the verdict on an
-    effect in doubt, while a task that cleans up cancelled work may ask for anything. If there are too many requests, or they are
-    too large, some are left for a later attempt.
+    The result is empty if the attempt has simply failed. Compensations, `finally` tasks and the items of a lost task with
+    `compensate` wait only for the verdict on an effect in doubt. A task that cleans up cancelled work may ask for anything. If
+    there are too many requests, or they are too large, some are left for a later attempt.
 
     Raises `TooManyGates` if this work has already asked people `APPROVALS_MAX` times.
     """
-    if run.ending is not None or attempt.task.is_lost:
+    if run.ending is not None or (attempt.task.is_lost and attempt.task.spec.compensate is None):
         return {}
-    may_ask = run.phase is Role.WORK or attempt.task.cleans is not None
+    may_ask = (run.phase is Role.WORK or attempt.task.cleans is not None) and not attempt.task.is_lost
     requests = (wait for wait in waits_in(error, run.id) if may_ask or isinstance(wait, DoubtWait))
     needed, limit = dict[str, AnyWait](), ""
     gates = (run.order[number] for number in run.unit_gates.get((attempt.task.number, attempt.unit), ()))

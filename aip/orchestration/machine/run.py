@@ -64,8 +64,8 @@ kill order can end it. While it serves, `update` can switch it to another plan.
 The end of a run. The main work is over once all tasks under `tasks:` have ended. If that work has failed or was cancelled, the
 succeeded tasks, and the finished items of the others, are undone by their `compensate` calls. These compensations run one at a
 time, the latest task first, each with its retries. A failed compensation is recorded, and the others continue. One whose effect
-is in doubt waits for the verdict. Then the tasks of `finally` run, whatever happened before. A killed run has neither
-compensations nor `finally`.
+is in doubt waits for the verdict, and so does a failed task whose item is. Then the tasks of `finally` run, whatever happened
+before. A killed run has neither compensations nor `finally`.
 
 A cancelled or killed run ends as CANCELLED or KILLED. Otherwise, if a task failed, the run ends as FAILED with the first such
 error. Otherwise, if a task was cancelled, the run ends as CANCELLED. In all other cases it ends as SUCCEEDED, the only state
@@ -762,7 +762,11 @@ class RunMachine:
             for item in sorted(task.votes.complete):
                 self._count_votes(task, item)
         if task.units is not None and not task.units.running:
-            if task.is_lost:
+            if task.is_lost and (unsettled := self.run.unsettled_units(task)):
+                for unit in sorted(task.units.delays.keys() - unsettled):
+                    self._step.fail_unit(task, unit, Cancelled(f"another item of {task.name} has failed"))
+                self._step.queue.push(task)
+            elif task.is_lost:
                 self._step.end(task, TaskState.FAILED, task.first_error)
             elif task.units.ended:
                 self._step.end(task, TaskState.SUCCEEDED)

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 import msgspec
 
-from ...errors import AIPError, ErrorRecord, to_record
+from ...errors import AIPError, Cancelled, ErrorRecord, to_record
 from ...runtime import codec
 from ...runtime.waits import AnyWait, ApprovalWait, ExternalEventWait, records
 from . import run_events as ev, run_messages as msg
@@ -75,6 +75,11 @@ def resolve(step: RunStep, news: msg.Resolved) -> None:
     for name, asked in awaited(step.run).items():
         task = step.run.tasks[name]
         if asked.digest == news.doubt and task.gate is not None and task.gate.decision is None:
+            _, number, unit = step.run.approvals[task.number]
+            owner = step.run.order[number]
+            if not news.may_have_happened and owner.is_lost and unit in step.run.unsettled_units(owner):
+                # A further attempt would make the effect only for the compensation to undo it.
+                step.fail_unit(owner, unit, Cancelled(f"another item of {owner.name} has failed"))
             decide(
                 step,
                 task,

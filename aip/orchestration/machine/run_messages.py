@@ -76,6 +76,7 @@ class Resolved(msgspec.Struct, frozen=True):
     """The effect whose id is `doubt` had an unknown outcome, which is now known."""
 
     doubt: str
+    may_have_happened: bool = True
 
 
 class Decide(msgspec.Struct, frozen=True):

@@ -27,6 +27,7 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from itertools import chain
 from typing import Any
 
@@ -107,8 +108,6 @@ class Scopes:
             # `compensate` and `finally` tasks start after all ordinary tasks have ended, so they can read any task.
             else:
                 tasks, undone = self._run.tasks, task.name.removesuffix(COMPENSATION_SUFFIX)
-                if undone != task.name and tasks[undone].state is not TaskState.SUCCEEDED:
-                    self._refuse_undoing_all(tasks[undone])
                 base = self._scope({name: self._seen(tasks[name], name == undone) for name in sorted(names)})
                 assert self._run.verdict is not None
                 state, error = self._run.verdict
@@ -116,18 +115,24 @@ class Scopes:
                     "state": str(state),
                     "error": None if error is None else {"code": error.code, "message": error.message},
                 }
+                if undone != task.name and tasks[undone].state is not TaskState.SUCCEEDED:
+                    self._refuse_undoing_all(tasks[undone], task.spec.arguments.evaluate(base), base)
             self._bases[task.number] = base
         return base
 
-    def _refuse_undoing_all(self, task: TaskRun) -> None:
+    def _refuse_undoing_all(self, task: TaskRun, arguments: Any, scope: dict[str, Any]) -> None:
         """Raise `InvalidPayload` if the compensation of a half-finished task could not tell which items to undo.
 
-        The check of a plan refuses most such compensations, but a run keeps the plan that an earlier release has accepted.
+        The check of a plan cannot see that a list is a copy of the items, so here any list among the `arguments` counts as one.
         """
-        reason, spec = why_not_undone_by_item(task.spec), task.spec
-        if reason is None and reads_items(spec):
-            outputs = enumerate(self.output(task, is_for_undoing=True))
-            if any(output is None and task.is_finished(item * spec.voter_count) for item, output in outputs):
+        spec, outputs, keys = task.spec, scope["tasks"].get(task.name, {}).get("outputs", []), set[str]()
+        with suppress(ResultExpired):
+            keys = {item for item in self.items(task) if isinstance(item, str)}
+        has_items = reads_items(spec) or any(_has_list(value, outputs, keys) for value in arguments.values())
+        reason = why_not_undone_by_item(spec, has_items)
+        if reason is None and has_items:
+            nulls = (item for item, output in enumerate(outputs) if output is None)
+            if any(task.is_finished(item * spec.voter_count) for item in nulls):
                 reason = (
                     f"a finished item of {task.name} has returned null, so its compensation would take it for unfinished",
                     f"undo the finished items by hand, and let {spec.capability} return a result",
@@ -337,6 +342,13 @@ def _file_violations(value: Any, field: str) -> Iterator[Violation]:
             yield (field, str(name)), "is not a valid file name: use letters, digits, blanks and . _ + -"
         elif not isinstance(text, str):
             yield (field, name), "is not a text"
+
+
+def _has_list(value: Any, outputs: list[Any], keys: set[str]) -> bool:
+    """Return whether a value holds a list other than `outputs`, or a map with one of `keys`."""
+    if isinstance(value, dict):
+        return not keys.isdisjoint(value) or any(_has_list(inner, outputs, keys) for inner in value.values())
+    return isinstance(value, list | tuple) and bool(value) and value != outputs
 
 
 def _templates(task: TaskRun) -> list[Template]:

@@ -115,11 +115,13 @@ class UnitQueue:
 
     def _next_of(self, task: TaskRun) -> int | None:
         units = task.units
-        if task.state.terminal or units is None or task.is_lost:
+        if task.state.terminal or units is None:
             return None
         limit = task.spec.max_parallel
         if limit is not None and units.running >= limit:
             return None  # The task is at `max_parallel`. It is queued again when one of its calls ends.
+        if task.is_lost:
+            return next((unit for unit, is_due in self._run.unsettled_units(task).items() if is_due), None)
         due = self._due.get(task.number)
         while due:
             if units.phases[due[0]] == DELAYED:

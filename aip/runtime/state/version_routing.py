@@ -29,6 +29,7 @@ from hashlib import blake2b
 import msgspec
 
 from ...base.ids import base_type, lineage, name_in_plan, type_of
+from ..settlement import Ending, Fate, Open, settle
 from .canary import Tally
 
 ALL = 100  # The share of a full upgrade, in percent.
@@ -154,6 +155,12 @@ class Succession:
         newest = (new for name, new in self._roles.items() if service in ("", name.partition(":")[0]))
         return {version for new in newest for version in (new, *self.older(new))}
 
+    def last_names(self, service: str) -> set[str]:
+        """Return the names of the agents that a service's latest run has had."""
+        newest = [new for name, new in self._roles.items() if name.partition(":")[0] == service]
+        last = max(map(run_of, newest), default="")
+        return {_key(new).partition(".")[2] for new in newest if run_of(new) == last} - {""}
+
     def may_pass_on(self, older: str, successor: str) -> bool:
         """Return whether `successor` may take over the agents of `older`, which only a role can forbid.
 
@@ -172,7 +179,10 @@ class Succession:
     def without_services(self, runs: Sequence[str]) -> list[str]:
         """Return those of `runs` whose agents end with them."""
         of_services = set(map(run_of, self.of_service()))
-        return [run for run in runs if run not in of_services]
+        settled = settle(
+            Ending.RETENTION, runs, lambda run: Open.SERVICE_STATE if run in of_services else Open.STATE
+        )
+        return settled[Fate.REMOVE]
 
     def in_charge(self, kind: str) -> str:
         """Return the version that runs the agents of this type, or that will run them all once its canary is promoted."""

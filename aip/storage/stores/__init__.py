@@ -178,7 +178,7 @@ PLAN_RELEASES = Store(
     files=(Files("", r"[0-9a-f]{32}", Copy.WHOLE, Encryption.FILE),),
     readable="",
     erasure=IMPERSONAL,
-    retention=FOR_GOOD,
+    retention=Retention(("runs_days",), "`runs_days`, once no run or schedule has the plan", by_age=True),
     quota=Quota.NONE,
     if_lost="runs have only their own rules until the next release",
 )
