@@ -145,11 +145,13 @@ def left_behind(home: Home, spec: RunSpec, last_run: str, is_left: Callable[[str
 
     `is_left` says whether a type has stored agents, and no successor.
     """
+    from ...compute.application_files import selection_of
+
     keyed = {kind: pool for kind, pool in _keyed(spec) if not _is_own(kind, pool)}
     if not keyed or (last := _stored_spec(home, last_run)) is None or last.bundle == spec.bundle:
         return []
     # Each release of an application may lie in a new folder.
-    if last.code_from != spec.code_from and not _applications(home, spec.bundle):
+    if last.code_from != spec.code_from and not selection_of(home.code / spec.bundle):
         return []
     before = {kind: pool.types[kind] for kind, pool in _keyed(last) if is_left(kind)}
     kept = {(base_type(kind), pool.types[kind]) for kind, pool in keyed.items()}

@@ -197,6 +197,23 @@ def _denial(run: Run, task: TaskRun, name: str) -> GateDenied | None:
     return GateDenied(f"{by} did not approve what {task.name} wanted to do", gate=name, by=by, note=note)
 
 
+def unsettled_units(run: Run, task: TaskRun) -> dict[int, bool]:
+    """Return the units of a lost task that may have acted unseen, each with whether it may be sent again now.
+
+    A crash has cut them off, or their effect is in doubt. The task's compensation needs their results, so it waits for them.
+    """
+    if task.spec.compensate is None or task.units is None or run.ending:
+        return {}
+    units = {}
+    for unit in task.units.delays:
+        if (repeat := run.repeats.get((task.number, unit))) is None:
+            continue
+        doubts = [run.tasks[name] for name in repeat.gates if isinstance(run.asked_by(name), DoubtWait)]
+        if doubts or not (repeat.gates or repeat.is_asleep):
+            units[unit] = all(gate.state is TaskState.SUCCEEDED for gate in doubts)
+    return units
+
+
 def withdrawn_gates(run: Run, task: TaskRun) -> Iterator[TaskRun]:
     """Yield the task's open gates that are no longer needed.
 

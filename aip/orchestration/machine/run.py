@@ -115,7 +115,7 @@ from ..plan import CREDITS, OnExceeded, Plan, Role
 from . import run_end, run_events as ev, run_gates, run_messages as msg, run_retries, run_starts
 from .added_tasks import not_yet_added
 from .alarms import NO_UNIT, wakes_at_s
-from .decision import BY_EXPIRY, TooManyGates, check_decision, needed_of_people
+from .decision import BY_EXPIRY, TooManyGates, check_decision, needed_of_people, unsettled_units
 from .ready_queue import Release, release
 from .result_expiry import ResultExpiry
 from .retry import again_at_s
@@ -762,7 +762,7 @@ class RunMachine:
             for item in sorted(task.votes.complete):
                 self._count_votes(task, item)
         if task.units is not None and not task.units.running:
-            if task.is_lost and (unsettled := self.run.unsettled_units(task)):
+            if task.is_lost and (unsettled := unsettled_units(self.run, task)):
                 for unit in sorted(task.units.delays.keys() - unsettled):
                     self._step.fail_unit(task, unit, Cancelled(f"another item of {task.name} has failed"))
                 self._step.queue.push(task)

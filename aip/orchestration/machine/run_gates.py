@@ -11,7 +11,7 @@ from ...runtime import codec
 from ...runtime.waits import AnyWait, ApprovalWait, ExternalEventWait, records
 from . import run_events as ev, run_messages as msg
 from .alarms import wakes_at_s
-from .decision import BY_EXPIRY, GateDenied, awaited, decided_units, withdrawn_gates
+from .decision import BY_EXPIRY, GateDenied, awaited, decided_units, unsettled_units, withdrawn_gates
 from .run_lifecycle import RunState, TaskState
 from .run_step import RunStep, located
 from .run_tasks import Attempt, TaskRun
@@ -77,7 +77,7 @@ def resolve(step: RunStep, news: msg.Resolved) -> None:
         if asked.digest == news.doubt and task.gate is not None and task.gate.decision is None:
             _, number, unit = step.run.approvals[task.number]
             owner = step.run.order[number]
-            if not news.may_have_happened and owner.is_lost and unit in step.run.unsettled_units(owner):
+            if not news.may_have_happened and owner.is_lost and unit in unsettled_units(step.run, owner):
                 # A further attempt would make the effect only for the compensation to undo it.
                 step.fail_unit(owner, unit, Cancelled(f"another item of {owner.name} has failed"))
             decide(

@@ -31,7 +31,7 @@ from typing import Any, NamedTuple, NoReturn
 import msgspec
 
 from ...errors import BudgetExceeded, Cancelled, Corrupt, ErrorRecord, Sleeping
-from ...runtime.waits import AnyWait, ApprovalWait, DoubtWait, QuestionWait
+from ...runtime.waits import AnyWait, ApprovalWait, QuestionWait
 from ..artifact import ArtifactRef
 from ..budget import AMOUNT_MAX, UNITS_MAX, Ledger, account_of, add, positive, task_of
 from ..parse.plan_file import added_entries
@@ -274,22 +274,6 @@ class Run:
         """Return whether the task's delayed unit of work `unit` waits for a person's approval rather than for a time."""
         repeat = self.repeats.get((task.number, unit))
         return repeat is not None and bool(repeat.gates) and not repeat.is_asleep
-
-    def unsettled_units(self, task: TaskRun) -> dict[int, bool]:
-        """Return the units of a lost task that may have acted unseen, each with whether it may be sent again now.
-
-        A crash has cut them off, or their effect is in doubt. The task's compensation needs their results, so it waits for them.
-        """
-        if task.spec.compensate is None or task.units is None or self.ending:
-            return {}
-        units = {}
-        for unit in task.units.delays:
-            if (repeat := self.repeats.get((task.number, unit))) is None:
-                continue
-            doubts = [self.tasks[name] for name in repeat.gates if isinstance(self.asked_by(name), DoubtWait)]
-            if doubts or not (repeat.gates or repeat.is_asleep):
-                units[unit] = all(gate.state is TaskState.SUCCEEDED for gate in doubts)
-        return units
 
     @property
     def unapproved_count(self) -> int:

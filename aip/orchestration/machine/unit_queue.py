@@ -14,6 +14,7 @@ from collections.abc import Mapping
 from heapq import heappop, heappush
 
 from ..graph import upward_ranks
+from .decision import unsettled_units
 from .ready_queue import ReadyQueue
 from .run_state import Run
 from .run_tasks import CALLS_CHARS_MAX, DELAYED, OPEN_GATES_MAX, TaskRun
@@ -121,7 +122,7 @@ class UnitQueue:
         if limit is not None and units.running >= limit:
             return None  # The task is at `max_parallel`. It is queued again when one of its calls ends.
         if task.is_lost:
-            return next((unit for unit, is_due in self._run.unsettled_units(task).items() if is_due), None)
+            return next((unit for unit, is_due in unsettled_units(self._run, task).items() if is_due), None)
         due = self._due.get(task.number)
         while due:
             if units.phases[due[0]] == DELAYED:
