@@ -26,7 +26,6 @@ from aip.runtime.new_message import NewMessage
 from aip.runtime.partitions import BROKER, OtherPartition, partition_of, process_of
 
 from ..ipc.request import Encoded, Request, at_most_once, idempotent
-from ..records.in_use import InUse
 from .orchestrator import OnDemandClient, OrchestratorClient
 
 if TYPE_CHECKING:
@@ -47,6 +46,8 @@ if TYPE_CHECKING:
         WebhookView,
     )
     from aip.runtime.stranded import Stranded
+
+    from ..records.in_use import InUse
 
 
 class Offer(msgspec.Struct, frozen=True, array_like=True):
@@ -125,7 +126,7 @@ class BrokerClient(OnDemandClient):
     """The client of the broker. An instance belongs to one event loop."""
 
     process = BROKER
-    late_types = {"Stranded": "aip.runtime.stranded"}
+    late_types = {"InUse": "aip.actors.records.in_use", "Stranded": "aip.runtime.stranded"}
     encode_plain = staticmethod(codec.encode_record)  # Answers and views hold the values of applications.
     _count = 1  # The number of partitions, as last reported by the broker (`actors/broker/partitions.py`).
 

@@ -12,7 +12,6 @@ import msgspec
 from aip.errors import ErrorRecord, PlatformUnavailable
 
 from ..ipc.request import Client, Request, at_most_once, idempotent
-from ..records.in_use import InUse
 
 if TYPE_CHECKING:
     from aip.consensus.council.agenda import Question, Vote
@@ -34,6 +33,7 @@ if TYPE_CHECKING:
     from aip.runtime.hosting.drain import Drained
     from aip.runtime.stranded import Stranded
 
+    from ..records.in_use import InUse
     from ..records.pool import PoolSpec
     from ..records.run_spec import RunSpec
 
@@ -71,6 +71,7 @@ class OrchestratorClient(Client):
 
     process = "orchestrator"
     late_types = {
+        "InUse": "aip.actors.records.in_use",
         "Drained": "aip.runtime.hosting.drain",
         "Membership": "aip.runtime.delivery.placement",
         "PoolSpec": "aip.actors.records.pool",

@@ -20,7 +20,6 @@ from aip.runtime.ports import (
 )
 
 from ..ipc.request import Client, at_most_once, idempotent
-from ..records.in_use import InUse
 
 if TYPE_CHECKING:
     from aip.results.approvals import BusinessKeyView
@@ -30,6 +29,8 @@ if TYPE_CHECKING:
     from aip.runtime.state.version_routing import Upgrade
     from aip.runtime.stranded import Stranded
     from aip.runtime.transcripts.client_calls import ClientCall
+
+    from ..records.in_use import InUse
 
 DOUBTS_PAGE_MAX = 1_000  # This many effects in doubt fit in one response.
 
@@ -113,6 +114,7 @@ class Forgotten(TypedDict):
 class ShardClient(Client):
     process = "checkpoint-0"
     late_types = {
+        "InUse": "aip.actors.records.in_use",
         "BusinessKeyView": "aip.results.approvals",
         "ClientCall": "aip.runtime.transcripts.client_calls",
         "Stranded": "aip.runtime.stranded",
@@ -299,7 +301,13 @@ class ShardClient(Client):
         """
 
     @idempotent
-    async def versions(self, successor: str, older: Sequence[str], share: int) -> tuple[dict[str, str], str]:
+    async def canaries(self) -> list[str]:
+        """Return the versions that are canaries, and those that run beside them."""
+
+    @idempotent
+    async def versions(
+        self, successor: str, older: Sequence[str], share: int = ...
+    ) -> tuple[dict[str, str], str]:
         """Preview an upgrade of `share` percent of the agents, from the versions in `older` to `successor`.
 
         Return a pair. Its first item maps each version in `older` to the version that currently runs its agents. Its second

@@ -31,7 +31,6 @@ from ..base.ids import escaped, is_channel, stored_key
 from ..base.system.database_health import problem_of, refuse_if_stalled
 from ..errors import AIPError, PlatformUnavailable, UsageError
 from ..runtime.failure_selection import Selection
-from ..runtime.guard.restore_record import last_restore
 from ..runtime.new_message import MADE_UP
 from ..storage import stores
 from ..storage.settings import DatabaseSettings, Home
@@ -217,6 +216,8 @@ def connect(
 
 def repeat_erasures(platform: Platform) -> None:
     """Erase again what a restore has brought back, if it has. Every start calls this before it returns."""
+    from ..runtime.guard.restore_record import last_restore
+
     if last_restore(platform.home).erasures:
         from .repeated_erasures import repeat_owed
 

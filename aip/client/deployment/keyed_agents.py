@@ -46,18 +46,8 @@ def continue_keyed_agents(
     """
     if not (keyed := dict(_keyed(spec))):
         return
-    # Imported late, since most submissions have no such agent.
-    from ...runtime.state.version_routing import ALL
-    from ...runtime.transcripts.transcript import StepsDiverged
-
     standing = platform.get(platform.shard.standing())
     pools = platform.get(platform.orchestrator.declared())
-    canaries = {
-        version
-        for kind, upgrade in platform.get(platform.shard.upgrades()).items()
-        if upgrade.share < ALL
-        for version in (kind, upgrade.before)
-    }
 
     def is_left(kind: str) -> bool:
         return kind in standing and not platform.get(platform.shard.successors([f"{kind}/any"]))[0]
@@ -68,7 +58,7 @@ def continue_keyed_agents(
 
     @cache
     def plans_by_type() -> dict[str, set[str]]:
-        return {record.name: set(record.plans) for record in platform.get(platform.registry.manifests())}
+        return {row["type"]: set(row["plans"]) for row in platform.get(platform.registry.types())}
 
     def is_related(kind: str, pool: PoolSpec) -> bool:
         home, own = platform.home, {inner.plan for inner in with_inner(spec)}
@@ -89,14 +79,18 @@ def continue_keyed_agents(
             if _is_own(kind, pool) or kind not in spec.types.values()
         }
     elif not force and (left := left_behind(platform.home, spec, latest_run(spec.plan), is_left)):
+        from ...runtime.transcripts.transcript import StepsDiverged
+
         raise StepsDiverged(
             f"the submission is refused, since it {LEAVES}: {'; '.join(left)}", hint=f"{KEEP}; {AFRESH}"
         )
     for kind, pool in keyed.items():
         older = _older(kind, pool, pools, is_related)
-        if not older or kind in canaries or base_type(kind) not in map(base_type, standing):
+        if not older or base_type(kind) not in map(base_type, standing):
             continue
-        in_charge, _ = platform.get(platform.shard.versions(successor=kind, older=older, share=ALL))
+        if kind in platform.get(platform.shard.canaries()):
+            continue
+        in_charge, _ = platform.get(platform.shard.versions(successor=kind, older=older))
         if set(in_charge.values()) != {kind}:
             older = [other for other in dict.fromkeys((*in_charge.values(), *older)) if other != kind]
             platform.get(platform.orchestrator.declare_pool(pool, {}, {kind: older}))
@@ -145,21 +139,22 @@ def left_behind(home: Home, spec: RunSpec, last_run: str, is_left: Callable[[str
 
     `is_left` says whether a type has stored agents, and no successor.
     """
-    from ...compute.application_files import selection_of
-
     keyed = {kind: pool for kind, pool in _keyed(spec) if not _is_own(kind, pool)}
     if not keyed or (last := _stored_spec(home, last_run)) is None or last.bundle == spec.bundle:
         return []
-    # Each release of an application may lie in a new folder.
-    if last.code_from != spec.code_from and not selection_of(home.code / spec.bundle):
-        return []
     before = {kind: pool.types[kind] for kind, pool in _keyed(last) if is_left(kind)}
     kept = {(base_type(kind), pool.types[kind]) for kind, pool in keyed.items()}
-    return [
+    left = [
         f"{name}, which was {plain_type(old)}"
         for name, old in last.types.items()
         if old in before and spec.types.get(name) in keyed and (base_type(old), before[old]) not in kept
     ]
+    if not left or last.code_from == spec.code_from:
+        return left
+    from ...compute.application_files import selection_of
+
+    # Each release of an application may lie in a new folder.
+    return left if selection_of(home.code / spec.bundle) else []
 
 
 def _stored_spec(home: Home, run: str) -> RunSpec | None:
