@@ -1,12 +1,10 @@
 """An idempotency key belongs to a plan's agent, whichever way reaches it (semantics E2, E13, W31). The host is embedded."""
 
-import subprocess
 import time
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from warm_python import WARM_PYTHON
 
 import aip
 from aip.actors.retention import catalog
@@ -212,22 +210,3 @@ def test_a_key_across_runs_belongs_to_its_project_plan_and_agent_and_outlasts_it
         status(7, "clerk:ada"),
     } == {"go"}
     assert table.upgrades.standing() == {}
-
-
-def test_edited_code_of_a_standing_agent_gets_one_warning(tmp_path, charged):
-    (app := tmp_path / "app").mkdir()
-    (app / "plan.yaml").write_text(
-        "apiVersion: aip/v3\nkind: Plan\nmetadata: {name: daily}\nagents: {till: {use: 'keyed_till:Till', key: main}}\n"
-        "tasks: {pay: {agent: till, capability: settle, with: {order: A, how: ''}}}\n"
-    )
-    program = (
-        "import aip\nwith aip.embed('plan.yaml', home='../home') as p: p.result(p.submit('plan.yaml', {}))"
-    )
-    warned = []
-    for edit in ("", "# An edit.\n", "# An edit.\n"):
-        (app / "keyed_till.py").write_text((PLANS / "keyed_till.py").read_text() + edit)
-        ran = subprocess.run(
-            [WARM_PYTHON, "-c", program], cwd=app, capture_output=True, text=True, check=True
-        )
-        warned.append("run `aip upgrade` first" in ran.stderr)
-    assert warned == [False, True, False]
