@@ -456,11 +456,18 @@ class CheckpointShard(Process):
             await asyncio.sleep(FINAL_EVERY_S)
 
     @handles(ShardClient.versions)
-    async def _versions(self, successor: str, older: Sequence[str], share: int) -> tuple[dict[str, str], str]:
+    async def _versions(
+        self, successor: str, older: Sequence[str], share: int = ALL
+    ) -> tuple[dict[str, str], str]:
         self._table.upgrades.decide_succeed(successor, older, share)
         return self._table.upgrades.in_charge(older), self._table.upgrades.version_beside(
             successor, older, share
         )
+
+    @handles(ShardClient.canaries)
+    async def _canaries(self) -> list[str]:
+        upgrades = self._table.succession.upgrades.items()
+        return [kind for new, upgrade in upgrades if upgrade.share < ALL for kind in (new, upgrade.before)]
 
     @handles(ShardClient.upgrades)
     async def _upgrades(self) -> dict[str, Upgrade]:
