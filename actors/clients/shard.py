@@ -20,7 +20,6 @@ from aip.runtime.ports import (
 )
 
 from ..ipc.request import Client, at_most_once, idempotent
-from ..records.in_use import InUse
 
 if TYPE_CHECKING:
     from aip.results.approvals import BusinessKeyView
@@ -30,6 +29,8 @@ if TYPE_CHECKING:
     from aip.runtime.state.version_routing import Upgrade
     from aip.runtime.stranded import Stranded
     from aip.runtime.transcripts.client_calls import ClientCall
+
+    from ..records.in_use import InUse
 
 DOUBTS_PAGE_MAX = 1_000  # This many effects in doubt fit in one response.
 
@@ -113,6 +114,7 @@ class Forgotten(TypedDict):
 class ShardClient(Client):
     process = "checkpoint-0"
     late_types = {
+        "InUse": "aip.actors.records.in_use",
         "BusinessKeyView": "aip.results.approvals",
         "ClientCall": "aip.runtime.transcripts.client_calls",
         "Stranded": "aip.runtime.stranded",
@@ -135,6 +137,10 @@ class ShardClient(Client):
     @at_most_once
     async def choose_state(self, agent: str, keep: str, by: str) -> None:
         """Durably let a service's agent go on with its own state or a twin's. Raises `NotFound` and `UsageError`."""
+
+    @idempotent
+    async def knows_service(self, project: str, plan: str) -> bool:
+        """Return whether a service of this name has run, and its agents have not been deleted since."""
 
     @at_most_once
     async def forget_service(self, project: str, plan: str, by: str, dry_run: bool = False) -> int:
@@ -187,8 +193,8 @@ class ShardClient(Client):
         """
 
     @idempotent
-    async def resolved(self, ids: list[str]) -> list[str]:
-        """Return the ids in `ids` whose effects are not in doubt."""
+    async def resolved(self, ids: list[str]) -> dict[str, bool]:
+        """Return the ids in `ids` whose effects are not in doubt, each with False if a person has said that it did not happen."""
 
     @at_most_once
     async def resolve(self, id: str, happened: bool, result: Any, by: str, comment: str) -> None:
@@ -295,7 +301,13 @@ class ShardClient(Client):
         """
 
     @idempotent
-    async def versions(self, successor: str, older: Sequence[str], share: int) -> tuple[dict[str, str], str]:
+    async def canaries(self) -> list[str]:
+        """Return the versions that are canaries, and those that run beside them."""
+
+    @idempotent
+    async def versions(
+        self, successor: str, older: Sequence[str], share: int = ...
+    ) -> tuple[dict[str, str], str]:
         """Preview an upgrade of `share` percent of the agents, from the versions in `older` to `successor`.
 
         Return a pair. Its first item maps each version in `older` to the version that currently runs its agents. Its second

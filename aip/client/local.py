@@ -31,7 +31,6 @@ from ..base.ids import escaped, is_channel, stored_key
 from ..base.system.database_health import problem_of, refuse_if_stalled
 from ..errors import AIPError, PlatformUnavailable, UsageError
 from ..runtime.failure_selection import Selection
-from ..runtime.guard.restore_record import last_restore
 from ..runtime.new_message import MADE_UP
 from ..storage import stores
 from ..storage.settings import DatabaseSettings, Home
@@ -217,6 +216,8 @@ def connect(
 
 def repeat_erasures(platform: Platform) -> None:
     """Erase again what a restore has brought back, if it has. Every start calls this before it returns."""
+    from ..runtime.guard.restore_record import last_restore
+
     if last_restore(platform.home).erasures:
         from .repeated_erasures import repeat_owed
 
@@ -529,6 +530,15 @@ class Platform(LocalConnection, PlatformAPI):
         """
         if update and self.watches_updates:
             self._check_update(spec, force)
+        elif (
+            not (update or spec.rehearsal)
+            and spec.serves
+            and self.get(self.shard.knows_service(spec.project, spec.plan))
+        ):
+            from .deployment.update_check import check_release
+
+            subject = "the submission is refused, since it"
+            self._warn(check_release(self.home, spec, (), subject, force=force).warnings)
         if not spec.rehearsal:
             from .deployment.keyed_agents import continue_keyed_agents
 
@@ -655,6 +665,11 @@ class Platform(LocalConnection, PlatformAPI):
 
     def roll_back_update(self, id: str) -> StrandedEnded:
         return self._end_stranded(id, "rollback")
+
+    def forget_service(self, service: str, *, project: str = "", dry_run: bool = False) -> int:
+        return self.get(
+            self.shard.forget_service("" if project == "default" else project, service, whoami(), dry_run)
+        )
 
     def _end_stranded(self, id: str, action: Literal["continue", "dismiss", "rollback"]) -> StrandedEnded:
         from ..runtime.guard.waiting import Reader
