@@ -4,11 +4,11 @@
     is addressed to the run's agents         always
     is a timer of the run's agents           always
     is addressed to a twin of the service    unless its work has begun, which the twin may finish
-    the run or a child run has sent          unless a compensation or `finally` has sent it
+    the run or a child run has sent          unless a compensation or `finally` has sent it, or a compensation undoes it
     is an effect that either has queued      the same, and unless its task has `compensate`
 
-The agent of a queued effect has gone on as if it had happened, and a compensation would undo it. So the effect of a task with
-`compensate` goes on, or its refund would be paid alone.
+The agent that has queued an effect or sent a message has gone on as if that had happened, and a compensation would undo it. So it
+goes on, or its refund would be paid alone.
 
 Durable work that may have begun gets a clean-up. A timer ends as `cancelled`. Any other message ends as `refused`, and so stays
 listed for a person to retry or dismiss.
@@ -30,6 +30,8 @@ from aip.errors import AIPError, Cancelled, NotFound
 from aip.governance.effects.store_and_forward import KeptEffect
 from aip.messaging.messages import Messages
 from aip.messaging.states import ENDED, Message, MessageProgress, State, kind_of
+from aip.orchestration.machine.run_tasks import TaskRun
+from aip.runtime.new_message import COMPENSATED
 from aip.runtime.settlement import Ending, Fate, Open, settle
 from aip.runtime.transcripts.lifetime import ServiceEnded
 from aip.storage.settings import Home
@@ -51,9 +53,11 @@ class _Sender(NamedTuple):
     """A run whose messages are withdrawn, if it has sent them by `until_s`."""
 
     until_s: float
-    is_compensated: bool = (
-        False  # Whether the task that has started this run, or an ancestor, has `compensate`.
-    )
+    undone: frozenset[
+        str
+    ]  # The finished items of its tasks with `compensate`, as in the label `COMPENSATED`.
+    # Whether the task that has started this run, or an ancestor, has `compensate`.
+    is_compensated: bool = False
 
 
 class EndedServices:
@@ -105,7 +109,9 @@ class EndedServices:
                 return sender is not None or (is_own and not message.timer.repeats)
             if not is_own and _is_public(public(message.recipient), spec):
                 return progress.state is not State.WORKING and not messages.needs_clean_up(message.id)
-            return is_own or sender is not None
+            if is_own or sender is None:
+                return is_own
+            return not (sender.is_compensated or dict(message.repeats).get(COMPENSATED) in sender.undone)
 
         # The newest come first, so that no queue advances to a message that is about to end.
         found = [entry for entry in messages.listed() if is_meant(*entry)]
@@ -155,17 +161,29 @@ def _senders(home: Home, root: str, until_s: float, runs: Iterable[str]) -> dict
 
     @cache
     def compensated_children(run: str) -> set[str]:
-        tasks = {task.name for task in read_journal(home, run)[0].order if task.spec.compensate}
-        return set(current_children(home, run, tasks))
+        return set(current_children(home, run, {task.name for task in compensated_tasks(run)}))
+
+    @cache
+    def compensated_tasks(run: str) -> list[TaskRun]:
+        return [task for task in read_journal(home, run)[0].order if task.spec.compensate and task.units]
+
+    def undone(run: str) -> frozenset[str]:
+        return frozenset(
+            f"{run}/{task.name}/{unit}"
+            for task in compensated_tasks(run)
+            for unit in range(task.units.count if task.units else 0)
+            if task.is_finished(unit)
+        )
 
     @cache
     def sender(run: str) -> _Sender | None:
         if run == root:
-            return _Sender(until_s)
+            return _Sender(until_s, undone(run))
         with suppress(NotFound):  # A removed run is no child of one that is still there.
             if (parent := read_spec(home, run).parent) and (outer := sender(parent)):
                 return _Sender(
                     min(outer.until_s, read_journal(home, run)[0].verdict_at_s or until_s),
+                    undone(run),
                     outer.is_compensated or run in compensated_children(parent),
                 )
         return None

@@ -25,6 +25,8 @@ ANSWER = "aip:answer"
 AFTER_TASKS = "aip:after"
 AFTER_TASKS_MAX = 16  # Beyond so many names, `ALL_TASKS` takes their place.
 ALL_TASKS = "*"
+# The label of a message that a task with `compensate` has sent, or led to: `RUN/TASK/ITEM`.
+COMPENSATED = "aip:compensated"
 # The label of the work of a timer, a cron trigger or a schedule: its planned time, as RFC 3339.
 SCHEDULED_AT = "aip.scheduled_at"
 # A message to these capabilities of a conversation's agent opens a turn.

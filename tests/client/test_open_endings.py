@@ -223,19 +223,22 @@ def test_a_restart_completes_a_withdrawal_before_the_service_is_deployed_again(s
     assert (shop.states(ids), shop.ledger) == (["refused"] * 5, [99])
 
 
-def test_a_cancelled_run_takes_back_what_it_has_sent_but_not_what_its_compensation_sends(shop):
+def test_a_cancelled_run_takes_back_what_it_has_sent_unless_a_compensation_undoes_or_sends_it(shop):
     shop.platform.pause(service := shop.platform.runs()[0]["run"])
     order = task("order", **{"with": {"to": "shop.wallet/bob"}})
     undo = {"capability": "order", "with": {"to": "shop.wallet/eve"}}
-    run = shop.submit(name="job", tasks={"a": order | {"compensate": undo}, "b": task("hang", needs=["a"])})
+    run = shop.submit(
+        name="job",
+        tasks={"fee": order, "a": order | {"compensate": undo}, "b": task("hang", needs=["fee", "a"])},
+    )
     shop.hanging(run)
     ids = [row["message"] for row in shop.platform.messages()]
     shop.platform.cancel(run)
-    assert Counter(shop.states(ids)) == {"refused": 2, "cancelled": 1}
+    assert Counter(shop.states(ids)) == {"refused": 2, "cancelled": 2, "accepted": 2}
     shop.ended(run, "cancelled")
     shop.platform.resume(service)
-    until(lambda: len(shop.ledger) == 2)
-    assert sorted(shop.ledger) == [1, 2]
+    until(lambda: len(shop.ledger) == 4)
+    assert sorted(shop.ledger) == [1, 1, 2, 2]
 
 
 def test_a_cancelled_service_takes_back_what_it_has_sent_to_agents_queues_and_subscribers(shop):

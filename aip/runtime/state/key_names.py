@@ -105,12 +105,12 @@ class KeyNames:
                 may_be = is_of_class and is_of_plan and self._has_lost(use, other)
             elif not asked.name:
                 is_its_key = is_of_class and is_of_plan and other.by and other.capability == asked.capability
-                may_be = is_its_key and other.name not in names
+                may_be = bool(is_its_key) and other.name not in names
             elif other.name in own:
                 has_other_by = (
                     other.by and asked.by and (other.name, other.by) not in apart and other.by != asked.by
                 )
-                may_be = has_other_by and is_of_plan and other.name in self.in_namesakes(asked.name)
+                may_be = bool(has_other_by) and is_of_plan and other.name in self.in_namesakes(asked.name)
             elif other.name in names:
                 is_plain = asked.by or other.by or other.name in at_hand
                 may_be = is_of_class and not (is_plain or self._are_two_acts(use, other.name))

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from ...base.ids import ONCE, levels_below, sender_of
+from ...base.ids import ONCE, UNDOABLE, levels_below, sender_of
 from ...errors import AIPError, ApprovalNeeded, EffectFailed, EffectInDoubt, Refused
 from ...migrations.client_keys import UNLOGGED, is_of_earlier_release, key_of_method_call
 from .. import codec
@@ -22,7 +22,7 @@ from ..envelope import Envelope
 from ..executor import ADMIT_EFFECT
 from ..guard import approval
 from ..guard.credential import is_local
-from ..new_message import AFTER_TASKS, ANSWER, GIVEN_KEY
+from ..new_message import AFTER_TASKS, ANSWER, COMPENSATED, GIVEN_KEY
 from ..ports import ANY_REQUEST
 from ..state import effect_table, repeat_table
 from ..state.act_log import log_key
@@ -71,7 +71,7 @@ if TYPE_CHECKING:
 
 OCCASIONS = "aip:occasion"  # The occasions of the calls that have led here, in JSON.
 TEAM = "aip:team"  # The turn of the outermost model, while only models have called each other.
-CARRIED = (OCCASIONS, FOLLOWS, AFTER_TASKS, ANSWER, RIVALS)
+CARRIED = (OCCASIONS, FOLLOWS, AFTER_TASKS, ANSWER, RIVALS, COMPENSATED)
 BEGUN = " begun"  # The end of the key of a mark that is left before acting.
 QUESTION = (
     "This repeats an act of the same turn, an earlier answer or a graph's node. Is it meant to happen again?"
@@ -240,7 +240,10 @@ def with_labels(turn: CellTurn, call: Envelope, is_tool: bool = False) -> Envelo
 def carried(turn: CellTurn, key: str, is_new_work: bool = True) -> tuple[tuple[str, str], ...]:
     """Return the labels about repeats for a tell or a durable message that `turn` sends under `key`."""
     labels = {**turn.labels, **booking_labels(turn)} if is_new_work else {}
-    labels[RIVALS] = rivals_label(turn, key)
+    labels[RIVALS], own = rivals_label(turn, key), turn.labels
+    labels[COMPENSATED] = own.get("attempt", "").rpartition("/")[0] * (UNDOABLE in own) or own.get(
+        COMPENSATED, ""
+    )
     return tuple((name, labels[name]) for name in CARRIED if labels.get(name))
 
 

@@ -199,8 +199,8 @@ class CaseDesk:
             case "rows":
                 self._send(history, n, "intake", "take", {"is_bad": False})
                 if phase and events[phase - 1].kind == "release":
-                    for number in range(BAD_ROWS):
-                        self._send(history, f"{n}bad{number}", "intake", "take", {"is_bad": True})
+                    for row in range(BAD_ROWS):
+                        self._send(history, f"{n}bad{row}", "intake", "take", {"is_bad": True})
 
     def _note(self, case: Case, n: str, due_s: float | None = 0.0, *, fails: bool = False) -> None:
         self._ledger.write("requested", case.id, n, due_s, fails)
