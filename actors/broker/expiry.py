@@ -44,6 +44,7 @@ class BrokerExpiry:
                 if (kind := messages.kind_of(message.id)) is not Open.RESULT:
                     agents = names_of(message.sender, message.recipient)
                     used.add(kind, (message.run, *agents, *_work_of(message)), _begun_s(message))
+                    used.worked(kind, _begun_s(message), progress.at)
                 elif progress.state is not State.DONE:
                     # No list shows this message, but a person can retry it by its id until it is deleted.
                     types = map(type_of, (message.sender, message.recipient))

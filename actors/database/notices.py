@@ -41,6 +41,7 @@ class Notice(msgspec.Struct, frozen=True):
     known_s: float | None = (
         None  # The time of the last restore that the folder knows. An operator gives none.
     )
+    is_unsettled: bool = False  # Whether no platform may start before `aip database settle`.
 
     def is_new_loss(self, home: Home) -> bool:
         return self.event == RESTORE and (
@@ -88,7 +89,8 @@ async def put(connection: Connection, notice: Notice, token: str | None = None) 
 def hold_work(home: Home, losses: list[Notice], written_at_s: float) -> None:
     """Write the hold and its audit entry, for a state whose last commit was at `written_at_s`. No platform runs yet."""
     known_s = max(last_restore(home).restored_at_s, *(loss.known_s or 0.0 for loss in losses))
-    write_restore(home, written_at_s, is_held=True, after_s=known_s + AFTER_S)
+    is_unsettled = last_restore(home).is_unsettled or any(loss.is_unsettled for loss in losses)
+    write_restore(home, written_at_s, is_held=True, is_unsettled=is_unsettled, after_s=known_s + AFTER_S)
     if is_log(log_path(home.audit)):
         with closing(LogWriter(home.audit, audit_signer(home))) as log:
             detail = {"by": ", ".join(sorted({loss.by for loss in losses})), "taken_at": written_at_s}

@@ -199,9 +199,12 @@ def refuse_cache(home: Home, *, is_attached: bool) -> None:
 
 def clear_for_start(home: Home, on_progress: Progress) -> dict[str, float]:
     """Check a data directory before a start, and clean up after its previous platform. Return the `limits` of aip.yaml."""
+    from aip.runtime.guard.restore_record import refuse_unsettled  # Every command imports this module.
+
     _refuse_held(home)
     admit_to(home, runs=True)
     refuse_half_restored(home)
+    refuse_unsettled(home)
     _require_extras(home)
     _make_room(home)
     _refuse_shared_nodes(home)

@@ -15,6 +15,7 @@ from aip.base.ids import is_standing, type_of
 from aip.runtime import settlement
 from aip.runtime.guard.conversations import conversation_mark
 from aip.runtime.settlement import Ending, Fate, Open
+from aip.runtime.spending import DAY_S
 
 from .pool import run_of
 
@@ -24,6 +25,13 @@ class InUse(msgspec.Struct):
     # the `call_root`s of clients' calls.
     names: dict[Open, set[str]] = {}
     since_s: dict[Open, float] = {}  # When the oldest thing of each kind began.
+    # The first and the last day since 1970 on which each thing that waits for a person has been at work.
+    days: set[tuple[int, int]] = set()
+
+    def worked(self, kind: Open, from_s: float, until_s: float) -> None:
+        """Note the time in which a thing may have made effects. Continuing it needs their records."""
+        if settlement.fate(Ending.RETENTION, kind) is Fate.LIST:
+            self.days.add((int(min(from_s, until_s) // DAY_S), int(max(from_s, until_s) // DAY_S)))
 
     def add(self, kind: Open, names: Iterable[str], since_s: float = math.inf) -> None:
         self.names.setdefault(kind, set()).update(filter(None, names))
@@ -48,6 +56,7 @@ class InUse(msgspec.Struct):
 def merged(reports: Iterable[InUse]) -> InUse:
     total = InUse()
     for report in reports:
+        total.days |= report.days
         for kind, names in report.names.items():
             total.add(kind, names, report.since_s[kind])
     return total

@@ -28,6 +28,8 @@ def write_restore(
     is_intact: bool = True,
     is_traced: bool = True,
     is_drill: bool = False,
+    is_unsettled: bool = False,
+    resumes: bool = False,
     after_s: float = 0.0,
 ) -> None:
     """Write the `Restore` record, dated `after_s` or later. With `is_held`, all restored messages and runs wait for an operator.
@@ -46,6 +48,9 @@ def write_restore(
         is_traced,
         is_drill,
         erasures=None if is_drill else last_restore(home).erasures,
+        is_unsettled=is_unsettled,
+        resumes=resumes,
+        spent=last_restore(home).spent,
     )
     home.state.mkdir(mode=0o700, exist_ok=True)
     write_private(record_path(home), msgspec.json.encode(record), replace=True)

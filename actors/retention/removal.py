@@ -27,7 +27,7 @@ from typing import Any
 
 import msgspec
 
-from aip.base.ids import KEY, sender_of
+from aip.base.ids import KEY, sender_of, time_of_id
 from aip.base.system.private_file import sync_folder
 from aip.errors import UsageError
 from aip.orchestration.artifact import ArtifactStore
@@ -131,6 +131,7 @@ class Remover:
         families = await self._keeper.call(lambda: [self._family(work.run) for work in failed])
         for work, family in zip(failed, families, strict=True):
             used.add(Open.STRANDED, (*family, work.person and sender_of(work.person)), work.since_s)
+            used.worked(Open.STRANDED, time_of_id(work.run) or work.since_s, work.since_s)
         for dropped in filter(None, (entry.progress.dropped for entry in declarations.schedules.values())):
             used.add(Open.STRANDED, (), dropped.since_s)
         return used

@@ -127,6 +127,7 @@ class LedgerKeeper:
             if not ends_s or ends_s > self.clock():
                 self.state.raise_to(ends_s, name, amount)
         if "state" in vars(self):
+            self._write(Forget(""), self.clock())  # This changes nothing, but a snapshot needs a new record.
             await self._journal.compact()
 
     def _write(self, change: core.Change, now: float) -> None:

@@ -11,8 +11,9 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
+from typing import Any
 
 from aip.base.formats.amounts import UNPRICED_USD_MICRO
 from aip.errors import AIPError, ErrorRecord, NotFound, to_record
@@ -33,6 +34,7 @@ from ..ipc.request import handles
 from .budget import Pool, RunLedger
 
 REPORT_AGAIN_S = 0.2
+LOG_EVERY_S = 60.0  # As for the sums of the platform's ledger.
 
 
 class RunAccounts:
@@ -52,6 +54,7 @@ class RunAccounts:
         self.changed = asyncio.Event()  # Set when the limits or the spending change.
         self._id = run
         self._driver = driver
+        self._logged: dict[str, int] = {}  # The totals that the audit log has got from this process.
         self._take(plan)
 
     def _take(self, plan: Plan) -> None:
@@ -64,16 +67,17 @@ class RunAccounts:
     def _run(self) -> Run:
         return self._driver.machine.run
 
-    def open(self, life: int) -> RunLedger:
+    def open(self, life: int, lost: Amounts = {}) -> RunLedger:
         """Build the run's ledger from the journal, and return it.
 
         Some calls may have been in flight when the run's previous process ended. Their budget is reserved again.
 
         `life` is the generation number of the run's process. It tells this ledger's reservations from those of earlier
-        processes.
+        processes. `lost` is further spending, which the caller is about to journal.
         """
         run = self._run
-        self._ledger = RunLedger(self._id, life, run.ledger.statement(self._id).limits, run.spent)
+        spent = Counter(run.spent) + Counter(lost)
+        self._ledger = RunLedger(self._id, life, run.ledger.statement(self._id).limits, spent)
         for agent in self._plan.serves:
             self._ledger.begin(account_of(self._id, agent), 0, {})
         for call in run.calls_in_flight.values():
@@ -83,6 +87,23 @@ class RunAccounts:
             account = call.account if self._open_share(call.account) else self._account(call.account)
             self._ledger.adopt(call.reservation, account, call.amounts)
         return self._ledger
+
+    def lacking(self, logged: Amounts) -> dict[str, int]:
+        """Return what a restored run has spent after its backup, by the totals that the original has `logged`."""
+        return {} if self._run.has_ended else dict(Counter(logged) - Counter(self._run.spent))
+
+    def log_spent(self, note: Callable[[str, str, dict[str, Any]], None]) -> None:
+        """Write the totals that the run's budget limits to the audit log if they have grown, for a restore."""
+        limits = self._run.ledger.statement(self._id).limits if self._run.spent else {}
+        totals = {unit: amount for unit, amount in self._run.spent.items() if unit in limits}
+        if totals != self._logged:
+            note("budget.sums", self._id, {"rows": [(0, *total) for total in totals.items()]})
+            self._logged = totals
+
+    async def keep_logging(self, note: Callable[[str, str, dict[str, Any]], None]) -> None:
+        while True:
+            await asyncio.sleep(LOG_EVERY_S)
+            self.log_spent(note)
 
     def begin(self, task: TaskRun) -> str:
         """Open the task's account, within the budgets of the tasks that have added it, and return the account's name."""

@@ -54,6 +54,7 @@ class AbandonedCalls:
         for call in self._steps.table.calls.by_id.values():
             names = call.transcript, call_root(call.message.work), call.run, *names_of(call.agent)
             used.add(Open.STRANDED, names, call.since_s)
+            used.worked(Open.STRANDED, call.since_s, call.lists_at_s or self._shard.clock())
         return used
 
     async def keep_reviewing(self) -> None:
@@ -86,6 +87,8 @@ class AbandonedCalls:
         for record in records:
             if isinstance(record, CallListed) and (call := calls.of_attempt(record.attempt)):
                 stranded.announce(call.stranded())
+                if call.is_large:
+                    self._steps.compact_soon()
 
     def _goes_on(self, call: ClientCall) -> bool:
         """Return whether a call that was cut off continues by itself. In a restored state, it may be done already."""
@@ -108,7 +111,7 @@ class AbandonedCalls:
         call = self._steps.table.calls.by_id.get(id)
         if call is None or not (call.is_listed or self._goes_on(call)):
             raise stranded.not_stranded(id)
-        return call
+        return self._steps.table.calls.whole(call, self._steps.table.map)
 
     @handles(ShardClient.forget_call)
     async def _forget_call(self, id: str) -> None:

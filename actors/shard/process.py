@@ -39,7 +39,7 @@ from aip.runtime.journal.state_journal import StateJournal
 from aip.runtime.ports import Activated, CellLost, KeyName, LeaveClaim, NoteAct, NotSent
 from aip.runtime.settlement import Open
 from aip.runtime.state.checkpoint import ShardState
-from aip.runtime.state.checkpoint_records import FORM, DoubtRecord, Record, encode_record
+from aip.runtime.state.checkpoint_records import FORM, RECORD_KIND, DoubtRecord, Record, encode_record
 from aip.runtime.state.twins import decide_heir, decide_respelling, may_have_twins
 from aip.runtime.state.version_routing import ALL, Upgrade
 from aip.storage import stores
@@ -78,7 +78,6 @@ from .service_states import ServiceStates
 from .step_store import StepStore
 from .twins import ShardTwins
 
-RECORD_KIND = 1
 # The size at which a batched response is cut off. One more 8 MiB result still fits the packet size limit.
 ANSWER_BYTES_MAX = 12 * 2**20
 RETIRE_EVERY_S = 0.2
@@ -451,8 +450,8 @@ class CheckpointShard(Process):
             if self._table.decide_day(self.clock()) and time.monotonic() >= asked_at_s + ASKED_EVERY_S:
                 asked_at_s = time.monotonic()
                 with suppress(PlatformUnavailable):  # The records stay until the others answer.
-                    undecided_s = (await self._all_in_use()).undecided_s(self.clock())
-                    self._keep(self._table.decide_day(self.clock(), max(undecided_s.values())))
+                    undecided = (await self._all_in_use()).days
+                    self._keep(self._table.decide_day(self.clock(), undecided))
             await asyncio.sleep(FINAL_EVERY_S)
 
     @handles(ShardClient.versions)
@@ -535,6 +534,7 @@ class CheckpointShard(Process):
         used = self._calls.in_use()
         for doubt in self._table.doubts.values():
             used.add(Open.DOUBT, (doubt.run, *names_of(doubt.agent)), doubt.at)
+            used.worked(Open.DOUBT, doubt.at, doubt.at)
         return used
 
     async def _all_in_use(self) -> InUse:

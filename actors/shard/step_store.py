@@ -439,7 +439,10 @@ class StepStore:
             for id in ids:
                 self._resting.pop(id, None)
             self._filed_bytes += size_bytes
-            self._compact_at = self._compact_at or self._clock() + COMPACT_AFTER_S
+            self.compact_soon()
+
+    def compact_soon(self) -> None:
+        self._compact_at = self._compact_at or self._clock() + COMPACT_AFTER_S
 
     async def _compact_if_due(self) -> None:
         is_wasteful = self._filed_bytes > max(COMPACT_BYTES, self._entry_bytes // 2)

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 import click
 
 from ..errors import Corrupt, PlatformUnavailable, UsageError
+from ..runtime.guard.restore_record import SETTLE_CURE, last_restore
 from ..storage.settings import DATABASE_KEY, DATABASE_URL, Home
 from .framework import text
 from .framework.command import Command
@@ -124,7 +125,7 @@ def restore(
     restored`. If the platform was stopped, the work resumes. FILE may be - for standard input.
 
     If the original's audit log is still in its place, its later kill orders, revocations, erasures and sums count here too.
-    Otherwise the command says what it cannot know, and `aip restored settle` applies a copy of that log.
+    Otherwise the command says what it cannot know, and no platform starts until `aip restored settle` has run.
     """
     from ..operations.backup.restore import restore as restore_home
 
@@ -161,15 +162,13 @@ def restore(
         session.say(
             "warning: unfinished work goes on, and repeats any effect that the original has made since. See --hold."
         )
-    settle = f"aip restored settle {shlex.quote(report.newer_log) if report.newer_log else 'OLD_LOG'}"
-    following = (
-        f"{settle}; or aip up, then aip restored list"
-        if report.is_held
-        else f"{settle}; or aip up"
-        if report.not_known
-        else "aip up"
-    )
-    session.say("The pods start now." if "AIP_LEASE" in os.environ else f"Next: {following}")
+    if last_restore(session.home).is_unsettled:
+        session.say(f"No platform starts here yet. Next: {SETTLE_CURE}")
+    elif "AIP_LEASE" in os.environ:
+        session.say("The pods start now.")
+    else:
+        settle = f", then aip restored settle {shlex.quote(report.newer_log)}"
+        session.say(f"Next: aip up{settle if report.is_held and report.newer_log else ''}")
 
 
 def _drill(session: Session, file: Path) -> None:

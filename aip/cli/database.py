@@ -10,9 +10,11 @@ import msgspec
 from aip.actors.database.notices import RESTORE, Notice, put
 
 from ..consensus.postgres import inbox
+from ..errors import UsageError
 from ..operations.database_moves import attached, move_in, move_out
 from ..operations.deployments import declare_move
 from ..runtime import codec
+from ..runtime.guard.restore_record import DATABASE_CURE
 from ..storage.settings import Home
 from .framework import text
 from .framework.command import CommandGroup
@@ -98,16 +100,59 @@ def export_folder(session: Session, folder: Path) -> None:
 
 
 @database.command("restored", examples="aip database restored")
-def restored(session: Session) -> None:
+@click.option(
+    "--without-log",
+    is_flag=True,
+    help="No newer audit log exists, so workers may start without `aip database settle`.",
+)
+def restored(session: Session, without_log: bool) -> None:
     """Declare that the database was restored to an earlier time, so that its unfinished work is held.
 
     Run this before any worker reaches the restored database, since that work may have been done since. A running holder stops.
-    The next one holds the work, until you release, resolve or cancel it with `aip restored`.
+    No worker starts until `aip database settle` has repeated the later revocations, erasures and sums. The work is then held,
+    until you release, resolve or cancel it with `aip restored`.
     """
     with attached(session.home) as attachment:
-        attachment.thread.run(put(attachment.machine.connection, Notice(RESTORE, person())))
+        attachment.thread.run(
+            put(attachment.machine.connection, Notice(RESTORE, person(), is_unsettled=not without_log))
+        )
     line = "the next holder holds all unfinished work; then see `aip restored list`"
+    line = line if without_log else f"no worker starts now: {DATABASE_CURE}"
     show_value(session, {"database": str(attachment.machine.database)}, lambda: session.write(line))
+
+
+@database.command(
+    "settle",
+    examples="""
+    aip database settle old-cache/audit
+    aip database settle --without-log
+    """,
+)
+@click.argument("log", type=click.Path(path_type=Path, readable=False), required=False)
+@click.option(
+    "--without-log",
+    is_flag=True,
+    help="No newer log exists, so the restored keys, data and sums count as they are.",
+)
+def settle(session: Session, log: Path | None, without_log: bool) -> None:
+    """Let workers start after `aip database restored`, with the kill orders, revocations, erasures and sums of a newer audit log.
+
+    LOG is a copy of the folder audit/ of a worker's cache, or an export. No worker may run. Once they do, `aip restored settle LOG`
+    decides the held work.
+    """
+    from ..operations.backup.settle import Settler, offline_recorder, settle_without_log
+
+    if (log is None) != without_log:
+        raise UsageError("give either the newer log, or --without-log", hint=DATABASE_CURE)
+    home, record, repeated = session.home, offline_recorder(session.home, person()), dict[str, int]()
+    with attached(home) as attachment, attachment.claimed(RESTORE, session.say) as holder:
+        if log is None:
+            settle_without_log(home, record)
+        else:
+            repeated = Settler(home, log, person()).before_start(record).repeated
+        holder.run(holder.commit())
+    result = {"database": str(attachment.machine.database), "repeated": repeated}
+    show_value(session, result, lambda: session.write("the workers may start; then see `aip restored list`"))
 
 
 @database.command("moved", examples="aip database moved")

@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING
 
 import click
 
-from ..runtime.guard.restore_record import UPGRADED
+from ..errors import UsageError
+from ..runtime.guard.restore_record import SETTLE_CURE, UPGRADED, last_restore
 from ..runtime.waits import RESTORED
 from .framework import text
 from .framework.command import CommandGroup
@@ -139,30 +140,52 @@ _decision("cancel", "Cancel restored work. Its clean-ups and compensations run, 
     aip restored settle ../old-aip
     aip restored settle mirror/audit --complete --dry-run
     aip restored settle since-monday.jsonl
+    aip restored settle --without-log
     """,
 )
-@click.argument("log", type=click.Path(path_type=Path, readable=False))
+@click.argument("log", type=click.Path(path_type=Path, readable=False), required=False)
+@click.option(
+    "--without-log",
+    is_flag=True,
+    help="No newer log exists, so the backup's keys, data and sums count as they are.",
+)
 @click.option(
     "--complete",
     is_flag=True,
     help="This copy or export reaches the original's end, so work that it does not mention may be released.",
 )
 @click.option("--dry-run", is_flag=True, help="Only print what would become of the held work.")
-def settle(session: Session, log: Path, complete: bool, dry_run: bool) -> None:
-    """Resolve the work that is on hold after a restore from backup, using the original platform's audit log.
+def settle(session: Session, log: Path | None, without_log: bool, complete: bool, dry_run: bool) -> None:
+    """Bring a restored data directory up to date with the original platform's audit log, and resolve its held work.
 
     LOG is the old data directory, a copy of its folder audit/, or an export. The log is verified first. It shows what happened
     after the backup was taken. Kill orders, revocations, erasures and the sums of rules and budgets from that period
     are applied again. Effects from that period are not repeated.
 
-    Starts the platform if none is running. Exit code 4 if some work stays on hold.
+    No platform starts on a restored data directory until this command or `aip restore` has applied the log. That first run starts
+    nothing, so start the platform and repeat the command for the held work. Exit code 4 if some work may still be on hold.
     """
     from aip.actors.records.running import is_running
 
-    from ..operations.backup.settle import Settler
+    from ..operations.backup.settle import Settler, settle_without_log
     from .audit.log import recorder
 
+    if (log is None) != without_log or (without_log and (complete or dry_run)):
+        raise UsageError("give either the original's log, or --without-log alone", hint=SETTLE_CURE)
+    if log is None:
+        settle_without_log(session.home, recorder(session))
+        line = "The platform may start, with the keys, data and sums of its backup."
+        show_value(session, {"without_log": True}, lambda: session.write(line))
+        return
     settler = Settler(session.home, log, person(), is_complete=complete)
+    if last_restore(session.home).is_unsettled:
+        # The operator starts the platform, since a backup does not say whether an application embeds it.
+        result = settler.result() if dry_run else settler.before_start(recorder(session))
+        show_value(session, {**asdict(result), "dry_run": dry_run}, lambda: _show(session, result, dry_run))
+        if not dry_run and last_restore(session.home).held_before_s:
+            session.say("next  start the platform, and repeat this command to decide the held work")
+            click.get_current_context().exit(ExitCode.DENIED_OR_HELD)
+        return
     if not dry_run:
         is_at_rest = not (session.home.has_database or is_running(session.home))
         (settler.before_start if is_at_rest else settler.restrict)(recorder(session))
@@ -179,9 +202,13 @@ def _show(session: Session, result: Settlement, dry_run: bool) -> None:
 
     until = f", until {text.moment(result.ends_at_s)}" if result.entries else ""
     lines = [("log", f"{result.entries:,} entries after the backup{until}")]
-    lines += [(PAST[action], str(len(getattr(result, action)))) for action in PAST]
-    lines += [("held", str(len(result.held))), ("repeated", counted(result.repeated))]
-    for title, value in (*lines, ("not repeated", counted(result.not_repeated))):
+    if any(counts := [len(getattr(result, action)) for action in (*PAST, "held")]):
+        lines += zip((*PAST.values(), "held"), map(str, counts), strict=True)
+    for title, value in (
+        *lines,
+        ("repeated", counted(result.repeated)),
+        ("not repeated", counted(result.not_repeated)),
+    ):
         if value:
             session.write(f"{title:<13}{value}")
     for work, why in list(result.held.items())[:HELD_SHOWN_MAX]:

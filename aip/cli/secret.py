@@ -67,6 +67,7 @@ def set_secret(session: Session, name: str, keyring: bool) -> None:
         secrets.keep_in_keyring(name, value, session.home)
         where = "the keyring"
     else:
+        _audit(session, "secret.set", name)
         where = str(secrets.keep_in_file(name, value, session.home))
         where = "the database" if session.home.has_database else where
     result = {"name": name, "reference": f"{secrets.PREFIX}{name}", "kept_in": where}
@@ -104,10 +105,21 @@ def remove_secret(session: Session, name: str) -> None:
     if place := session.place[1]:
         with _gateway(place) as platform:
             platform.remove_secret(secrets.check_name(name))
+    else:
+        _audit(session, "secret.removed", secrets.check_name(name))
     places = [place.url] if place else secrets.forget(name, session.home)
     result = {"name": name, "removed_from": places}
     said = f"{name} is removed from {' and '.join(places)}{'' if place else keyring_note()}"
     show_value(session, result, lambda: session.say(text.line(said)))
+
+
+def _audit(session: Session, kind: str, name: str) -> None:
+    """Log that a stored value is about to go, so that a restore does not bring it back."""
+    from ..governance.audit.segments import is_log, log_path
+    from .audit.log import recorder
+
+    if secrets.file_of(name, session.home).exists() and is_log(log_path(session.home.audit)):
+        recorder(session)([(kind, name, {})])
 
 
 def _gateway(place: Place) -> closing[RemotePlatform]:

@@ -13,9 +13,12 @@ import json
 import math
 import re
 import shlex
-from collections import Counter
+import time
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
+from functools import partial
+from itertools import batched
 from typing import TYPE_CHECKING
 
 from aip.actors.base.run_log import remove_lines
@@ -25,7 +28,9 @@ from ..base.ids import EVENTS, person_name
 from ..base.principals import is_same, kind_of
 from ..errors import NotFound
 from ..governance.audit.content import ANYBODY, CONTENT, holder_of
+from ..governance.audit.entry import batch_by
 from ..governance.audit.erasure import Vault
+from ..governance.audit.feed import ROWS_MAX
 from ..governance.audit.segments import lines, log_path
 from ..memory.persons import Mentions
 from ..messaging.states import ENDED
@@ -44,6 +49,9 @@ NAMED_MAX = 5  # The maximum number of ids in one line of a report.
 # Matches the key of the agent that a trigger creates for one event.
 _EVENT_KEY = re.compile(r"[/:](event-[0-9a-f]{24})\Z")
 
+Record = tuple[
+    str, str, str
+]  # The kind of a record, its tenant or run, and its id. A log line's id is its time.
 Kept = tuple[str, str]  # A description of a record that is not erased, and the remedy.
 
 
@@ -84,11 +92,15 @@ class Mentioned:
                 return self._platform.message(message)["state"] not in ENDED
         return not lifetime.has_ended(log)
 
-    def _lines(self, run: str, *, dry_run: bool) -> int:
+    def _lines(self, run: str, *, dry_run: bool, found: set[Record] | None = None) -> int:
         identity = {"person": self._person, "owner": owner_name(self._person)}.items()
 
         def is_meant(line: Mapping[str, object]) -> bool:
-            return all(line.get(field) != name for field, name in identity) and self._mentions.are_in(line)
+            if any(line.get(field) == name for field, name in identity) or not self._mentions.are_in(line):
+                return False
+            if found is not None and "at" in line:
+                found.add(("line", run, str(line["at"])))
+            return True
 
         return remove_lines(self._platform.home.runs, run, is_meant, dry_run=dry_run)
 
@@ -136,17 +148,19 @@ class Mentioned:
             for item in work
             if kind_of(item.sender) == "trigger" and (found := _EVENT_KEY.search(item.recipient))
         }
-        events = sorted(key for key in keys if key.removeprefix("event-") not in busy)
-        ids = [item.id for item in self._transcripts if not item.is_open]
-        if ids or events:
-            erased["transcripts"], erased["agents"] = platform.get(platform.shard.erase_work(ids, events, by))
+        records = {("event", "", key) for key in keys if key.removeprefix("event-") not in busy}
+        records |= {("transcript", "", item.id) for item in self._transcripts if not item.is_open}
+        records |= {("message", tenant, item.id) for tenant, item in self._messages if not item.is_open}
+        lines = set[Record]()
+        erased["log_lines"] += sum(self._lines(run, dry_run=False, found=lines) for run in self._services)
+        # A restore repeats the erasure by these entries. It could not search again, since the log must not name the person.
+        for rows in batched(sorted(records | lines), ROWS_MAX, strict=False):
+            entry = "mentions.erased", "all", {"rows": rows}
+            platform.get(platform.audit.enter(batch_by(by, [entry], time.time())))
         for tenant, chat in self._chats:
             if not chat.is_open:
                 erased += self._delete(ChatCaller(tenant, chat.sender, ""), chat, by)
-        for tenant in {tenant for tenant, _ in self._messages}:
-            ids = [item.id for of, item in self._messages if of == tenant]
-            erased["messages"] += platform.get(platform.broker.erase_ended(ids, tenant))
-        erased["log_lines"] += sum(self._lines(run, dry_run=False) for run in self._services)
+        erased.update(erase_records(platform, records, by))
         return erased
 
     def _delete(self, who: ChatCaller, chat: Naming, by: str) -> Counter[str]:
@@ -157,6 +171,28 @@ class Mentioned:
         transcripts = get(shard.erase_transcripts(who.person, who.tenant, by, turns))
         get(broker.chat_delete(who, chat.id))
         return Counter(conversations=1, agents=agents, transcripts=transcripts)
+
+
+def erase_records(platform: Connection, records: Collection[Record], by: str) -> Counter[str]:
+    """Erase these records, except those of unfinished work. Return their numbers by kind."""
+    erased, ids = Counter[str](), defaultdict[tuple[str, str], set[str]](set)
+    for kind, place, id in records:
+        ids[kind, place].add(id)
+    transcripts, events = sorted(ids["transcript", ""]), sorted(ids["event", ""])
+    if transcripts or events:
+        erased["transcripts"], erased["agents"] = platform.get(
+            platform.shard.erase_work(transcripts, events, by)
+        )
+    for (kind, place), named in ids.items():
+        if kind == "message":
+            erased["messages"] += platform.get(platform.broker.erase_ended(sorted(named), place))
+        elif kind == "line":
+            erased["log_lines"] += remove_lines(platform.home.runs, place, partial(_is_logged_at, named))
+    return erased
+
+
+def _is_logged_at(times: Collection[str], line: Mapping[str, object]) -> bool:
+    return str(line.get("at")) in times
 
 
 def _some(ids: list[str]) -> str:

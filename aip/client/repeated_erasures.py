@@ -11,6 +11,8 @@ import math
 import os
 from collections import Counter
 from collections.abc import Awaitable, Callable
+from itertools import batched, groupby
+from operator import itemgetter
 from typing import TYPE_CHECKING
 
 from aip.actors.records.restored import rewrite_restore
@@ -28,6 +30,7 @@ from ..runtime.guard.restore_record import Erasures, last_restore
 from ..storage import stores
 from .chat_client import ChatClient
 from .erasure import Erasure
+from .mentions import erase_records
 from .namesakes import known_people
 
 if TYPE_CHECKING:
@@ -67,6 +70,10 @@ def repeat_owed(platform: Connection, joined: Joined) -> None:
 def repeat(platform: Connection, joined: Joined, erasures: Erasures) -> tuple[Counter[str], int]:
     """Repeat these erasures. Return what was erased, and the number of people of whom some data is left."""
     home, by, done, left = platform.home, erasures.by, Counter[str](), 0
+    for schedule in platform.schedules() if erasures.schedules else ():
+        if schedule["name"] in erasures.schedules and schedule["state"] == "active":
+            platform.pause_schedule(schedule["name"])
+            done["paused schedules"] += 1
     vault = Vault(PersonKeyFolder(home), os.urandom)
     names = {*known_people(home, platform), *(text_of(entry, "person") for entry in entries(home.audit))}
     people = {pseudonym(name): name for name in sorted(filter(None, names))}
@@ -83,6 +90,10 @@ def repeat(platform: Connection, joined: Joined, erasures: Erasures) -> tuple[Co
                 done["deleted conversations"] += platform.get(
                     _delete(platform, joined, tenant, person, marks)
                 )
+    done["erased mentions"] += erase_records(platform, erasures.mentions, by).total()
+    for memory, rows in groupby(sorted(erasures.memories), itemgetter(0)):
+        for marks in batched((row[1:] for row in rows), PAGE_MAX, strict=False):
+            done["forgotten memories"] += platform.call(memory, "erase", {"person": "", "marks": marks})
     for name in {*people.values(), *map(holder, people.values())}:
         if vault.key_id(name) in erasures.audit_keys:
             platform.get(platform.audit.erase(name, by, REASON))

@@ -14,7 +14,9 @@ import asyncio
 import time
 from collections.abc import Callable, Sequence
 from datetime import datetime
+from functools import partial
 from hashlib import blake2b
+from itertools import batched
 from typing import Any, ClassVar, NotRequired, TypeVar, cast
 
 import msgspec
@@ -51,6 +53,7 @@ QUERY_CHARS_MAX = 4_000  # A longer query is a document; callers should search f
 LISTED_MAX = 1_000
 LISTED_CHARS_MAX = 200  # Texts in an erasure report are cut to this length; `item` returns the full text.
 ASKED_CHARS_MAX = 200  # The end of the question that a message answers joins the search for known facts.
+MARKS_IN_NOTE = 500  # A mark takes about 25 bytes, and a note has up to 16 KiB.
 MODEL_S_MAX = 600.0  # The time limit of the model call that consolidates one message.
 
 
@@ -470,26 +473,41 @@ class Memory(Agent):
         return _remembered(items[0])
 
     @capability
-    async def forget(self, ids: list[int]) -> int:
+    async def forget(self, ids: list[int], ctx: Context) -> int:
         """Forget items and relations, with what was made of them. A fact takes its sources with it. Returns how many went."""
-        return await asyncio.to_thread(self._store.forget, ids)
+        return await self._noted(ctx, partial(self._store.forget, ids))
+
+    async def _noted(self, ctx: Context, remove: Callable[[], T]) -> T:
+        """Call `remove`, and write the marks of what it has removed to the audit log. A restore removes those entries again."""
+        result = await asyncio.to_thread(remove)
+        for rows in batched(await asyncio.to_thread(self._store.take_forgotten), MARKS_IN_NOTE, strict=False):
+            await ctx.note("memory.forgotten", {"rows": rows})
+        return result
 
     @capability
     async def erase(
-        self, person: str, ctx: Context, dry_run: bool = False, report: bool = False, session: str = ""
+        self,
+        person: str,
+        ctx: Context,
+        dry_run: bool = False,
+        report: bool = False,
+        session: str = "",
+        marks: list[tuple[int, int]] | None = None,
     ) -> int | Erased:
         """Forget what is from or about a person or unmistakably names them, and remove it from disk. Returns how much went.
 
         Their own memory goes as a whole. `dry_run` changes nothing. `report` also lists doubtful mentions, which stay.
-        With `session`, only what was said in that session goes, with its facts.
+        With `session`, only what was said in that session goes, with its facts. A restore gives `marks` from the audit log.
         """
+        if marks and not dry_run:
+            return await self._noted(ctx, partial(self._store.erase_marked, marks))
         if session:
             if dry_run or report:
                 raise InvalidPayload(
                     "`session` cannot be combined with `dry_run` or `report`",
                     hint="`history` lists a session",
                 )
-            return await asyncio.to_thread(self._store.erase_session, session)
+            return await self._noted(ctx, partial(self._store.erase_session, session))
         if len(person) > NAME_CHARS_MAX:
             raise InvalidPayload(f"`person` has {len(person)} characters; the limit is {NAME_CHARS_MAX}")
         name = name_of_key(self._address.partition("/")[2])
@@ -497,7 +515,7 @@ class Memory(Agent):
         if conversation_owner(self._address).casefold() == owner_name(user).casefold():
             # This memory belongs to one of the person's conversations. Passing the person's id as its name erases all of it.
             name = user
-        erasure = await asyncio.to_thread(self._store.erase, person, name, dry_run=dry_run)
+        erasure = await self._noted(ctx, partial(self._store.erase, person, name, dry_run=dry_run))
         return await self._report(erasure, ctx, dry_run) if report else len(erasure.gone)
 
     async def _report(self, erasure: Erasure, ctx: Context, is_dry: bool) -> Erased:

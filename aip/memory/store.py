@@ -24,7 +24,9 @@ import time
 import weakref
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from heapq import nlargest
 from itertools import islice
+from operator import attrgetter
 from pathlib import Path
 from typing import Protocol
 
@@ -104,6 +106,7 @@ class MemoryStore:
         self._folder = folder
         self._index = index
         self._lock = threading.Lock()
+        self._forgotten: list[tuple[int, int]] = []
         self._journal: Journal | None = None
         self._let_go: weakref.finalize[..., MemoryStore] | None = None
         with self._lock:
@@ -265,12 +268,38 @@ class MemoryStore:
                 return erasure
             if erasure.is_whole:
                 self._clear()
+                self._forgotten += [
+                    (0, int(entry.at_s)) for entry in nlargest(1, erasure.gone, attrgetter("at_s"))
+                ]
                 return erasure
             if erasure.gone:
-                self._write([ForgottenRecord([entry.id for entry in erasure.gone])])
+                self._forget([ForgottenRecord([entry.id for entry in erasure.gone])])
             if self._journal is not None:
                 self._compact(self._journal)
             return erasure
+
+    def take_forgotten(self) -> list[tuple[int, int]]:
+        """Return a mark for each entry that was forgotten or erased since the last call: its id, and when it was first said.
+
+        The id alone would not do, since a restored memory gives its backup's unused ids to other entries. The id 0 stands for all
+        entries up to that time.
+        """
+        with self._lock:
+            marks, self._forgotten = self._forgotten, []
+        return marks
+
+    def erase_marked(self, marks: Collection[tuple[int, int]]) -> int:
+        """Erase the entries with these marks of `take_forgotten`, in a restored memory. Returns the number deleted."""
+        with self._changing():
+            contents, ids = self.contents, {id for id, at_s in marks if at_s in self._times_of(id)}
+            for until_s in (at_s for id, at_s in marks if not id):
+                ids.update(
+                    id for id in (*contents.items, *contents.relations) if self._times_of(id)[0] <= until_s
+                )
+            count = self._forget(contents.decide_forget(ids))
+            if self._journal is not None and contents.has_forgotten:
+                self._compact(self._journal)
+            return count
 
     def read(self, choose: Callable[[Contents], list[Item]]) -> list[Item]:
         """Call `choose` on the contents while holding the lock, and return the items that it selects."""
@@ -304,8 +333,17 @@ class MemoryStore:
         wait_for_majority()
 
     def _forget(self, records: list[Record]) -> int:
+        ids = [id for record in records if isinstance(record, ForgottenRecord) for id in record.ids]
+        marks = [(id, self._times_of(id)[0]) for id in ids]
         self._write(records)
-        return sum(len(record.ids) for record in records if isinstance(record, ForgottenRecord))
+        self._forgotten += marks
+        return len(ids)
+
+    def _times_of(self, id: int) -> list[int]:
+        """Return the seconds at which an item or a relation was said, oldest first, or none if it does not exist."""
+        if item := self.contents.items.get(id):
+            return [int(at_s) for at_s, _ in item.times]
+        return [int(relation.at_s)] if (relation := self.contents.relations.get(id)) else []
 
     def _write(self, records: Sequence[Record]) -> None:
         if not records:

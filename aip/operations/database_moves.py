@@ -32,6 +32,7 @@ from ..consensus.postgres.database import Database
 from ..consensus.postgres.mirror import stored_paths
 from ..consensus.postgres.tables import open_tables
 from ..errors import NotFound, UsageError
+from ..runtime.guard.restore_record import refuse_unsettled
 from ..storage import stores
 from ..storage.environment_name import admit_to, name_of
 from ..storage.settings import DATABASE_KEY, DATABASE_RECORD, DATABASE_URL, Home
@@ -60,6 +61,7 @@ def attached(
 def move_in(home: Home, say: Callable[[str], None]) -> dict[str, Any]:
     """Move a stopped data directory into an empty database. The folder is a cache afterwards."""
     refuse_half_restored(home)
+    refuse_unsettled(home)
     admit_to(home, runs=bool(name_of(home)))  # The new tables take this process's name.
     if not any("/" in path for path in stored_paths(f"{home.root}/")):
         raise NotFound(

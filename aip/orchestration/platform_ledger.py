@@ -251,6 +251,8 @@ class PlatformLedger:
 
         The change is not journaled, so it survives a restart only if a snapshot follows.
         """
+        if not ends_s:  # The account may have had its first call after the backup.
+            self._totals.setdefault(name.rpartition(" ")[0], {})
         sums, key = self._place_of(ends_s, name)
         sums[key] = max(sums.get(key, 0), min(amount, AMOUNT_MAX))
 
@@ -258,7 +260,7 @@ class PlatformLedger:
         if ends_s:
             return self._period(ends_s).spent, name
         account, _, unit = name.rpartition(" ")
-        return self._totals.setdefault(account, {}) if account in self.accounts else {}, unit
+        return self._totals.get(account, {}), unit
 
     def spent(self, meter: Meter) -> int:
         if not meter.ends_s:

@@ -91,6 +91,7 @@ def back_up_and_restore(manifests: Path) -> None:
 
         until(is_waiting, READY_TIMEOUT_S, "three pods wait for a backup")
         run("sh", "-c", f"kubectl exec -i {PODS[1]} -- aip restore - < {file.name}")
+        run("kubectl", "exec", PODS[1], "--", "aip", "restored", "settle", "--without-log")
     wait_until_ready()
 
 

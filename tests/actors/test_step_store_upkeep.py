@@ -8,8 +8,11 @@ from step_kit import RUN, Shard, work
 from aip.actors.records.in_use import InUse
 from aip.actors.shard import step_store
 from aip.base.ids import CLIENT_CALL
+from aip.runtime import codec
+from aip.runtime.new_message import NewMessage
 from aip.runtime.settlement import Open
 from aip.runtime.transcripts import lifetime
+from aip.runtime.transcripts.client_calls import CallEnded, ClientCall
 
 
 @pytest.fixture
@@ -61,3 +64,19 @@ async def test_work_in_progress_is_neither_searched_nor_written_again(shard, cou
     for upkeep in (shard.store.file, shard.store.sweep, shard.store._compact_if_due):
         await upkeep()
     assert len(shard.store.table.logs) == count
+
+
+async def test_large_arguments_of_an_abandoned_call_wait_on_disk_until_it_ends(shard):
+    message = NewMessage("client/ada", "till/a", codec.encode({"note": "x" * 100_000 + "its end"}), "pay")
+    call = ClientCall("c-1", "a-1", message, "till/a", "", "", "", 0.0, 0.0, is_listed=True)
+    shard.store.keep_calls([call])
+    shard.store.compact_soon()
+    await shard.after(step_store.COMPACT_AFTER_S)
+    shard.restart()
+    table = shard.store.table
+    (stub,) = table.calls.by_id.values()
+    assert len(table.snapshot()) < 3_000
+    assert (stub.stranded(), table.calls.whole(stub, table.map)) == (call.stranded(), call)
+    shard.store.keep_calls([CallEnded("a-1")])
+    await shard.after(step_store.COMPACT_AFTER_S)
+    assert not shard.on_disk("its end")

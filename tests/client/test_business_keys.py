@@ -520,6 +520,7 @@ def test_a_restore_keeps_the_keys_of_its_backup_and_of_the_newer_audit_log(tmp_p
     office.life(after := ASK.format(call=call))
     (tmp_path / "home").rename(tmp_path / "lost")
     office.command("restore", backup)
+    office.command("restored", "settle", "--without-log")  # The log turns up later.
     words = [*office.command_line, "restored", "settle", str(tmp_path / "lost")]
     settle = f"import subprocess; subprocess.run({words}, stdout=2)"
     first, second = office.life(settle + before + after).splitlines()

@@ -230,8 +230,13 @@ def test_a_restore_while_no_worker_runs_holds_the_work(machines, witness):
     first.kill()
     restore(machines, copy)
     if witness == "operator":
+        newer = shutil.move(first.home / "audit", first.home.parent / "newer")
         shutil.rmtree(first.home)
         succeeds(machines, "laptop", "database", "restored")
+        assert "aip database settle" in machines.aip("laptop", "up", "--foreground").stderr
+        assert "keys of effects" in succeeds(
+            machines, "laptop", "database", "settle", str(newer), "-o", "json"
+        )
     second = machines.start("a")
     assert (second.ask(HELD), second.ask("call('add')"), machines.paid) == ("1", "1", [2])
     if witness != "operator":
@@ -249,5 +254,5 @@ def test_an_operators_word_stops_a_living_holder_and_ordinary_takeovers_hold_not
         workers[workers.index(holder)] = machines.start(holder.home.name)
         assert [worker.ask("call('pay', invoice=1)") for worker in workers] == ["paid 1"] * 3
     assert (workers[0].ask(HELD), holds_of(machines, "a")) == ("0", 0)
-    succeeds(machines, "laptop", "database", "restored")
+    succeeds(machines, "laptop", "database", "restored", "--without-log")
     until(lambda: workers[0].ask(HELD) == "1")

@@ -92,5 +92,6 @@ def test_old_keys_hold_across_a_kill_an_upgrade_its_rollback_a_backup_and_a_lost
     pay_again(old)
     old("down")
     new("restore", folder / "backup.tar.gz", "--home", new.home.root)
+    new("restored", "settle", "--without-log")
     new("up")
     pay_again(new)

@@ -323,6 +323,7 @@ def test_encryption_backup_erasure_and_expiry_cover_every_store(tmp_path, monkey
 
         aip = CommandLine(new)
         aip("restore", backup)
+        aip("restored", "settle", "--without-log")
         with running(new, monkeypatch) as (platform, client_of):
             aip("restored", "release", "--all")
             assert "shop-said-event" in platform.message(event)["answer"]

@@ -169,6 +169,7 @@ def test_moved_conversations_outlast_the_control_node_and_a_backup(office: Offic
     shutil.rmtree(office.home.root)
     shutil.rmtree(f"{office.home.root}.nodes")
     office.aip("restore", tmp_path / "backup")
+    office.aip("restored", "settle", "--without-log")
     office.up(1)
     assert len(office.aip.json("restored", "release", "--all")["ended"]) >= len(PEOPLE)
     office.answer_all(held)

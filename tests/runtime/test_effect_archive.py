@@ -184,13 +184,19 @@ async def test_keys_expire_after_their_time_but_the_newest_stay() -> None:
     assert await pay(shard, [*range(200 - NEWEST, 200), 0]) == [0]
 
 
-async def test_no_key_expires_while_work_of_its_age_waits_for_a_person() -> None:
-    await pay(shard := Shard(new_disk()), range(20))
-    for day in range(1, 400):
-        shard.keep(shard.table.decide_day(day * DAY_S, undecided_s=day * DAY_S))
-    assert await pay(shard, range(20)) == []
-    pass_days(shard, range(400, 400 + GENERATION_DAYS + 5))
-    assert await pay(shard, [0]) == [0]
+@pytest.mark.parametrize("idle_days", [0, 200])
+async def test_undecided_work_keeps_the_keys_of_its_own_days_only(idle_days: int) -> None:
+    """An idle agent archives the work's effects long after it has made them."""
+    shard, waiting_day = Shard(new_disk()), 45
+    for day in range(1, 600):
+        shard.keep(shard.table.decide_day(day * DAY_S, [(waiting_day, waiting_day)] * (day > waiting_day)))
+        await pay(shard, [day], f"{CLERK}/busy")
+        if not waiting_day < day <= waiting_day + idle_days:
+            await pay(shard, [day])
+    assert await pay(shard, [waiting_day, 400]) == [400]
+    assert await pay(shard, [200], f"{CLERK}/busy") == [200]
+    pass_days(shard, range(600, 602))
+    assert await pay(shard, [waiting_day]) == [waiting_day]
 
 
 async def test_the_disk_stops_growing() -> None:

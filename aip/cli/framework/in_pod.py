@@ -18,6 +18,7 @@ def refuse_in_pod(words: Sequence[str], home: Home, lease: str) -> None:
     """Raise `UsageError` if a command is not allowed in a pod, or `PlatformUnavailable` if this pod is not the head."""
     from aip.actors.records.running import find
 
+    from ...runtime.guard.restore_record import last_restore
     from .platforms import needs_platform
 
     command = " ".join(words)
@@ -37,7 +38,8 @@ def refuse_in_pod(words: Sequence[str], home: Home, lease: str) -> None:
             f"`aip {command}` is not allowed in this pod, which starts and stops the platform and its gateway automatically",
             hint="restart the pods instead: kubectl rollout restart statefulset -l app=aip",
         )
-    if find(home) is None:
+    # The pod with an unsettled backup becomes the head only after the operator has settled it there.
+    if find(home) is None and not last_restore(home).is_unsettled:
         head = f"$(kubectl get lease {lease} -o jsonpath={{.spec.holderIdentity}})"
         raise PlatformUnavailable(
             "this pod is not the head of its platform, so it cannot run this command",

@@ -37,6 +37,7 @@ EVENTS = {
     "lease": "not_renewed renewed",
     "login": "granted revoked",
     "mail": "sent",
+    "mentions": "erased",
     "message": "refused states waits_in_inbox",
     "messages": "dismissed retried",
     "node": "asked attested cannot_visit joined leaving left lost not_asked refused visits_again",

@@ -28,6 +28,7 @@ from typing import Any, Literal, NamedTuple
 
 from aip.actors.records.running import is_running
 
+from ...base.ids import RUN, project_of, type_of, well_known
 from ...client.restored import FIRING
 from ...errors import MAY_HAVE_ACTED, NotFound, UsageError
 from ...governance.audit import verify
@@ -101,6 +102,7 @@ class NewerLog:
     revoked_logins: set[tuple[str, str]] = field(default_factory=set)  # Pairs of person and login.
     erasures: Erasures = field(default_factory=Erasures)
     sums: dict[tuple[int, str], int] = field(default_factory=dict)  # Those of budgets.
+    spent: dict[str, dict[str, int]] = field(default_factory=dict)  # The totals of runs' budgets, by unit.
     rule_sums: dict[tuple[int, str], int] = field(default_factory=dict)
     not_repeated: Counter[str] = field(default_factory=Counter)
     _claimers: set[str] = field(default_factory=set)
@@ -118,6 +120,7 @@ class NewerLog:
                     entry["subject"],
                     disclosed(dict(entry)) if entry["kind"] == "rule.sums" else entry,
                 )
+        self.erasures.schedules.update(name for name, change in self.schedules.items() if change != "resumed")
         self._claimers = set(self.claims.values())
         for effect in self.effects.values():
             for work in effect.work:
@@ -174,6 +177,8 @@ class NewerLog:
                 self.kill_orders.setdefault(subject, []).append(dict(detail))
             case "kill.lifted" if not detail.get("remains") and subject in self.kill_orders:
                 del self.kill_orders[subject]
+            case "budget.sums" if RUN.match(subject):
+                self.spent[subject] = {unit: amount for _, unit, amount in detail["rows"]}
             case "budget.sums":
                 self.sums |= {(ends_s, name): amount for ends_s, name, amount in detail["rows"]}
             case "rule.sums" if "sums" in detail:
@@ -200,18 +205,24 @@ class NewerLog:
                 if (lost := self.taken_back.setdefault(subject, set())) is not None:
                     lost.update(detail.get("taken_back", ()), detail.get("withdrawn", ()))
                 return detail.keys().isdisjoint(("is", "granted", "offered"))
-            case "secret.removed":
+            case "secret.removed" | "secret.set":  # A new value revokes the old one.
                 self.removed_secrets.add(subject)
+                return kind == "secret.removed"
             case "login.revoked":
                 self.revoked_logins.add((subject, detail["id"]))
             case "person.erased":
                 self.erasures.people.add(subject)
             case "conversations.erased" if "rows" in detail:
                 self.erasures.conversations.update(map(tuple, detail["rows"]))
-            case "transcripts.erased" if (
-                "agents" in detail
-            ):  # The log does not name the work that has mentioned a person.
-                self.not_repeated["erasure of mentions"] += 1
+            case "mentions.erased":
+                self.erasures.mentions.update(map(tuple, detail["rows"]))
+            # Any agent can write a note of this kind, but only under its own address.
+            case "note.memory.forgotten" if type_of(subject) == well_known("memory", project_of(subject)):
+                self.erasures.memories.update((subject, *row) for row in detail["said"]["rows"])
+            case "transcripts.erased" if "agents" in detail and not self.erasures.mentions:
+                self.not_repeated["erasure of mentions"] += (
+                    1  # An earlier release has not logged the records' ids.
+                )
             case _ if kind == ERASED:
                 self.erasures.audit_keys.add(subject)
             case _:

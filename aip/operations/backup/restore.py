@@ -5,6 +5,7 @@
     3. Prepare: verify the unpacked audit log, and append the entry `home.restored`.
     4. Move: list the paths in `.restoring/moves.json`, move them into place, and sync them.
     5. Catch up: if the original's audit log is still in its place, repeat its revocations, erasures and sums (`settle.py`).
+       Otherwise the data directory stays unsettled, and starts no platform.
     6. Remove `.restoring/`.
 
 A failed restore undoes its moves and removes what it created. After `kill -9` or a power cut, the next restore does this
@@ -18,16 +19,16 @@ import json
 import os
 import shutil
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import BinaryIO
 
 from aip.actors.launch.volume import IN_POD
 from aip.actors.records.platform import RESTORING, locked
-from aip.actors.records.restored import AUDIT_KEY, audit_signer, rewrite_restore, write_restore
+from aip.actors.records.restored import AUDIT_KEY, audit_signer, write_restore
 from aip.actors.records.running import is_running
 from aip.base.system.listing import is_litter
 
@@ -36,12 +37,10 @@ from ...base.system.private_file import sync_folder, write_private
 from ...compute.bundle import make_readable
 from ...consensus.settings import folder_of
 from ...errors import AIPError, FromLater, NotFound, UsageError
-from ...governance.audit.entry import batch_by
-from ...governance.audit.erasure import PersonKeyFolder, Vault
-from ...governance.audit.log_writer import LogWriter, OfflineLog
+from ...governance.audit.log_writer import LogWriter
 from ...governance.audit.segments import is_log, log_path
 from ...governance.session_labels import SessionLabels
-from ...runtime.guard.restore_record import last_restore
+from ...runtime.guard.restore_record import last_restore, refuse_unsettled
 from ...runtime.journal.later_versions import refuse_later_home
 from ...runtime.journal.log import DiskFull
 from ...storage import stores
@@ -112,10 +111,10 @@ def restore(
             with _staging(home, verified.size_bytes) as staged:
                 _unpack(file, str(path), verified, staged.root)
                 _refuse_later(staged, path)
-                report = _prepare(home, staged, verified, report, by, is_drill)
+                report = _prepare(home, staged, verified, report, by, is_drill, resumes=hold is False)
                 _move_in(home, staged)
                 if not is_drill:
-                    report = _catch_up(home, verified.original, report, by, may_hold=hold is None)
+                    report = _catch_up(home, verified.original, report, by)
             return report
 
 
@@ -275,7 +274,14 @@ def _keep_own_folders(home: Home, staged: Home) -> list[str]:
 
 
 def _prepare(
-    home: Home, staged: Home, found: _Verified, report: BackupResult, by: str, is_drill: bool
+    home: Home,
+    staged: Home,
+    found: _Verified,
+    report: BackupResult,
+    by: str,
+    is_drill: bool,
+    *,
+    resumes: bool,
 ) -> BackupResult:
     warnings = keys_elsewhere(staged)
     with suppress(AIPError):  # Ignore invalid settings here; the platform reports them when it starts.
@@ -294,9 +300,8 @@ def _prepare(
             f"bring the keys and secrets that {stores.TO_BRING.at(home)} lists before the first start"
         )
     problems = audit_problems(staged)
-    # The restore record puts restored runs and messages on hold, so it is written only if the backup may contain some. In a
-    # Kubernetes pod it is always written, because the pod waits for it.
-    if stores.ORCHESTRATOR.at(staged).is_dir() or IN_POD in os.environ:
+    # A backup of mere settings has nothing to hold or to settle. A Kubernetes pod waits for the record in any case.
+    if stores.ORCHESTRATOR.at(staged).is_dir() or is_log(log_path(staged.audit)) or IN_POD in os.environ:
         write_restore(
             staged,
             found.contents.taken_at_s,
@@ -304,6 +309,8 @@ def _prepare(
             is_intact=not problems,
             is_traced=found.contents.was_running is not None,
             is_drill=is_drill,
+            is_unsettled=not is_drill,
+            resumes=resumes,
         )
     if not problems and is_log(log_path(staged.audit)):
         warnings += _enter_restore(home, staged, found, by)
@@ -340,7 +347,7 @@ def _enter_restore(home: Home, staged: Home, found: _Verified, by: str) -> list[
     return [] if has_key else ["the audit log continues under a new key; give verifiers `aip audit key`"]
 
 
-def _catch_up(home: Home, original: Home, report: BackupResult, by: str, *, may_hold: bool) -> BackupResult:
+def _catch_up(home: Home, original: Home, report: BackupResult, by: str) -> BackupResult:
     """Apply the original's newer audit log, or else report what only that log knows."""
     unknown = replace(report, not_known=NOT_KNOWN)
     if (
@@ -349,23 +356,20 @@ def _catch_up(home: Home, original: Home, report: BackupResult, by: str, *, may_
         or home.root.samefile(original.root)
     ):
         return unknown
-    from .settle import Settler  # This imports the client, which most restores do not need.
-
-    def record(changes: Sequence[Any]) -> None:
-        with OfflineLog(home.audit, audit_signer(home), Vault(PersonKeyFolder(home), os.urandom)) as log:
-            log.enter(batch_by(by, changes, time.time()))
+    from .settle import Settler, offline_recorder  # This imports the client, which most restores do not need.
 
     try:
-        settler = Settler(home, original.root, by, may_run=True)
-        if may_hold and settler.has_worked and not report.is_held:
-            rewrite_restore(home, held_before_s=last_restore(home).restored_at_s)
-            report, unknown = replace(report, is_held=True), replace(unknown, is_held=True)
-        done = settler.before_start(record)
+        refuse_unsettled(original)  # Its own log lacks the time that its restore has lost.
+        done = Settler(home, original.root, by, may_run=True).before_start(offline_recorder(home, by))
     except (AIPError, OSError) as error:
         warning = f"the audit log in {original.root} was not applied: {error}"
         return replace(unknown, warnings=(*report.warnings, warning))
     return replace(
-        report, newer_log=str(original.root), repeated=done.repeated, not_repeated=done.not_repeated
+        report,
+        is_held=(after := last_restore(home)).held_before_s == after.restored_at_s,
+        newer_log=str(original.root),
+        repeated=done.repeated,
+        not_repeated=done.not_repeated,
     )
 
 

@@ -1,7 +1,8 @@
 """Brings a restored data directory up to date with the original platform's audit log (`newer_log.py`, guarantee H7).
 
-1. Before the platform starts, reapply kill orders and revocations, and raise the sums, so that they apply from the first start.
-2. On the running platform, record the logged effects, and repeat erasures and schedule changes.
+1. Before the platform starts, reapply kill orders and revocations, raise the sums, and record the logged effects. Only then may
+   the platform start, so they all apply from its first moment.
+2. On the running platform, repeat erasures and schedule changes, and the first step for a log that has grown since.
 3. Last, resolve, cancel or release the held messages and runs, and end the services that had ended on the original platform.
 
 Each step is idempotent, so an interrupted settlement can be completed by running it again.
@@ -24,22 +25,29 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from aip.actors.records.restored import rewrite_restore
+from aip.actors.records.restored import audit_signer, rewrite_restore
 from aip.actors.records.run_spec import ownership
 
 from ...base.principals import is_same
 from ...base.system.private_file import remove_path
+from ...client.mentions import erase_records
 from ...client.repeated_erasures import REASON, repeat
 from ...client.restored import FIRING, end_holds, work_of
 from ...errors import NotFound, UsageError
 from ...governance.audit.entry import batch_by
 from ...governance.audit.erasure import Disclosure, PersonKeyFolder, Vault
+from ...governance.audit.log_writer import OfflineLog
 from ...governance.audit.segments import entries, log_path
 from ...governance.kill import Level
 from ...governance.kill.operations import fence_of, raise_order
 from ...governance.projects import ProjectStore
 from ...orchestration.machine.run_lifecycle import ENDED
+from ...orchestration.platform_ledger import CHANGE, Forget, encode
 from ...runtime.guard.restore_record import ACTIONS, UPGRADED, Erasures, last_restore
+from ...runtime.journal.disk import DiskStorage
+from ...runtime.journal.state_journal import StateJournal
+from ...runtime.state.checkpoint import ShardState
+from ...runtime.state.checkpoint_records import FORM, RECORD_KIND, encode_record
 from ...runtime.state.shared_keys import BUSINESS
 from ...runtime.waits import RESTORED
 from ...storage import stores
@@ -80,14 +88,11 @@ class Settler:
     ) -> None:
         self._home, self._by, restore = home, by, last_restore(home)
         if not restore.restored_at_s:
-            raise UsageError(
-                f"{home.root} was not restored from a backup",
-                hint="run `aip restore FILE` first, or name the restored data directory with --home",
-            )
+            raise _not_restored(home)
         if not restore.log_head:
             raise UsageError(
                 "the backup's audit log was empty or damaged, so no newer log can be shown to continue it",
-                hint="decide on the held work by hand: see `aip restored --help`",
+                hint="run `aip restored settle --without-log`, and decide on the held work by hand",
             )
         later, is_home = verified_entries(source, home, restore, may_run)
         self._log = NewerLog(restore.taken_at_s, restore.is_traced and (is_complete or is_home))
@@ -106,7 +111,7 @@ class Settler:
         self._repeated, self._not_repeated = Counter[str](), Counter(self._log.not_repeated)
 
     def restrict(self, record: Callable[[Sequence[Any]], None]) -> None:
-        """Reapply the logged kill orders and revocations. `record` writes changes to the audit log."""
+        """Reapply the logged kill orders and revocations, and note what runs have spent. `record` writes changes to the audit log."""
         home, log, now = self._home, self._log, time.time()
         for target, orders in log.kill_orders.items():
             for order in orders:
@@ -119,6 +124,11 @@ class Settler:
             self._remove(file_of(name, home), "removed secrets")
         for person, id in log.revoked_logins:
             self._remove(stores.LOGINS.at(home, person_folder(person)) / id, "revoked logins")
+        if spent := {run: units for run, units in log.spent.items() if (home.runs / run).is_dir()}:
+            known = last_restore(home).spent
+            higher = {run: dict(Counter(units) | Counter(known.get(run))) for run, units in spent.items()}
+            rewrite_restore(home, spent=known | higher)
+            self._repeated["budgets of runs"] = len(spent)
 
     def _revoke(self, record: Callable[[Sequence[Any]], None]) -> None:
         home, log, now = self._home, self._log, time.time()
@@ -173,24 +183,24 @@ class Settler:
         """Apply all that needs no running platform, and leave the erasures to its first start. No platform may be running."""
         log = self._log
         self.restrict(record)
-        if log.sums or log.rule_sums:
-            with ThreadPoolExecutor(1) as thread:  # The caller may have an event loop of its own.
-                thread.submit(asyncio.run, self._raise_stored_sums()).result()
+        with ThreadPoolExecutor(1) as thread:  # The caller may have an event loop of its own.
+            thread.submit(asyncio.run, self._raise_stored_sums()).result()
+            thread.submit(asyncio.run, self._enter_stored_effects()).result()
+        restore = last_restore(self._home)
+        # The backup of a stopped platform has no hold, but the original may have started again.
+        if restore.is_unsettled and not restore.resumes and (log.effects or log.states):
+            rewrite_restore(self._home, held_before_s=restore.restored_at_s)
         if log.erasures:
-            owed = last_restore(self._home).erasures or Erasures()
+            owed = restore.erasures or Erasures()
             merged = (
                 getattr(owed, name) | getattr(log.erasures, name) for name in Erasures.__struct_fields__[1:]
             )
             rewrite_restore(self._home, erasures=Erasures(self._by, *merged))
-        result = self._result()
-        erasures = len(log.erasures.people) + len(log.erasures.conversations)
+        rewrite_restore(self._home, is_unsettled=False)
+        result, erased = self.result(), log.erasures
+        erasures = sum(map(len, (erased.people, erased.conversations, erased.memories, erased.mentions)))
         result.repeated |= +Counter({"erasures, at the first start": erasures})
         return result
-
-    @property
-    def has_worked(self) -> bool:
-        """Whether the original has gone on with any work after the backup."""
-        return bool(self._log.effects or self._log.states)
 
     def _sums(self) -> tuple[Sums, Sums]:
         """Return the totals of budgets, and those of rules. The latter include what the restored platform has added."""
@@ -215,6 +225,8 @@ class Settler:
         if of_budgets:
             ledger, journal = open_ledger(self._home, "aip restore")
             try:
+                # This record changes nothing, but a snapshot needs a new one.
+                journal.append((CHANGE, encode((time.time(), Forget("")))))
                 for row in of_budgets:
                     ledger.raise_to(*row)
                 await journal.compact()
@@ -229,7 +241,7 @@ class Settler:
 
     def judged(self, platform: Platform) -> Settlement:
         """Return what `settle` would do with the held work."""
-        result = self._result()
+        result = self.result()
         for row, verdict in self._verdicts(platform):
             if verdict.action == "hold":
                 result.held[work_of(row)] = verdict.why
@@ -242,7 +254,9 @@ class Settler:
 
         Then release, resolve or cancel the messages and runs on hold, where the log allows it. Call `restrict` first.
         """
-        self._enter_effects(platform)
+        effects = self._effects()
+        for start in range(0, len(effects), ROWS_AT_ONCE):
+            platform.get(platform.shard.enter_logged(effects[start : start + ROWS_AT_ONCE]))
         requests = platform.orchestrator.count_spending, platform.rule_memory.raise_sums
         for request, sums in zip(requests, self._sums(), strict=True):
             for start in range(0, len(sums), ROWS_AT_ONCE):
@@ -253,8 +267,7 @@ class Settler:
             )
             self._repeated += erased
             self._not_repeated += Counter({"person.erased": left})
-        self._change_schedules(platform)
-        verdicts, result = self._verdicts(platform), self._result()
+        verdicts, result = self._verdicts(platform), self.result()
         result.held = {work_of(row): verdict.why for row, verdict in verdicts if verdict.action == "hold"}
         # Release last, so that released messages and runs cannot interact with those about to be resolved or cancelled.
         for action in reversed(ACTIONS):
@@ -268,6 +281,9 @@ class Settler:
                 ended = end_holds(platform, rows, action, self._by, verdict.why, verdict.until_s)
                 getattr(result, action).extend(ended["ended"])
                 result.held |= ended["failed"]
+        erase_records(
+            platform, self._log.erasures.mentions, self._by
+        )  # Held work is erased only once it has ended.
         result.repeated, result.not_repeated = dict(+self._repeated), dict(self._not_repeated)
         counts = {action: len(getattr(result, action)) for action in (*ACTIONS, "held")}
         detail = {"entries": result.entries, "complete": result.is_complete, **counts}
@@ -276,7 +292,8 @@ class Settler:
         )
         return result
 
-    def _result(self) -> Settlement:
+    def result(self) -> Settlement:
+        """Return the summary of the log and of what has been repeated so far, without verdicts on the held work."""
         log = self._log
         return Settlement(
             log.entries,
@@ -310,27 +327,30 @@ class Settler:
                 )
         return [(row, verdicts[work_of(row)]) for row in rows]
 
-    def _enter_effects(self, platform: Platform) -> None:
-        """Record the effects from the audit log as performed, each under its idempotency key.
-
-        Then no restored or new message or run repeats them.
-        """
+    def _effects(self) -> list[tuple[str, str, bool]]:
+        """Return the agent, the key and the completion of each logged effect that restored or new work could repeat."""
         effects = [
             (agent, key, effect.is_done)
             for (agent, key), effect in self._log.effects.items()
             if effect.has_key
             and (not effect.run or BUSINESS in key or (self._home.runs / effect.run).is_dir())
         ]
-        for start in range(0, len(effects), ROWS_AT_ONCE):
-            platform.get(platform.shard.enter_logged(effects[start : start + ROWS_AT_ONCE]))
         self._repeated["keys of effects"] = len(effects)
+        return effects
 
-    def _change_schedules(self, platform: Platform) -> None:
-        for schedule in platform.schedules():
-            change = self._log.schedules.get(schedule["name"])
-            if change in ("paused", "removed") and schedule["state"] == "active":
-                platform.pause_schedule(schedule["name"])
-                self._repeated["paused schedules"] += 1
+    async def _enter_stored_effects(self) -> None:
+        from aip.actors.shard.doubts import logged_records
+
+        if not (effects := self._effects()):
+            return
+        storage, state = DiskStorage(stores.CHECKPOINTS.at(self._home), holder="aip restore"), ShardState()
+        journal = StateJournal(storage, state, form=FORM)
+        try:
+            for record in logged_records(state.table, effects):
+                journal.append((RECORD_KIND, encode_record(record)))
+                state.table.apply(record)
+        finally:
+            await journal.close()
 
     def _end_services(self, platform: Platform) -> None:
         for run in platform.runs():
@@ -339,6 +359,32 @@ class Settler:
             if has_ended and run["state"] not in ENDED and ownership(self._home, id).serves:
                 platform._act(id, "cancel", self._by, reason=REASON)
                 self._repeated["cancelled services"] += 1
+
+
+def settle_without_log(home: Home, record: Callable[[Sequence[Any]], None]) -> None:
+    """Let a restored data directory start on the operator's word that no newer log exists. Raises `UsageError`."""
+    if not last_restore(home).restored_at_s:
+        raise _not_restored(home)
+    if last_restore(home).is_unsettled:
+        record([("home.settled", "restore", {"without_log": True})])
+        rewrite_restore(home, is_unsettled=False)
+
+
+def offline_recorder(home: Home, by: str) -> Callable[[Sequence[Any]], None]:
+    """Return a function that writes changes to the audit log of a data directory in which no platform runs."""
+
+    def record(changes: Sequence[Any]) -> None:
+        with OfflineLog(home.audit, audit_signer(home), Vault(PersonKeyFolder(home), os.urandom)) as log:
+            log.enter(batch_by(by, changes, time.time()))
+
+    return record
+
+
+def _not_restored(home: Home) -> UsageError:
+    return UsageError(
+        f"{home.root} was not restored from a backup",
+        hint="run `aip restore FILE` first, or name the restored data directory with --home",
+    )
 
 
 def _current(sums: Mapping[tuple[int, str], int]) -> Sums:

@@ -30,6 +30,7 @@ from aip.actors.records.restored import SET_ASIDE
 from ...base.system import raise_open_files
 from ...consensus.settings import group_of
 from ...errors import AIPError, UsageError
+from ...runtime.guard.restore_record import last_restore
 from ...storage import stores
 from ...storage.settings import Home
 from ..cluster.node import PORT as RAY_PORT
@@ -170,7 +171,8 @@ class Supervisor:
     @property
     def _has_backup(self) -> bool:
         home = self._pod.home
-        return stores.RESTORED.at(home).exists() and not (home.root / RESTORING).exists()
+        is_whole = stores.RESTORED.at(home).exists() and not (home.root / RESTORING).exists()
+        return is_whole and not last_restore(home).is_unsettled
 
     def _note_awaiting(self) -> None:
         mark = self._pod.home.platform / AWAITING

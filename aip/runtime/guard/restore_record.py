@@ -9,6 +9,9 @@ when a person resolves the work, or when the original platform's audit log shows
     a run with tasks            `aip/orchestration/machine/run.py`
     a missed schedule           `aip/orchestration/schedules.py`
 
+A backup also lacks the later kill orders, revocations, erasures and sums. So a restored data directory is *unsettled*, and starts
+no platform, until the original's audit log is applied to it, or an operator declares that log lost (`aip restored settle`).
+
 The same hold keeps work that an earlier release has begun, and that might act twice under today's rules (`aip/migrations`).
 """
 
@@ -21,7 +24,7 @@ from typing import Any, Literal
 
 import msgspec
 
-from ...errors import Corrupt, WorkRestored
+from ...errors import Corrupt, UsageError, WorkRestored
 from ...storage import stores
 from ...storage.at_rest import read_file
 from ...storage.settings import Home
@@ -36,6 +39,15 @@ COPY_CURE = (
     "if the state has moved here and the original no longer runs, declare that with `aip database moved`"
 )
 
+SETTLE_CURE = (
+    "apply the original's audit log with `aip restored settle OLD_LOG`; if that log is lost, repeat the later kill orders and "
+    "revocations by hand, and run `aip restored settle --without-log`"
+)
+DATABASE_CURE = (
+    "stop the workers, and apply the newer audit log with `aip database settle OLD_LOG`; if that log is lost, run "
+    "`aip database settle --without-log`, and repeat the later kill orders and revocations by hand"
+)
+
 Action = Literal["release", "cancel", "resolve"]
 ACTIONS: tuple[Action, ...] = ("release", "cancel", "resolve")
 
@@ -48,9 +60,14 @@ class Erasures(msgspec.Struct, frozen=True):
     audit_keys: set[str] = set()
     # Each has a tenant, the pseudonym of a person, and the mark of one of their conversations, or "" for all of them.
     conversations: set[tuple[str, str, str]] = set()
+    # Each has the address of a memory, and the id and time of a forgotten entry (`MemoryStore.take_forgotten`).
+    memories: set[tuple[str, int, int]] = set()
+    # The records that have mentioned an erased person, each by its kind, its tenant or run, and its id (`client/mentions.py`).
+    mentions: set[tuple[str, str, str]] = set()
+    schedules: set[str] = set()  # The names of those that were removed or paused. Both kinds are paused.
 
     def __bool__(self) -> bool:
-        return bool(self.people or self.audit_keys or self.conversations)
+        return any(msgspec.structs.astuple(self)[1:])
 
 
 class Restore(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -66,6 +83,10 @@ class Restore(msgspec.Struct, frozen=True, omit_defaults=True):
     is_drill: bool = False
     why: str = ""  # The reason for the hold, if that is no restore.
     erasures: Erasures | None = None  # The next start repeats these (`aip/client/repeated_erasures.py`).
+    is_unsettled: bool = False
+    resumes: bool = False  # Whether the operator has let the work go on, whatever the original has done.
+    # The totals of runs' budgets in the original's log, by run and unit. A run raises its own to these when it starts.
+    spent: dict[str, dict[str, int]] = {}
 
     def holds(self, changed_at_s: float) -> bool:
         """Return whether unfinished work is on hold after the restore.
@@ -90,11 +111,11 @@ class Restore(msgspec.Struct, frozen=True, omit_defaults=True):
     def error(self) -> WorkRestored:
         """Return the error for work that is on hold after the restore. Listings show it, and actions on that work raise it."""
         return WorkRestored(
-            self.why or f"{WARNING} {self._taken}: this may have been done or cancelled since."
+            self.why or f"{WARNING} {self.taken}: this may have been done or cancelled since."
         )
 
     @property
-    def _taken(self) -> str:
+    def taken(self) -> str:
         return datetime.fromtimestamp(self.taken_at_s, UTC).strftime("%Y-%m-%d %H:%M UTC")
 
     def warned(self, accepted_at_s: float | None, question: str) -> str:
@@ -104,7 +125,7 @@ class Restore(msgspec.Struct, frozen=True, omit_defaults=True):
             or question.startswith(WARNING)
         ):
             return question
-        return f"{WARNING} {self._taken}: this may have been done since, so check first. {question}"
+        return f"{WARNING} {self.taken}: this may have been done since, so check first. {question}"
 
 
 NO_RESTORE = Restore()
@@ -172,6 +193,16 @@ def last_restore(home: Home) -> Restore:
         return NO_RESTORE
     except msgspec.DecodeError as error:
         raise Corrupt(f"{record_path(home)} is damaged: {error}", hint="restore the backup again") from None
+
+
+def refuse_unsettled(home: Home) -> None:
+    """Raise `UsageError` if a restore may have undone revocations, erasures and sums, and no operator has settled that."""
+    if (restore := last_restore(home)).is_unsettled:
+        raise UsageError(
+            f"{home.root} is restored to its state of {restore.taken}, and is not settled: keys that were revoked since would "
+            "work, erased data would be back, and limits would have room again",
+            hint=DATABASE_CURE if home.has_database else SETTLE_CURE,
+        )
 
 
 def warned(home: Home, accepted_at_s: float | None, question: str) -> str:

@@ -53,7 +53,7 @@ from ..ports import ANY_REQUEST, Claim, ClaimChange, Details, KeyName, KeyUse, L
 from ..transcripts.transcript import Superseded
 from . import effect_table
 from .checkpoint_records import ClaimRecord, EffectRecord, NamesRecord
-from .effect_archive import GENERATION_DAYS, KEPT_DAYS, EffectArchive
+from .effect_archive import GENERATION_DAYS, KEPT_DAYS, EffectArchive, Span
 from .effect_table import Outcome, Step
 from .key_names import KeyNames, Names, why_held
 from .shared_keys import business_parts
@@ -429,12 +429,13 @@ class BusinessKeys:
             names = [*(name for name in names if name != new), new]
             self.namesakes.update((f"{project}/{name}", names) for name in names)
 
-    def expire(self) -> None:
-        """Remove the details of the month that has just become older than `KEPT_DAYS`."""
-        month, days = divmod(self._archive.day - KEPT_DAYS - 1, GENERATION_DAYS)
-        if month > 0 and not days:
-            self._map.clear(_DETAILS + _month(month - 1))
-            self._map.clear(_OWNERS + _month(month - 1))
+    def expire(self, kept: Sequence[Span]) -> None:
+        """Once a month, remove the details of the months that are older than `KEPT_DAYS`, unless they have days in `kept`."""
+        months, days = divmod(self._archive.day - KEPT_DAYS - 1, GENERATION_DAYS)
+        for month in () if days else range(months):
+            if not any(first // GENERATION_DAYS <= month <= last // GENERATION_DAYS for first, last in kept):
+                self._map.clear(_DETAILS + _month(month))
+                self._map.clear(_OWNERS + _month(month))
 
     def erase(self, person: str, project: str, conversation: str = "") -> None:
         """Remove the details of the keys that a person's work has claimed, in one conversation if its hash is given."""

@@ -80,7 +80,7 @@ from .checkpoint_records import (
     decode_record,
 )
 from .doubt import CLOSED_MAX, DOUBTS_MAX, Doubt, not_in_doubt
-from .effect_archive import Contents, EffectArchive
+from .effect_archive import Contents, EffectArchive, Span
 from .key_names import Names
 from .passivated_agents import HELD, Directory
 from .shared_keys import BUSINESS, IN_PROJECT, SHARED, own_key, shared_address
@@ -401,8 +401,9 @@ class CheckpointTable:
             return count, None
         return at_least, EffectRecord(agent, key, "done", _encoder.encode(at_least))
 
-    def decide_day(self, now: float, undecided_s: float = 0.0) -> DayRecord | None:
-        return DayRecord(now) if self.archive.is_new_day(now, undecided_s) else None
+    def decide_day(self, now: float, undecided: Iterable[Span] = ()) -> DayRecord | None:
+        """Return the record of a new day, if one is due. `undecided` has the days of the work that waits for a person."""
+        return DayRecord(now, self.archive.counted(undecided, now)) if self.archive.is_new_day(now) else None
 
     def decide_forget(
         self, runs: Sequence[str], conversations: Collection[str]
@@ -532,8 +533,8 @@ class CheckpointTable:
                 incarnation = max(self.incarnation(record.twin), self._forgotten.incarnation(record.twin))
                 self.store[record.twin] = StoredAgent(incarnation, effects={}, heir=record.heir)
             case DayRecord():
-                self.archive.begin_day(record.at_s)
-                self.business.expire()
+                self.archive.begin_day(record.at_s, record.kept, EFFECTS_KEPT_MAX)
+                self.business.expire(record.kept)
             case ClaimRecord():
                 self.business.apply(record)
                 if record.names is not None:

@@ -110,6 +110,7 @@ class DayRecord(msgspec.Struct, frozen=True, array_like=True, tag="t"):
     """Records that a day has passed, which ages the archive of effects."""
 
     at_s: float
+    kept: tuple[tuple[int, int], ...] = ()  # The spans of the archive's days whose effects must not expire.
 
 
 class TakeOverRecord(msgspec.Struct, frozen=True, array_like=True, tag="twins"):
@@ -190,3 +191,4 @@ def _with_successors(state: bytes) -> bytes:
 # Version 15 adds the marks of repeats (`repeat_table.py`), and the callers and marked digests of effects.
 # Version 16 adds the names of business keys.
 FORM = Form((Lift(state=_with_successors), *(Lift(),) * 14))
+RECORD_KIND = 1

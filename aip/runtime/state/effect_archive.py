@@ -13,16 +13,21 @@ Results are stored in the order of their numbers, separately from the keys. So l
 adding keys rewrites no result. Erasing a generation's results removes one key range.
 
 The archive measures age with its own day counter, which advances by one at a time. So a long platform outage or a clock jump
-ages the effects by at most one day. The counter also stops while work that waits for a person is about to lose its effects, since
-continuing that work would then repeat them. A record does not name its work, so this keeps the effects of all agents.
+ages the effects by at most one day.
+
+Work that waits for a person needs its effects however old they are, or continuing it would repeat them. A record does not name
+its work, so a generation stays if it may hold an effect from the days on which such work was active. An effect is archived only
+when newer ones push it out of its agent's record. So the generations after those days stay too, until they hold as many effects
+as that record does. All other generations expire.
 
 Memory holds the names of the generations, `BUFFER_BYTES` of entries, and the map's cache. A lookup reads one page for each of
-the agent's generations. An agent has at most five generations, unless it has inherited from several versions.
+the agent's generations. An agent has at most five generations, besides inherited ones and those of undecided work.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import product
 from struct import Struct
 from typing import TYPE_CHECKING
 
@@ -44,6 +49,8 @@ _GENERATION = Struct(">IQ")  # A generation's name: its first day, and the numbe
 _NUMBER = Struct(">Q")
 _KEYS, _RESULTS = b"k", b"r"
 
+type Span = tuple[int, int]  # A first and a last day.
+
 
 class Contents(msgspec.Struct, array_like=True):
     """The part of the archive that is stored in a snapshot."""
@@ -54,6 +61,8 @@ class Contents(msgspec.Struct, array_like=True):
     day: int = 0
     day_began_s: float = 0.0
     has_claims: bool = False  # Whether the map has had a business key, whose details expire by the same days.
+    starts_s: dict[int, float] = {}  # When each day began. Earlier releases have not noted this or the sizes.
+    sizes: dict[bytes, int] = {}  # The number of effects in each generation.
 
 
 class EffectArchive:
@@ -76,6 +85,7 @@ class EffectArchive:
         contents.count += 1
         if not generations or self._age_days(generations[-1]) >= GENERATION_DAYS:
             generations.append(_GENERATION.pack(contents.day, contents.count))
+        contents.sizes[generations[-1]] = contents.sizes.get(generations[-1], 0) + 1
         number = _NUMBER.pack(contents.count)
         self.map.put(_entry(generations[-1], key), number)
         if result is not None:
@@ -98,7 +108,7 @@ class EffectArchive:
         """Remove the effects of an agent, except those that another version of it shares."""
         if generations := self._generations.pop(agent, None):
             for generation in set(generations).difference(*self._generations.values()):
-                self.map.clear(generation)
+                self._remove(generation)
 
     def erase(self, agents: Iterable[str]) -> None:
         """Remove the results of these agents' effects. Raise `Corrupt` if a damaged page prevents erasing them from disk."""
@@ -113,26 +123,63 @@ class EffectArchive:
     def keep_counting(self) -> None:
         self._contents.has_claims = True
 
-    def is_new_day(self, now: float, undecided_s: float) -> bool:
-        """Return whether the day counter advances. `undecided_s` is the age of the oldest work that waits for a person."""
+    def is_new_day(self, now: float) -> bool:
+        """Return whether the day counter advances."""
         return (
-            undecided_s < (KEPT_DAYS - 1) * DAY_S
-            and bool(self._generations or self._contents.has_claims)
+            bool(self._generations or self._contents.has_claims)
             and abs(now - self._contents.day_began_s) >= DAY_S
         )
 
-    def begin_day(self, now: float) -> None:
-        """Advance the archive's day counter, and remove each group of effects whose newest effect is older than `KEPT_DAYS`."""
+    def counted(self, spans: Iterable[Span], now: float) -> tuple[Span, ...]:
+        """Convert spans of days since 1970 to spans of the day counter that cover them, and join those that touch.
+
+        Each span gets a day more at its end, for calls that were still at work.
+        """
+        starts_s, joined = self._contents.starts_s, list[Span]()
+        unknown = min(starts_s, default=self.day + 1) - 1  # The last day whose start is not known.
+
+        def day_at(date: int, default: int) -> int:
+            return max((day for day, at_s in starts_s.items() if at_s <= date * DAY_S), default=default)
+
+        for first, last in sorted(spans):
+            if joined and first <= joined[-1][1] + 1:
+                first, last = joined[-1][0], max(last, joined.pop()[1])
+            joined.append((first, last))
+        # The counter never runs faster than the clock, which bounds the days that have no known start.
+        behind = self.day - int(now // DAY_S) - 1
+        return tuple((day_at(first, first + behind), day_at(last + 2, unknown)) for first, last in joined)
+
+    def begin_day(self, now: float, kept: Sequence[Span], newest: int) -> None:
+        """Advance the day counter, and remove each generation whose newest effect is older than `KEPT_DAYS`.
+
+        The effects of the days in `kept` stay. `newest` is the number of effects that an agent's own record holds.
+        """
         self._contents.day += 1
-        self._contents.day_began_s = now
-        every = (name for names in self._generations.values() for name in names)
-        expired = {name for name in every if self._age_days(name) > GENERATION_DAYS + KEPT_DAYS}
+        self._contents.day_began_s = self._contents.starts_s[self.day] = now
+        every = {name for names in self._generations.values() for name in names}
+        if not (expired := {name for name in every if self._age_days(name) > GENERATION_DAYS + KEPT_DAYS}):
+            return
+        for names, span in product(self._generations.values(), kept):
+            expired.difference_update(self._holding(names, span, newest))
         for agent, generations in list(self._generations.items()):
             generations[:] = [name for name in generations if name not in expired]
             if not generations:
                 del self._generations[agent]
         for generation in expired:
-            self.map.clear(generation)
+            self._remove(generation)
+
+    def _holding(self, generations: Iterable[bytes], span: Span, newest: int) -> Iterator[bytes]:
+        """Yield those of one agent's generations that may hold an effect from these days."""
+        later = 0  # The effects that were archived after the days.
+        for name in generations:
+            began = self.day - self._age_days(name)
+            if began + GENERATION_DAYS > span[0] and later < newest:
+                yield name
+            later += self._contents.sizes.get(name, 0) if began > span[1] else 0
+
+    def _remove(self, generation: bytes) -> None:
+        self.map.clear(generation)
+        self._contents.sizes.pop(generation, None)
 
     def _age_days(self, generation: bytes) -> int:
         return self._contents.day - int(_GENERATION.unpack(generation)[0])

@@ -17,6 +17,7 @@ agent's cell records the call before its first act or call (`turns/client_call.p
 A tell that needs an approval gets a record too, which is listed at once.
 
 The records lie in the journal of steps, which is synced before any effect begins, and which erasure and compaction cover.
+A listed call may wait for ever. So its large arguments move to that journal's pages at the next snapshot, and memory keeps a stub.
 """
 
 from __future__ import annotations
@@ -34,6 +35,7 @@ from ...base.time_scale import scaled
 from ...errors import AgentLost, AIPError
 from .. import codec
 from ..guard.conversations import conversation_owner
+from ..journal.paged_map import PagedMap
 from ..new_message import NewMessage
 from ..stranded import Stranded
 
@@ -68,6 +70,11 @@ class ClientCall(msgspec.Struct, frozen=True, array_like=True, tag="c"):
     lists_at_s: float = 0.0
     is_listed: bool = False
     continues: bool = False  # Whether the call goes on after a crash without a person.
+    says: str | None = None  # Only a stub has this: the arguments as a list shows them.
+
+    @property
+    def is_large(self) -> bool:
+        return len(self.message.payload) + len(self.answers) > SAYS_CHARS_MAX
 
     @property
     def keyed(self) -> tuple[object, ...]:
@@ -80,6 +87,8 @@ class ClientCall(msgspec.Struct, frozen=True, array_like=True, tag="c"):
             says = msgspec.json.encode(codec.decode(message.payload)).decode() if message.payload else ""
         except AIPError, TypeError, ValueError, RecursionError:
             says = ""
+        if len(says) > SAYS_CHARS_MAX:
+            says = f"{says[:SAYS_CHARS_MAX]}… ({len(says):,} characters)"
         return Stranded(
             self.id,
             "abandoned",
@@ -91,9 +100,7 @@ class ClientCall(msgspec.Struct, frozen=True, array_like=True, tag="c"):
             run=self.run,
             agent=f"{name}/{key_as_written(self.agent) or key}",
             capability=message.capability,
-            says=says
-            if len(says) <= SAYS_CHARS_MAX
-            else f"{says[:SAYS_CHARS_MAX]}… ({len(says):,} characters)",
+            says=self.says or says,
             key=message.work,
             owners=tuple(filter(None, map(conversation_owner, (self.agent, message.sender)))),
             is_tell=not message.sender.startswith("client/"),
@@ -145,6 +152,28 @@ class ClientCalls:
         self._ids = {call.attempt: id for id, call in self.by_id.items()}
         # This has the latest of the calls that differ only in their arguments. The others have a refusal.
         self._latest = {call.keyed: id for id, call in self.by_id.items() if not call.refusal}
+        self._on_disk = {call.attempt for call in self.by_id.values() if call.says is not None}
+
+    def page_out(self, pages: PagedMap) -> None:
+        """Replace the large listed calls by stubs, and remove from `pages` the arguments of the calls that have ended."""
+        for attempt in self._on_disk - self._ids.keys():
+            pages.put(attempt.encode(), None)
+        self._on_disk &= self._ids.keys()
+        for call in [call for call in self.by_id.values() if call.is_listed and call.is_large]:
+            pages.put(call.attempt.encode(), msgspec.msgpack.encode((call.message.payload, call.answers)))
+            self._on_disk.add(call.attempt)
+            self._keep(
+                replace(
+                    call, message=replace(call.message, payload=b""), answers=b"", says=call.stranded().says
+                )
+            )
+
+    def whole(self, call: ClientCall, pages: PagedMap) -> ClientCall:
+        """Return the call with its arguments, also if it is a stub. Raises `Corrupt` if their page is damaged."""
+        if call.says is None:
+            return call
+        payload, answers = msgspec.msgpack.decode(pages.get(call.attempt.encode()) or b"")
+        return replace(call, message=replace(call.message, payload=payload), answers=answers, says=None)
 
     def of_attempt(self, attempt: str) -> ClientCall | None:
         return self.by_id.get(self._ids.get(attempt, ""))

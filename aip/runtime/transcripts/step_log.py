@@ -24,6 +24,8 @@ from collections.abc import Callable, Sequence
 import msgspec
 
 from ...errors import AIPError, BulkheadFull, Corrupt
+from ..journal.paged_map import PagedMap, Root
+from ..journal.pages import Pages
 from ..journal.records import Form, Lift, Record as JournalRecord
 from ..spending import Charge, Days, Spending
 from .client_calls import CallRecord, ClientCall, ClientCalls
@@ -99,7 +101,7 @@ RECORD_KIND = 1
 _encode = msgspec.msgpack.Encoder().encode
 encode_record: Callable[[Record], bytes] = _encode
 decode_record: Callable[[bytes], Record] = msgspec.msgpack.Decoder(Record).decode
-_snapshot = msgspec.msgpack.Decoder(tuple[dict[str, Log], Days, dict[str, ClientCall]])
+_snapshot = msgspec.msgpack.Decoder(tuple[dict[str, Log], Days, dict[str, ClientCall], Root])
 
 # The format versions of the journal. Version 2 adds spending totals, and version 3 entries for timers and cancellations.
 # Version 4 adds entries for agent state and for the variables of step functions. Version 5 adds steps for frameworks' nodes,
@@ -108,9 +110,19 @@ _snapshot = msgspec.msgpack.Decoder(tuple[dict[str, Log], Days, dict[str, Client
 # deadlines of time-outs, the answers of `ctx.patched`, and the changes to LangGraph's `configurable`. Version 8 adds the lengths
 # of time-outs that have expired. Version 9 adds the calls of clients. Version 10 has attempts that name their rules.
 # Version 11 has attempts with the tag `B`, which have the only rules. Version 12 adds marks in values (`marks.py`).
+# Version 13 has the large arguments of abandoned calls in pages.
 _WITH_CALLS = Lift(state=lambda state: _encode((*msgspec.msgpack.decode(state, type=list[msgspec.Raw]), {})))
+_WITH_PAGES = Lift(
+    state=lambda state: _encode((*msgspec.msgpack.decode(state, type=list[msgspec.Raw]), Root()))
+)
 FORM = Form(
-    (Lift(state=lambda logs: _encode((msgspec.Raw(logs), {}))), *(Lift(),) * 6, _WITH_CALLS, *(Lift(),) * 3)
+    (
+        Lift(state=lambda logs: _encode((msgspec.Raw(logs), {}))),
+        *(Lift(),) * 6,
+        _WITH_CALLS,
+        *(Lift(),) * 3,
+        _WITH_PAGES,
+    )
 )
 
 
@@ -130,6 +142,7 @@ class StepTable:
         self.logs: dict[str, Log] = {}
         self.spending = Spending()
         self.calls = ClientCalls()
+        self.map = PagedMap()  # The large arguments of abandoned calls.
 
     def decide_open(self, work: Work, filed: Log | None, now: float) -> OpenRecord:
         """Return the record that opens a new attempt. `filed` is the log from the work's file, if there is one."""
@@ -209,11 +222,30 @@ class StepTable:
         return filed if log is None else joined(filed, log)
 
     def snapshot(self) -> bytes:
-        return _encode((self.logs, self.spending.days, self.calls.by_id))
+        return _encode((self.logs, self.spending.days, self.calls.by_id, self.map.root))
 
     def restore(self, snapshot: bytes) -> None:
-        self.logs, days, calls = _snapshot.decode(snapshot)
+        self.logs, days, calls, root = _snapshot.decode(snapshot)
         self.spending, self.calls = Spending(days), ClientCalls(calls)
+        self.map.restore(root)
+
+    @property
+    def pages(self) -> Pages | None:
+        return self.map.pages
+
+    @pages.setter
+    def pages(self, pages: Pages | None) -> None:
+        self.map.pages = pages
+
+    def waiting_bytes(self) -> int:
+        return self.map.waiting_bytes()
+
+    def page_out(self) -> None:
+        self.calls.page_out(self.map)
+        self.map.page_out()
+
+    def named_pages(self) -> frozenset[int]:
+        return self.map.named_pages()
 
 
 class MemorySteps:

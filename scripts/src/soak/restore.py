@@ -113,6 +113,9 @@ def lose_and_restore(user: User, seed: int, rate: float, is_embedded: bool) -> O
             user.stop_platform()  # It removes Ray's session.
         shutil.rmtree(home.root)
         restore(home, backup, "user:ada")
+        user.aip(
+            "restored", "settle", "--without-log"
+        )  # The hold alone must protect the time until the log turns up.
         outcome, paid = Outcome(gap_s=lost_at_s - last_restore(home).taken_at_s), _lines(load, payables)
         with _restored(user, is_embedded) as platform:
             _Recovery(user, platform, load, payables, outcome, paid).check(owed)

@@ -252,6 +252,7 @@ def test_newer_log_settles_work_and_reapplies_operator_actions(paid):
     typed("old", "audit", "export", "--format", "jsonl", "--out", "export.jsonl")
     os.rename("old", "moved")
     assert "the sums of rules and budgets" in typed("new", "restore", "backup")["not_known"]
+    typed("new", "restored", "settle", "--without-log")  # The log turns up later.
     with opened("new") as platform:
         unsure = typed("new", "restored", "settle", "export.jsonl", "--dry-run", code=4)
         assert (unsure["release"], untouched in unsure["held"]) == ([], True)
@@ -306,6 +307,8 @@ def test_a_restore_undoes_no_revocation_erasure_or_sum_that_the_newer_log_has(pa
     report = typed("new", "restore", "backup")
 
     assert (bool(report["not_known"]), report["is_held"]) == (not is_in_place, is_in_place)
+    if not is_in_place:
+        typed("new", "restored", "settle", "moved", code=4)
     with opened("new", "limited.yaml") as platform:
         pay("B1")
         for _ in range(0 if is_in_place else 2):
@@ -393,6 +396,7 @@ def test_after_a_lost_disk_each_invoice_is_paid_once(seed, paid, monkeypatch):
     shutil.rmtree("old")
     before = paid()
     typed("new", "restore", "backup")
+    typed("new", "restored", "settle", "audit", code=4)
     with opened("new") as platform:
         rows = held(platform)
         assert paid() == before

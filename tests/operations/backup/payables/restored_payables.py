@@ -22,6 +22,19 @@ class Clerk(aip.Agent):
     async def pay_approved(self, invoice: str) -> str:
         return transfer(invoice)
 
+    @aip.capability(effect=True, once_per="invoice")
+    async def pay_once(self, invoice: str) -> str:
+        return transfer(invoice)
+
+    @aip.capability
+    async def spend(self, unit: str, ctx: aip.Context) -> None:
+        async with ctx.reserve(**{unit: 1}) as held:
+            held.settle(**{unit: 1})
+
+    @aip.capability
+    async def log(self, text: str, ctx: aip.Context) -> None:
+        ctx.log.warning(text)
+
     @aip.capability(durable=True)
     async def pay_later(self, invoice: str, wait_s: float, ctx: aip.Context) -> str:
         await ctx.sleep(wait_s)

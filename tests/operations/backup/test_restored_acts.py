@@ -1,0 +1,194 @@
+"""A restore undoes no act that the newer audit log has, and starts nothing without that log (semantics H3, H7).
+
+Each act is a generator that gets a platform three times: before the backup, after it, and on the restored data directory.
+"""
+
+import os
+from functools import partial
+
+import msgspec
+import pytest
+from click.testing import CliRunner
+from test_restored_work import CLERK, PAYABLES, opened, paid, state, typed, until  # noqa: F401
+
+from aip import secret
+from aip.cli.audit.log import recorder
+from aip.cli.framework.session import Session
+from aip.cli.main import aip as command_line
+from aip.errors import AIPError, BudgetExceeded, NotFound, UsageError
+from aip.governance.projects import ProjectStore, Role
+from aip.orchestration.platform_ledger import Account, Hold, PlatformLedger
+from aip.protocols.mcp.personal_login import PersonalStorage, logins_of
+from aip.storage.settings import Home
+
+
+def record(platform):
+    return recorder(Session(home=platform.home))
+
+
+def spend(unit):
+    def act(platform):
+        def once(platform):
+            id = platform.send(CLERK, {"unit": unit}, "spend")
+            until(lambda: state(platform, id) == "done")
+
+        once(platform)
+        once((yield))
+        once(platform := (yield))
+        with pytest.raises(BudgetExceeded):
+            platform.call(CLERK, "spend", {"unit": unit})
+
+    return act
+
+
+def pay(platform):
+    platform = yield
+    platform.call(CLERK, "pay_once", {"invoice": "A1"})
+    platform = yield
+    with pytest.raises(AIPError, match="A1|already|doubt"):
+        platform.call(CLERK, "pay_once", {"invoice": "A1"})
+
+
+def remove_schedule(platform):
+    typed("old", "schedule", "create", PAYABLES / "run.yaml", "--cron", "0 0 29 2 *", "-i", "invoice=S1")
+    yield
+    typed("old", "schedule", "rm", "payment")
+    assert (yield).schedule("payment")["state"] == "paused"
+
+
+def revoke_login(platform):
+    for id in ("0a", "0b"):
+        login = PersonalStorage(platform.home, "user:ada", id)
+        login.path.parent.mkdir(parents=True, exist_ok=True)
+        login.change(url="https://crm.example/mcp", tokens={"access_token": "t"})
+    platform = yield
+    platform.get(PersonalStorage(platform.home, "user:ada", "0a").revoke(record(platform)))
+    platform = yield
+    assert [login.id for login in logins_of(platform.home, "user:ada")] == ["0b"]
+
+
+def revoke_secret(verb, platform):
+    name = f"BANK_{verb.upper()}"
+    for kept in (name, "KEPT"):
+        secret.keep_in_file(kept, "leaked", platform.home)
+    platform = yield
+    done = CliRunner().invoke(command_line, ["secret", verb, name], "new", obj=Session(home=platform.home))
+    assert done.exit_code == 0, done.output
+    platform = yield
+    with pytest.raises(NotFound):
+        secret.resolve(f"secret:{name}", platform.home)
+    assert "KEPT" in secret.names(platform.home)
+
+
+def remove_project(platform):
+    typed(platform.home.root, "project", "create", "acme")
+    key = typed(platform.home.root, "project", "key", "acme", "--role", "viewer")["id"]
+    with ProjectStore(platform.home).changed(record(platform)) as page:
+        page.put(
+            msgspec.structs.replace(
+                page.project("acme"), members={"user:eve": Role.ADMIN}, uses=("secret:X",)
+            )
+        )
+    platform = yield
+    with ProjectStore(platform.home).changed(record(platform)) as page:
+        del page.projects["acme"], page.keys[key]
+    page = ProjectStore((yield).home).page()
+    assert (page.project("acme").members, page.project("acme").uses) == ({}, ())
+    assert page.keys[key].revoked_at
+
+
+def forget(name, capability, arguments, left, platform):
+    def remember(platform, text, **more):
+        return platform.call(f"memory/{name}", "remember", {"text": text, **more})
+
+    remember(platform, "Lives in Oslo", person="kim@example.org")
+    remember(platform, "Likes tea")
+    platform = yield
+    later = remember(platform, "Came after the backup", person="kim@example.org")
+    platform.call(f"memory/{name}", capability, arguments(later))
+    platform = yield
+    assert remember(platform, "Has a reused id", at="2099-01-01T00:00:00Z") == later
+    typed("new", "restored", "settle", "moved", code=None)
+    items = platform.call(f"memory/{name}", "history", {})
+    assert [item["text"] for item in items] == [*left, "Has a reused id"]
+
+
+def erase_mentions(platform):
+    named, other = (platform.send(CLERK, {"text": text}, "log") for text in ("li@example.org", "Nobody"))
+    until(lambda: {state(platform, id) for id in (named, other)} == {"done"})
+    platform = yield
+    erased = typed(platform.home.root, "erase", "li@example.org", "--mentions", "--yes", code=None)["erased"]
+    assert (erased["messages"], erased["log_lines"]) == (1, 1)
+    platform = yield
+    assert state(platform, other) == "done"
+    assert typed("new", "erase", "li@example.org", "--dry-run", code=None)["kept"] == []
+
+
+# The acts that settle again come last, so that the others show what holds from the first start.
+ACTS = {
+    "a run's budget": spend("tool_calls"),
+    "a day's budget": spend("tokens"),
+    "a month's budget": spend("usd_micro"),
+    "a payment": pay,
+    "a removed schedule": remove_schedule,
+    "a revoked login": revoke_login,
+    "a removed secret": partial(revoke_secret, "rm"),
+    "a replaced secret": partial(revoke_secret, "set"),
+    "a removed project": remove_project,
+    "erased mentions": erase_mentions,
+    "a forgotten item": partial(forget, "a", "forget", lambda later: {"ids": [1, later]}, ["Likes tea"]),
+    "a person in a memory": partial(
+        forget, "b", "erase", lambda _: {"person": "kim@example.org"}, ["Likes tea"]
+    ),
+}
+
+
+@pytest.mark.parametrize("is_in_place", [True, False])
+def test_a_restore_repeats_each_act_of_the_newer_log(is_in_place, paid, subtests):  # noqa: F811
+    with opened("old", "budgeted.yaml") as platform:
+        acts = {name: act(platform) for name, act in ACTS.items()}
+        for act in acts.values():
+            next(act)
+    typed("old", "backup", "backup")
+    with opened("old", "budgeted.yaml") as platform:
+        for act in acts.values():
+            act.send(platform)
+    if is_in_place:
+        typed("new", "restore", "backup")
+    os.rename("old", "moved")
+    if not is_in_place:
+        typed("new", "restore", "backup")
+        typed("new", "restored", "settle", "moved", code=4)
+    with opened("new", "budgeted.yaml") as platform:
+        for name, act in acts.items():
+            with subtests.test(name), pytest.raises(StopIteration):
+                act.send(platform)
+    assert paid() == ["A1"]
+
+
+def test_no_platform_starts_on_a_restore_until_it_is_settled():
+    with opened("old"):
+        key = typed("old", "project", "key", "default", "--role", "viewer")["id"]
+    typed("old", "backup", "backup")
+    os.rename("old", "moved")
+    typed("new", "restore", "backup")
+    typed("new", "restored", "settle", "moved", "--dry-run")
+    typed("new", "restored", "settle", code=2)
+    typed("new", "backup", "second")
+    typed("third", "restore", "second")  # The log of an unsettled directory settles nothing.
+    for home in ("new", "third"):
+        with pytest.raises(UsageError, match="is not settled") as refusal, opened(home):
+            pass
+        assert "aip restored settle --without-log" in refusal.value.hint
+    typed("new", "project", "key", "default", "--revoke", key)
+    typed("new", "restored", "settle", "--without-log")
+    with opened("new"):
+        (entry,) = typed("new", "audit", "query", "--kind", "home.settled")
+        assert entry["detail"]["without_log"]
+    assert ProjectStore(Home.find("new")).page().keys[key].revoked_at
+
+
+def test_a_key_that_has_first_spent_after_the_backup_gets_its_sum():
+    ledger = PlatformLedger()
+    ledger.raise_to(0, "key:k-1 tokens", 3)
+    assert ledger.refusal(Hold("proxy+1", Account("key:k-1", {"tokens": 3}), {"tokens": 1}), 0.0)
