@@ -111,12 +111,12 @@ class LedgerKeeper:
     async def close(self) -> None:
         await self.rules.close()
         if "state" in vars(self):
-            self._log_sums()
+            self.log_sums()
             await self._journal.close()
 
-    def _log_sums(self) -> None:
+    def log_sums(self) -> None:
         """Write each spending total to the audit log if it has increased. A restored platform recovers the totals from there."""
-        rows = self.state.take_grown()
+        rows = self.state.take_grown() if "state" in vars(self) else []
         for start in range(0, len(rows), ROWS_MAX):
             self._note("budget.sums", "ledger", {"rows": rows[start : start + ROWS_MAX]})
 
@@ -377,7 +377,7 @@ class LedgerKeeper:
             with suppress(AIPError):  # On a full disk, the next sweep retries.
                 if self._is_used:
                     self.sweep(self.clock())
-                    self._log_sums()
+                    self.log_sums()
 
     def sweep(self, now: float) -> None:
         """Charge the budget reservations of dead processes in full, and forget expired accounts and ended runs."""

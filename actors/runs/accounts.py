@@ -67,7 +67,7 @@ class RunAccounts:
     def _run(self) -> Run:
         return self._driver.machine.run
 
-    def open(self, life: int, lost: Amounts = {}) -> RunLedger:
+    def open(self, life: int, lost: Amounts | None = None) -> RunLedger:
         """Build the run's ledger from the journal, and return it.
 
         Some calls may have been in flight when the run's previous process ended. Their budget is reserved again.

@@ -137,8 +137,8 @@ def restored(session: Session, without_log: bool) -> None:
 def settle(session: Session, log: Path | None, without_log: bool) -> None:
     """Let workers start after `aip database restored`, with the kill orders, revocations, erasures and sums of a newer audit log.
 
-    LOG is a copy of the folder audit/ of a worker's cache, or an export. No worker may run. Once they do, `aip restored settle LOG`
-    decides the held work.
+    LOG is a copy of the folder audit/ of a worker's cache, or an export. No worker may run. Once they do,
+    `aip restored settle LOG` decides the held work.
     """
     from ..operations.backup.settle import Settler, offline_recorder, settle_without_log
 

@@ -111,7 +111,7 @@ class Settler:
         self._repeated, self._not_repeated = Counter[str](), Counter(self._log.not_repeated)
 
     def restrict(self, record: Callable[[Sequence[Any]], None]) -> None:
-        """Reapply the logged kill orders and revocations, and note what runs have spent. `record` writes changes to the audit log."""
+        """Reapply the logged kill orders and revocations, and note what runs have spent. `record` audits the changes."""
         home, log, now = self._home, self._log, time.time()
         for target, orders in log.kill_orders.items():
             for order in orders:

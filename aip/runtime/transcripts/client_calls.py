@@ -17,7 +17,7 @@ agent's cell records the call before its first act or call (`turns/client_call.p
 A tell that needs an approval gets a record too, which is listed at once.
 
 The records lie in the journal of steps, which is synced before any effect begins, and which erasure and compaction cover.
-A listed call may wait for ever. So its large arguments move to that journal's pages at the next snapshot, and memory keeps a stub.
+A listed call may wait for ever. So its large arguments move to that journal's pages at a snapshot, and memory keeps a stub.
 """
 
 from __future__ import annotations

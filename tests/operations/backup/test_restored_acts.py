@@ -9,6 +9,7 @@ from functools import partial
 import msgspec
 import pytest
 from click.testing import CliRunner
+from mcp.shared.auth import OAuthToken
 from test_restored_work import CLERK, PAYABLES, opened, paid, state, typed, until  # noqa: F401
 
 from aip import secret
@@ -29,14 +30,13 @@ def record(platform):
 def spend(unit):
     def act(platform):
         def once(platform):
-            id = platform.send(CLERK, {"unit": unit}, "spend")
-            until(lambda: state(platform, id) == "done")
+            platform.call(CLERK, "spend", {"unit": unit})
 
         once(platform)
         once((yield))
         once(platform := (yield))
         with pytest.raises(BudgetExceeded):
-            platform.call(CLERK, "spend", {"unit": unit})
+            once(platform)
 
     return act
 
@@ -45,7 +45,7 @@ def pay(platform):
     platform = yield
     platform.call(CLERK, "pay_once", {"invoice": "A1"})
     platform = yield
-    with pytest.raises(AIPError, match="A1|already|doubt"):
+    with pytest.raises(AIPError, match=r"A1|already|doubt"):
         platform.call(CLERK, "pay_once", {"invoice": "A1"})
 
 
@@ -60,7 +60,7 @@ def revoke_login(platform):
     for id in ("0a", "0b"):
         login = PersonalStorage(platform.home, "user:ada", id)
         login.path.parent.mkdir(parents=True, exist_ok=True)
-        login.change(url="https://crm.example/mcp", tokens={"access_token": "t"})
+        login.change(url="https://crm.example/mcp", tokens=OAuthToken(access_token="t"))
     platform = yield
     platform.get(PersonalStorage(platform.home, "user:ada", "0a").revoke(record(platform)))
     platform = yield
@@ -107,7 +107,7 @@ def forget(name, capability, arguments, left, platform):
     later = remember(platform, "Came after the backup", person="kim@example.org")
     platform.call(f"memory/{name}", capability, arguments(later))
     platform = yield
-    assert remember(platform, "Has a reused id", at="2099-01-01T00:00:00Z") == later
+    assert remember(platform, "Has a reused id", at="2020-01-01T00:00:00Z") == later
     typed("new", "restored", "settle", "moved", code=None)
     items = platform.call(f"memory/{name}", "history", {})
     assert [item["text"] for item in items] == [*left, "Has a reused id"]
@@ -126,7 +126,6 @@ def erase_mentions(platform):
 
 # The acts that settle again come last, so that the others show what holds from the first start.
 ACTS = {
-    "a run's budget": spend("tool_calls"),
     "a day's budget": spend("tokens"),
     "a month's budget": spend("usd_micro"),
     "a payment": pay,
@@ -140,6 +139,7 @@ ACTS = {
     "a person in a memory": partial(
         forget, "b", "erase", lambda _: {"person": "kim@example.org"}, ["Likes tea"]
     ),
+    "a run's budget": spend("tool_calls"),  # The service takes no more work after this.
 }
 
 
