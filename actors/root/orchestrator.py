@@ -567,8 +567,9 @@ class Orchestrator(Process):
         asyncio.get_running_loop().call_later(ENDED_WITHIN_S, self.host.stop_platform, self.site)
         if drained != Drained():
             self.feed.note("platform.cut_off", self.name, msgspec.to_builtins(drained))
-            with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self.feed.flush(), WATCH_EVERY_S)
+        self.quotas.ledger.log_sums()  # The processes end without being closed.
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(self.feed.flush(), WATCH_EVERY_S)
         return drained
 
     def _working(self) -> dict[str, Role]:

@@ -50,7 +50,7 @@ from aip.runtime.delivery.mailbox import PASSED_ON
 from aip.runtime.envelope import Envelope, Kind
 from aip.runtime.guard.authority import Authority
 from aip.runtime.guard.credential import person_of
-from aip.runtime.guard.restore_record import hold_of_run
+from aip.runtime.guard.restore_record import hold_of_run, last_restore
 from aip.runtime.guard.sessions import PLAN_SETTING, served_session
 from aip.runtime.guard.transitions import Decider, Decision
 from aip.runtime.hosting.cell import Cell
@@ -303,8 +303,11 @@ class ActiveRun:
         if step.events or not (self.machine.run.has_ended and self._view_path().exists()):
             self._has_had_command.set()
         remove_file(self._view_path())  # A run that had ended is resuming, so its final view is stale.
-        self.ledger = self.accounts.open(self.generation)
+        lost = self.accounts.lacking(last_restore(self.site.home).spent.get(self.run, {}))
+        self.ledger = self.accounts.open(self.generation, lost)
         self.driver.apply(step)
+        if lost:
+            self.driver.record(msg.Charge(lost))
         if self.spec.updated_by:
             with contextlib.suppress(UsageError):  # A run that is already ending refuses the update.
                 self._journal_update(self.spec, self.plan)
@@ -758,6 +761,8 @@ class ActiveRun:
         if self.accounts.has_budget:
             units, kill = self._shared.watched_units, KillClient(self._shared.process.peers)
             self.task(self.accounts.report(PlatformLedgerClient(self.peers)))
+            self.task(self.accounts.keep_logging(self.feed.note))
+            self._opened.callback(self.accounts.log_spent, self.feed.note)
             await SpendReporter(self.run, units, self.ledger.spent, kill).keep()
 
     # Requests of people and programs
@@ -950,6 +955,8 @@ class ActiveRun:
         if step >= Step.CUT:
             self.driver.cut()
         work = await self._cell_drain.take(step)
+        if self.accounts.has_budget:
+            self.accounts.log_spent(self.feed.note)
         if step == Step.FLUSH:
             await self.driver.journal.durable()
         return work

@@ -19,7 +19,7 @@ import hashlib
 import heapq
 import logging
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from typing import Any
 
@@ -39,7 +39,7 @@ from aip.runtime.guard.approval import COMMENT_CHARS_MAX
 from aip.runtime.ports import CellLost, EffectGrant, NotSent
 from aip.runtime.state import business_keys, effect_table
 from aip.runtime.state.checkpoint import MADE, CheckpointTable
-from aip.runtime.state.checkpoint_records import DoubtRecord, NamesRecord
+from aip.runtime.state.checkpoint_records import DoubtRecord, EffectRecord, NamesRecord
 from aip.runtime.state.doubt import Doubt
 from aip.runtime.state.key_names import name_in
 from aip.runtime.state.shared_keys import business_key
@@ -266,13 +266,8 @@ class ShardDoubts:
     @handles(ShardClient.enter_logged)
     async def _enter_logged(self, effects: list[tuple[str, str, bool]]) -> None:
         only_clients("enter the effects of a newer audit log")
-        for agent, key, is_done in effects:
-            self._keep(self._table.decide_logged(agent, key, is_done))
-            names = self._table.business.names_of(project_of(agent))
-            if (used := name_in(agent, key)) and used.name not in {
-                known.name for known in names.of_class(used.kind)
-            }:
-                self._keep(NamesRecord(project_of(agent), "restored", (used,)))
+        for record in logged_records(self._table, effects):
+            self._keep(record)
         await self._durable()
 
     @handles(ShardClient.review_effects)
@@ -361,3 +356,19 @@ class ShardDoubts:
             listed.request,
         ):
             self._list(doubt, is_audited=False)
+
+
+def logged_records(
+    table: CheckpointTable, effects: Iterable[tuple[str, str, bool]]
+) -> Iterator[EffectRecord | NamesRecord]:
+    """Yield the records that add a newer audit log's effects to a restored table. Apply each before taking the next."""
+    awaits_names = (
+        table.business.lacks_names
+    )  # A single name would keep the migration from finding the others.
+    for agent, key, is_done in effects:
+        if record := table.decide_logged(agent, key, is_done):
+            yield record
+        if not awaits_names and (used := name_in(agent, key)):
+            known = table.business.names_of(project_of(agent)).of_class(used.kind)
+            if all(used.name != other.name for other in known):
+                yield NamesRecord(project_of(agent), "restored", (used,))
