@@ -105,6 +105,7 @@ triggers:
 """
 TASKS = """
 metadata: {name: copies}
+rules: [{name: blank, capability: copy, when: "args.text == ''", then: deny}]
 inputs: {text: {type: string, default: none}}
 agents: {clerk: {use: "office:Clerk", isolation: container}}
 tasks: {copy: {agent: clerk, capability: copy, with: {text: "${{ inputs.text }}"}}}

@@ -135,6 +135,7 @@ def submit(
         "apiVersion": "aip/v3",
         "kind": "Plan",
         "metadata": {"name": "clerks"},
+        "untrusted": "allow",
         "inputs": {"items": {"type": "array"}},
         "limits": {"budget": {"tokens": 10**7}},
         "models": {"writer": {"base_url": vendor.url, "model": "m", "api_key": "secret:WRITER", **model}},

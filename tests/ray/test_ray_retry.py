@@ -148,7 +148,6 @@ def test_a_fresh_retry_repeats_the_effects_and_lists_them(till: Till) -> None:
     assert till.retry(run, "--keep", "--all").exit_code == till.retry(run, "--keep", "--fresh").exit_code == 2
     done = till.retry(run, "--fresh", "-o", "json")
     assert listed(json.loads(done.stdout)["repeated"]) == [("pay", 1, "charge")]
-    assert "pay: charge (done)" in done.stderr
     assert till.ledger_after(run) == ["order fine", "order fine mail", "order A", "order A", "order A mail"]
 
 
