@@ -92,8 +92,8 @@ def repeat(platform: Connection, joined: Joined, erasures: Erasures) -> tuple[Co
                 )
     done["erased mentions"] += erase_records(platform, erasures.mentions, by).total()
     for memory, rows in groupby(sorted(erasures.memories), itemgetter(0)):
-        for marks in batched((row[1:] for row in rows), PAGE_MAX, strict=False):
-            done["forgotten memories"] += platform.call(memory, "erase", {"person": "", "marks": marks})
+        for page in batched((row[1:] for row in rows), PAGE_MAX, strict=False):
+            done["forgotten memories"] += platform.call(memory, "erase", {"person": "", "marks": page})
     for name in {*people.values(), *map(holder, people.values())}:
         if vault.key_id(name) in erasures.audit_keys:
             platform.get(platform.audit.erase(name, by, REASON))

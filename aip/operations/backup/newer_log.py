@@ -218,7 +218,9 @@ class NewerLog:
                 self.erasures.mentions.update(map(tuple, detail["rows"]))
             # Any agent can write a note of this kind, but only under its own address.
             case "note.memory.forgotten" if type_of(subject) == well_known("memory", project_of(subject)):
-                self.erasures.memories.update((subject, *row) for row in detail["said"]["rows"])
+                self.erasures.memories.update(
+                    (subject, first, second) for first, second in detail["said"]["rows"]
+                )
             case "transcripts.erased" if "agents" in detail and not self.erasures.mentions:
                 self.not_repeated["erasure of mentions"] += (
                     1  # An earlier release has not logged the records' ids.

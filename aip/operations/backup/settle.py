@@ -198,7 +198,9 @@ class Settler:
             rewrite_restore(self._home, erasures=Erasures(self._by, *merged))
         rewrite_restore(self._home, is_unsettled=False)
         result, erased = self.result(), log.erasures
-        erasures = sum(map(len, (erased.people, erased.conversations, erased.memories, erased.mentions)))
+        erasures = (
+            len(erased.people) + len(erased.conversations) + len(erased.memories) + len(erased.mentions)
+        )
         result.repeated |= +Counter({"erasures, at the first start": erasures})
         return result
 

@@ -181,7 +181,7 @@ def nightly_parts(group: str, turn: int) -> list[Part]:
     for kind in kinds:
         files = [file for file in _files(kind) if (kind, file) != (OWN, KILLS)]
         parts += _parts(kind, kind, files, _rest_took, NIGHTLY_PART_S, *options)
-    return parts[number::count]
+    return (longest_first(parts) if kinds == (OWN,) else parts)[number::count]
 
 
 def longest_first(parts: Iterable[Part]) -> list[Part]:

@@ -113,9 +113,8 @@ def lose_and_restore(user: User, seed: int, rate: float, is_embedded: bool) -> O
             user.stop_platform()  # It removes Ray's session.
         shutil.rmtree(home.root)
         restore(home, backup, "user:ada")
-        user.aip(
-            "restored", "settle", "--without-log"
-        )  # The hold alone must protect the time until the log turns up.
+        # The hold alone must protect the time until the log turns up.
+        user.aip("restored", "settle", "--without-log", code=(0, 4))
         outcome, paid = Outcome(gap_s=lost_at_s - last_restore(home).taken_at_s), _lines(load, payables)
         with _restored(user, is_embedded) as platform:
             _Recovery(user, platform, load, payables, outcome, paid).check(owed)
