@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import functools
 import hashlib
+from collections.abc import Sequence
 from decimal import Decimal
 from typing import Any, ClassVar
 
@@ -57,6 +58,8 @@ class Offer(Agent):
     config: OfferConfig
     reentrant: ClassVar[bool] = True
     open_ended: ClassVar[bool] = True
+
+    _predecessors: Sequence[str] = ()  # The earlier addresses of this agent.
 
     async def on_start(self, ctx: Context) -> None:
         record = find(Home.find())

@@ -28,6 +28,7 @@ from ..base.ids import as_written, name_of_key, owner_of_memory, person_name, pr
 from ..base.system import release_free_memory, user_name
 from ..base.system.extras import require
 from ..errors import InvalidPayload, NotFound
+from ..runtime.current_turn import current_turn
 from ..runtime.guard.conversations import conversation_owner, is_of_another, owner_name
 from ..runtime.journal.log import JournalFailed
 from ..storage.settings import Home
@@ -473,9 +474,9 @@ class Memory(Agent):
         return _remembered(items[0])
 
     @capability
-    async def forget(self, ids: list[int], ctx: Context) -> int:
+    async def forget(self, ids: list[int]) -> int:
         """Forget items and relations, with what was made of them. A fact takes its sources with it. Returns how many went."""
-        return await self._noted(ctx, partial(self._store.forget, ids))
+        return await self._noted(current_turn().context, partial(self._store.forget, ids))
 
     async def _noted(self, ctx: Context, remove: Callable[[], T]) -> T:
         """Call `remove`, and write the marks of what it has removed to the audit log. A restore removes those entries again."""

@@ -359,10 +359,11 @@ def test_a_booking_is_held_after_more_effects_than_are_carried(collect, request,
 
 def test_a_task_books_a_new_charge_after_an_earlier_task_was_answered_from_its_record(run_tasks):
     welcome = charging_tasks("welcome")["once_per"]
-    for _ in range(2):
+    for is_repeat in False, True:
         assert run_tasks(welcome=welcome, sell=steps_task("sold", "plain", "book")) == 0
+        # A task without a charge of its own may book either of the two, so a person decides.
         apart = {"charge": steps_task("sold", "plain"), "book": steps_task("sold", "book")}
-        assert run_tasks(welcome=welcome, **apart) == 0
+        assert run_tasks(welcome=welcome, **apart) == is_repeat
 
 
 def test_a_call_that_only_reads_is_not_refused(collect):
