@@ -145,7 +145,7 @@ class _Phase:
             time.sleep(LOOK_EVERY_S)
         for piece in pieces:
             books, listed = desk.books[piece.id], desk.listed[piece.id]
-            states = [row.get("state") or row["kind"] for row in carriers(books, listed)]
+            states = [row.get("state") or row["kind"] for row in (*carriers(books, listed), *listed.inbox)]
             declined = books.notes["declined request"][-1:]
             desk.report(piece.id, "stuck", f"{failure}: {books.unfinished(piece)} {states} {declined}")
 
