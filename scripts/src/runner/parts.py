@@ -31,8 +31,8 @@ KINDS = {
 }
 FIXED, REST = "--share=fixed", "--share=rest"
 
-# CI has 30 minutes on two cores. The installation, the checks and pytest's starts take about eight, and three are a margin.
-CI_S = 27 * 60
+# CI has 30 minutes on two cores. The installation, the checks and pytest's starts take about eight, and four are a margin.
+CI_S = 26 * 60
 TESTS_S_MAX = 19 * 60
 FIXED_S_MAX = 16 * 60
 # Durations are recorded on two cores with three lanes, since a part with a platform waits for about a third of its time.

@@ -67,7 +67,7 @@ class Desk:
     def __init__(self, platform: Platform, application: Application, ledger: Ledger, phase: int) -> None:
         self._platform, self._application, self._ledger, self._phase = platform, application, ledger, phase
         self._errors: dict[str, str] = {}
-        self.books: dict[str, Books] = {}
+        self.books: dict[str, Books] = books_of(())
         self.listed: dict[str, Listed] = {}
 
     def report(self, id: str, cause: str, text: str) -> None:
@@ -91,7 +91,8 @@ class Desk:
             if row["state"] in DEAD_LETTERS:
                 row = {**row, "error": self._error_of(row["message"])}
                 groups = [group["failure"] for group in inbox if group["kind"] == "failed"]
-                if any(_includes(group, row) for group in groups):
+                is_retried = row["message"] in self.books[id].handled("retry message")
+                if any(_includes(group, row, is_retried) for group in groups):
                     listed[id].inbox.append({"kind": "failed", "message": row["message"], "run": ""})
             listed[id].messages.append(row)
         for run in ask(platform.runs):
@@ -218,7 +219,7 @@ class Desk:
                     self._ledger.write("operator", piece.id, "dismiss times", row["id"])
 
 
-def _includes(group: Row, message: Row) -> bool:
+def _includes(group: Row, message: Row, is_retried: bool) -> bool:
     """Return whether a group of the inbox has a dead letter. A group names only its latest messages."""
-    is_cut = group["count"] > len(group["messages"])
+    is_cut = group["count"] > len(group["messages"]) and not is_retried
     return message["message"] in group["messages"] or (is_cut and message["error"].startswith(group["cause"]))
