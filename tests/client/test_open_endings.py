@@ -220,7 +220,9 @@ def test_a_restart_completes_a_withdrawal_before_the_service_is_deployed_again(s
         assert "refused" not in shop.states(ids)
     shop.app.skip(1)
     shop.app.wait_for(shop.platform.send("shop.wallet/bob", {"claim": 99}, "pay"))
-    assert (shop.states(ids), shop.ledger) == (["refused"] * 5, [99])
+    # The first message may have been on its way to its agent, and then fails there. It is listed in both cases.
+    assert (shop.states(ids[1:]), shop.ledger) == (["refused"] * 4, [99])
+    assert ids[0] in str(shop.platform.failed_messages())
 
 
 def test_a_cancelled_run_takes_back_what_it_has_sent_unless_a_compensation_undoes_or_sends_it(shop):

@@ -114,7 +114,7 @@ def test_every_road_keeps_the_outcome_of_an_act_that_ends_in_an_outage(
         # An exception may have come after the payment, so a person decides as without an outage (E12).
         assert works.pop("function_raises").end().state == "doubt"
         [doubt] = office.platform.approvals(all=True, kinds=("doubt",))
-        assert BROKEN in str(doubt)
+        assert "an earlier try has raised RuntimeError" in doubt["question"]
         until(lambda: office.audited("function_raises")[:2] == ["effect.begun", "effect.failed"])
         ends = {name: said(cells[name], work.end()) for name, work in works.items()}
         assert ends == dict.fromkeys(works, "10 paid, then receipt 1")
