@@ -1,6 +1,7 @@
 """An edited rule takes over the sums of the rules that it may have replaced, and those of no other."""
 
 import itertools
+import random
 
 import pytest
 
@@ -53,11 +54,16 @@ TIP, BONUS, COUNT = rule("tip"), rule("bonus"), rule("tip", of="1")
         ([BONUS], [rule("tip", of="args.amount")], [31]),
         ([TIP], [rule("tip", by="project")], [26]),
         ([TIP], [TIP, rule("t.tip")], [21, 1]),
+        ([TIP, BONUS], [rule("t.tip")], [21]),
+        ([BONUS], [TIP, rule("t.bonus")], [1]),
+        ([rule("gift", "bonus")], [TIP, rule("t.bonus")], [31]),
+        ([rule("t.tip"), BONUS], [rule("tip", "gift")], [51]),
     ],
     ids=[
         *("merged", "two respelled", "another removed", "a sum and a count respelled", "the sum removed"),
         *("an unrelated sum removed", "an unrelated count added", "capability and amount renamed"),
-        *("groups merged", "the old rule kept"),
+        *("groups merged", "the old rule kept", "one respelled and one removed", "one respelled and one added"),
+        *("split and renamed", "merged and renamed"),
     ],
 )
 def test_the_totals_of_a_tip_after_an_edit(before, after, totals):
@@ -65,6 +71,17 @@ def test_the_totals_of_a_tip_after_an_edit(before, after, totals):
     for call in ("t.tip", 20), ("t.bonus", 30), ("t.tip", 5, "bob"):
         bar.call(*call)
     assert bar.deploy(*after).call("t.tip", 1) == totals
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_rules_that_are_respelled_together_keep_their_own_sums(seed):
+    rng, bar = random.Random(seed), Bar()
+    spent = dict.fromkeys(("tip", "bonus", "gift", "loan"), 0)
+    for _ in range(6):
+        bar.deploy(*(rule(rng.choice(("", "t.")) + name) for name in spent))
+        for name in rng.sample([*spent], rng.randint(0, 3)):
+            spent[name] += (usd := rng.randint(1, 99))
+            assert bar.call(f"t.{name}", usd) == [spent[name]]
 
 
 def test_a_rule_that_returns_from_another_capability_has_all_groups_amounts():

@@ -6,6 +6,9 @@ a new series, and nothing declares which one it replaces. So each sum starts fro
     a series that no rule has any more    passes its sums to the closest series that have begun since
     a series that has begun               also takes those of the closest such series with the same `of`
 
+A sum passes to a rule on other capabilities only if one of them may have been renamed: the old rule names a capability that no
+new rule has, and the new rule one that no old rule had. So rules that are edited together keep their own sums.
+
 A wrong guess makes a total too high, and so can only stop a call. To start at zero, keep the old rule with `mode: log`.
 """
 
@@ -45,6 +48,11 @@ class Series(msgspec.Struct, frozen=True, array_like=True):
     def groups(self) -> set[str]:
         """The parts of `by` that divide the project's total."""
         return {*self.by} - {"project"}
+
+    @property
+    def names(self) -> set[str]:
+        """The capabilities' names without their agents."""
+        return {pattern.rpartition(".")[2] for pattern in self.capability}
 
     @property
     def whole_key(self) -> str:
@@ -116,7 +124,11 @@ def replaced_by(
 
     def is_heir(former: Series) -> bool:
         likeness = _likeness(own, former)
-        heirs = (rival for rival in rivals if _may_replace(rival, former, counted))
+        heirs = [rival for rival in rivals if _may_replace(rival, former, counted)]
+        if not likeness.has_capability and (_is_named(former, heirs) or _is_named(own, gone)):
+            return False
+        # A rule whose capabilities all have their own old rules takes no sum from the others.
+        heirs = [heir for heir in heirs if _likeness(heir, former).has_capability or not _is_named(heir, gone)]
         return (own.of, likeness) == (former.of, closest) or all(
             _likeness(heir, former) <= likeness for heir in heirs
         )
@@ -138,10 +150,25 @@ def _may_replace(heir: Series, former: Series, counted: Mapping[Series, Counted]
     return has_amount and has_capability and counted[heir].first_s != counted[former].first_s
 
 
-def _likeness(first: Series, second: Series) -> tuple[bool, bool, bool, bool]:
-    names = ({pattern.rpartition(".")[2] for pattern in series.capability} for series in (first, second))
-    has_capability = bool(set.intersection(*names)) or _is_nested(first, second)
-    return first.of == second.of, has_capability, first.per == second.per, first.groups == second.groups
+class _Likeness(NamedTuple):
+    """The parts that two series have in common, with the weightiest first."""
+
+    has_amount: bool
+    has_capability: bool
+    has_period: bool
+    has_groups: bool
+
+
+def _likeness(first: Series, second: Series) -> _Likeness:
+    has_capability = bool(first.names & second.names) or _is_nested(first, second)
+    return _Likeness(
+        first.of == second.of, has_capability, first.per == second.per, first.groups == second.groups
+    )
+
+
+def _is_named(series: Series, others: Collection[Series]) -> bool:
+    """Return whether `others` sum the same amount for each capability of a series."""
+    return series.names <= {name for other in others if other.of == series.of for name in other.names}
 
 
 def _is_nested(first: Series, second: Series) -> bool:
