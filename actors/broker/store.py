@@ -13,7 +13,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from aip.base.ids import PROJECT, name_in_plan, plain_type, sender_of, type_of
+from aip.base.ids import PROJECT, name_in_plan, plain_type, sender_of, time_of_id, type_of
 from aip.base.system.listing import folders_in
 from aip.errors import (
     AIPError,
@@ -102,12 +102,9 @@ class MessageStore:
             return error
         with suppress(NotFound):  # The service has just ended.
             spec = await asyncio.to_thread(read_spec, self._broker.site.home, service.run)
-            # A repeating timer sends its messages long after it was set.
-            if (
-                spec.earlier
-                and spec.changed_s
-                and (message.accepted_at < spec.changed_s[1] or message.scheduled_at)
-            ):
+            # A retry is as old as its work, and a repeating timer sends its messages long after it was set.
+            since_s = (time_of_id(message.work) or 0.0) if message.work else message.accepted_at
+            if spec.earlier and spec.changed_s and (since_s < spec.changed_s[1] or message.scheduled_at):
                 name = name_in_plan(message.recipient) or public.removeprefix(f"{service.plan}.")
                 return unfit(spec.manifests().get(name), message, error)
         return error

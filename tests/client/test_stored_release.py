@@ -320,6 +320,22 @@ def test_a_timer_that_does_not_fit_is_listed_and_fires_under_a_release_that_fits
     )
 
 
+@pytest.mark.nightly
+def test_a_message_that_fits_neither_of_two_releases_goes_on_under_the_third(shop):
+    failed = "[row for row in platform.messages('failed') if row['capability'] == 'later']"
+    shop.edit("def later(self,", "def later(self, who: str,")
+    shop.life("platform.send_event('signed')", f"len(until(lambda: {failed}))")
+    shop.edit("import aip", "import aip  # The second release.")
+    causes = shop.life(
+        f"until(lambda: len({failed}) == 2)", "[row['cause'] for row in platform.failed_messages()]"
+    )
+    assert causes == ["steps.diverged"]
+    shop.edit("def later(self, who: str,", "def later(self,")
+    shop.life(
+        "len(until(lambda: [row for row in platform.messages('done') if row['capability'] == 'later']))"
+    )
+
+
 def test_an_agent_with_a_key_keeps_its_state_and_its_keys_across_edits(tmp_path):
     shop = Shop(tmp_path, TASKS)
     assert shop.life("booked('A')") == ["A"]

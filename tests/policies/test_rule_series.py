@@ -62,7 +62,12 @@ TIP, BONUS, COUNT = rule("tip"), rule("bonus"), rule("tip", of="1")
     ids=[
         *("merged", "two respelled", "another removed", "a sum and a count respelled", "the sum removed"),
         *("an unrelated sum removed", "an unrelated count added", "capability and amount renamed"),
-        *("groups merged", "the old rule kept", "one respelled and one removed", "one respelled and one added"),
+        *(
+            "groups merged",
+            "the old rule kept",
+            "one respelled and one removed",
+            "one respelled and one added",
+        ),
         *("split and renamed", "merged and renamed"),
     ],
 )

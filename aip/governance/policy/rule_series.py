@@ -128,7 +128,9 @@ def replaced_by(
         if not likeness.has_capability and (_is_named(former, heirs) or _is_named(own, gone)):
             return False
         # A rule whose capabilities all have their own old rules takes no sum from the others.
-        heirs = [heir for heir in heirs if _likeness(heir, former).has_capability or not _is_named(heir, gone)]
+        heirs = [
+            heir for heir in heirs if _likeness(heir, former).has_capability or not _is_named(heir, gone)
+        ]
         return (own.of, likeness) == (former.of, closest) or all(
             _likeness(heir, former) <= likeness for heir in heirs
         )
