@@ -12,13 +12,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from contextlib import suppress
 from itertools import islice
 from typing import Any
 
 import msgspec
 
-from aip.base.ids import key_of, name_of_key, new_id, unversioned, well_known
+from aip.base.ids import name_of_key, new_id, unversioned
 from aip.errors import AIPError, ApprovalDenied, NotFound, UsageError
 from aip.file import SCHEME
 from aip.messaging import Messages, NewMessage, QueueFull, State, chat_branches, chat_order, chat_views, chats
@@ -35,16 +34,16 @@ from aip.runtime import codec
 from aip.runtime.envelope import Envelope
 from aip.runtime.guard import transitions
 from aip.runtime.guard.approval import denial_in
-from aip.runtime.guard.conversations import conversation_key
+from aip.runtime.guard.conversations import conversation_key, conversation_of
 from aip.runtime.guard.correction import corrections
 from aip.runtime.guard.question import decode_answers, encode_answers
-from aip.storage import stores
 
 from ..base.process import Process, only_clients
 from ..clients.broker import Answer, BrokerClient, ChatCaller, ChatNews
 from ..clients.broker_partition import PartitionClient
 from ..ipc.request import handles
 from .approvals import BrokerApprovals
+from .expiry import stored_memories
 from .files import no_file
 from .history import note_answers
 from .partitions import LISTED_MAX
@@ -156,6 +155,7 @@ class BrokerChat:
                 title = chats.first_title([*(exchange.prompt for exchange in given), prompt])
                 id = new_chat_id if trunk else conversation or new_chat_id
                 place = Place(Chat(sender, id, agent, address, title, now, now, temporary, user=user))
+                place.chat.is_unremembered = temporary and not branch
             chat = place.chat
             _check_next(chat, agent)
             self._pass_labels(project, chat, trunk, given[place.known :])
@@ -454,11 +454,13 @@ class BrokerChat:
 
     @handles(BrokerClient.chat_memories)
     async def _memories(self, who: ChatCaller, conversation: str) -> list[str]:
-        keys = [self._find(who, conversation)[1].key]
-        with suppress(UsageError):  # A person whose id is too long for an address has no memory.
-            keys.append(key_of(who.person))
-        folder = stores.MEMORY.at(self._broker.site.home) / (who.tenant or "default")
-        return [f"{well_known('memory', who.tenant)}/{key}" for key in keys if (folder / key).is_dir()]
+        key = self._find(who, conversation)[1].key
+        stored = await asyncio.to_thread(stored_memories, self._broker.site.home, who.tenant)
+        return [
+            memory
+            for memory in stored
+            if conversation_of(memory) == key or name_of_key(memory.partition("/")[2]) == who.person
+        ]
 
     @handles(BrokerClient.chat_show)
     async def _show(self, who: ChatCaller, conversation: str, last: int) -> ConversationView:

@@ -1,29 +1,39 @@
 """The broker's part of data retention (`actors/retention`).
 
-It reports which data is still needed by messages, and deletes idle conversations.
+It reports which data is still needed by messages, deletes idle conversations, and erases what temporary ones leave behind.
 """
 
 from __future__ import annotations
 
+import asyncio
 import math
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from itertools import islice
 
-from aip.base.ids import call_root, time_of_id, type_of
+from aip.base.ids import KEY, call_root, name_of_key, time_of_id, type_of, well_known
+from aip.base.system.listing import folders_in
+from aip.errors import AIPError
 from aip.messaging.chat_log import Chat
 from aip.messaging.messages import Messages
 from aip.messaging.states import Message, State
 from aip.runtime.guard.conversations import HASH_CHARS, conversation_mark
+from aip.runtime.guard.credential import OWNER_ROLE, Claims
 from aip.runtime.settlement import Open
+from aip.storage import stores
+from aip.storage.settings import Home
 
-from ..base.process import check_sender
+from ..base.process import Process, check_sender
 from ..clients.broker import BrokerClient
 from ..clients.broker_partition import PartitionClient
 from ..clients.orchestrator import OrchestratorClient
 from ..clients.shard import ShardClient
 from ..ipc.request import handles
 from ..records.in_use import InUse, names_of, run_of_agent
+from .project import ProjectMessages
 from .store import MessageStore
+
+MEMORY_TIMEOUT_S = 120.0  # The first call to a memory starts its process.
 
 
 class BrokerExpiry:
@@ -95,6 +105,32 @@ class BrokerExpiry:
             key for project in self._projects.values() if left for key in project.messages.chats.agent_keys()
         )
         return sorted(set(marks).difference(key[-HASH_CHARS:] for key in keys))
+
+
+async def erase_ended_chats(broker: Process, store: MessageStore, project: ProjectMessages) -> None:
+    """Erase the memories and the agents of the temporary chats that have ended. The next sweep repeats what fails."""
+    if not (ended := dict(project.ended_chats)):
+        return
+    tenant = project.tenant
+    with suppress(AIPError):
+        await project.journal.durable()
+        for memory in await asyncio.to_thread(stored_memories, broker.site.home, tenant):
+            if sender := ended.get(conversation_mark(memory)):
+                person = name_of_key(sender.partition("/")[2])
+                owner = Claims(person, (OWNER_ROLE,), project=tenant) if tenant else None
+                async with store.joined() as cell:
+                    await cell.call(
+                        memory, "erase", {"person": person}, MEMORY_TIMEOUT_S, person=owner, tenant=tenant
+                    )
+        held = (await ShardClient(broker.peers).forget(conversations=list(ended)))["held"]
+        for mark in ended.keys() - held:
+            project.ended_chats.pop(mark, None)
+
+
+def stored_memories(home: Home, tenant: str) -> list[str]:
+    """Return the addresses of a project's memories that have a folder."""
+    folders = folders_in(stores.MEMORY.at(home) / (tenant or "default"), KEY)
+    return [f"{well_known('memory', tenant)}/{folder.name}" for folder in folders]
 
 
 def _idle(messages: Messages, before_s: float, busy_elsewhere: set[str]) -> Iterator[Chat]:

@@ -33,6 +33,7 @@ from aip.messaging.turn_log import TurnLog, text_of
 from aip.models.input.chat_history import SHORTENED, UNNAMED_USER
 from aip.runtime import codec
 from aip.runtime.delivery.live_text import LIVE
+from aip.runtime.guard.conversations import TEMPORARY
 from aip.runtime.guard.sessions import REPLACED, turn_mark
 from aip.runtime.new_message import ANSWER
 from aip.runtime.ports import CellLost, NotSent
@@ -89,6 +90,7 @@ class LiveTurns:
         labels = [live, (REPLACED, " ".join(marks))] if marks else [live]
         labels.append((ANSWER, f"{chat.turns[place].request or id} {id}"))
         labels += [(UNNAMED_USER, "1")] if chat.user else []
+        labels += [(TEMPORARY, chat.key)] if chat.is_unremembered else []
         return [*labels, (SHORTENED, "1")] if is_shortened(chat, place) else labels
 
     def charge(self, turn: Turn, id: str, usage: Mapping[str, int]) -> None:

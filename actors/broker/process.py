@@ -78,7 +78,7 @@ from .backlog import BrokerBacklog, service_named_in
 from .chat import BrokerChat
 from .ended_services import EndedServices
 from .erasure import BrokerErasure
-from .expiry import BrokerExpiry
+from .expiry import BrokerExpiry, erase_ended_chats
 from .failed_work import FailedWork
 from .file_requests import FileRequests
 from .guard import ATTEMPT_S, LOOK_EVERY_S
@@ -218,6 +218,7 @@ class Broker(Process):
             project.delivery.write(*written)
             await asyncio.sleep(EXPIRE_PAUSE_S)
             await project.journal.keep_up()
+        self.task(erase_ended_chats(self, self.store, project))
         project.messages.events.expire(self.clock())
         project.messages.starts.expire(self.clock())
         await project.files.erase_released()

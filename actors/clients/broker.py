@@ -594,7 +594,7 @@ class BrokerClient(OnDemandClient):
 
     @idempotent
     async def chat_memories(self, who: ChatCaller, conversation: str) -> list[str]:
-        """Return the addresses of the person's memory and of the conversation's own, as far as they have contents."""
+        """Return the addresses of the person's memory and of the conversation's own ones, as far as they have contents."""
 
     @idempotent
     async def chat_events(

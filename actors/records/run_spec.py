@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from aip.base.ids import KEY, SERVED_BY, WELL_KNOWN, served_key, stored_key
+from aip.base.system import user_name
 from aip.base.system.private_file import sync_folder
 from aip.errors import Corrupt, NotFound, UsageError
 from aip.governance.projects import Demand, Role
@@ -39,7 +40,7 @@ class PoolUse(msgspec.Struct, frozen=True):
 
 
 class Submitter(msgspec.Struct, frozen=True):
-    """The person who submitted a run through a gateway. The run's messages carry this person's credentials."""
+    """The person who submitted a run through a gateway, or whom `by` names. The run's messages carry their credentials."""
 
     person: str
     # The role of the access key that submitted the run. If empty, the person's role in the project is looked up for each task
@@ -243,6 +244,14 @@ def submitter_of(home: Home, spec: RunSpec) -> Submitter | None:
     if spec.submitter is not None or not spec.project:
         return spec.submitter
     return Submitter(requester_of(home, spec), str(Role.OPERATOR))
+
+
+def for_named_person(spec: RunSpec) -> RunSpec:
+    """Let a workflow that a local account submits in another person's name work for that person, as an operator."""
+    person = f"user:{spec.submitted_by.removeprefix('user:')}"
+    if spec.serves or person == f"user:{user_name()}":
+        return spec
+    return msgspec.structs.replace(spec, submitter=Submitter(person, str(Role.OPERATOR)))
 
 
 def requester_of(home: Home, spec: RunSpec) -> str:

@@ -36,6 +36,7 @@ from aip.runtime.guard.conversations import is_of, owner_name
 from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.disk_space import typed, with_room
 from aip.runtime.journal.state_journal import StateJournal
+from aip.runtime.partitions import process_of
 from aip.runtime.ports import Activated, CellLost, KeyName, LeaveClaim, NoteAct, NotSent
 from aip.runtime.settlement import Open
 from aip.runtime.state.checkpoint import ShardState
@@ -329,8 +330,14 @@ class CheckpointShard(Process):
 
     @handles(ShardClient.forget)
     async def _forget(self, runs: Sequence[str] = (), conversations: Sequence[str] = ()) -> Forgotten:
-        _only("forgotten agents", OrchestratorClient.process)
-        return await self._forget_agents(self._table.succession.without_services(runs), conversations)
+        brokers = () if runs else map(process_of, range(self.site.limits.broker_partitions))
+        _only("forgotten agents", OrchestratorClient.process, *brokers)
+        # A conversation's agent stays while something open needs it, such as an effect in doubt.
+        needed = self._own_in_use().kept() & set(conversations) if conversations else set()
+        forgotten = await self._forget_agents(
+            self._table.succession.without_services(runs), sorted(set(conversations) - needed)
+        )
+        return {**forgotten, "held": [*forgotten["held"], *sorted(needed)]}
 
     async def _forget_agents(self, runs: Sequence[str], conversations: Sequence[str] = ()) -> Forgotten:
         self._twins.before_forgetting(runs)  # This comes first, so that an expired conversation is found.

@@ -46,9 +46,9 @@ class Agent:
 
     reentrant: ClassVar[bool] = False  # Whether the next message may start while an earlier one awaits.
     open_ended: ClassVar[bool] = False  # Whether `handle` answers calls to undeclared capabilities.
-    # Whether the agent's state is a conversation. If so, and a gateway client names no specific agent, each person gets a
-    # separate agent.
-    keeps_conversation: ClassVar[bool] = False
+    keeps_conversation: ClassVar[bool] = False  # Whether the agent's state is a conversation.
+    # Whether all people use the one agent `TYPE/any`, if a client of the gateway names no key. Else each person has their own.
+    shared_by_all: ClassVar[bool] = False
     # Whether the agent itself stores sensitivity labels (`ctx.data_labels()`) together with its data. If not, AIP tracks which
     # labels the agent's state has acquired.
     tracks_labels: ClassVar[bool] = False
@@ -141,6 +141,7 @@ def manifest(kind: type[Agent]) -> dict[str, Any]:
         "open_ended": kind.open_ended,
         **({"api_version": stated} if (stated := getattr(kind, STATED, None)) else {}),
         **({"keeps_conversation": True} if kind.keeps_conversation else {}),
+        **({"shared_by_all": True} if kind.shared_by_all else {}),
         **({"own_ask": True} if ask and not _is_ours(ask.owner) else {}),
         **({"folders": folders} if (folders := folders_of(kind, {})) else {}),
         **({} if (workspace := workspace_of(kind, {})) is None else {"workspace": workspace}),

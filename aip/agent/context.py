@@ -31,7 +31,7 @@ from .answers import answer_reader, each_read
 from .effects import EffectOptions, bound_function, check_name, check_undoable, is_transaction, perform
 from .references import AgentRef as AgentRef, CapabilityRef as CapabilityRef, ModelRef as ModelRef
 from .reservation import Reservation, whole_amounts
-from .turn import Principal as Principal, Turn as Turn
+from .turn import Principal as Principal, Turn as Turn, address_of_memory
 
 if TYPE_CHECKING:
     from enum import Enum
@@ -915,10 +915,10 @@ class Context:
         """Return a proxy for a persistent memory: `await ctx.memory("ada").recall(query="where does Ada live?")`.
 
         Args:
-            name: The memory's name. The default is this agent's key, so `guestbook/ada` uses the memory `ada`. Within a run,
-                the default is the agent's name in the plan, so different runs share that memory.
+            name: The name of a memory that all callers share. The default is this agent's key, so `guestbook/ada` uses the
+                memory `ada`. An agent without a key, as in a run, has a private memory for each person.
         """
-        return AgentRef(self, ids.as_written(ids.memory_address(self._turn.agent, name)))
+        return AgentRef(self, ids.as_written(address_of_memory(self._turn, name)))
 
     def tool(self, name: str) -> AgentRef:
         """Return a proxy for a tool server in the plan's `tools:`, as in `await ctx.tool("git").git_log(repo_path=".")`.

@@ -6,8 +6,10 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequenc
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Protocol
 
+from ..base.ids import memory_address
 from ..base.principals import APP, issuer_of, kind_of, subject_of
 from ..errors import Denied
+from ..runtime.guard.conversations import TEMPORARY, own_memory
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -33,6 +35,8 @@ class Turn(Protocol):
     def labels(self) -> Mapping[str, str]: ...
     @property
     def principal(self) -> Principal: ...
+    @property
+    def is_personal(self) -> bool: ...
     @property
     def keys(self) -> TurnKeys: ...
     @property
@@ -157,3 +161,11 @@ class Principal:
                 hint=f'call on behalf of one of its users, with `as_user(ID, app="{app}")`',
             )
         return self.name
+
+
+def address_of_memory(turn: Turn, name: str | None) -> str:
+    """Return the stored address of the memory that `ctx.memory(name)` opens in this turn."""
+    if name is not None:
+        return memory_address(turn.agent, name)
+    person = turn.principal.id if turn.is_personal else ""
+    return own_memory(turn.agent, person, turn.labels.get(TEMPORARY, ""))

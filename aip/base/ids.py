@@ -373,8 +373,8 @@ def is_well_known(address: str) -> bool:
 def memory_address(agent: str, name: str | None = None) -> str:
     """Return the address of the memory `name` in the project of `agent`.
 
-    Without `name`, return the address of the agent's own memory. That memory normally has the same key as the agent:
-    `guestbook/ada` uses `memory/ada`. There are three special cases.
+    Without `name`, return the address of the agent's own memory, in work for no person (`own_memory` has the other cases). That
+    memory normally has the same key as the agent: `guestbook/ada` uses `memory/ada`. There are three special cases.
 
     An agent of a run has a different key in each run, so its memory is named after the agent's name in the plan. A service's
     agent with the short address `PLAN.NAME/KEY` uses `memory/KEY`. A sub-agent is an instance of one of the plan's agents, and

@@ -49,6 +49,7 @@ class ChatAPI(Protocol):
                 continue. If no conversation has this history, a new one begins.
             key: An idempotency key: for seven days, the same key returns the same turn.
             temporary: Delete the conversation after seven idle days, or earlier if the person's storage is full.
+                It adds nothing to a memory that outlasts it.
             files: Up to 20 attachments, as `aip.File` or paths.
 
         Raises:

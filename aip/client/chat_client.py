@@ -160,7 +160,9 @@ class ChatClient:
         # The platform erases these as its owner, like the transcripts. So a rule or an order against the person cannot keep them.
         owner = Claims(person, (OWNER_ROLE,), project=tenant)
         for memory in await self._broker.chat_memories(self._who, conversation):
-            erased = {"person": person, "session": conversation_of(row["address"])}
+            # The conversation's own memories go as a whole.
+            session = "" if conversation_of(memory) else conversation_of(row["address"])
+            erased = {"person": person, "session": session}
             await self._cell.call(
                 memory, "erase", erased, MEMORY_TIMEOUT_S, person=owner if tenant else None, tenant=tenant
             )

@@ -296,7 +296,7 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         Args:
             inputs: Values for the plan's `inputs`, by name.
             idempotency_key: A repeated submission with this key returns the first run.
-            by: The acting person; by default the operating system's user. A gateway always uses the API key's owner.
+            by: The person for whom a workflow works; by default the operating system's user. A gateway uses the API key's owner.
             rank_by: Tasks on the longest path start first. `measured` sums a path's earlier durations; `hops` counts its tasks.
             update: Update a running service to this plan and code. The service keeps its state.
             force: Go on although stored work, states, keys or sums do not fit this code.

@@ -510,11 +510,13 @@ class Platform(LocalConnection, PlatformAPI):
     def _submit(
         self, plan_path: Path, inputs: Json, key: str, by: str, rank_by: str, update: bool, force: bool
     ) -> str:
+        from aip.actors.records.run_spec import for_named_person
+
         from ..compute.bundle import removed_if_refused
         from .deployment.idempotency import first_run
         from .deployment.unreplicated_data import data_warnings
 
-        spec = self._spec_of(plan_path, inputs, by, idempotency_key=key, rank_by=rank_by)
+        spec = for_named_person(self._spec_of(plan_path, inputs, by, idempotency_key=key, rank_by=rank_by))
         self._warn(data_warnings(self.home, spec))
         with removed_if_refused(self.home, spec.bundle):
             if update:
@@ -753,6 +755,8 @@ class Platform(LocalConnection, PlatformAPI):
 
         The plan is checked and its code shipped now. Raises `PlanInvalid`, `UsageError`.
         """
+        from aip.actors.records.run_spec import for_named_person
+
         from .deployment.build import prepare_schedule
         from .deployment.keyed_agents import continue_keyed_agents
 
@@ -762,7 +766,7 @@ class Platform(LocalConnection, PlatformAPI):
             self.home, Path(plan_path), inputs, schedule, by or whoami(), density
         )
         continue_keyed_agents(self, spec)
-        return self.get(self.orchestrator.schedule_create(declared, spec))
+        return self.get(self.orchestrator.schedule_create(declared, for_named_person(spec)))
 
     def schedules(self) -> list[ScheduleView]:
         """List all schedules with their next run times (docs/reference/plans.md)."""

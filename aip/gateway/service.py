@@ -39,7 +39,7 @@ from aip.actors.records.running import sockets_of
 from aip.actors.serving.issuer import Issuer
 
 from ..base.ids import ANY, check_address, escaped, project_of, type_of
-from ..base.system import forwarding
+from ..base.system import forwarding, user_name
 from ..base.system.extras import version_of
 from ..client import Platform, approvals, connect
 from ..client.chat_client import ChatClient
@@ -56,6 +56,7 @@ from ..governance.kill import Fence
 from ..governance.projects import DEFAULT, Project, ProjectStore, QuotaExceeded, Role
 from ..governance.projects.project import AccessKey
 from ..governance.projects.quota import check_stored
+from ..migrations.agent_keys import began_at_shared_agent
 from ..orchestration.stored_runs import last_logs
 from ..orchestration.stored_runs.index import RunFilter
 from ..orchestration.stored_runs.listing import run_list
@@ -132,7 +133,8 @@ class Service:
     async def open(self) -> None:
         self.platform: Platform = await asyncio.to_thread(connect, self.home)
         self.platform.is_bound = True
-        name = f"client-gateway-{os.getpid()}-{random.getrandbits(24):06x}"
+        # The name begins the ids of calls, and `began_at_shared_agent` relies on its eight digits.
+        name = f"client-gateway-{os.getpid()}-{random.getrandbits(32):08x}"
         record = self.platform.record
         fence, credentials = Fence(stores.KILL.at(self.home)), credentials_of(self.home)
         self.sockets = sockets_of(record)
@@ -704,10 +706,17 @@ class Service:
         return {**plain, "use": {**use, **stored}, "today": today}
 
 
-def unnamed_agent(caller: Caller, found: TypeRecord) -> str:
-    """Return the address to call when only a type is named: the caller's own agent for a chat type, else the shared agent."""
-    is_personal = found.manifest.get("keeps_conversation")
-    return f"{found.name}/{conversation_key(caller.person, '') if is_personal else ANY}"
+def unnamed_agent(caller: Caller, found: TypeRecord, key: str = "") -> str:
+    """Return the address to call when only a type is named: the caller's own agent, unless the class is `shared_by_all`.
+
+    The platform's owner has `TYPE/any`, as on the command line, except for a conversation. `key` is the idempotency key of a call
+    that is repeated, which must reach the agent that has begun it.
+    """
+    is_at_any = caller.person == f"user:{user_name()}" or began_at_shared_agent(key)
+    is_shared = found.manifest.get("shared_by_all") or (
+        is_at_any and not found.manifest.get("keeps_conversation")
+    )
+    return f"{found.name}/{ANY if is_shared else conversation_key(caller.person, '')}"
 
 
 def rights_of(caller: Caller) -> Rights:

@@ -27,9 +27,9 @@ from ..agent.context import turn_of
 from ..base.ids import as_written, name_of_key, owner_of_memory, person_name, project_of, type_of
 from ..base.system import release_free_memory, user_name
 from ..base.system.extras import require
-from ..errors import InvalidPayload, NotFound
+from ..errors import InvalidPayload, NotFound, UsageError
 from ..runtime.current_turn import current_turn
-from ..runtime.guard.conversations import conversation_owner, is_of_another, owner_name
+from ..runtime.guard.conversations import conversation_owner, is_of_another, may_keep, owner_name
 from ..runtime.journal.log import JournalFailed
 from ..storage.settings import Home
 from .consolidation import KNOWN_MAX, request_for
@@ -185,6 +185,13 @@ class Memory(Agent):
             await asyncio.to_thread(self._store.reopen)
             self._embed_news()
 
+    def _check_writer(self, ctx: Context) -> None:
+        if not may_keep(self._address, ctx.labels):
+            raise UsageError(
+                "nothing was stored: a temporary chat cannot add to a memory that outlasts it",
+                hint="begin a chat that is not temporary, or store it in the chat's own `ctx.memory()`",
+            )
+
     @capability
     async def remember(
         self,
@@ -206,6 +213,7 @@ class Memory(Agent):
         important, and never what is `pinned`; `importance` (0 to 1) is estimated unless given.
         For a whole conversation, the list has rows such as {"text": …, "person": …, "at": …}.
         """
+        self._check_writer(ctx)
         now_s, run, labels = time.time(), ctx.run, await ctx.data_labels()
         like = Item(
             id=0,
@@ -373,6 +381,7 @@ class Memory(Agent):
 
         `source` is the item that says so, and `at` the time. `labels` are added to the caller's. `more` has further relations.
         """
+        self._check_writer(ctx)
         now_s, inherited = time.time(), await ctx.data_labels()
         first = RelationRow(
             subject=subject, relation=relation, object=object, source=source, at=at, labels=labels or []

@@ -134,6 +134,8 @@ class Chat(msgspec.Struct, array_like=True, tag="begun"):
     turn_count: int = 0
     state: str = ""
     usage: dict[str, int] = {}
+    # True if the person has asked for a temporary chat. A front end's chat is temporary only because the front end stores it.
+    is_unremembered: bool = False
 
     @property
     def key(self) -> str:

@@ -7,10 +7,12 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from ..agent import Context
-from ..base.ids import CALLER, escaped, memory_address, name_in_plan, plain_type, type_of
+from ..agent.context import turn_of
+from ..agent.turn import address_of_memory
+from ..base.ids import CALLER, name_in_plan, plain_type, type_of
 from ..errors import AIPError, UsageError
 from ..file import LINK
-from ..runtime.guard.conversations import conversation_key, conversation_of
+from ..runtime.guard.conversations import conversation_key, conversation_of, may_keep
 from ..runtime.guard.sessions import RELAYED
 from .input.chat_history import UNNAMED_USER
 from .input.model_tools import ENDS_THE_TURN, cut
@@ -36,6 +38,8 @@ async def keep(memory: Memory, prompt: str, answer: str, ctx: Context) -> None:
         return
     agent = name_in_plan(ctx.agent) or plain_type(ctx.agent)
     person, name = ctx.principal.id, _name(memory, ctx)
+    if not may_keep(address := address_of_memory(turn_of(ctx), name), ctx.labels):
+        return
     # The deletion of a conversation finds its items by this session.
     is_linked = memory.per_person or memory.consolidate
     session = (conversation_of(ctx.agent) if is_linked else "") or ctx.run
@@ -53,7 +57,6 @@ async def keep(memory: Memory, prompt: str, answer: str, ctx: Context) -> None:
             except AIPError as error:
                 ctx.log.warning("it could not remember this: %s", error.message)
     if memory.consolidate and "id" in ids:
-        address = memory_address(escaped(ctx.agent), name)
         # Each person has one worker of the memory's type. It takes their exchanges in turn, and delays no recall.
         worker = f"{type_of(address)}/{conversation_key(person, 'consolidation')}"
         order = {"key": address.partition("/")[2], "session": session, "model": memory.consolidate, **ids}

@@ -21,6 +21,7 @@ from aip.actors.clients.broker import BrokerClient
 from aip.actors.guard.principal import OtherPerson, PrincipalCheck
 from aip.actors.records.deployed_types import TypeRecord
 from aip.base.ids import KEY, key_of, memory_address, name_of_key, served_key
+from aip.base.system import user_name
 from aip.gateway.access.auth import Caller
 from aip.gateway.access.privacy import reads_line
 from aip.gateway.service import unnamed_agent
@@ -109,12 +110,24 @@ def test_admins_and_the_owner_of_the_platform_may_erase_its_memory() -> None:
     assert refusal(HERS, "user:eve", Role.ADMIN, capability="erase") is not None
 
 
-def test_an_unaddressed_call_to_a_conversational_type_gets_a_personal_agent() -> None:
-    shared, personal = (
-        TypeRecord(f"talker@{POOL}", POOL, said, 0.0) for said in ({}, {"keeps_conversation": True})
-    )
-    assert unnamed_agent(caller("user:ada"), shared) == f"talker@{POOL}/any"
-    assert conversation_owner(unnamed_agent(caller("user:ada"), personal)) == "user:ada"
+@pytest.mark.parametrize(
+    ("manifest", "person", "key", "is_own"),
+    [
+        ({}, "user:ada", "", True),
+        ({}, "user:ada", "order-17", True),
+        ({}, "user:ada", "client-gateway-71-0a1b2c3d.1.0123456789.2", True),
+        ({}, "user:ada", "client-gateway-71-0a1b2c.1.0123456789.2", False),
+        ({}, f"user:{user_name()}", "", False),
+        ({"shared_by_all": True}, "user:ada", "", False),
+        ({"keeps_conversation": True}, "user:ada", "client-gateway-71-0a1b2c.1.0123456789.2", True),
+        ({"keeps_conversation": True}, f"user:{user_name()}", "", True),
+    ],
+)
+def test_a_call_without_a_key_gets_the_persons_own_agent(
+    manifest: dict[str, bool], person: str, key: str, is_own: bool
+) -> None:
+    address = unnamed_agent(caller(person), TypeRecord(f"talker@{POOL}", POOL, manifest, 0.0), key)
+    assert conversation_owner(address) == person if is_own else address == f"talker@{POOL}/any"
 
 
 def test_conversation_log_lines_are_visible_only_to_their_person(tmp_path: Path) -> None:

@@ -562,7 +562,7 @@ class GuestTurn:
         self.idempotency_key = about.idempotency_key
         self.for_model, self.work, self.is_for_outsider = about.for_model, about.work, about.is_for_outsider
         self.keys = keys or TurnKeys(about.idempotency_key, None)
-        self.is_durable = about.is_durable
+        self.is_durable, self.is_personal = about.is_durable, about.is_personal
         self.refuses_ungoverned, self.repeated_tools = about.refuses_ungoverned, about.repeated_tools
         self.labels: Mapping[str, str] = about.labels
         self.restored = codec.decode(about.restored) if about.restored is not None else None

@@ -379,6 +379,7 @@ def _about(ctx: Context, restored: Any) -> wire.About:
         getattr(turn_of(ctx), "work", ""),
         _limited(turn_of(ctx)),
         getattr(turn_of(ctx), "is_for_outsider", False),
+        getattr(turn_of(ctx), "is_personal", False),
     )
 
 
@@ -432,6 +433,7 @@ class _Manifest(msgspec.Struct):
     capabilities: Annotated[dict[str, _Capability], msgspec.Meta(max_length=1_000)]
     api_version: Annotated[str, msgspec.Meta(max_length=16)] | msgspec.UnsetType = msgspec.UNSET
     keeps_conversation: bool | msgspec.UnsetType = msgspec.UNSET
+    shared_by_all: bool | msgspec.UnsetType = msgspec.UNSET
     folders: dict[str, str] | msgspec.UnsetType = msgspec.UNSET
     workspace: bool | msgspec.UnsetType = msgspec.UNSET
 

@@ -80,6 +80,7 @@ class About(msgspec.Struct, frozen=True, array_like=True):
     work: str = ""  # See `Actions.work`.
     limited: dict[str, str] = {}  # The limit that a call as a method would bypass, by capability.
     is_for_outsider: bool = False  # Whether the person is an end user or a buyer.
+    is_personal: bool = False  # See `Credentials.is_personal`.
 
 
 class Begin(Frame, frozen=True):

@@ -99,7 +99,7 @@ class CallersAgents:
         record = (await self._service.offered(self.caller, self._kind)).get(name)
         if record is None:
             raise unknown(name)  # The type was removed after the tools were listed.
-        target = unnamed_agent(self.caller, record) if key == ANY else f"{record.name}/{key}"
+        target = unnamed_agent(self.caller, record, answers.key) if key == ANY else f"{record.name}/{key}"
         return await self._service.call(
             self.caller,
             target,

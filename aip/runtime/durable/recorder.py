@@ -168,6 +168,7 @@ class Recorder:
         # An earlier attempt's result, which its caller may not have received.
         self.answer = answered.result if answered else None
         self.first_version = before.attempts[0].agent.partition("/")[0]  # The type that has begun the work.
+        self.is_personal = before.attempts[0].is_personal
         self.start = AttemptStart(id, before.starts[-1])
         self.trace = AttemptTrace(work, before, answered is not None and answered.state == "succeeded")
 
@@ -184,6 +185,7 @@ class Recorder:
         sent: bytes = b"",
         cancels: bool = False,
         as_twin: Sequence[str] = (),
+        is_personal: bool = False,
     ) -> Recorder:
         """Start an attempt at the work of this turn. `is_effect` means that the whole capability is one effect.
 
@@ -198,7 +200,7 @@ class Recorder:
             id = await cast(PlatformSteps, steps).first_begun([id, *as_twin]) or id
         work = work_of(id, turn, claims)
         arguments = refs.arguments if refs else envelope.payload
-        begun = Attempt(clock(), turn.agent, envelope.id, name, arguments)
+        begun = Attempt(clock(), turn.agent, envelope.id, name, arguments, is_personal=is_personal)
         first = encode_entry(begun)
         attempt, entries = await steps.open(work, first)
         writer = EntryWriter(steps, id, attempt, entries)

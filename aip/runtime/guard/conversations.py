@@ -5,6 +5,7 @@
     greeter/user:ada+1f0c….1-2             an agent that Ada's greeter has spawned
     greeter/RUN.helper:user:ada+1f0c…      a service's agent that receives the forwarded calls of this conversation
     memory/user:ada+1f0c…                  the memory of this conversation
+    memory/user:ada+77b2…                  Ada's memory with one agent that has no key. The hash is of that agent's name
 
 The address alone shows who owns the agent, so no table of owners is stored. The guard refuses messages that are sent to the
 agent on behalf of anybody else (`actors/guard/principal.py`). The gateway shows the agent only to its owner
@@ -15,14 +16,17 @@ from __future__ import annotations
 
 import hashlib
 import re
+from collections.abc import Mapping
 from functools import lru_cache
 
-from ...base.ids import key_of
+from ...base.ids import ANY, key_as_written, key_of, memory_address, name_in_plan, plain_type, type_of
 from ...errors import UsageError
 
 HASH_CHARS = 32  # 128 bits.
 NAME_CHARS_MAX = 64  # The longest owner name in an agent key, which has at most 128 characters.
 PERSONS_MAX = 10_000  # The size of the cache of owner names.
+# A label on the turns of a temporary chat, and on the calls that they cause. Its value is the chat's `conversation_key`.
+TEMPORARY = "aip.temporary"
 
 _OWNED = re.compile(
     rf"[^/]*/(?:r-[0-9a-z]{{18}}\.[a-z0-9_.-]+:)?(user:.*)\+[0-9a-f]{{{HASH_CHARS}}}(?:\..*)?"
@@ -34,6 +38,25 @@ def conversation_key(person: str, conversation: str) -> str:
     """Return the key of the agent that holds this conversation of a person."""
     about = hashlib.sha256(f"{person}\0{conversation}".encode()).hexdigest()[:HASH_CHARS]
     return f"{owner_name(person)}+{about}"
+
+
+def own_memory(agent: str, person: str, temporary_chat: str) -> str:
+    """Return the address of the memory that `ctx.memory()` opens for `agent`. `person` is "" in work for no person.
+
+    An agent's key names its memory. An agent without a key serves anybody, so its memory depends on the work: a temporary chat
+    uses its own, a person has one with each such agent, and other work uses the one that has the agent's name.
+    """
+    named, name, key = memory_address(agent), name_in_plan(agent), key_as_written(agent)
+    is_keyless = key == ANY or (name and not key)
+    if not is_keyless or not (temporary_chat or person):
+        return named
+    own = temporary_chat or conversation_key(person, f"memory {name or plain_type(agent)}")
+    return f"{type_of(named)}/{own}"
+
+
+def may_keep(memory: str, labels: Mapping[str, str]) -> bool:
+    """Return whether work with these labels may add to a memory. A temporary chat adds only to those that end with it."""
+    return TEMPORARY not in labels or labels[TEMPORARY] == conversation_of(memory)
 
 
 @lru_cache(PERSONS_MAX)

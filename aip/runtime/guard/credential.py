@@ -153,6 +153,11 @@ class Credentials:
             return self.verify(envelope.credential)
         return NOBODY if envelope.tenant else self._of_owner
 
+    def is_personal(self, claims: Claims) -> bool:
+        """Return whether work is done for a person. That of a trigger, a local account or the platform's owner is not."""
+        is_of_platform = claims.person in (self.owner, NOBODY.claims.person) or LOCAL in claims.attributes
+        return not is_of_platform and kind_of(claims.person) != "trigger"
+
     def narrowed(self, envelope: Envelope, condition: str, ends_at: float) -> str:
         """Return the credential of `envelope`, restricted by `condition`.
 

@@ -231,6 +231,8 @@ class Attempt(msgspec.Struct, frozen=True, array_like=True, tag="B"):
     arguments: bytes | None = None  # The capability's encoded arguments. Only the first attempt stores them.
     # True if the previous attempt failed, or if the run rejected that attempt's answer. An outage does not count as a failure.
     is_retry: bool = False
+    # True if `ctx.memory()` is the person's own. Work that began before memories were personal keeps the shared one.
+    is_personal: bool = False
 
 
 class StepBegun(msgspec.Struct, frozen=True, array_like=True, tag="b"):

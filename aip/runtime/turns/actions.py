@@ -145,6 +145,10 @@ class Actions:
         claims = self.turn.cell.services.credentials.of(self.turn.envelope).claims
         return Principal(claims.person, claims.roles, dict(claims.attributes))
 
+    @property
+    def is_personal(self) -> bool:
+        return self.turn.cell.services.is_personal(self.turn.envelope)
+
     async def call(
         self,
         target: str | None,

@@ -122,8 +122,9 @@ async def _open(turn: CellTurn, is_effect: bool, sent: bytes, cancels: bool) -> 
         ids_as_twin(turn, sent),
         cell.services.claims(envelope),
     )
+    is_personal = cell.services.is_personal(envelope)
     recorder = await Recorder.open(
-        turn, cell.steps, cell.clock, claims, release, is_effect, refs, sent, cancels, as_twin
+        turn, cell.steps, cell.clock, claims, release, is_effect, refs, sent, cancels, as_twin, is_personal
     )
     # Steps may have the address of an earlier version or of the twin in their arguments. Both stay valid.
     twin = turn.activation.twin
@@ -225,6 +226,11 @@ class DurableTurn:
     def attempt_start(self) -> AttemptStart | None:
         """The start of this attempt, which a sandbox is sent."""
         return self._recorder.start if isinstance(self._recorder, Recorder) else None
+
+    @property
+    def is_personal(self) -> bool:
+        """The answer of the work's first attempt, so that a replay opens the memory that its steps have used."""
+        return (self._recorder if isinstance(self._recorder, Recorder) else self._actions).is_personal
 
     def only(self, capabilities: Sequence[str]) -> DurableTurn:
         return DurableTurn(self._actions.only(capabilities).turn, self._recorder)

@@ -83,6 +83,9 @@ class TurnServices:
     def claims(self, envelope: Envelope) -> Claims:
         return Claims("") if self._credentials is None else self._credentials.of(envelope).claims
 
+    def is_personal(self, envelope: Envelope) -> bool:
+        return self._credentials is not None and self._credentials.is_personal(self.claims(envelope))
+
     def check_live(self, act: str) -> None:
         """Do nothing. A rehearsal's cell overrides this to refuse actions that its guard does not check."""
 
