@@ -29,6 +29,8 @@ from typing import Any, ClassVar
 
 import msgspec
 
+from .redaction import redacted
+
 # Error texts are capped, because a payload quoted in an error would leak data and flood the logs.
 TEXT_CHARS_MAX = 8_000
 PROBLEMS_SHOWN_MAX = 20  # An error's text lists at most this many of its problems, which fill one screen.
@@ -73,13 +75,16 @@ def problem_line(problem: Any) -> str:
 class AIPError(Exception):
     """The base of all errors. `details` are plain JSON values that cross the wire with the error.
 
-    `str(error)` is `message`, followed by a line for each entry of `details["problems"]` that the message lacks.
+    `str(error)` is `message`, followed by a line for each entry of `details["problems"]` that the message lacks. The secrets
+    that this process has resolved are removed from all of these.
     """
 
     code: ClassVar[str] = "aip.error"
     retryable: ClassVar[bool] = False
     default_hint: ClassVar[str] = ""
     _lists_problems: ClassVar[bool] = True
+    # Work is found again by these details, so they are not searched for secrets. A key may contain an account's number.
+    _has_ids_as_details: ClassVar[bool] = False
 
     by_code: ClassVar[dict[str, type[AIPError]]] = {}
 
@@ -89,10 +94,10 @@ class AIPError(Exception):
             AIPError.by_code[cls.code] = cls
 
     def __init__(self, message: str, *, hint: str = "", **details: Any) -> None:
-        self.message = _without_middle(message)
+        self.message = _without_middle(redacted(message))
         super().__init__(self.message)
-        self.hint = hint or self.default_hint
-        self.details: dict[str, Any] = details
+        self.hint = redacted(hint) or self.default_hint
+        self.details: dict[str, Any] = details if self._has_ids_as_details else redacted(details)
 
     def __str__(self) -> str:
         # A user's subclass may have skipped `__init__`, and so have no details.
@@ -186,6 +191,7 @@ class ApprovalNeeded(Refused):
     """
 
     code = "refused.approval"
+    _has_ids_as_details = True
     default_hint = "`aip approve` lists your pending approvals"
 
 
@@ -203,6 +209,7 @@ class AlreadyDone(Refused):
     """
 
     code = "refused.already_done"
+    _has_ids_as_details = True
 
 
 class CircuitOpen(Refused):
@@ -322,6 +329,7 @@ class InputNeeded(AIPError):
     """
 
     code = "input.needed"
+    _has_ids_as_details = True
     default_hint = "call it again with the answers, and with the same idempotency key"
 
 
@@ -346,6 +354,7 @@ class Sleeping(AIPError):
     """
 
     code = "work.sleeping"
+    _has_ids_as_details = True
     default_hint = "the work continues by itself; call again with the same idempotency key for its outcome"
 
 
@@ -374,6 +383,7 @@ class EffectInDoubt(AIPError):
     """
 
     code = "effect.in_doubt"
+    _has_ids_as_details = True
     default_hint = "find it with `aip effects in-doubt`, check the outside system, then `aip effects resolve`"
 
 
@@ -393,14 +403,17 @@ class FromLater(AIPError):
 def to_record(error: BaseException) -> ErrorRecord:
     """Convert an exception to a record. An exception that is not an `AIPError` becomes `agent.failed` with its type."""
     if isinstance(error, AIPError):
-        return ErrorRecord(error.code, error.message, error.retryable, error.hint, plain(error.details))
+        details = plain(error.details) if error._has_ids_as_details else redacted(plain(error.details))
+        return ErrorRecord(
+            error.code, redacted(error.message), error.retryable, redacted(error.hint), details
+        )
     kind = type(error)
     return ErrorRecord(
         AgentFailed.code,
-        _without_middle(f"{kind.__name__}: {error}"),
+        _without_middle(redacted(f"{kind.__name__}: {error}")),
         AgentFailed.retryable,
         "",
-        {"type": f"{kind.__module__}.{kind.__qualname__}", "args": plain(list(error.args))},
+        {"type": f"{kind.__module__}.{kind.__qualname__}", "args": redacted(plain(list(error.args)))},
     )
 
 

@@ -10,21 +10,22 @@ The sources are searched in this order:
 
 The files are encrypted if the data directory is (`aip/storage/at_rest`).
 
-No message, journal, log line or error text contains a secret's value. Errors name only the secret and the sources.
+Errors name only the secret and the sources. A resolved value is removed from what this process reports (`aip/redaction.py`).
 """
 
 from __future__ import annotations
 
 import os
 import stat
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
 
 from .base.system import KEYRING_SERVICE, from_keyring, keyring_note
 from .base.system.extras import lacks, require
 from .base.system.private_file import remove_path, write_private
-from .errors import Denied, NotFound, UsageError
+from .errors import AIPError, Denied, NotFound, UsageError
+from .redaction import RESOLVED
 from .storage import stores
 from .storage.at_rest import check_successor, held, opened, sealed, sealing_of
 from .storage.at_rest.sealing import OVERHEAD_BYTES
@@ -45,10 +46,35 @@ SECRET_BYTES_MAX = 64 * 2**10  # Enough for a key, a token, or a certificate wit
 
 
 def resolve(reference: str, home: Home | None = None) -> str:
-    """Return the value of `secret:NAME`. Raises `NotFound` if no source has it, or `Denied` if others can read its file."""
+    """Return the value of `secret:NAME`. Raises `NotFound` if no source has it, or `Denied` if others can read its file.
+
+    From then on, this process replaces the value with `[secret]` in errors, in AIP's logs, and in tools' results for a model.
+    """
     if not reference.startswith(PREFIX):
         raise UsageError("the value is not a reference to a secret", hint="write secret:NAME")
-    name = check_name(reference.removeprefix(PREFIX))
+    value = _find(name := check_name(reference.removeprefix(PREFIX)), home)
+    if not name.startswith(OF_ENV_FILE):  # Such a secret holds many variables, of which few are secret.
+        keep_out_of_reports(name, value)
+    return value
+
+
+def keep_out_of_reports(name: str, value: str) -> None:
+    """Add a secret to this process's filter, and apply the filter to the records of `logging`."""
+    from .base.system.log_taps import redact_logs
+
+    RESOLVED.add(value, name)
+    redact_logs()
+
+
+def recall(names: Iterable[str]) -> None:
+    """Add to this process's filter the secrets that a replayed step has resolved in another process, as far as they exist."""
+    for name in names:
+        if name not in RESOLVED:
+            with suppress(AIPError):
+                resolve(PREFIX + name)
+
+
+def _find(name: str, home: Home | None) -> str:
     path = file_of(name, home)
     if value := stored(name, home):
         return value

@@ -7,6 +7,7 @@ import logging
 import sys
 from typing import Any
 
+from aip.redaction import redacted
 from aip.runtime.agent_error import FAILURES
 from aip.runtime.turns.turn import CURRENT
 
@@ -51,7 +52,7 @@ class JsonLogHandler(logging.Handler):
             "at": round(record.created, 3),
             "level": record.levelname,
             "logger": record.name,
-            "text": record.getMessage()[:TEXT_CHARS_MAX],
+            "text": redacted(record.getMessage())[:TEXT_CHARS_MAX],
             "process": process.name,
             "generation": process.generation,
             "node": process.site.node,
@@ -59,8 +60,8 @@ class JsonLogHandler(logging.Handler):
             "task": "" if turn is None else turn.labels.get("task", ""),
             "agent": "" if turn is None else turn.agent,
         }
-        if record.exc_info:
-            entry["error"] = self._trace.formatException(record.exc_info)[-TEXT_CHARS_MAX:]
+        if trace := self._trace.formatException(record.exc_info) if record.exc_info else record.exc_text:
+            entry["error"] = redacted(trace)[-TEXT_CHARS_MAX:]
         return entry
 
 

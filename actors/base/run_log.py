@@ -39,6 +39,7 @@ from aip.base.system.log_taps import keep_enabled, printed_record, tap
 from aip.base.system.ownership import owned
 from aip.base.system.private_file import append_private, forwarding_root, locked_here, write_private
 from aip.orchestration.stored_runs import LOG_FILE, OLD_LOG_FILE, SPEC_FILE
+from aip.redaction import redacted
 from aip.results.runs import LogLine
 from aip.runtime.agent_error import FAILURES
 from aip.runtime.guard.conversations import conversation_owner, owner_name
@@ -193,7 +194,7 @@ class RunLogs:
             "agent": agent,
             "task": task,
             "level": level,
-            "text": text[:LINE_CHARS_MAX],
+            "text": redacted(text)[:LINE_CHARS_MAX],
         }
         if owner := next(filter(None, map(conversation_owner, callers)), ""):
             # The line may reveal the content of a private conversation, so only the conversation's owner may read it.
@@ -221,7 +222,7 @@ class RunLogs:
         """Write the complete lines that a turn prints, and buffer the remainder."""
         with self._lock:
             before, _ = self._partial_lines.pop((turn, level), ("", 0.0))
-            *lines, rest = (before + text).split("\n")
+            *lines, rest = redacted(before + text).split("\n")
             for line in lines:
                 if visible := as_shown(line):
                     self.write(level, visible, turn)
@@ -315,7 +316,7 @@ class RunLogStream(OutputStream):
             if record is None:
                 self._logs.printed(self._level, text, turn)
         elif record is None or record.name != FAILURES:
-            return self._beneath.write(text)
+            self._beneath.write(redacted(text))
         return len(text)
 
 

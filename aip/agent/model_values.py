@@ -19,6 +19,7 @@ from pydantic_core import to_jsonable_python
 
 from ..errors import InvalidPayload
 from ..file import File
+from ..redaction import redacted
 from ..runtime import codec
 from ..runtime.agent_error import sendable
 from ..storage.settings import DEFAULT_LIMITS
@@ -29,9 +30,9 @@ _ANY: TypeAdapter[Any] = TypeAdapter(Any)
 
 
 def for_model(result: Any) -> Any:
-    """Convert a tool's result to JSON values for a model, but leave bytes and files unchanged. Raises `InvalidPayload`."""
+    """Convert a tool's result to JSON values without secrets for a model, but keep bytes and files. Raises `InvalidPayload`."""
     try:
-        return _converted(result)
+        return redacted(_converted(result))
     except (TypeError, ValueError, RecursionError) as error:
         raise InvalidPayload(
             f"the result cannot be serialised: {error}",

@@ -37,7 +37,7 @@ from .bundle import (
     make_readable,
     origin_of,
     store_files,
-    warn_of_keys,
+    without_secrets,
 )
 from .ignore import IgnoreFile
 
@@ -134,8 +134,7 @@ def complete(bundle: Path, folder: Path, secret: Collection[Path] = ()) -> None:
     if (origin := origin_of(bundle)) is None or selection_of(bundle) is None:
         return
     files = [file for file in files_of(folder) if not origin.has_copy(file) and file not in secret]
-    warn_of_keys(folder, files, f"{bundle.name}{PARTIAL_FILE}")
-    for file in files:
+    for file in without_secrets(folder, files):
         (bundle / file).parent.mkdir(parents=True, exist_ok=True)
         shutil.copyfile(folder / file, bundle / file)
     make_readable(bundle)

@@ -12,9 +12,11 @@ Bundles are not encrypted, and are sent to other nodes and gateways. A bundle th
 lie beside the plan. These secrets are data directories, nodes' key shares and replicas, and people's signing keys and recovery
 key shares.
 
-Other private keys are copied with a warning, since the agents may need them. Files that git ignores are also copied with a
-warning, since they may be generated code. In an encrypted data directory, `knowledge` documents are stored encrypted beside the
-bundle (`knowledge.py`). They still count towards the digest.
+Other files with a private key, and files of variables such as `prod.env`, are *withheld*: they are not copied, and a warning
+names them. They count towards the digest, so a folder has the same version as under the releases that copied them.
+
+Files that git ignores are copied with a warning, since they may be generated code. In an encrypted data directory, `knowledge`
+documents are stored encrypted beside the bundle (`knowledge.py`). They still count towards the digest.
 """
 
 from __future__ import annotations
@@ -56,7 +58,7 @@ LOOKED_AT_MAX = 120_000
 KEYS_NAMED_MAX = 10  # The maximum number of file names in one warning.
 # The number of recent warnings that are remembered to avoid repeats, since one command may pack a folder several times.
 WARNINGS_MAX = 100
-# Enough to remember the digests of 1,024 bundles already searched for private keys.
+# Enough to remember the digests of 1,024 bundles already searched for secret files.
 SEARCHED_BYTES_MAX = 64 << 10
 # A folder with one of these files is skipped: it is a virtual environment, a data directory, or a node's store of key shares.
 _MARKS = ("pyvenv.cfg", "platform/effects.key", "holder.key")
@@ -81,7 +83,7 @@ _HEAD_BYTES = 4_096
 # Larger files are not checked for being a signing key. An encrypted Ed25519 key takes 350 bytes.
 _KEY_BYTES_MAX = 1_024
 
-_without_keys: SizedCache[str, bool] = SizedCache(SEARCHED_BYTES_MAX)
+_withheld: SizedCache[str, frozenset[Path]] = SizedCache(SEARCHED_BYTES_MAX)
 
 
 class _BundleFiles(NamedTuple):
@@ -144,7 +146,8 @@ def temporary_copy(folder: Path) -> Iterator[Path]:
     with tempfile.TemporaryDirectory(prefix="aip-check-") as scratch:
         copy = Path(scratch).resolve()
         try:
-            for path in (files := files_of(folder)):
+            files = files_of(folder)
+            for path in (files := without_secrets(folder, files, digest_of(folder, files))):
                 (copy / path).parent.mkdir(parents=True, exist_ok=True)
                 shutil.copyfile(folder / path, copy / path)
             _write_origin(copy, str(folder.resolve()), files)
@@ -220,7 +223,7 @@ def _choose(folder: Path, limits: Limits, ignore_file: str, *, is_whole: bool) -
 
 
 def files_to_copy(folder: Path, limits: Limits = DEFAULT_LIMITS) -> list[Path]:
-    """Return the files to send elsewhere as a bundle. Warns about private keys, git-ignored files and skipped documents."""
+    """Return the files to send elsewhere as a bundle. Warns about withheld files, git-ignored files and skipped documents."""
     files, _, passed = _choose(folder, limits, IGNORE_FILE, is_whole=True)
     if nested := [path for path in passed if len(path.parts) > 1]:
         from .knowledge import served_folders
@@ -231,7 +234,7 @@ def files_to_copy(folder: Path, limits: Limits = DEFAULT_LIMITS) -> list[Path]:
             warn_once(
                 f"warning: these links and folders of `knowledge` or `skills` are skipped: {some_names(lost)}"
             )
-    warn_of_keys(folder, files, digest_of(folder, files))
+    files = without_secrets(folder, files, digest_of(folder, files))
     _warn_of_ignored(folder.resolve(), tuple(files))
     return files
 
@@ -259,19 +262,20 @@ def some_names(files: Sequence[Path | str]) -> str:
     return ", ".join(repr(str(file)) for file in files[:KEYS_NAMED_MAX]) + more
 
 
-def warn_of_keys(folder: Path, files: list[Path], digest: str) -> None:
-    from .private_keys import private_keys
+def without_secrets(folder: Path, files: list[Path], digest: str = "") -> list[Path]:
+    """Return `files` without those that are withheld, and warn of these. With the files' `digest`, the search is cached."""
+    from .private_keys import is_env_file, private_keys
 
-    if _without_keys.get(digest):
-        return
-    if keys := private_keys(folder, files):
+    if not digest or (withheld := _withheld.get(digest)) is None:
+        withheld = frozenset({*private_keys(folder, files), *filter(is_env_file, files)})
+        _withheld.put(digest, withheld, len(digest) + sum(len(str(file)) for file in withheld))
+    if withheld:
         warn_once(
-            f"warning: private keys are copied with the code of {str(folder)!r}, unencrypted and to every node: "
-            f"{some_names(keys)}\n"
-            "  move them out of the folder, or begin their names with a dot; `aip secret set` stores a key for agents"
+            f"warning: private keys and .env files are not copied with the code of {str(folder.resolve())!r}: "
+            f"{some_names(sorted(withheld))}\n"
+            f"  agents get them through `aip secret set` or the plan's `env_file`; to silence this, list them in {IGNORE_FILE}"
         )
-    else:
-        _without_keys.put(digest, True, len(digest))
+    return [file for file in files if file not in withheld]
 
 
 @lru_cache(WARNINGS_MAX)
@@ -382,16 +386,17 @@ def pack(
             f"warning: knowledge that is too large to be copied with the code is read in place: {some_names(in_place)}\n"
             f"  keep it there while the plan runs; to silence this, list it in {IGNORE_FILE}"
         )
+    digest, place = store_files(root, files, store, is_upload=is_upload)
     if not is_upload:
-        _warn_of_ignored(root, tuple(files))
-    return store_files(root, files, store, is_upload=is_upload)
+        _warn_of_ignored(root, tuple(without_secrets(root, files, digest)))
+    return digest, place
 
 
 def store_files(root: Path, files: list[Path], store: Path, *, is_upload: bool = False) -> tuple[str, Path]:
     """Store these files of the folder `root` as a bundle in `store`, and return the bundle's digest and path."""
     # Always hash the contents, because sizes and times do not reveal every edit.
     digest = digest_of(root, files)
-    warn_of_keys(root, files, digest)
+    every, files = files, without_secrets(root, files, digest)
     place, origin = store / digest, "" if is_upload else str(root)
     if renewed(place):
         _write_origin(place, origin, files)
@@ -404,7 +409,8 @@ def store_files(root: Path, files: list[Path], store: Path, *, is_upload: bool =
                 if path.as_posix() not in documents:
                     (fresh / path).parent.mkdir(parents=True, exist_ok=True)
                     shutil.copyfile(root / path, fresh / path)
-            if digest_of(fresh, files, documents) != digest:
+            withheld = {path.as_posix(): (root / path).read_bytes() for path in {*every} - {*files}}
+            if digest_of(fresh, every, documents | withheld) != digest:
                 raise UsageError(f"{root} changed while its files were being copied", hint="submit again")
             if documents:
                 from ..documents.encrypted import write_documents

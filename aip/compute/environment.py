@@ -14,18 +14,23 @@ from __future__ import annotations
 
 import json
 import os
+import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from urllib.parse import unquote
 
 import msgspec
 
 from .. import secret
 from ..errors import NotFound
+from ..redaction import url_passwords
 from ..storage import stores
 from ..storage.settings import Home
 
 # This environment variable passes an `Environment` as JSON to a Ray task that inspects code.
 OF_TASK = "AIP_PLAN_ENVIRONMENT"
+# An `env_file` mixes settings with secrets. The variables with these names, and the passwords of URLs, count as secrets.
+_SECRET_NAME = re.compile(r"(^|_)(KEY|APIKEY|TOKEN|SECRET|PASSWORD|PASSWD|PASS|DSN)\Z", re.IGNORECASE)
 
 
 class Environment(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -52,7 +57,11 @@ class Environment(msgspec.Struct, frozen=True, omit_defaults=True):
             name: secret.resolve(text, home) if secret.is_reference(text) else text
             for name, text in self.env.items()
         }
-        return {**json.loads(stored), **declared}
+        of_file: dict[str, str] = json.loads(stored)
+        for name, value in of_file.items():
+            for part in [value] if _SECRET_NAME.search(name) else map(unquote, url_passwords(value)):
+                secret.keep_out_of_reports(name, part)
+        return of_file | declared
 
     def enter(self, home: Home | None = None) -> None:
         """Set this process's environment variables and working folder. Raises `NotFound`."""

@@ -1,4 +1,4 @@
-"""Detects private keys among the files of a bundle, because a bundle is unencrypted and is copied to every node.
+"""Detects private keys and `.env` files among the files of a bundle, because a bundle is unencrypted and is copied to every node.
 
 These formats are detected anywhere in a file: any PEM key (including OpenSSH and PGP, inside JSON or code, or entirely in
 base64), JSON Web Keys, and the keys of PuTTY, age and signed notes. DER and PKCS #12 are detected only as entire files.
@@ -31,6 +31,11 @@ _FORMS = tuple(
 # The base64 encoding of `-----BEGIN ` and the label.
 _PEM_IN_BASE64 = re.compile(rb"LS0tLS1CRUdJTi[A-Za-z0-9+/]{42}")
 _JWK_SECRET = re.compile(rb'"d"\s{0,8}:\s{0,8}"[A-Za-z0-9_-]{40}')
+_ENV_FILE = re.compile(r"\.env(\.(local|dev|development|test|staging|prod|production))?\Z", re.IGNORECASE)
+
+
+def is_env_file(file: Path) -> bool:
+    return _ENV_FILE.search(file.name) is not None
 
 
 def has_private_key(data: bytes) -> bool:

@@ -15,12 +15,12 @@ import asyncio
 import logging
 import math
 import time
-from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from .. import secret
 from ..errors import AIPError
+from ..redaction import Redaction
 from .errors import ModelFailed, Rejected, Unreachable
 
 AHEAD_S = 300.0  # Renew a key this long before it expires, as Azure's and Google's own clients do.
@@ -29,9 +29,6 @@ EXPIRED_S = 30.0  # A key with less time left might expire in transit, or by the
 # refuses every key could otherwise flood the login service.
 PAUSE_S = 10.0
 WAIT_S_MAX = 30.0  # The longest that a call waits for a key. A slower login service is considered down.
-# This many recent API keys are remembered, so that they can be redacted from error messages. A key is renewed only a few times
-# during one request.
-HIDDEN_MAX = 16
 REFUSED = (401, 403)  # AWS answers 403 to credentials that have expired.
 
 _log = logging.getLogger("aip.models")
@@ -60,7 +57,9 @@ class ApiKey:
         self._token = first
         self._pause_s = pause_s
         self._clock = clock
-        self._hidden = deque([first.value] if first else [], maxlen=HIDDEN_MAX)
+        self.hide = Redaction(
+            [first.value] if first else []
+        )  # This removes the key and its predecessors from a text.
         self._reading: asyncio.Task[AIPError | None] | None = None
         self._paused_until_s = -math.inf
 
@@ -97,13 +96,6 @@ class ApiKey:
             await self._wait(reading, wait_s)
         return self._token.value != refused
 
-    def hide(self, text: str, chars_min: int = 1) -> str:
-        """Remove this key and its predecessors from a text."""
-        for value in sorted((key for key in self._hidden if len(key) >= chars_min), key=len, reverse=True):
-            # An endpoint may quote the token of `Bearer TOKEN` alone.
-            text = text.replace(value.rpartition(" ")[2] or value, "[secret]")
-        return text
-
     def _begin_unless_paused(self) -> asyncio.Task[AIPError | None] | None:
         if self._reading is None and self._clock() >= self._paused_until_s:
             self._paused_until_s = self._clock() + self._pause_s
@@ -124,8 +116,7 @@ class ApiKey:
             return error
         finally:
             self._reading = None
-        if self._token.value not in self._hidden:
-            self._hidden.append(self._token.value)
+        self.hide.add(self._token.value)
         return None
 
     @staticmethod

@@ -32,6 +32,7 @@ from ..errors import Denied, NotFound
 from .api_key import PAUSE_S, ApiKey, Token
 from .config import CLOUD_PREFIX, ModelConfig
 from .errors import ModelFailed, Rejected, Unreachable
+from .profiles.names import PROVIDERS, how_to_name_key
 
 ORIGINS_VARIABLE = "AIP_CLOUD_ORIGINS"
 AZURE_SCOPE = "https://cognitiveservices.azure.com/.default"
@@ -175,7 +176,9 @@ def check_destination(name: str, base_url: str, origins: str) -> None:
 
 
 def refusal_hint(config: ModelConfig) -> str:
-    """Return the hint to show when an endpoint refuses a cloud key, or "" for other keys."""
+    """Return the hint to show when an endpoint refuses a cloud key or a request without a key, or "" for other keys."""
+    if not config.api_key and config.provider in PROVIDERS and PROVIDERS[config.provider].key:
+        return how_to_name_key(config.provider)
     if not config.api_key.startswith(CLOUD_PREFIX):
         return ""
     name = config.api_key.removeprefix(CLOUD_PREFIX)

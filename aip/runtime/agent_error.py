@@ -17,12 +17,14 @@ import os
 import re
 import traceback
 from collections.abc import Iterator
+from contextlib import suppress
 from itertools import islice
 from pathlib import Path, PurePath
 from typing import TypeVar
 
 from ..base.system.ownership import OWNER
 from ..errors import MAY_HAVE_ACTED, PROBLEMS_SHOWN_MAX, AgentFailed, AIPError, plain, problem_line
+from ..redaction import RESOLVED, redacted
 from . import codec
 from .waits import WAITS, combined
 
@@ -48,6 +50,8 @@ WARNS_MODEL = "warns_model"
 # The error detail with the lines that a model reads after the error's message. Earlier releases' records lack it too.
 CURE = "for_model"
 
+OWN_ATTRIBUTES = ("aip_", "__aip")  # The attributes that AIP adds to an exception begin with one of these.
+
 _STOPPED_REQUEST = "__aip_stopped_request__"
 _ACTED = "aip_may_have_acted"
 _PLACE = re.compile(r" \([^()\n]+\.py:[0-9]+\)")
@@ -56,12 +60,13 @@ _GENERIC = "unhandled errors in a TaskGroup"  # The default message of task grou
 
 def agent_error(error: BaseException, code_root: str) -> AIPError:
     """Convert an exception raised by an agent into the error for its caller. `code_root` is the folder of the user's code."""
+    remove_secrets(error)
     causes = [_stopped_request(leaf) or leaf for leaf in islice(_leaves(error), LEAVES_MAX)]
     if len(waits := [cause for cause in causes if isinstance(cause, WAITS)]) == len(causes):
         causes = [combined(waits)]
     first = causes[0]
     if isinstance(first, AIPError) and _represents_all(first, causes):
-        first.message, first.hint = sendable(first.message), sendable(first.hint)
+        first.message, first.hint = sendable(redacted(first.message)), sendable(redacted(first.hint))
         first.details = _shown(first.details)
         if not type(first).__module__.startswith("aip."):
             first.details.setdefault("location", sendable(_location(first, code_root)))
@@ -83,6 +88,31 @@ def agent_error(error: BaseException, code_root: str) -> AIPError:
     if leaves_unknown(error):
         failed.details[UNKNOWN] = True
     return failed
+
+
+def remove_secrets(error: BaseException) -> None:
+    """Remove resolved secrets from an exception and those that it refers to, in place.
+
+    The code that catches a step's exception then reads the same text as its replay, which gets the recorded exception.
+    """
+    waiting, seen = [error] if RESOLVED.spellings else [], set[int]()
+    while waiting:
+        if id(error := waiting.pop()) in seen:
+            continue
+        seen.add(id(error))
+        # The attributes that AIP adds carry records of the author's data, which a replay needs unchanged.
+        parts = {name: part for name, part in vars(error).items() if not name.startswith(OWN_ATTRIBUTES)}
+        slots = ("args", "filename", "filename2", "strerror") if isinstance(error, OSError) else ("args",)
+        parts |= {name: getattr(error, name) for name in slots}
+        for name, part in () if isinstance(error, AIPError) else parts.items():
+            with suppress(
+                Exception
+            ):  # An attribute may be any object. Its text is filtered wherever it is reported.
+                if (hidden := redacted(part)) is not part:
+                    object.__setattr__(error, name, hidden)
+        members = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
+        others = (error.__cause__, error.__context__, *members, *error.args, *parts.values())
+        waiting += (other for other in others if isinstance(other, BaseException))
 
 
 def mark_stopped_request(error: AIPError) -> None:
@@ -234,7 +264,7 @@ def _text(error: BaseException) -> str:
 
 def _said(error: BaseException) -> str:
     try:
-        return str(error)
+        return redacted(str(error))
     except Exception:  # noqa: BLE001 - a broken __str__ must not cost the caller its answer
         return "(its __str__ raised)"
 

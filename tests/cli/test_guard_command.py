@@ -8,6 +8,7 @@ import pytest
 from click.testing import CliRunner
 from hypothesis import given, strategies as st
 
+from aip import secret
 from aip.cli.framework.session import Session
 from aip.cli.guard.vendors import CODEX, UNGOVERNED, Vendors, variables_in
 from aip.cli.main import aip, find_format
@@ -52,6 +53,13 @@ def test_a_wrong_option_starts_nothing(tmp_path, words, said):
 
 def test_options_after_the_double_dash_belong_to_the_program():
     assert find_format(["guard", "--", "crew", "--json"]) is None
+
+
+def test_a_stored_key_goes_only_to_its_vendors_own_host(tmp_path, monkeypatch):
+    secret.keep_in_file("OPENAI_API_KEY", key := "sk-the-stored-key", Home(tmp_path))
+    assert ("openai", key) in Vendors(Home(tmp_path), {}, None).upstreams
+    monkeypatch.setenv("OPENAI_BASE_URL", "http://127.0.0.1:1/v1")
+    assert ("openai", key) not in Vendors(Home(tmp_path), {}, None).upstreams
 
 
 def test_the_program_gets_only_the_kinds_of_keys_that_it_had(tmp_path, monkeypatch):

@@ -116,7 +116,7 @@ def test_a_check_refuses_a_scratch_file_in_the_project(home: Home) -> None:
     [
         ("env_file: missing", "missing cannot be read"),
         ("env_file: [.env, env_shop.py]", "env_shop.py:1: unreadable"),
-        ("env_file: shop.env", "would be copied"),
+        ("env_file: shop.vars", "would be copied"),
         ("workdir: missing", "there is no folder"),
         ("env: {AIP_HOME: a}", "own process"),
         ("env: {A: '${B}'}", "not expanded"),
@@ -125,7 +125,7 @@ def test_a_check_refuses_a_scratch_file_in_the_project(home: Home) -> None:
     ],
 )
 def test_a_setting_that_cannot_be_obeyed_is_refused(home: Home, settings: str, cause: str) -> None:
-    project(home).with_name("shop.env").write_text("A=b")
+    project(home).with_name("shop.vars").write_text("A=b")
     with pytest.raises(AIPError) as refused:
         prepared(home, project(home, settings))
     assert cause in f"{refused.value.message} {refused.value.details}"

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import base64
+import io
 import json
 import random
+import shutil
+import zipfile
 from pathlib import Path
 
 import pytest
@@ -20,7 +23,7 @@ from cryptography.hazmat.primitives.serialization import (
 from jwt.algorithms import ECAlgorithm
 
 from aip.client.deployment.plan_code import AIP_FOLDER
-from aip.compute.bundle import files_of, pack, packed
+from aip.compute.bundle import digest_of, files_of, pack, packed, temporary_copy
 from aip.compute.private_keys import has_private_key, private_keys
 
 EC, ED = ec.generate_private_key(ec.SECP256R1()), ed25519.Ed25519PrivateKey.generate()
@@ -69,7 +72,7 @@ def test_public_keys_code_and_noise_are_not_private_keys() -> None:
     assert private_keys(AIP_FOLDER, files_of(AIP_FOLDER)) == []
 
 
-def test_a_key_of_the_agents_is_copied_and_named_once(
+def test_keys_and_env_files_are_left_out_and_named_once(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     for name in ("here", "sent"):
@@ -80,9 +83,24 @@ def test_a_key_of_the_agents_is_copied_and_named_once(
     assert not caplog.messages
     for name in ("here", "sent"):
         (tmp_path / name / "tls" / "client.key").write_bytes(PEM)
+        (tmp_path / name / "prod.env").write_text("A=b")
     for _ in range(2):
         _, place = pack(tmp_path / "here", tmp_path / "code")
-    packed(tmp_path / "sent")
-    assert (place / "tls" / "client.key").read_bytes() == PEM
+    assert files_of(place) == [Path("public.pem")]
+    assert zipfile.ZipFile(io.BytesIO(packed(tmp_path / "sent"))).namelist() == ["public.pem"]
+    with temporary_copy(tmp_path / "here") as checked:
+        assert files_of(checked) == [Path("public.pem")]
     assert len(caplog.messages) == 2
-    assert all("'tls/client.key'" in one and ".pem" not in one for one in caplog.messages)
+    assert all("'prod.env', 'tls/client.key'" in one and ".pem" not in one for one in caplog.messages)
+
+
+def test_a_bundle_that_an_earlier_release_has_stored_with_a_key_stays_the_folders_version(
+    tmp_path: Path,
+) -> None:
+    (folder := tmp_path / "app").mkdir()
+    (folder / "agents.py").write_text("")
+    (folder / "client.key").write_bytes(PEM)
+    digest = digest_of(folder, [Path("agents.py"), Path("client.key")])
+    stored = shutil.copytree(folder, tmp_path / "code" / digest)
+    assert pack(folder, tmp_path / "code") == (digest, stored)
+    assert (stored / "client.key").exists()

@@ -10,16 +10,17 @@ import pydantic
 import pytest
 import yaml
 from genai_prices.data import providers
-from scripted_server import Say, scripted
+from scripted_server import Say, Status, scripted
 
-from aip.client.deployment.model_settings import incomplete_prices, unused_prefixes, with_prices
-from aip.errors import PlanInvalid
+from aip.client.deployment.model_settings import incomplete_prices, unnamed_keys, unused_prefixes, with_prices
+from aip.errors import AIPError, PlanInvalid
 from aip.gateway.access.untrusted_plan import violations
 from aip.governance.projects import Project
 from aip.models import ModelAgent, ModelConfig, Prices
 from aip.models.profiles.names import PROVIDERS
 from aip.orchestration.egress import is_egress
 from aip.orchestration.parse import parse
+from aip.orchestration.parse.agents import models_of
 from aip.orchestration.parse.plan_schema import plan_schema
 from aip.orchestration.plan import Plan
 from aip.testing import configured, platform
@@ -98,6 +99,42 @@ def test_a_providers_prefix_beside_an_address_gets_a_warning(name: str, warnings
     assert ["provider: anthropic and model: claude-haiku-4-5" in one.suggestion for one in found] == [
         True
     ] * warnings
+
+
+@pytest.mark.parametrize("name", sorted(name for name, one in PROVIDERS.items() if one.key))
+def test_a_providers_key_goes_to_another_host_only_if_the_plan_names_both(name: str) -> None:
+    own, key = PROVIDERS[name].base_url, f"secret:{PROVIDERS[name].key}"
+    host = own.split("/")[2]
+    entry = f"{{provider: {name}, model: m, {FREE}, base_url: '%s'%s}}"
+    assert submitted(entry % (f"https://{host}/other", "")).api_key == key
+    for other in ("http://h/v1", f"http://{host}", f"https://{host}.example/v1", f"https://{host}:8443/v1"):
+        assert submitted(entry % (other, "")).api_key == ""
+        assert submitted(entry % (other, f", api_key: '{key}'")).api_key == key
+    more = ("", ", api_key: none", f", api_key: '{key}'")
+    assert [len([*unnamed_keys(plan(entry % ("http://h/v1", text)))]) for text in more] == [1, 0, 0]
+
+
+def test_an_update_drops_the_key_that_an_earlier_release_has_filled_in() -> None:
+    written = plan(f"{{provider: openai, model: m, {FREE}, base_url: 'http://h/v1'}}")
+    (model,) = models_of(written.agents.values())
+    updated, _ = with_prices(written, 0, {model.name: {**model.config, "api_key": "secret:OPENAI_API_KEY"}})
+    assert "api_key" not in updated.agents[model.name].config
+
+
+async def test_another_host_gets_no_key_and_its_refusal_names_the_cure(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setenv("OPENAI_API_KEY", "sk-4711")
+    with scripted(Status(401)) as server:
+        model = configured(ModelAgent, "models.w", provider="openai", model="gpt-6-sol", base_url=server.url)
+        async with platform(model) as running:
+            chat = {"messages": [{"role": "user", "content": "hi"}]}
+            for capability, arguments in (("chat", chat), ("embed", {"texts": ["a"]})):
+                with pytest.raises(AIPError) as refused:
+                    await running.call("models.w/1", capability, **arguments)
+                assert "api_key: secret:NAME" in refused.value.hint
+    assert len(server.headers) == 2
+    assert "sk-4711" not in str(server.headers)
 
 
 def test_settings_that_a_run_has_stored_are_not_read_anew() -> None:

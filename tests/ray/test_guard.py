@@ -289,7 +289,8 @@ async def test_each_key_of_the_gateway_has_its_budget_and_its_kill_order(platfor
     narrow = await aip("project", "key", "proxied", "--budget", "usd=1", "--may", "models.openai.*")
     plain = await aip("project", "key", "proxied")
     with scripted(FAKES["messages"](Say("sea"))) as server:
-        proxy = {"anthropic": {"base_url": server.url}, "prices": {"m": {"input": 10, "output": 10}}}
+        vendor = {"base_url": server.url, "api_key": "secret:ANTHROPIC_API_KEY"}
+        proxy = {"anthropic": vendor, "prices": {"m": {"input": 10, "output": 10}}}
         monkeypatch.setattr(settings, "load", lambda home: settings.GatewaySettings(proxy=proxy))
         app = application(home, [place], mounts=[PROXY])
         async with app.router.lifespan_context(app):

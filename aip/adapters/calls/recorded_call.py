@@ -33,8 +33,9 @@ from decimal import Decimal
 from typing import Any
 
 from ...errors import MAY_HAVE_ACTED, AIPError, InvalidPayload
+from ...redaction import redacted
 from ...runtime import codec
-from ...runtime.agent_error import mark_acted, may_have_acted
+from ...runtime.agent_error import mark_acted, may_have_acted, remove_secrets
 from ...runtime.durable.recorder import ENDS_THE_ATTEMPT
 from ...runtime.transcripts import typed_values
 from ...runtime.transcripts.transcript import StepsDiverged
@@ -69,6 +70,22 @@ def running_call(contexts: DeclaredContexts) -> RecordedCall | None:
     """Return the recorded call of this turn that the calling code is running inside, if any."""
     call = _RUNNING.get()
     return call if call is not None and call.contexts is contexts else None
+
+
+async def without_secrets(run: Callable[[], Awaitable[Any]]) -> Any:
+    """Run a tool for a model, and remove resolved secrets from its result or its exception."""
+    try:
+        result = await run()
+    except Exception as error:
+        remove_secrets(error)
+        raise
+    if not type(result).__module__.startswith(_FRAMEWORKS):
+        return redacted(result)
+    # The other fields of a framework's result, such as an update of a graph's state, are for the author's code.
+    for name in ("content", "return_value", "text"):
+        if (hidden := redacted(read := getattr(result, "__dict__", {}).get(name))) is not read:
+            vars(result)[name] = hidden
+    return result
 
 
 def watch_counters(kind: Any) -> None:

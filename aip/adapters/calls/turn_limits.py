@@ -29,6 +29,7 @@ pictures that tools return.
 from __future__ import annotations
 
 import asyncio
+import functools
 import re
 from collections import Counter, defaultdict
 from collections.abc import (
@@ -72,7 +73,7 @@ from .declared_context import DeclaredContexts
 from .extra_fields import ExtraFields, distinct, has_extra
 from .open_transactions import Transaction
 from .raised_tools import RaisedTools
-from .recorded_call import TYPED, RecordedCall, running_call
+from .recorded_call import TYPED, RecordedCall, running_call, without_secrets
 from .request_view import Views
 from .turn_loop import LoopBlocked as LoopBlocked, TurnLoop
 
@@ -560,6 +561,7 @@ class TurnLimits:
             function = (function or Function())._replace(group=around.number)
         admitted = self._admitted.get(digest(name, plain))
         scope = admitted.pop(0) if admitted else Scope(self.keys.numbered(digest(name, plain)))
+        run = functools.partial(without_secrets, run) if is_of_model else run
         if not (function and function.only_delegates):
             run = self._raised.marking(name, digest(name, plain), run)
         call = self._call(scope, f"tool {name}", roots, run, as_read, is_tool=True, usage=usage)

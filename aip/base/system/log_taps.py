@@ -12,7 +12,12 @@ import tempfile
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from functools import cache
 from io import TextIOWrapper
+from typing import Any
+
+from ...redaction import redacted
+from .ownership import OWNER
 
 _call_handlers = logging.Logger.callHandlers
 _taps: list[logging.Handler] = []
@@ -39,6 +44,28 @@ def tap(handler: logging.Handler) -> None:
     _taps.extend([*logging.root.handlers, handler])
     logging.root.handlers.clear()
     logging.Logger.callHandlers = _call_with_taps  # type: ignore[method-assign, assignment]
+
+
+@cache
+def redact_logs() -> None:
+    """Remove resolved secrets from each log record as it is made, so that no filter or handler sees them.
+
+    This covers AIP's loggers, and all loggers in a cell or in the work of an embedded actor. The application's own records stay.
+    """
+    make_record = logging.getLogRecordFactory()
+
+    def make_redacted(*args: Any, **kwargs: Any) -> logging.LogRecord:
+        record = make_record(*args, **kwargs)
+        if _taps or OWNER.get() is not None or str(record.name).partition(".")[0] == "aip":
+            with suppress(Exception):  # A handler reports a message that does not fit its arguments.
+                if (text := redacted(message := record.getMessage())) is not message:
+                    record.msg, record.args = text, ()
+            trace = logging.Formatter().formatException(record.exc_info) if record.exc_info else ""
+            if (text := redacted(trace)) is not trace:
+                record.exc_info, record.exc_text = None, text
+        return record
+
+    logging.setLogRecordFactory(make_redacted)
 
 
 def printed_record() -> logging.LogRecord | None:

@@ -163,11 +163,17 @@ def model_warnings(session: Session, plan: Plan, *, runs_here: bool = True) -> l
     """Return warnings about costs that budgets would not count, and about missing API keys if the plan runs locally."""
     if not has_models(plan):
         return []
-    from ...client.deployment.model_settings import incomplete_prices, unbounded_models, unused_prefixes
+    from ...client.deployment.model_settings import (
+        incomplete_prices,
+        unbounded_models,
+        unnamed_keys,
+        unused_prefixes,
+    )
     from .models import missing_keys
 
     keys = missing_keys(plan, session.home) if runs_here and not session.is_remote else ()
-    return [*keys, *unused_prefixes(plan), *incomplete_prices(plan, time.time()), *unbounded_models(plan)]
+    prices = incomplete_prices(plan, time.time())
+    return [*keys, *unnamed_keys(plan), *unused_prefixes(plan), *prices, *unbounded_models(plan)]
 
 
 def rules_in_force(session: Session) -> RuleBook | None:

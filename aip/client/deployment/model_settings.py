@@ -9,7 +9,7 @@ from typing import Any
 from ...base.formats.amounts import unit_of
 from ...errors import UsageError
 from ...models.profiles.catalogue import find, prices_of, with_listed
-from ...models.profiles.names import PROVIDERS, provider_in
+from ...models.profiles.names import PROVIDERS, how_to_name_key, provider_in
 from ...models.profiles.traits import traits_of
 from ...orchestration.parse import Problem
 from ...orchestration.parse.agents import models_of
@@ -38,6 +38,10 @@ def with_prices(
     for model in models_of(plan.agents.values()):
         try:
             config = kept.get(model.name) or with_listed(model.config, now_s)
+            if (
+                "api_key" not in model.config
+            ):  # An earlier release has filled in the provider's key for any host.
+                config = {name: value for name, value in config.items() if name != "api_key"}
         except UsageError as error:
             problems.append(_problem(model, error.message, error.hint))
         else:
@@ -156,6 +160,17 @@ def unused_prefixes(plan: Plan) -> Iterator[Problem]:
             hint = f"for a proxy of {prefix}, write provider: {prefix} and model: {name.removeprefix(f'{prefix}:')}"
             yield replace(
                 _problem(model, f"its endpoint gets the whole name {name}", hint), code="plan.value"
+            )
+
+
+def unnamed_keys(plan: Plan) -> Iterator[Problem]:
+    """Yield a warning for each model that has a provider, another host, and no `api_key`."""
+    for model in models_of(plan.agents.values()):
+        provider = str(model.config.get("provider"))
+        if provider in PROVIDERS and PROVIDERS[provider].key and "api_key" not in model.config:
+            hint = f"{how_to_name_key(provider)}; or `api_key: none`"
+            yield replace(
+                _problem(model, f"{model.config['base_url']} gets no key", hint), code="plan.secret"
             )
 
 

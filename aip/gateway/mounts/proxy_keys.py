@@ -75,7 +75,13 @@ class KeyProxies:
     def _upstream(self, vendor: str) -> Upstream:
         configured: Vendor = getattr(self._settings, vendor)
         provider = PROVIDERS[vendor]
-        reference = secret.PREFIX + provider.key if configured.api_key is None else configured.api_key
+        url = configured.base_url or provider.base_url
+        reference = provider.key_for(url) if configured.api_key is None else configured.api_key
+        if configured.api_key is None and not reference:
+            raise Unavailable(
+                f"this gateway's `proxy.{vendor}` has another host than {vendor}'s, and names no key for it",
+                hint='ask the platform\'s owner to write `api_key: secret:NAME` there, or `api_key: ""` for none',
+            )
 
         def read() -> Token:
             try:
@@ -90,7 +96,6 @@ class KeyProxies:
             model: Prices.model_validate({name: round(usd * 10**6) for name, usd in price if usd is not None})
             for model, price in self._settings.prices.items()
         }
-        url = configured.base_url or provider.base_url
         return Upstream(vendor, url, ApiKey(read, read()), prices, self._settings.max_output_tokens)
 
     async def _end_idle(self) -> None:

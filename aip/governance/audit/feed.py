@@ -23,10 +23,12 @@ import msgspec
 
 from ...base.formats.spelling import normal_name, spelled
 from ...errors import AIPError, PlatformUnavailable
+from ...redaction import redacted
 from ...runtime.envelope import Envelope, Salt, record
 from ...runtime.guard.credential import person_of
 from ...runtime.tick import Ticker
 from . import Batch, Note
+from .content import KEYS
 from .merkle_tree import merkle_root
 
 FLUSH_EVERY_S = 0.2  # An admitted message is reported to the log within this time.
@@ -111,12 +113,15 @@ class AuditFeed:
         self._number += 1
         if kind == "message.refused" and "capability" in detail:
             detail = {**detail, **spelled(detail["capability"])}
+        if (hidden := redacted(detail := dict(detail))) is not detail:
+            # A restored platform finds the effects that have happened by their keys, so these stay as the author wrote them.
+            detail = hidden | {name: detail[name] for name in KEYS if name in detail}
         if self.on_note is not None:
             self.on_note(kind, subject, detail)
         if len(self._notes) >= NOTES_MAX:
             self.dropped += 1
             return
-        self._notes.append(Note(self._number, self._clock(), kind, subject, dict(detail)))
+        self._notes.append(Note(self._number, self._clock(), kind, subject, detail))
         self._ticker.wake()
 
     async def record(self, kind: str, subject: str, detail: Mapping[str, Any]) -> None:

@@ -3,10 +3,11 @@
     models:
       writer: anthropic:claude-sonnet-5-5
       judge: {model: "openai:gpt-6-sol", reasoning: high}
-      proxied: {provider: anthropic, model: claude-sonnet-5-5, base_url: "https://proxy.example.com/v1"}
+      proxied: {provider: anthropic, model: claude-sonnet-5-5, base_url: "https://proxy.example.com/v1", api_key: "secret:PROXY"}
 
-With a `base_url`, the model name is sent unchanged. Gateways accept names such as `openai:gpt-4o`, and such a name must not
-cause the provider's key to be sent to them.
+A provider's usual key goes only to the provider's own host. Any other host gets a key only if `api_key` names it.
+
+With a `base_url`, the model name is sent unchanged. Gateways accept names such as `openai:gpt-4o`.
 
 Explicit settings take precedence over these defaults. Prices and windows are in `catalogue.py`, because they change with a
 library version, while the parser must always read a stored plan the same way.
@@ -31,6 +32,12 @@ class Provider(NamedTuple):
     key: str  # The usual name of the provider's API key, or "" if it needs none.
     listed_as: str  # The provider's id in genai-prices, or "" if it runs models locally.
     api: str = "chat"
+
+    def key_for(self, url: str) -> str:
+        """Return the reference to the provider's usual key if `url` is at the provider's own host, and otherwise ""."""
+        origin = "/".join(self.base_url.split("/")[:3])
+        is_own = f"{url.lower()}/".startswith((f"{origin}/", f"{origin}:443/"))
+        return f"secret:{self.key}" if self.key and is_own else ""
 
 
 PROVIDERS = {
@@ -71,7 +78,9 @@ def with_defaults(config: Mapping[str, Any]) -> dict[str, Any]:
     if (provider := PROVIDERS.get(str(named.get("provider") or config.get("provider")))) is not None:
         implied = {"base_url": provider.base_url, "api": provider.api}
         # A provider without an API key is a local server. It needs long timeouts, since it is silent while it loads a model.
-        implied |= {"api_key": f"secret:{provider.key}"} if provider.key else SLOW
+        implied |= {} if provider.key else SLOW
+        if key := provider.key_for(str(config.get("base_url", provider.base_url))):
+            implied["api_key"] = key
     if reasoning != "none" and (reasoning is not None or traits_of(name).thinks):
         needed = reasoning + ANSWER_TOKENS if isinstance(reasoning, int) else 0
         implied |= {**SLOW, "max_output_tokens": max(THINKING_OUTPUT_TOKENS, needed)}
@@ -114,6 +123,12 @@ def is_here(url: str) -> bool:
 def is_relayed(model: str) -> bool:
     """Return whether a local Ollama forwards requests for this model to Ollama's cloud (docs.ollama.com, *Cloud*)."""
     return ":" in model and model.lower().endswith((":cloud", "-cloud"))
+
+
+def how_to_name_key(provider: str) -> str:
+    """Return a hint for a model that has a provider and another host, and so no key by default."""
+    key = PROVIDERS[provider].key
+    return f"only {provider}'s own host gets {key} by default: write `api_key: secret:NAME`, which may be secret:{key}"
 
 
 def how_to_serve(model: str) -> str:

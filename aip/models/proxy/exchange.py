@@ -43,7 +43,7 @@ from ..profiles.names import ANSWER_TOKENS
 from ..profiles.traits import traits_of
 from ..route import is_unsent
 from .request import Json, PromptBound, ProxyRequest
-from .upstream import KEY_CHARS_MIN, Upstream
+from .upstream import Upstream
 
 WARNED_MAX = 64  # The number of models for which a warning is remembered, and so not repeated.
 
@@ -195,7 +195,7 @@ class ProxyExchange:
         if not response.ok:
             if asks_usage and response.status in (400, 422) and b"stream_options" in rest:
                 return False
-            rest = self._upstream.key.hide(rest.decode("latin-1"), KEY_CHARS_MIN).encode("latin-1")
+            rest = self._upstream.key.hide(rest, spares_words=True)
             quote = rest[:QUOTE_CHARS_MAX].decode(errors="replace")
             self.failure = Rejected(f"the vendor answered {response.status}: {quote}", status=response.status)
         self._is_whole = True

@@ -27,7 +27,6 @@ from .request import ProxyRequest
 
 KEY_HEADER = "x-api-key"
 SILENT_S_MAX = 600.0  # The read timeout, the same as in the vendors' own SDKs.
-KEY_CHARS_MIN = 12  # Shorter keys are placeholders such as `ollama`, and are not redacted.
 MODELS_MAX = 1_000  # The maximum number of models whose settings are cached.
 # A prompt may refer by id to an earlier response or output item, so the proxy remembers their token counts. This limits the
 # number of remembered counts, which take about 200 bytes each.

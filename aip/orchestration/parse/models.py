@@ -151,7 +151,7 @@ MODEL = map_of(
         ),
         "provider": Key(
             choice(PROVIDERS),
-            "This provider stands behind `base_url`. It supplies the defaults of `api`, `api_key`, "
+            "This provider stands behind `base_url`. It supplies the defaults of `api`, "
             "`context_tokens` and `prices`.",
         ),
         "api": Key(
@@ -163,8 +163,8 @@ MODEL = map_of(
         "api_key": Key(
             replace(either(SECRET, choice((*v.CLOUD_KEYS, v.NO_KEY)), bool), read=_api_key),
             "Requests are authenticated with this stored secret, with the credentials of a cloud, or not at "
-            "all (`none`). Never write the key itself here. Without this key, the provider's usual secret "
-            "is used.",
+            "all (`none`). Never write the key itself here. Without this key, the provider's own host gets "
+            "the provider's usual secret, and any other host gets none.",
         ),
         "api_version": Key(
             text(v.API_VERSION_FORM, "write a version such as 2024-10-21"),

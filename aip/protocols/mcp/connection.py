@@ -33,6 +33,7 @@ from pydantic import TypeAdapter, ValidationError
 
 from ...base.shield import shield
 from ...errors import AgentLost, AIPError, DeadlineExceeded, InvalidPayload
+from ...redaction import Redaction
 from ...runtime.unknown_outcome import UNKNOWN
 from ...storage.settings import VERSION
 from .config import PERSONAL, ServerConfig, resolve_secrets
@@ -44,7 +45,6 @@ from .untrusted import (
     ERROR_CHARS_MAX,
     TOOLS_MAX,
     Catalogue,
-    Redaction,
     Tool,
     ToolFailed,
     ToolServerUnusable,

@@ -58,10 +58,11 @@ from pydantic import AnyUrl, BaseModel, ValidationError
 from ...base.shield import shield
 from ...base.system.private_file import locked
 from ...errors import AgentFailed, AIPError, Corrupt, UsageError
+from ...redaction import Redaction
 from ...secret import PREFIX, file_of, in_file, keep_in_file
 from ...storage.settings import VERSION, Home
 from .bounded import bound_response
-from .untrusted import ERROR_CHARS_MAX, Redaction, clean
+from .untrusted import ERROR_CHARS_MAX, clean
 
 CLIENT_NAME = "AIP"
 TIMEOUT_S = 30.0  # The timeout of each request. The person may take as long as they like.
@@ -200,8 +201,10 @@ class StoredLogin(httpx2.Auth):
             login = self._storage.read()
             if tokens := login.tokens:
                 request.headers["Authorization"] = f"Bearer {tokens.access_token}"
-                self.without_tokens.add(hidden := [tokens.access_token, tokens.refresh_token or ""])
-                self._redaction.add([*hidden, (login.client and login.client.client_secret) or ""])
+                for name, token in {"access": tokens.access_token, "refresh": tokens.refresh_token}.items():
+                    self.without_tokens.add(token or "", name)
+                    self._redaction.add(token or "", name)
+                self._redaction.add((login.client and login.client.client_secret) or "", "client")
             response = yield request
             if not is_refusal(response):
                 # `self.needed` holds the error from an earlier refused login. Clear it only on success. After a refusal, the

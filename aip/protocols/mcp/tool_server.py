@@ -300,9 +300,9 @@ class ToolServer(Agent):
             if cell_turn(ctx).for_model and (note := tool.note_on(arguments)):
                 result = result.model_copy(update={"content": [*result.content, TextContent(text=note)]})
             try:
-                return plain_result(
-                    tool, name, result, bytes_max, connection.redaction, cell_turn(ctx).for_model
-                )
+                for_model, hide = cell_turn(ctx).for_model, connection.redaction
+                value = plain_result(tool, name, result, bytes_max, hide, for_model)
+                return hide(value, spares_words=True) if for_model else value
             except AIPError as error:
                 connection.doubt_list()
                 if not result.is_error:  # The tool ran, so an unusable result leaves its effect in doubt.

@@ -4,7 +4,7 @@ The server is untrusted, so every size that it controls has a limit here.
 
 **Texts.** People read names, descriptions and error texts in terminals, and language models read them too. `clean` removes
 escape sequences, which can repaint a terminal. It also removes invisible characters (Unicode format, tag and private-use
-characters), which can smuggle instructions to a model. `Redaction` removes the secrets that the server was given.
+characters), which can smuggle instructions to a model. The server's secrets are removed from its errors.
 
 **The list of tools.** The SDK validates a `tools/list` response as a whole, so one invalid tool would make all tools unusable.
 `Listings` checks each tool separately, before the SDK sees the response:
@@ -71,6 +71,7 @@ from ...base.formats import json_schema
 from ...base.formats.spelling import normal_name
 from ...base.ids import capability_name
 from ...errors import AgentFailed, InvalidPayload, UnknownCapability, UserError
+from ...redaction import Redaction
 
 # The maximum number of tools accepted from a server. Even with far fewer tools, models often choose the wrong one.
 TOOLS_MAX = 512
@@ -85,7 +86,6 @@ ERROR_CHARS_MAX = 2_000  # The maximum number of characters quoted from a server
 ERROR_READ_CHARS_MAX = 2**18
 RESULT_BYTES_MAX = 8 * 2**20  # The platform's `payload_bytes_max`; anything larger belongs in an artifact.
 RESULT_PARTS_MAX = 1_000
-SECRET_CHARS_MIN = 4  # Shorter secrets (a port, a flag) are not redacted: they occur in any text by chance.
 
 ALL = "*"
 CONTENT = "_content"
@@ -122,28 +122,6 @@ def clean(text: object, chars_max: int) -> str:
     cut = str(text)[: chars_max + 1]
     seen = "".join(c for c in cut if c in _KEPT or unicodedata.category(c) not in _INVISIBLE)
     return seen if len(cut) <= chars_max else seen[: chars_max - 1] + "…"
-
-
-class Redaction:
-    """Removes the secrets that a server was given from its error texts."""
-
-    __slots__ = ("_secrets",)
-
-    def __init__(self, secrets: Iterable[str] = ()) -> None:
-        self._secrets: list[str] = []
-        self.add(secrets)
-
-    def add(self, secrets: Iterable[str]) -> None:
-        long = [secret for secret in secrets if len(secret) >= SECRET_CHARS_MIN]
-        combined = {*self._secrets, *long, *(json.dumps(secret, ensure_ascii=False)[1:-1] for secret in long)}
-        if len(combined) > len(self._secrets):
-            # Longest first: a secret may be a prefix of another.
-            self._secrets = sorted(combined, key=len, reverse=True)
-
-    def __call__(self, text: str) -> str:
-        for secret in self._secrets:
-            text = text.replace(secret, "[secret]")
-        return text
 
 
 # Schemas -------------------------------------------------------------------------------------------------------------------

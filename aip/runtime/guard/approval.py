@@ -35,6 +35,7 @@ import msgspec
 
 from ...base.ids import levels_below, name_in_plan, name_of, plain_type, served_parts
 from ...errors import AIPError, ApprovalDenied, ApprovalNeeded, InvalidPayload
+from ...redaction import redacted
 from .. import codec
 from ..envelope import OWN, Envelope
 from ..marks import Fields, noting_unset
@@ -252,8 +253,7 @@ def demand(
         note += " (An earlier try raised an exception, and may have had its effect: check that first)"
     if not set(Grants.of(envelope).approvers(mark)).isdisjoint(approval.approvers):
         return mark
-    if show is not None:
-        text = json.dumps(codec.as_json(show()), ensure_ascii=False)
+    text = json.dumps(redacted(codec.as_json(arguments if show is None else show())), ensure_ascii=False)
     if len(text) > ARGUMENTS_CHARS_MAX:
         raise InvalidPayload(
             f"{capability} needs an approval, and its arguments have {len(text)} characters: "

@@ -28,7 +28,9 @@ import msgspec
 from ...errors import AIPError, InvalidPayload
 from ...file import File
 from ...migrations.class_paths import current
+from ...redaction import redacted
 from .. import codec
+from ..agent_error import OWN_ATTRIBUTES, remove_secrets
 from . import record_fit
 from .transcript import StepsDiverged
 
@@ -346,11 +348,20 @@ class RecordedResponse:
 
 
 def pack_error(error: BaseException, causes_max: int = CAUSES_MAX) -> bytes:
-    """Encode the class, the arguments and the recordable attributes of an exception, and those of its `__cause__`."""
+    """Encode the class, the arguments and the recordable attributes of an exception, and those of its `__cause__`.
+
+    Resolved secrets are removed, also from the exception itself.
+    """
+    remove_secrets(error)
     attributes, args = attributes_of(error), list(error.args)
     if isinstance(error, OSError) and error.filename:
         attributes["filename"] = error.filename
-    recorded = _recordable(attributes)
+    # An object that is recorded as its text, such as a URL, may still have a secret, and is then left out.
+    recorded = {
+        name: value
+        for name, value in _recordable(attributes).items()
+        if name.startswith(OWN_ATTRIBUTES) or redacted(packed := pack(value)) is packed
+    }
     record: dict[str, Any] = {"class": _name(type(error)), "attributes": pack(recorded)}
     if (loose := record_fit.loose_names(type(error), recorded)) is not None:
         record["loose"] = loose
@@ -358,9 +369,10 @@ def pack_error(error: BaseException, causes_max: int = CAUSES_MAX) -> bytes:
         args, record["group"] = [error.message], [pack_error(inner) for inner in error.exceptions]
     elif hasattr(error, "from_exception_data"):
         invalid: Any = error  # The error is pydantic's ValidationError.
-        args, record["problems"] = [invalid.title], invalid.json(include_url=False, include_context=False)
+        problems = invalid.json(include_url=False, include_context=False)
+        args, record["problems"] = [invalid.title], redacted(problems)
     record["args"] = pack(
-        [arg if _recordable({"": arg}) else ascii(arg)[:ATTRIBUTE_BYTES_MAX] for arg in args]
+        [arg if _recordable({"": arg}) else redacted(ascii(arg))[:ATTRIBUTE_BYTES_MAX] for arg in args]
     )
     if isinstance(headers := getattr(response := attributes.get("response"), "headers", None), Mapping):
         parts: dict[str, Any] = {}
@@ -371,7 +383,7 @@ def pack_error(error: BaseException, causes_max: int = CAUSES_MAX) -> bytes:
         safe_headers = {
             str(name): str(value) for name, value in headers.items() if "cookie" not in name.lower()
         }
-        record["response"] = _recordable(parts) | {"headers": safe_headers}
+        record["response"] = redacted(_recordable(parts) | {"headers": safe_headers})
     if causes_max and error.__cause__ is not None:
         record |= _recordable({"cause": pack_error(error.__cause__, causes_max - 1)})
     return msgspec.msgpack.encode(record)

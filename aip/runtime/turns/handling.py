@@ -18,6 +18,7 @@ from ...agent.files import answer_with_files
 from ...agent.method_calls import admitted
 from ...agent.reservation import whole_amounts
 from ...errors import ApprovalNeeded, Cancelled, DeadlineExceeded
+from ...redaction import redacted
 from .. import codec
 from ..codec import all_parts
 from ..delivery.calls import receipt_check
@@ -347,11 +348,16 @@ async def _handle(
     if spec is None:
         name = envelope.capability
         given = given if hasattr(instance, "_is_sandboxed") else codec.unmarked(given)
+
+        async def handle() -> Any:
+            result = await instance.handle(name, given, context_of(turn))
+            return redacted(result) if envelope.for_model else result
+
         if terms.effect:
-            return await of_capability(turn, lambda: instance.handle(name, given, context_of(turn)), None)
+            return await of_capability(turn, handle, None)
         if envelope.kind == Kind.STREAM:
             return await _send_parts(turn, _unchecked, instance.handle_stream(name, given, context_of(turn)))
-        return turn.reply(await instance.handle(name, given, context_of(turn)))
+        return turn.reply(await handle())
     if spec.cost and (acts := acts_of(turn) if terms.effect else durable_acts_of(turn)):
         if not has_paid_cost(acts):
             await Actions(turn).spend(whole_amounts(spec.cost, "cost"), "cost")

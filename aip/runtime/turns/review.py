@@ -22,6 +22,7 @@ from ...errors import (
     to_record,
 )
 from ...file import FILES_MAX, File, is_link, links_in
+from ...redaction import REDACTED, redacted
 from .. import codec
 from ..agent_error import sendable
 from ..envelope import Envelope, Kind
@@ -173,7 +174,7 @@ class Review:
     def shown_arguments(self) -> Any:
         """Return the arguments as an approver sees them: with defaults, and without the values of secrets."""
         arguments = self._validated(codec.decode(self._turn.envelope.payload))
-        return codec.as_json(arguments if self._spec else bytes_as_links(arguments)[0])
+        return redacted(codec.as_json(arguments if self._spec else bytes_as_links(arguments)[0]))
 
     @property
     def _is_replay(self) -> bool:
@@ -295,7 +296,8 @@ class Review:
         before = self._validated(given)
         shown = codec.as_json(before)
         for name in correction.changes.keys() & given.keys() & shown.keys():
-            if (
+            has_placeholder = REDACTED in str(correction.changes[name]) and REDACTED not in str(shown[name])
+            if has_placeholder or (
                 self._validated({**given, name: keeping_marks(given[name], shown[name], shown[name])})[name]
                 != before[name]
             ):

@@ -25,7 +25,6 @@ from aip.protocols.mcp.tool_server import BACKOFF, RESTART_WINDOW_S, RESTARTS_MA
 from aip.protocols.mcp.transport import refusal_of
 from aip.protocols.mcp.untrusted import (
     Catalogue,
-    Redaction,
     ToolFailed,
     ToolSchema,
     ToolSchemaUnusable,
@@ -34,6 +33,7 @@ from aip.protocols.mcp.untrusted import (
     clean,
     plain_result,
 )
+from aip.redaction import Redaction
 
 OBJECT = {"type": "object"}
 JSON = st.recursive(

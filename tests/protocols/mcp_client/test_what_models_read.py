@@ -10,7 +10,8 @@ from test_tool_sessions import Restarted
 
 import aip
 from aip.protocols.mcp.tool_server import ToolServer
-from aip.protocols.mcp.untrusted import Redaction, Tool, ToolFailed, ToolSchema, plain_result
+from aip.protocols.mcp.untrusted import Tool, ToolFailed, ToolSchema, plain_result
+from aip.redaction import Redaction
 from aip.testing import ScriptedModel, configured, platform, tool_call
 
 

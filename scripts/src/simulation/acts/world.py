@@ -21,9 +21,9 @@ from aip.errors import AIPError, EffectInDoubt, UsageError
 from aip.governance.kill import PLATFORM
 from aip.models.routing.model_calls import ModelCalls
 from aip.protocols.mcp import connection
-from aip.protocols.mcp.untrusted import Redaction
 from aip.protocols.x402.errors import PaymentNeeded, SettlementInDoubt
 from aip.protocols.x402.payment import Payment
+from aip.redaction import Redaction
 from aip.runtime import codec
 from aip.runtime.journal.simulated_disk import SimulatedDisk
 from aip.runtime.turns.turn import CURRENT

@@ -1,0 +1,217 @@
+"""A resolved secret is removed from what a process reports, and stays in what the author sends."""
+
+import base64
+import dataclasses
+import json
+import logging
+import sys
+from urllib.parse import quote, quote_plus
+
+import pydantic
+import pytest
+from address_kit import until
+
+import aip
+from aip import secret
+from aip.compute.environment import Environment, store_values
+from aip.errors import EffectInDoubt, UsageError, to_record
+from aip.redaction import RESOLVED, redacted
+from aip.runtime.transcripts.typed_values import pack_error, unpack_error
+from aip.storage.settings import Home
+from aip.testing import ScriptedModel, configured, platform, tool_call
+
+KEY = 'Zq7Lm2Xw9Rt4/a+b "c=é'
+MARK = "Zq7Lm2Xw9Rt4"
+
+
+@pytest.fixture
+def resolved(monkeypatch):
+    def resolve(value=KEY):
+        monkeypatch.setenv("SHOP_KEY", value)
+        return secret.resolve("secret:SHOP_KEY")
+
+    return resolve
+
+
+@pytest.mark.parametrize(
+    "spelled",
+    [
+        KEY,
+        quote(KEY),
+        quote(KEY, safe=""),
+        quote_plus(KEY).replace("%2F", "%2f"),
+        json.dumps(KEY)[1:-1],
+        repr(KEY)[1:-1],
+        base64.b64encode(KEY.encode()).decode(),
+    ],
+)
+def test_each_usual_spelling_is_removed(resolved, spelled):
+    resolved()
+    assert redacted(f"at {spelled}.") == "at [secret]."
+
+
+@pytest.mark.parametrize("pair", ["a:{}", "ab:{}", "abc:{}", "{}:"])
+def test_a_basic_header_loses_its_secret(resolved, pair):
+    header = base64.b64encode(pair.format(resolved()).encode()).decode()
+    assert len(redacted(header).replace("[secret]", "")) <= 5
+
+
+@pytest.mark.parametrize("value", ["postgres", "4711", "postgresql://shop:postgres@db/shop"])
+def test_an_ordinary_word_is_removed_only_where_a_credential_stands(resolved, value):
+    word = "4711" if resolved(value) == "4711" else "postgres"
+    plain = f"{word} is down, see order:{word} or url={word}ql://db"
+    assert redacted(plain) is plain
+    for place in ("?key={}&a=b", "Bearer {}", "pg://shop:{}@db"):
+        assert redacted(place.format(word)) == place.format("[secret]")
+
+
+def test_a_value_of_three_characters_is_never_removed(resolved):
+    assert redacted(f"debug={resolved('yes')}") == "debug=yes"
+
+
+def test_objects_are_copied_and_keep_their_classes(resolved):
+    class Row(pydantic.BaseModel):
+        url: str
+
+    @dataclasses.dataclass(frozen=True, slots=True)
+    class Page:
+        rows: tuple
+
+    page, endless = Page((Row(url=resolved()), KEY.encode())), []
+    assert redacted(page) == Page((Row(url="[secret]"), b"[secret]"))
+    assert page.rows[0].url == KEY
+    endless.append(endless)
+    assert redacted(endless) is endless
+
+
+def test_of_an_env_file_only_keys_and_passwords_are_secrets(tmp_path):
+    values = {"MAIL_FROM": "help@shop.example", "STRIPE_KEY": "sk_4711_x", "DB": "pg://shop:pass-4711@db"}
+    Environment(file_secret=store_values(home := Home(tmp_path), "d", values)).variables(home)
+    assert [*redacted(values).values()] == ["help@shop.example", "[secret]", "pg://shop:[secret]@db"]
+
+
+def test_an_error_is_filtered_before_it_is_cut_but_a_doubt_keeps_its_key(resolved):
+    text = "x" * 3_950 + resolved() * 9 + "y" * 9_000
+    for error in (ValueError(text), UsageError(text, hint=text, url=text)):
+        assert MARK[:3] not in str(to_record(error))
+    assert to_record(EffectInDoubt("unknown", key=f"pay:{KEY}")).details == {"key": f"pay:{KEY}"}
+
+
+def test_a_recorded_exception_reads_like_the_raised_one(resolved):
+    error = OSError(2, "no file", resolved())
+    error.__cause__ = ValueError(RuntimeError(KEY))
+    packed = pack_error(error)
+    assert MARK.encode() not in packed
+    assert str(unpack_error(packed)) == str(error) == "[Errno 2] no file: '[secret]'"
+
+
+def test_handlers_get_no_secret_from_aips_loggers(resolved, caplog):
+    try:
+        raise ValueError(resolved())
+    except ValueError:
+        logging.getLogger("aip.agent").exception("at %s", KEY)
+    assert "at [secret]" in caplog.text
+    assert "ValueError: [secret]" in caplog.text
+    assert MARK not in str(vars(caplog.records[0]))
+
+
+class Support(aip.LLMAgent):
+    model = "writer"
+
+    @aip.capability
+    def link(self) -> dict[str, str]:
+        return {"url": f"https://shop.example/?key={quote(secret.resolve('secret:SHOP_KEY'))}"}
+
+    @aip.capability
+    async def by_hand(self, ctx: aip.Context) -> None:
+        call = {"id": "1", "type": "function", "function": {"name": "link", "arguments": "{}"}}
+        messages = [
+            {"role": "user", "content": KEY},
+            {"role": "assistant", "content": None, "tool_calls": [call]},
+            {"role": "tool", "tool_call_id": "1", "content": KEY},
+        ]
+        await ctx.call("models.writer", "chat", {"messages": messages})
+
+
+async def test_a_model_reads_no_secret_in_a_result_but_a_caller_and_a_prompt_keep_it(resolved):
+    resolved()
+    writer = ScriptedModel("models.writer", tool_call("link"), "done", "done")
+    async with platform(configured(Support, "support"), writer) as running:
+        await running.call("support/a", "ask", prompt="hi")
+        assert MARK in (await running.call("support/a", "link"))["url"]
+        await running.call("support/a", "by_hand")
+    _, asked, by_hand = (request["messages"] for request in writer.requests)
+    assert "key=[secret]" in asked[-1]["content"]
+    assert [message["content"] for message in by_hand] == [KEY, None, "[secret]"]
+
+
+AGENTS = """
+import logging
+
+import aip
+import aip.secret
+
+SENT = []
+
+
+def fetch():
+    raise ValueError(f"404 for {aip.secret.resolve('secret:SHOP_KEY')}")
+
+
+class Desk(aip.Agent):
+    @aip.capability(durable=True)
+    async def fail(self, ctx: aip.Context) -> None:
+        try:
+            await ctx.step("fetch", fetch)
+        except ValueError as error:
+            ctx.log.exception("no parcel")
+            await ctx.note("parcel.lost", {"url": aip.secret.resolve("secret:SHOP_KEY")})
+            await ctx.effect("tell", SENT.append, str(error))
+        await ctx.call("till/a", "pay", {"token": "none"})
+        raise aip.errors.UsageError(aip.secret.resolve("secret:SHOP_KEY"))
+
+    @aip.capability(durable=True)
+    async def send(self, ctx: aip.Context) -> None:
+        key = await ctx.step("key", aip.secret.resolve, "secret:SHOP_KEY")
+        await ctx.call("till/a", "pay", {"token": key})
+        raise aip.errors.UsageError(f"{key} has expired")
+
+
+class Till(aip.Agent):
+    @aip.capability(effect=True, approval=aip.Approval("role:operator"))
+    async def pay(self, token: str) -> None:
+        SENT.append(token)
+"""
+PLAN = """
+apiVersion: aip/v3
+kind: Plan
+metadata: {name: shop}
+agents:
+  desk: {use: "secret_agents:Desk"}
+  till: {use: "secret_agents:Till"}
+"""
+
+
+@pytest.mark.parametrize(("capability", "sent"), [("fail", ["404 for [secret]", "none"]), ("send", [KEY])])
+def test_work_that_goes_on_after_a_restart_replays_and_reports_no_secret(
+    tmp_path, monkeypatch, caplog, capability, sent
+):
+    monkeypatch.setenv("SHOP_KEY", KEY)
+    (app := tmp_path / "app").mkdir()
+    (app / "secret_agents.py").write_text(AGENTS)
+    (app / "plan.yaml").write_text(PLAN)
+    try:
+        with aip.embed(app / "plan.yaml", home=tmp_path / "home") as shop:
+            id = shop.send("shop.desk/a", {}, capability)
+            (approval,) = until(shop.approvals)
+            RESOLVED.clear()  # The next attempt knows as little as a new process.
+            shop.decide_approval(approval["id"])
+            until(lambda: shop.message(id)["state"] == "failed")
+            error = shop.message(id)["error"]
+        assert sent == sys.modules["secret_agents"].SENT
+    finally:
+        sys.modules.pop("secret_agents", None)
+    assert "[secret]" in error["message"]
+    assert MARK not in str([approval, error, caplog.text])
+    files = [path for path in (tmp_path / "home").rglob("*") if path.is_file()]
+    assert capability == "send" or not [path for path in files if MARK.encode() in path.read_bytes()]
