@@ -55,11 +55,15 @@ class _Spelling(NamedTuple):
 class Redaction:
     """A set of secrets. Calling it with a value returns that value without them, and the same object if it has none."""
 
-    __slots__ = ("_adding", "_by_name", "spellings")
+    __slots__ = ("_adding", "_by_name", "_chars_min", "_values", "spellings")
 
     def __init__(self, secrets: Iterable[str] = ()) -> None:
         self._adding = threading.Lock()
         self._by_name: dict[str, dict[str, list[tuple[int, _Spelling]]]] = {}
+        self._values: tuple[tuple[str, bytes], ...] = ()
+        self._chars_min = (
+            0  # A shorter text contains no anchor, which spares most fields of a record the search.
+        )
         self.spellings: tuple[_Spelling, ...] = ()
         for number, secret in enumerate(secrets):
             self.add(secret, str(number))
@@ -73,6 +77,13 @@ class Redaction:
             if len(versions) > VERSIONS_MAX:
                 del versions[next(iter(versions))]
             every = {pair for known in self._by_name.values() for pairs in known.values() for pair in pairs}
+            self._values = tuple(
+                (name, value.encode(errors="replace"))
+                for name, known in self._by_name.items()
+                for value, pairs in known.items()
+                if pairs
+            )
+            self._chars_min = min((len(form.anchor) for _, form in every), default=0)
             # The longest comes first, since one secret may contain another.
             self.spellings = tuple(form for _, form in sorted(every, reverse=True))
 
@@ -81,14 +92,10 @@ class Redaction:
 
     def names_in(self, data: bytes) -> tuple[str, ...]:
         """Return the names of the secrets whose values `data` contains unchanged."""
-        return tuple(
-            name
-            for name, versions in [*self._by_name.items()]
-            if any(forms and secret.encode(errors="replace") in data for secret, forms in [*versions.items()])
-        )
+        return tuple(name for name, value in self._values if value in data) if self._values else ()
 
     def clear(self) -> None:
-        self._by_name, self.spellings = {}, ()
+        self._by_name, self._values, self.spellings = {}, (), ()
 
     def __call__(self, value: T, *, spares_words: bool = False) -> T:
         """Filter texts and bytes, also inside lists, tuples, dicts, dataclasses and pydantic models, which are then copied."""
@@ -96,7 +103,8 @@ class Redaction:
 
     def _filtered(self, value: Any, spares_words: bool, seen: dict[int, Any]) -> Any:
         if isinstance(value, str):
-            text = value
+            if len(text := value) < self._chars_min:
+                return value
             for anchor, pattern, as_credential in self.spellings:
                 if anchor in text:
                     text = re.sub((spares_words and as_credential) or pattern, REDACTED, text)
@@ -106,7 +114,7 @@ class Redaction:
                 return value
             hidden = self._filtered(text := value.decode(errors="surrogateescape"), spares_words, seen)
             return value if hidden is text else hidden.encode(errors="surrogateescape")
-        if not (parts := _contents(value)):
+        if value is None or isinstance(value, int | float) or not (parts := _contents(value)):
             return value
         if id(value) not in seen:
             seen[id(value)] = value  # An object may contain itself.

@@ -155,6 +155,7 @@ SENT = []
 
 
 def fetch():
+    logging.getLogger("a.library").warning("GET %s", aip.secret.resolve("secret:SHOP_KEY"))
     raise ValueError(f"404 for {aip.secret.resolve('secret:SHOP_KEY')}")
 
 

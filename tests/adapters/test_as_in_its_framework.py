@@ -21,6 +21,7 @@ from pydantic_ai.providers.openai import OpenAIProvider
 from scripted_server import Reply, Say, _completion, scripted
 
 import aip
+import aip.secret
 from aip.adapters import langgraph, openai_agents, pydantic_ai as adapted
 from aip.errors import Sleeping
 from aip.models.errors import PromptTooLong
@@ -50,6 +51,8 @@ async def book(order: str) -> str:
     """Book an order."""
     if order == "slow":
         await asyncio.Event().wait()
+    if order == "secret":
+        return f"see ?key={aip.secret.resolve('secret:SHOP_KEY')}"
     done.append(f"book {order}")
     return "x" * 60_000 + "the end" if order == "large" else f"{order}-{done.count(done[-1])}".ljust(300, ".")
 
@@ -205,6 +208,16 @@ async def test_model_requests_and_tool_calls_match_the_bare_framework(kind: str,
     assert sorted(done) == expected
     assert len(talk.platform.approvals) + len(talk.questions) == asked
     assert list(map(read, talk.requests)) == list(map(read, server.requests))
+
+
+@each_kind
+async def test_the_model_reads_a_result_without_its_secret(
+    kind: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("SHOP_KEY", "key-4711-0815")
+    async with chat(KINDS[kind][0]) as talk:
+        await talk.say("do: book=secret")
+    assert talk.requests[-1]["messages"][-1]["content"] == "see ?key=[secret]"
 
 
 @each_kind

@@ -15,6 +15,8 @@ from scripted_server import Say, Status, scripted
 from aip.client.deployment.model_settings import incomplete_prices, unnamed_keys, unused_prefixes, with_prices
 from aip.errors import AIPError, PlanInvalid
 from aip.gateway.access.untrusted_plan import violations
+from aip.gateway.mounts.proxy_keys import upstream_of
+from aip.gateway.settings import Proxy
 from aip.governance.projects import Project
 from aip.models import ModelAgent, ModelConfig, Prices
 from aip.models.profiles.names import PROVIDERS
@@ -23,6 +25,7 @@ from aip.orchestration.parse import parse
 from aip.orchestration.parse.agents import models_of
 from aip.orchestration.parse.plan_schema import plan_schema
 from aip.orchestration.plan import Plan
+from aip.storage.settings import Home
 from aip.testing import configured, platform
 
 NOW_S = 1_798_000_000.0  # In December 2026.
@@ -112,6 +115,17 @@ def test_a_providers_key_goes_to_another_host_only_if_the_plan_names_both(name: 
         assert submitted(entry % (other, f", api_key: '{key}'")).api_key == key
     more = ("", ", api_key: none", f", api_key: '{key}'")
     assert [len([*unnamed_keys(plan(entry % ("http://h/v1", text)))]) for text in more] == [1, 0, 0]
+
+
+async def test_the_gateways_proxy_sends_a_key_to_another_host_only_if_it_is_named(
+    tmp_path, monkeypatch
+) -> None:
+    monkeypatch.setenv("OPENAI_API_KEY", "sk-4711")
+    other = {"base_url": "http://127.0.0.1:1/v1"}
+    for vendor in ({}, other | {"api_key": "secret:OPENAI_API_KEY"}):
+        assert await upstream_of(Home(tmp_path), Proxy(openai=vendor), "openai").key.current(1) == "sk-4711"
+    with pytest.raises(AIPError, match="names no key"):
+        upstream_of(Home(tmp_path), Proxy(openai=other), "openai")
 
 
 def test_an_update_drops_the_key_that_an_earlier_release_has_filled_in() -> None:

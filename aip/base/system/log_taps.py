@@ -60,9 +60,10 @@ def redact_logs() -> None:
             with suppress(Exception):  # A handler reports a message that does not fit its arguments.
                 if (text := redacted(message := record.getMessage())) is not message:
                     record.msg, record.args = text, ()
-            trace = logging.Formatter().formatException(record.exc_info) if record.exc_info else ""
-            if (text := redacted(trace)) is not trace:
-                record.exc_info, record.exc_text = None, text
+            with suppress(Exception):
+                trace = logging.Formatter().formatException(record.exc_info) if record.exc_info else ""
+                if (text := redacted(trace)) is not trace:
+                    record.exc_info, record.exc_text = None, text
         return record
 
     logging.setLogRecordFactory(make_redacted)

@@ -51,7 +51,9 @@ class KeyProxies:
         if request.vendor not in self._upstreams:
             async with self._loading:
                 if request.vendor not in self._upstreams:
-                    self._upstreams[request.vendor] = await asyncio.to_thread(self._upstream, request.vendor)
+                    self._upstreams[request.vendor] = await asyncio.to_thread(
+                        upstream_of, self._home, self._settings, request.vendor
+                    )
         rights, address = rights_of(caller), f"{GUARDED}key/{key.id}"
         kept_until_s = key.expires_at and key.expires_at + DAYS_MAX * DAY_S
         account = Account(key.account, key.budget, rights["budget"], kept_until_s)
@@ -72,32 +74,6 @@ class KeyProxies:
         budget, transcript = SharedBudget(cell.ledger, account, CURE), ProxyTranscript(cell.steps, work)
         return ModelProxy(cell, budget, transcript, records_text=self._settings.record_text)
 
-    def _upstream(self, vendor: str) -> Upstream:
-        configured: Vendor = getattr(self._settings, vendor)
-        provider = PROVIDERS[vendor]
-        url = configured.base_url or provider.base_url
-        reference = provider.key_for(url) if configured.api_key is None else configured.api_key
-        if configured.api_key is None and not reference:
-            raise Unavailable(
-                f"this gateway's `proxy.{vendor}` has another host than {vendor}'s, and names no key for it",
-                hint='ask the platform\'s owner to write `api_key: secret:NAME` there, or `api_key: ""` for none',
-            )
-
-        def read() -> Token:
-            try:
-                return Token(reference and secret.resolve(reference, self._home))
-            except NotFound:
-                raise Unavailable(
-                    f"this gateway has no key for {vendor}",
-                    hint=f"ask the platform's owner: aip secret set {reference.removeprefix(secret.PREFIX)}",
-                ) from None
-
-        prices = {
-            model: Prices.model_validate({name: round(usd * 10**6) for name, usd in price if usd is not None})
-            for model, price in self._settings.prices.items()
-        }
-        return Upstream(vendor, url, ApiKey(read, read()), prices, self._settings.max_output_tokens)
-
     async def _end_idle(self) -> None:
         while True:
             await asyncio.sleep(IDLE_S / 5)
@@ -115,3 +91,31 @@ class KeyProxies:
         await self._cell.leave(CLOSE_S)
         for upstream in self._upstreams.values():
             await upstream.close()
+
+
+def upstream_of(home: Home, settings: Proxy, vendor: str) -> Upstream:
+    """Return a vendor's endpoint with its key. This blocks. Raises `Unavailable` if there is no key for that host."""
+    configured: Vendor = getattr(settings, vendor)
+    provider = PROVIDERS[vendor]
+    url = configured.base_url or provider.base_url
+    reference = provider.key_for(url) if configured.api_key is None else configured.api_key
+    if configured.api_key is None and not reference:
+        raise Unavailable(
+            f"this gateway's `proxy.{vendor}` has another host than {vendor}'s, and names no key for it",
+            hint='ask the platform\'s owner to write `api_key: secret:NAME` there, or `api_key: ""` for none',
+        )
+
+    def read() -> Token:
+        try:
+            return Token(reference and secret.resolve(reference, home))
+        except NotFound:
+            raise Unavailable(
+                f"this gateway has no key for {vendor}",
+                hint=f"ask the platform's owner: aip secret set {reference.removeprefix(secret.PREFIX)}",
+            ) from None
+
+    prices = {
+        model: Prices.model_validate({name: round(usd * 10**6) for name, usd in price if usd is not None})
+        for model, price in settings.prices.items()
+    }
+    return Upstream(vendor, url, ApiKey(read, read()), prices, settings.max_output_tokens)
