@@ -6,6 +6,7 @@ Hypothesis draws the same examples in every run, so that a failure is the same f
 
 import gc
 import os
+from collections.abc import Iterator
 
 import midnight
 import outcomes
@@ -15,6 +16,8 @@ import shares
 import warm_python
 from click.testing import CliRunner
 from hypothesis import settings
+
+from aip.redaction import RESOLVED
 
 settings.register_profile("ci", settings.get_profile("ci"), max_examples=50)
 settings.register_profile("search", derandomize=False, deadline=None, database=None, print_blob=True)
@@ -46,6 +49,13 @@ def pytest_collection_finish() -> None:
     gc.freeze()
     gc.set_threshold(100_000)
     gc.enable()
+
+
+@pytest.fixture(autouse=True)
+def own_secrets() -> Iterator[None]:
+    """Keep the secrets that one test resolves from being removed from the texts of the next."""
+    yield
+    RESOLVED.clear()
 
 
 @pytest.fixture(scope="session")

@@ -29,7 +29,12 @@ from ..runtime.new_message import SCHEDULED_AT
 from ..runtime.terms import check_once_name, seconds_of, timer_of
 from .answers import answer_reader, each_read
 from .effects import EffectOptions, bound_function, check_name, check_undoable, is_transaction, perform
-from .references import AgentRef as AgentRef, CapabilityRef as CapabilityRef, ModelRef as ModelRef
+from .references import (
+    AgentRef as AgentRef,
+    CapabilityRef as CapabilityRef,
+    ModelRef as ModelRef,
+    with_redacted_results,
+)
 from .reservation import Reservation, whole_amounts
 from .turn import Principal as Principal, Turn as Turn
 
@@ -207,7 +212,8 @@ class Context:
         idempotency_key: str,
     ) -> Any:
         """Make a call, and return its answer with its marks."""
-        turn, given, target = _unbroken(self._turn), sent(arguments or {}), target and ids.escaped(target)
+        arguments = with_redacted_results(capability, arguments or {})
+        turn, given, target = _unbroken(self._turn), sent(arguments), target and ids.escaped(target)
         check_undoable(turn, idempotency_key)
         if idempotency_key or _has_no_effects(target, capability):
             return await turn.call(target, capability, given, timeout_s, idempotency_key)
@@ -335,9 +341,8 @@ class Context:
     ) -> AsyncIterator[Any]:
         """Like `call`, but iterate over the parts of the answer as they arrive. Close the iterator to cancel the call."""
         target, read = target and ids.escaped(target), answer_reader(self._turn, result_type, capability)
-        return each_read(
-            _unbroken(self._turn).stream(target, capability, sent(arguments or {}), timeout_s), read
-        )
+        given = sent(with_redacted_results(capability, arguments or {}))
+        return each_read(_unbroken(self._turn).stream(target, capability, given, timeout_s), read)
 
     @overload
     async def step(

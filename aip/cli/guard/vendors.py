@@ -16,7 +16,7 @@ from ...models.api_key import ApiKey
 from ...models.config import ModelConfig
 from ...models.prices import Prices
 from ...models.profiles.names import PROVIDERS
-from ...models.proxy.upstream import KEY_CHARS_MIN, Upstream
+from ...models.proxy.upstream import Upstream
 from ...storage.settings import Home
 from ..framework.server import LOOPBACK
 
@@ -25,6 +25,7 @@ BASE_URLS = {
     "openai": ("OPENAI_BASE_URL", "OPENAI_API_BASE"),
     "anthropic": ("ANTHROPIC_BASE_URL", "ANTHROPIC_API_BASE", "ANTHROPIC_API_URL"),
 }
+KEY_CHARS_MIN = 12  # Shorter keys are placeholders such as `ollama`.
 BEARER = "ANTHROPIC_AUTH_TOKEN"
 # The database's key opens all secrets, and so the vendors' keys too.
 WITHHELD = ("OPENAI_ADMIN_KEY", "OPENAI_WEBSOCKET_BASE_URL", "AIP_DATABASE_URL", "AIP_DATABASE_KEY")
@@ -44,7 +45,8 @@ CODEX = (
 class Vendors:
     """The model vendors that the proxy forwards to, with their keys. Raises `UsageError` if no vendor is configured.
 
-    Keys come from the environment, then from `aip secret set`, then from a `.env` file.
+    Keys come from the environment, then from `aip secret set`, then from a `.env` file. A key from `aip secret set` goes only
+    to the vendor's own host.
 
     The guarded program may find a real API key by itself, and send it to the proxy. The proxy then governs the call as usual,
     and forwards it with that key.
@@ -65,7 +67,7 @@ class Vendors:
         for vendor in BASE_URLS:
             usual, url = PROVIDERS[vendor], _base_url(vendor, os.environ)
             keys = _keys(vendor, os.environ)
-            if not keys:
+            if not keys and usual.key_for(url or usual.base_url):
                 with suppress(NotFound):
                     keys[usual.key] = secret.resolve(secret.PREFIX + usual.key, home)
             # Maps each API key to its base URL. A base URL from a `.env` file applies only to the API keys from the same file.

@@ -29,6 +29,7 @@ from typing import Any, NoReturn, cast
 
 import msgspec
 
+from ... import secret
 from ...base.shield import shield
 from ...errors import (
     MAY_HAVE_ACTED,
@@ -44,6 +45,7 @@ from ...errors import (
     to_record,
 )
 from ...migrations.transcripts import decode_entries
+from ...redaction import RESOLVED
 from .. import codec
 from ..envelope import Envelope
 from ..guard.credential import Claims
@@ -763,6 +765,7 @@ class Recorder:
                 self._writer.request = Request.of(found.begun.number, asked.payload)
         if ended.labels:
             self._turn.seen_labels(ended.labels)
+        secret.recall(ended.secrets)
         is_new = not found.place or found.cancelled_s is not None
         place = found.place
         if is_new and not self._writer.is_closed:
@@ -837,8 +840,9 @@ class Recorder:
         if record is not None and asked.is_acting:
             # A kill order, a cancellation or a deadline has cut the tool off, so its step stays open (W24).
             record = msgspec.structs.replace(record, details={**record.details, MAY_HAVE_ACTED: True})
+        secrets = RESOLVED.names_in(result) if result and asked.kind != "model" else ()
         ended = StepEnded(
-            slot.begun.number, self._clock(), result, record, labels, replays, is_stream, packed
+            slot.begun.number, self._clock(), result, record, labels, replays, is_stream, packed, 0, secrets
         )
         if not slot.is_written:
             self._writer.write_begun(slot, asked, error is None)

@@ -259,7 +259,7 @@ class StepBegun(msgspec.Struct, frozen=True, array_like=True, tag="b"):
     values: Values | None = None
 
 
-class StepEnded(msgspec.Struct, frozen=True, array_like=True, tag="e"):
+class StepEnded(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, tag="e"):
     """Records the outcome of a step.
 
     The `result` of a stream is the list of its parts. `labels` are the data labels that the work had seen by then.
@@ -274,6 +274,7 @@ class StepEnded(msgspec.Struct, frozen=True, array_like=True, tag="e"):
     is_stream: bool = False
     raised: bytes | None = None  # The function's exception, encoded by `typed_values.pack_error`.
     place: float = 0
+    secrets: tuple[str, ...] = ()  # The names of the resolved secrets that the result contains.
 
 
 class StepCancelled(msgspec.Struct, frozen=True, array_like=True, tag="c"):
