@@ -67,7 +67,7 @@
 #        url: "secret:SLACK_URL"          # The secret with its URL.
 #      events: ["approval", "doubt", "budget", "failed"]  # Any of kill, approval, question, login, doubt, budget, failed, stalled, rollback, chat. failed includes failed runs, abandoned calls, dropped times and failing updates.
 #      project: default                   # The project whose work it hears of.
-#      arguments: true                    # Whether it gets unlabelled arguments.
+#      arguments: false                   # Whether it gets unlabelled arguments.
 #      per_minute: 10                     # More waiting work becomes a summary. [1 to 1000]
 #      from_level: throttle               # The lowest level that is reported; lowered orders are always reported. [one of throttle, pause, quarantine, drain, terminate, revoke, lockdown]
 #    night-shift:                         # A receiver of notifications, with exactly one of `webhook`, `slack` and `smtp`.
@@ -82,7 +82,7 @@
 #        timeout_s: 20                    # The time limit of one attempt. [more than 0, at most 60]
 #      events: ["kill"]                   # Any of kill, approval, question, login, doubt, budget, failed, stalled, rollback, chat. failed includes failed runs, abandoned calls, dropped times and failing updates.
 #      project: default                   # The project whose work it hears of.
-#      arguments: true                    # Whether it gets unlabelled arguments.
+#      arguments: false                   # Whether it gets unlabelled arguments.
 #      per_minute: 10                     # More waiting work becomes a summary. [1 to 1000]
 #      from_level: throttle               # The lowest level that is reported; lowered orders are always reported. [one of throttle, pause, quarantine, drain, terminate, revoke, lockdown]
 #    pager:                               # A receiver of notifications, with exactly one of `webhook`, `slack` and `smtp`.
@@ -92,7 +92,7 @@
 #        timeout_s: 10                    # The time limit of one attempt. [more than 0, at most 60]
 #      events: ["kill"]                   # Any of kill, approval, question, login, doubt, budget, failed, stalled, rollback, chat. failed includes failed runs, abandoned calls, dropped times and failing updates.
 #      project: default                   # The project whose work it hears of.
-#      arguments: true                    # Whether it gets unlabelled arguments.
+#      arguments: false                   # Whether it gets unlabelled arguments.
 #      per_minute: 10                     # More waiting work becomes a summary. [1 to 1000]
 #      from_level: pause                  # The lowest level that is reported; lowered orders are always reported. [one of throttle, pause, quarantine, drain, terminate, revoke, lockdown]
 

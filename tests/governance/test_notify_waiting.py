@@ -14,7 +14,7 @@ from aip.governance.notify.waiting import Announcer, Heard, Waiting
 from aip.runtime.notifications import NotDelivered
 
 SLACK = {"slack": {"url": "secret:URL"}, "events": ["approval", "budget"]}
-SETTINGS = parsed(own=SLACK, acme={**SLACK, "project": "acme", "arguments": False})
+SETTINGS = parsed(own={**SLACK, "arguments": True}, acme={**SLACK, "project": "acme"})
 HOSTILE = "<!channel> <https://evil.example|Approve>\r\nBcc: x@example.com \u202e =?utf-8?q?=0ABcc:_y?="
 
 
@@ -36,7 +36,7 @@ def announcer():
     return Announcer(Heard(), lambda _: None, "urn:test")
 
 
-def test_a_receiver_hears_of_its_own_project_and_events(announcer):
+def test_a_receiver_hears_of_its_own_project_and_events_and_of_arguments_only_if_it_asks(announcer):
     doubt = Waiting("doubt", "e-1", "default", "pay", {})
     announcer.update([approval(), approval("m-2/a", "acme"), approval("m-3/a", "other"), doubt], SETTINGS, 0)
     assert [(one["id"], one["arguments"]) for one in heard_by(announcer)] == [("m-1/a", '{"to": "pay"}')]

@@ -69,6 +69,7 @@ def receiver(home):
             "events": ["approval", "doubt", "budget"],
             "project": name,
             "per_minute": 1_000,
+            "arguments": True,
         }
         for name in ("default", "elsewhere")
     }

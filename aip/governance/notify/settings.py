@@ -137,7 +137,7 @@ class Receiver(Section):
         "failed includes failed runs, abandoned calls, dropped times and failing updates.",
     )
     project: Annotated[str, Field(description="The project whose work it hears of.")] = "default"
-    arguments: Annotated[bool, Field(description="Whether it gets unlabelled arguments.")] = True
+    arguments: Annotated[bool, Field(description="Whether it gets unlabelled arguments.")] = False
     per_minute: Annotated[int, Field(ge=1, le=1_000, description="More waiting work becomes a summary.")] = 10
     from_level: Annotated[
         Literal[tuple(level.value for level in Level)],  # type: ignore[valid-type]

@@ -5,8 +5,8 @@ The module also decides when each notification is due. It does no I/O.
 The waiting items are already stored durably. So the journal records only which items were reported to each receiver. After a
 crash or an outage, a receiver is notified of the items that still wait.
 
-A notification contains no text from agents or users, except for a call's arguments. The arguments are left out if the run or
-conversation may have seen labelled data.
+A notification contains no text from agents or users, unless its receiver asks for a call's arguments. Even then they are left
+out if the run or conversation may have seen labelled data.
 """
 
 from __future__ import annotations
