@@ -10,14 +10,14 @@
         card = await anp.discover_agent("http://node2:8000")
 
 The first two examples open the gateway of this machine's platform, which stays open after the program ends. Callers need a key
-(`aip project key`). Clients are imported lazily, so that a program which uses only an `Orchestrator` starts quickly.
+(`aip project key`). Beyond loopback, `aip gateway up --cert` must have opened that address, or `AIP_BEHIND_TLS_PROXY=yes` must
+say that a proxy ends TLS. Clients are imported lazily, so that a program with only an `Orchestrator` starts quickly.
 """
 
 from __future__ import annotations
 
 import asyncio
 import socket
-import warnings
 from collections.abc import Mapping
 from dataclasses import asdict
 from functools import cached_property
@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING, Any, Self
 from .agent import AgentCard
 from .base.ids import base_type
 from .base.system.extras import require
-from .base.system.tls import trusting
+from .base.system.tls import refuse_plain_http, trusting
 from .client import Place, connect
 from .errors import NotFound, PlatformUnavailable, UsageError
 from .orchestrator import located
@@ -53,10 +53,10 @@ class A2AProtocol:
 
     async def start_server(self, host: str = EVERY, port: int = PORT) -> str:
         """Deploy the agent, publish its card and open the gateway. Returns the agent's URL. Raises `UsageError`."""
-        _warn_of_plain_http(host)
         return await asyncio.to_thread(self._start, self._home or Home.find(), host, port)
 
     def _start(self, home: Home, host: str, port: int) -> str:
+        _check_endpoint(home, host, port)
         folder, entry = located(self.card.agent)
         with connect(home, start=True) as platform:
             name = base_type(platform.deploy(folder, entry))
@@ -76,11 +76,11 @@ class ANPProtocol:
         self._home = home
 
     async def start_registry(self, host: str = EVERY, port: int = PORT) -> str:
-        """Open the gateway, where agents announce themselves and are discovered. Returns its URL."""
-        _warn_of_plain_http(host)
+        """Open the gateway, where agents announce themselves and are discovered. Returns its URL. Raises `UsageError`."""
         return await asyncio.to_thread(self._start, self._home or Home.find(), host, port)
 
     def _start(self, home: Home, host: str, port: int) -> str:
+        _check_endpoint(home, host, port)
         with connect(home, start=True):
             return _open_gateway(home, host, port)
 
@@ -166,7 +166,6 @@ async def _read(url: str, most: int) -> bytes:
 
 def _open_gateway(home: Home, host: str, port: int, public: str = "") -> str:
     """Add this endpoint, and optionally a public agent type, to the gateway's deployment. Return the gateway's URL."""
-    require("ray", "the gateway")
     from aip.actors.serving import deployment as serving
 
     from .gateway.settings import APP, load
@@ -183,7 +182,11 @@ def _open_gateway(home: Home, host: str, port: int, public: str = "") -> str:
     return url
 
 
-def _warn_of_plain_http(host: str) -> None:
-    if host not in ("127.0.0.1", "::1", "localhost"):
-        warning = "without TLS, keys and answers travel unencrypted: `aip gateway up --cert` adds it"
-        warnings.warn(warning, stacklevel=3)
+def _check_endpoint(home: Home, host: str, port: int) -> None:
+    """Raise `UsageError` if this endpoint would be a new one that takes plain HTTP from other machines."""
+    require("ray", "the gateway")
+    from aip.actors.serving import deployment as serving
+
+    former = serving.read(home)
+    if former is None or (host, port) not in [(place["host"], place["port"]) for place in former.places]:
+        refuse_plain_http(host)

@@ -30,5 +30,6 @@ ENV PATH=/opt/aip/bin:$PATH \
 # The platform's journals: without a volume they end with the container.
 VOLUME /var/lib/aip
 ENTRYPOINT ["tini", "--"]
-# `aip up --foreground --gateway 0.0.0.0:8000` also opens the gateway. Pods of configs/kubernetes run `aip cluster pod`.
+# `aip up --foreground --gateway 0.0.0.0:8000 --behind-tls-proxy` also opens the gateway, for a proxy that ends TLS.
+# Pods of configs/kubernetes run `aip cluster pod`.
 CMD ["aip", "up", "--foreground"]

@@ -27,6 +27,7 @@ for name in (
     "AIP_DATABASE_KEY",
     "AIP_DATABASE_SCHEMA",
     "AIP_ENVIRONMENT",
+    "AIP_BEHIND_TLS_PROXY",
 ):  # Nor do they go to that person's database.
     os.environ.pop(name, None)
 

@@ -4,17 +4,14 @@ from __future__ import annotations
 
 from dataclasses import asdict
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
 from ..errors import NotFound, PlatformUnavailable, UsageError
+from .framework.arguments import behind_tls_proxy
 from .framework.command import CommandGroup
 from .framework.output import show_value
 from .framework.session import Session
-
-if TYPE_CHECKING:
-    from ..gateway.transport.listen import Endpoint
 
 PORT = 8700
 FILE = click.Path(dir_okay=False)
@@ -40,6 +37,7 @@ def gateway() -> None:
     examples="""
     aip gateway up
     aip gateway up --host 0.0.0.0 --port 8443 --cert server.pem --cert-key server.key --replicas 2
+    aip gateway up --host 10.0.0.5 --behind-tls-proxy
     """,
 )
 @click.option("--host", default="127.0.0.1", show_default=True, help="The address to listen on.")
@@ -61,6 +59,7 @@ def gateway() -> None:
     type=click.IntRange(1, 65_535),
     help="Also listen on this port of every interface, behind Ray Serve's HAProxy.",
 )
+@behind_tls_proxy
 def up(
     session: Session,
     host: str,
@@ -70,11 +69,12 @@ def up(
     client_ca: str | None,
     replicas: int,
     serve_port: int | None,
+    behind_tls_proxy: bool,
 ) -> None:
     """Open the gateway, or change its settings.
 
     The platform must be running, and stays up as long as the gateway is open. The gateway reopens whenever the platform starts,
-    until you run `aip gateway down`.
+    until you run `aip gateway down`. Beyond loopback it needs --cert or --behind-tls-proxy, and --serve-port needs the latter.
     """
     from ..base.system.extras import require
 
@@ -87,18 +87,12 @@ def up(
     if client_ca and not cert:
         raise UsageError("--client-ca requires TLS", hint="add --cert")
     endpoint = Endpoint(host, port, _absolute(cert), _absolute(cert_key), _absolute(client_ca))
-    warn_of_plain_http(session, endpoint)
-    open_gateway(session.home, Opening(endpoint, replicas, serve_port or 0))
+    open_gateway(session.home, Opening(endpoint, replicas, serve_port or 0, behind_tls_proxy))
     if undecided := names_file(session.home).current().undecided():
         session.say(f"warning: {undecided}: {CURE}")
     url = endpoint.url
     show_value(session, {"url": url, "replicas": replicas}, lambda: session.write(url))
     session.say(f"next  aip project key default --role operator   and   aip login {url} --key KEY")
-
-
-def warn_of_plain_http(session: Session, endpoint: Endpoint) -> None:
-    if not endpoint.certificate and endpoint.host not in ("127.0.0.1", "::1", "localhost"):
-        session.say(f"warning: without --cert, keys are sent to {endpoint.host} unencrypted")
 
 
 def _absolute(file: str | None) -> str:

@@ -14,7 +14,7 @@ import click
 from ..errors import AIPError, PlatformUnavailable
 from ..storage.settings import DATABASE_URL
 from .framework import text
-from .framework.arguments import DURATION, NODES
+from .framework.arguments import DURATION, NODES, behind_tls_proxy
 from .framework.command import Command
 from .framework.exit_code import ExitCode
 from .framework.output import Column, show_rows, show_value
@@ -55,6 +55,7 @@ if TYPE_CHECKING:
     metavar="HOST:PORT",
     help="Also open the gateway there, without TLS. `aip gateway up` has its other options.",
 )
+@behind_tls_proxy
 @click.option("--dashboard", is_flag=True, help="Also start Ray's dashboard.")
 @click.option(
     "--idle-stop", type=DURATION, help="End the platform after this long without work (default: 30m)."
@@ -102,6 +103,7 @@ def up(
     foreground: bool,
     drain: float | None,
     gateway: str | None,
+    behind_tls_proxy: bool,
     dashboard: bool,
     idle_stop: float | None,
     nodes: tuple[int, int],
@@ -140,7 +142,7 @@ def up(
         raise click.UsageError(
             "--drain needs --foreground; to drain a background platform, use `aip down --drain`"
         )
-    opening = None if gateway is None else _opening(session, gateway)
+    opening = None if gateway is None else _opening(gateway, is_behind_proxy=behind_tls_proxy)
     launch = LaunchOptions(
         address, dashboard, nodes=nodes[0], nodes_max=nodes[1], slots_per_node=slots_per_node
     )
@@ -228,17 +230,16 @@ def _warn_of_disk(session: Session, *, is_replicated: bool) -> None:
         session.say(f"warning: {warning}: {CURE}")
 
 
-def _opening(session: Session, address: str) -> Opening:
+def _opening(address: str, *, is_behind_proxy: bool) -> Opening:
     from ..gateway.lifecycle import Opening
     from ..gateway.transport.listen import Endpoint
-    from .gateway import warn_of_plain_http
 
     match = re.fullmatch(r"(?:\[([^]]+)\]|([^:\[\]]+)):([0-9]{1,5})", address)
     if match is None or not 0 < int(match[3]) < 2**16:
         raise click.UsageError(f"--gateway takes HOST:PORT, such as 127.0.0.1:8700, not {address!r}")
-    endpoint = Endpoint(match[1] or match[2], int(match[3]))
-    warn_of_plain_http(session, endpoint)
-    return Opening(endpoint)
+    opening = Opening(Endpoint(match[1] or match[2], int(match[3])), is_behind_proxy=is_behind_proxy)
+    opening.check()  # The platform need not start for this refusal.
+    return opening
 
 
 class NotEnded(AIPError):

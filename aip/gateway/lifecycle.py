@@ -15,6 +15,7 @@ import msgspec
 from aip.actors.serving import deployment as serving
 
 from ..base.system.private_file import remove_path, sync_folder, write_private
+from ..base.system.tls import refuse_plain_http
 from ..errors import Corrupt, UsageError
 from ..storage import stores
 from ..storage.settings import Home
@@ -28,6 +29,16 @@ class Opening(msgspec.Struct, frozen=True):
     endpoint: Endpoint
     replicas: int = 1
     serve_port: int = 0
+    is_behind_proxy: bool = False
+
+    def check(self) -> None:
+        """Raise `UsageError` if a port would take plain HTTP from other machines, and no proxy ends TLS."""
+        if not self.endpoint.certificate:
+            refuse_plain_http(self.endpoint.host, is_behind_proxy=self.is_behind_proxy)
+        if self.serve_port:  # Ray Serve's HAProxy listens on every interface, and never has TLS.
+            refuse_plain_http(
+                f"port {self.serve_port} of every address", is_behind_proxy=self.is_behind_proxy
+            )
 
 
 def open_gateway(home: Home, opening: Opening) -> None:
@@ -75,6 +86,7 @@ def _path(home: Home) -> Path:
 
 def _deploy(home: Home, opening: Opening) -> None:
     """Deploy the gateway. Settings and certificates are checked first, so errors reach the user instead of a replica's log."""
+    opening.check()
     chosen, endpoint = load(home), opening.endpoint
     if endpoint.certificate:
         try:

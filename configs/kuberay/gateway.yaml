@@ -1,4 +1,4 @@
-# Cluster aip with its gateway open at port 8000, for KubeRay 1.7. Written by `aip cluster render`: change cluster.yaml, not this.
+# Cluster aip with its gateway open at port 8000 behind an Ingress that ends TLS, for KubeRay 1.7. Written by `aip cluster render`: change cluster.yaml, not this.
 
 apiVersion: v1
 kind: PersistentVolumeClaim
@@ -108,7 +108,7 @@ spec:
                     - -c
                     - >-
                       until (exec 3<>/dev/tcp/127.0.0.1/6379) 2>/dev/null; do sleep 1; done; aip up --address 127.0.0.1:6379
-                      && aip gateway up --host 0.0.0.0 --port 8000 --replicas 3
+                      && aip gateway up --host 0.0.0.0 --port 8000 --replicas 3 --behind-tls-proxy
               preStop:
                 exec:
                   command:

@@ -39,6 +39,7 @@ spec:
             - {name: AIP_HOME, value: /var/lib/aip/home} # The replica is beside it, in home.nodes.
             - {name: AIP_LEASE, value: agent-infrastructure}
             - {name: AIP_AWAIT_RESTORE, value: "no"} # With "yes", new pods wait for a backup.
+            - {name: AIP_BEHIND_TLS_PROXY, value: "yes"} # Port 8000 is plain HTTP: let an Ingress end TLS.
             - {name: AIP_POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
             - {name: AIP_POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
           ports:

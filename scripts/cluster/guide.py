@@ -36,6 +36,7 @@ def run(host: Host, *words: str) -> str:
         "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
         "PYTHONPATH": str(ROOT),
         "RAY_USAGE_STATS_ENABLED": "0",
+        "AIP_BEHIND_TLS_PROXY": "yes",  # The snippet speaks plain HTTP, in a network that ends at the bridge.
     }
     done = host.run(*words, env=environment, check=False, capture_output=True, timeout=STEP_TIMEOUT_S)
     if done.returncode:

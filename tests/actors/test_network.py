@@ -10,7 +10,8 @@ from processes_kit import Echo, processes
 from aip.actors.launch.ray_head import free_port
 from aip.errors import NotFound, PlatformUnavailable, UsageError
 from aip.identity.did import ProofRefused
-from aip.network import ANPProtocol
+from aip.network import A2AProtocol, ANPProtocol
+from aip.storage.settings import Home
 
 
 async def test_a_public_agent_is_discovered_and_its_owner_is_checked(
@@ -29,6 +30,14 @@ async def test_a_public_agent_is_discovered_and_its_owner_is_checked(
             assert await anp.discover_agent(f"{url}/a2a/echo/") == card
             with pytest.raises(ProofRefused):
                 await anp.discover_agent(url, "did:key:z6MkjPuSPgpbpB1iKBFpSSGYWzHd1W8mEAczQadvnDEFYB8k")
+
+
+async def test_plain_http_on_every_address_is_refused_before_a_platform_starts(tmp_path: Path) -> None:
+    home = Home(tmp_path / "home")
+    for start in ANPProtocol(home=home).start_registry, A2AProtocol(Echo().agent_card, home).start_server:
+        with pytest.raises(UsageError, match="refuses plain HTTP"):
+            await start()
+    assert not home.root.exists()
 
 
 async def test_a_registry_that_does_not_answer_is_an_error_at_once(monkeypatch: pytest.MonkeyPatch) -> None:

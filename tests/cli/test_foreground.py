@@ -16,6 +16,7 @@ from aip.cli.foreground import is_logged, last_words
 from aip.cli.framework.session import Session
 from aip.cli.main import aip
 from aip.consensus.file_treatment import Treatment, treatment_of
+from aip.errors import UsageError
 from aip.gateway import lifecycle
 from aip.gateway.transport.listen import Endpoint
 from aip.storage import stores
@@ -46,6 +47,7 @@ def deployed(monkeypatch: pytest.MonkeyPatch) -> list[serving.Deployment]:
     [
         ("--foreground --idle-stop 2h", "never stops when idle"),
         ("--drain 1m", "needs --foreground"),
+        ("--gateway 0.0.0.0:8000", "refuses plain HTTP"),
         *((f"--gateway {one}", "HOST:PORT") for one in ("8000", ":8000", "host:0", "host:65536", "::1:80")),
     ],
 )
@@ -87,6 +89,42 @@ def test_a_gateway_reopens_with_its_options_and_the_current_settings(
     first, again = deployed
     assert (again.places, again.replicas, again.url) == (first.places, 2, "https://agents.example.com")
     assert treatment_of(stores.GATEWAY.path) is Treatment.WHOLE
+
+
+@pytest.mark.parametrize(
+    ("words", "is_local"),
+    [
+        *((f"--host={host}", True) for host in ("127.0.0.1", "127.0.0.2", "::1", "localhost")),
+        *((f"--host={host}", False) for host in ("0.0.0.0", "::", "", "0", "192.0.2.1", "localhost.example")),
+        ("--serve-port=8000", False),
+    ],
+)
+def test_plain_http_beyond_loopback_needs_a_proxy_that_ends_tls(
+    home: Home, deployed: list[serving.Deployment], words: str, is_local: bool
+) -> None:
+    done = CliRunner().invoke(aip, ["gateway", "up", words], obj=Session(home=home))
+    assert (done.exit_code, len(deployed)) == ((0, 1) if is_local else (2, 0))
+    assert ("AIP_BEHIND_TLS_PROXY=yes" in done.stderr) is not is_local
+    done = CliRunner().invoke(aip, ["gateway", "up", words, "--behind-tls-proxy"], obj=Session(home=home))
+    assert done.exit_code == 0
+    assert lifecycle.reopen_gateway(home)
+
+
+def test_a_certificate_covers_the_gateways_port_but_not_that_of_haproxy() -> None:
+    endpoint = Endpoint("0.0.0.0", 8443, "server.pem")
+    lifecycle.Opening(endpoint).check()
+    with pytest.raises(UsageError, match="plain HTTP at port 8000"):
+        lifecycle.Opening(endpoint, serve_port=8000).check()
+
+
+def test_a_plain_gateway_of_an_earlier_release_reopens_only_behind_a_proxy(
+    home: Home, deployed: list[serving.Deployment], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stores.GATEWAY.at(home).write_text('{"endpoint": {"host": "0.0.0.0", "port": 8000}}')
+    with pytest.raises(UsageError, match="refuses plain HTTP"):
+        lifecycle.reopen_gateway(home)
+    monkeypatch.setenv("AIP_BEHIND_TLS_PROXY", "yes")
+    assert (lifecycle.reopen_gateway(home), len(deployed)) == ("http://0.0.0.0:8000", 1)
 
 
 def test_a_gateway_can_be_closed_while_no_platform_runs(

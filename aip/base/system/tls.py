@@ -1,8 +1,17 @@
-"""The TLS context of every client in AIP. The linter and `tests/base/test_tls.py` forbid other sources of one."""
+"""The TLS context of every client in AIP, and the rule for a gateway without TLS.
+
+The linter and `tests/base/test_tls.py` forbid other sources of a client's context.
+"""
 
 import os
 import ssl
+from contextlib import suppress
+from ipaddress import ip_address
 from pathlib import Path
+
+from ...errors import UsageError
+
+BEHIND_PROXY = "AIP_BEHIND_TLS_PROXY"
 
 # These are the stores of Debian and Alpine, of Fedora, and of macOS.
 _STORES = ("/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/cert.pem")
@@ -27,3 +36,18 @@ def trusting(ca_file: str | Path | None = None) -> ssl.SSLContext:
         context = httpx2.create_ssl_context()  # noqa: TID251
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     return context
+
+
+def refuse_plain_http(host: str, *, is_behind_proxy: bool = False) -> None:
+    """Raise `UsageError` unless a gateway may listen at `host` without TLS: on loopback, or behind a proxy that ends TLS."""
+    is_loopback = host == "localhost"
+    with suppress(ValueError):  # Any other name may resolve to any interface.
+        is_loopback = ip_address(host).is_loopback
+    if not (
+        is_loopback or is_behind_proxy or os.environ.get(BEHIND_PROXY, "").lower() in ("yes", "true", "1")
+    ):
+        raise UsageError(
+            f"the gateway refuses plain HTTP at {host or 'every address'}, since keys and answers would travel unencrypted",
+            hint="listen on 127.0.0.1, or open it with `aip gateway up --cert FILE`; if a proxy or an Ingress ends TLS and "
+            f"only that can reach the port, set {BEHIND_PROXY}=yes",
+        )

@@ -153,6 +153,14 @@ class KeyValueType(click.ParamType):  # type: ignore[type-arg]  # Generic in new
 KEY_VALUE = KeyValueType()
 
 
+behind_tls_proxy = click.option(
+    "--behind-tls-proxy",
+    is_flag=True,
+    envvar="AIP_BEHIND_TLS_PROXY",
+    help="A proxy ends TLS, so the gateway may take plain HTTP beyond loopback (default: AIP_BEHIND_TLS_PROXY).",
+)
+
+
 def option_set(*options: Callable[[Any], Any]) -> Callable[[F], F]:
     """Return one decorator that adds these options to a command. `--help` lists them in this order."""
 

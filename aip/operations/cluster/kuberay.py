@@ -47,7 +47,7 @@ def _cluster(spec: ClusterSpec) -> tuple[str, tuple[Json, ...]]:
 
 def _service(spec: ClusterSpec) -> tuple[str, tuple[Json, ...]]:
     # RayService is avoided: it upgrades by starting a second cluster, which would be a second writer of the journals.
-    about = f"Cluster {spec.name} with its gateway open at port {GATEWAY_PORT}, for KubeRay 1.7."
+    about = f"Cluster {spec.name} with its gateway open at port {GATEWAY_PORT} behind an Ingress that ends TLS, for KubeRay 1.7."
     head = {"ray.io/cluster": spec.name, "ray.io/node-type": "head"}
     service = {
         "apiVersion": "v1",
@@ -195,7 +195,7 @@ def _head(spec: ClusterSpec, gateway: bool) -> Json:
 _UP = f"until (exec 3<>/dev/tcp/127.0.0.1/{node.PORT}) 2>/dev/null; do sleep 1; done; aip up --address 127.0.0.1:{node.PORT}"
 
 
-_GATEWAY_UP = f" && aip gateway up --host 0.0.0.0 --port {GATEWAY_PORT} --replicas 3"
+_GATEWAY_UP = f" && aip gateway up --host 0.0.0.0 --port {GATEWAY_PORT} --replicas 3 --behind-tls-proxy"
 
 
 # Copy the mounted keys and secrets into the data directory if it has no state yet. They cannot be used in place, since a

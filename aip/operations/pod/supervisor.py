@@ -28,6 +28,7 @@ from aip.actors.records.platform import RESTORING, version_difference, versions_
 from aip.actors.records.restored import SET_ASIDE
 
 from ...base.system import raise_open_files
+from ...base.system.tls import refuse_plain_http
 from ...consensus.settings import group_of
 from ...errors import AIPError, UsageError
 from ...runtime.guard.restore_record import last_restore
@@ -83,8 +84,9 @@ class Pod:
 
 
 def run(pod: Pod) -> None:
-    """Run the pod until SIGTERM. Raises `UsageError` outside a pod, or if the data directory is another platform's."""
+    """Run the pod until SIGTERM. Raises `UsageError` outside a pod, without a TLS proxy, or on another platform's data."""
     api = Api.of_pod()
+    refuse_plain_http(pod.ip)
     pod.home.make()
     if stores.ORCHESTRATOR.at(pod.home).exists() and not (pod.home.is_replicated or pod.awaits_restore):
         raise UsageError(

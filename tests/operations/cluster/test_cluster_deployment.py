@@ -55,6 +55,7 @@ def test_each_file_that_a_dockerfile_copies_is_in_the_build_context(folder: str)
 def test_a_pod_has_all_that_its_command_needs_and_no_further_rights() -> None:
     environment = {one["name"]: one.get("value") for one in CONTAINER["env"]}
     assert {option.envvar for option in command.params if option.required} <= environment.keys()
+    assert environment["AIP_BEHIND_TLS_PROXY"] == "yes"
     name = environment["AIP_LEASE"]
     assert KINDS["Lease"]["metadata"]["name"] == KINDS["Secret"]["metadata"]["name"] == name
     assert [
