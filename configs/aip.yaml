@@ -114,6 +114,7 @@
 #  timezone: UTC                          # The time zone of `cron`.
 #  keep: 7                                # The newest files that stay in the folder. [1 to 10000]
 #  command: []                            # Runs after each backup, such as [rclone, copy, "{file}", "offsite:aip"].
+#  plain: false                           # Whether to leave them unencrypted, without AIP_BACKUP_KEY.
 #  with_keys: true                        # Whether the files have private keys and secrets.
 #  with_data: true                        # Whether they have agents' own folders in data/.
 #  timeout_s: 3600                        # The time limit of one backup, and that of the command. [more than 0, at most 86400]

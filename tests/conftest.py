@@ -22,6 +22,7 @@ settings.load_profile("ci")  # Hypothesis also uses it where CI is set.
 
 # Commands go to the platforms of the tests, whatever gateway the person here is logged in to.
 os.environ["AIP_CONTEXT"] = "local"
+os.environ["AIP_BACKUP_KEY"] = "b4" * 32
 for name in (
     "AIP_DATABASE_URL",
     "AIP_DATABASE_KEY",

@@ -151,6 +151,7 @@ class ScheduledBackups:
             "--json",
         ]
         words += ["--without-keys"] * (not settings.with_keys) + ["--without-data"] * (not settings.with_data)
+        words += ["--plain"] * settings.plain
         environment = {**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
         # With `AIP_LEASE` set, `aip` assumes a Kubernetes pod, and refuses commands until the platform has fully started.
         environment.pop("AIP_LEASE", None)

@@ -18,6 +18,7 @@ import click
 from ..errors import Corrupt, PlatformUnavailable, UsageError
 from ..runtime.guard.restore_record import SETTLE_CURE, last_restore
 from ..storage.settings import DATABASE_KEY, DATABASE_URL, Home
+from ..storage.settings.backups import BACKUP_KEY
 from .framework import text
 from .framework.command import Command
 from .framework.output import show_value
@@ -34,20 +35,24 @@ KEYS_SHOWN_MAX = 20
     "backup",
     cls=Command,
     examples="""
-    aip backup aip-backup.tar.gz
-    aip backup aip-backup.tar.gz --without-keys --force
-    aip backup - > aip-backup.tar.gz
+    aip backup aip.backup
+    aip backup aip-backup.tar.gz --plain --without-keys --force
+    aip backup - > aip.backup
     """,
 )
 @click.argument("file", type=click.Path(allow_dash=True, readable=False))
+@click.option("--plain", is_flag=True, help="Do not encrypt the file.")
 @click.option("--without-keys", is_flag=True, help="Leave private keys and secrets out.")
 @click.option("--without-data", is_flag=True, help="Leave the folders of agents in data/ out.")
 @click.option("--force", is_flag=True, help="Replace an existing file.")
-def backup(session: Session, file: str, without_keys: bool, without_data: bool, force: bool) -> None:
+def backup(
+    session: Session, file: str, plain: bool, without_keys: bool, without_data: bool, force: bool
+) -> None:
     """Write the data directory to a single file, whether or not the platform is running.
 
     The file is a point-in-time snapshot that contains everything acknowledged before the command began. It includes private
-    keys and secrets, and only you can read it. FILE may be - for standard output. Exit code 8 if the file was written, but the
+    keys and secrets, and is encrypted with AIP_BACKUP_KEY from the environment or the keyring. Keep a copy of that key off this
+    machine, since no restore works without it. FILE may be - for standard output. Exit code 8 if the file was written, but the
     audit log does not verify.
     """
     from ..operations.backup.create import back_up
@@ -66,13 +71,16 @@ def backup(session: Session, file: str, without_keys: bool, without_data: bool, 
             copy or session.home,
             target,
             with_keys=not without_keys,
+            plain=plain,
             force=force,
             with_data=not without_data,
             copy_of=copy and session.home,
         )
     with suppress(PlatformUnavailable):  # Only a holder can record this in a database.
         note_backup(session.home, report.taken_at_s)
-    _show(session, report, file, f"{report.home} is backed up" + ("" if is_stream else f" to {file}"))
+    key = f"with {BACKUP_KEY}; keep a copy of it off this machine, or this backup is lost with the machine"
+    headline = f"{report.home} is backed up" + ("" if is_stream else f" to {file}")
+    _show(session, report, file, headline, {"encrypted": "no" if plain else key})
     _raise_audit_problems(report, "the backup is written, but the audit log in it does not verify")
 
 
@@ -101,11 +109,11 @@ def _resting_copy(home: Home) -> Iterator[Home | None]:
     "restore",
     cls=Command,
     examples="""
-    aip restore aip-backup.tar.gz
-    aip restore aip-backup.tar.gz --home /srv/aip
-    aip restore aip-backup.tar.gz --dry-run
-    aip restore aip-backup.tar.gz --drill
-    aip restore - < aip-backup.tar.gz
+    aip restore aip.backup
+    aip restore aip.backup --home /srv/aip
+    aip restore aip.backup --dry-run
+    aip restore aip.backup --drill
+    aip restore - < aip.backup
     """,
 )
 @click.argument("file", type=click.Path(path_type=Path, allow_dash=True, readable=False))
@@ -122,7 +130,8 @@ def restore(
 
     The whole file is verified first, and a damaged file is refused with exit code 8. Existing data is never replaced. If the
     platform was running when it was backed up, its unfinished work is held until you release, resolve or cancel it with `aip
-    restored`. If the platform was stopped, the work resumes. FILE may be - for standard input.
+    restored`. If the platform was stopped, the work resumes. FILE may be - for standard input. An encrypted file needs
+    the AIP_BACKUP_KEY that it was made with.
 
     If the original's audit log is still in its place, its later kill orders, revocations, erasures and sums count here too.
     Otherwise the command says what it cannot know, and no platform starts until `aip restored settle` has run.

@@ -11,7 +11,7 @@ from ..base.system.listing import run_ids
 from ..storage import stores
 from ..storage.backup_status import backup_status, read_progress
 from ..storage.settings import Home
-from ..storage.settings.backups import NAME, BackupSettings
+from ..storage.settings.backups import BACKUP_KEY, NAME, BackupSettings
 from ..storage.settings.current import CurrentSettings
 from .framework.text import count, line
 
@@ -44,8 +44,13 @@ def check_backups(home: Home, now_s: float) -> BackupCheck:
     if not settings.command and _is_on_same_disk(home.root, Path(settings.folder)):
         hint = "choose a folder on another disk, or set `backups.command` to copy each file elsewhere"
         return BackupCheck(f"{age}, but {settings.folder} is on the disk of the data directory", False, hint)
+    key = (
+        "unencrypted"
+        if settings.plain
+        else f"which only a copy of {BACKUP_KEY} opens if this machine is lost"
+    )
     return BackupCheck(
-        f"{age}; the schedule `{settings.cron}` keeps {settings.keep} in {settings.folder}", True
+        f"{age}; the schedule `{settings.cron}` keeps {settings.keep} in {settings.folder}, {key}", True
     )
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import secrets
 import tempfile
 import time
 from pathlib import Path
@@ -77,7 +78,8 @@ def remove(manifests: Path) -> None:
 def back_up_and_restore(manifests: Path) -> None:
     """Replace the platform by a new deployment with its backup, by the commands of docs/operate/cluster.md."""
     with tempfile.NamedTemporaryFile() as file:
-        run("sh", "-c", f"kubectl exec {head()} -- aip backup - > {file.name}")
+        key = f"env AIP_BACKUP_KEY={secrets.token_hex(32)}"
+        run("sh", "-c", f"kubectl exec {head()} -- {key} aip backup - > {file.name}")
         remove(manifests)
         edit = 's/AIP_AWAIT_RESTORE, value: "no"/AIP_AWAIT_RESTORE, value: "yes"/'
         run("sh", "-c", f"sed '{edit}' {manifests}/deployment.yaml | kubectl apply -f -")
@@ -90,7 +92,7 @@ def back_up_and_restore(manifests: Path) -> None:
                 return False
 
         until(is_waiting, READY_TIMEOUT_S, "three pods wait for a backup")
-        run("sh", "-c", f"kubectl exec -i {PODS[1]} -- aip restore - < {file.name}")
+        run("sh", "-c", f"kubectl exec -i {PODS[1]} -- {key} aip restore - < {file.name}")
         run("kubectl", "exec", PODS[1], "--", "aip", "restored", "settle", "--without-log")
     wait_until_ready()
 

@@ -97,6 +97,17 @@ async def test_scheduled_backups_survive_restarts_and_prune_only_their_own_files
     assert (all(map(Path.exists, others)), draft.exists()) == (True, False)
 
 
+async def test_a_schedule_without_a_key_fails_until_it_asks_for_plain_files(
+    schedule: Schedule, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("AIP_BACKUP_KEY", "short")
+    schedule.set()
+    assert await schedule.after(0) == []
+    assert "`backups.plain`" in schedule.status()[1]
+    schedule.set(plain=True)
+    assert (await schedule.after(1), schedule.status()) == (["04T1200"], (False, ""))
+
+
 async def test_a_failing_backup_command_is_retried_with_the_same_file_and_prunes_nothing(
     schedule: Schedule, tmp_path: Path
 ) -> None:

@@ -33,6 +33,7 @@ from aip.governance.audit.signed_note import signer_of
 from aip.governance.session_labels import SessionLabels
 from aip.operations.backup import restore as restoring
 from aip.operations.backup.archive import ArchiveWriter
+from aip.operations.backup.encryption import MAGIC, SALT_BYTES, SIZE_BYTES
 from aip.runtime.guard.restore_record import warned
 from aip.storage.settings import Home
 
@@ -79,7 +80,7 @@ def file(tmp_path: Path) -> Path:
 @pytest.fixture(scope="module")
 def intact(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("intact")
-    typed(stored(folder), "backup", folder / "backup.tar.gz")
+    typed(stored(folder), "backup", folder / "backup.tar.gz", "--plain")
     return folder / "backup.tar.gz"
 
 
@@ -176,7 +177,7 @@ def test_links_are_followed_and_foreign_files_are_named(
 
 
 def test_a_backup_without_keys_has_none_and_the_log_continues(old: Path, file: Path, new: Path) -> None:
-    report = typed(old, "backup", file, "--without-keys")
+    report = typed(old, "backup", file, "--plain", "--without-keys")
     assert report["keys_included"] == []
     assert set(report["keys_left_out"]) > KEYS
     unpacked = gzip.decompress(file.read_bytes())
@@ -191,7 +192,7 @@ def test_a_backup_without_keys_has_none_and_the_log_continues(old: Path, file: P
 
 
 def test_restore_keeps_existing_keys_and_settings(old: Path, file: Path, new: Path) -> None:
-    keys = typed(old, "backup", file, "--without-keys")["keys_left_out"]
+    keys = typed(old, "backup", file, "--plain", "--without-keys")["keys_left_out"]
     for path in keys:
         (new / path).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(old / path, new / path)
@@ -220,7 +221,7 @@ def test_an_encrypted_home_stays_encrypted_and_needs_no_key(
         patch.setenv("BACKUP_TEST_KEY", "k" * 40)
         typed(old, "keys", "seal")
     monkeypatch.setattr("aip.storage.at_rest.from_keyring", lambda name: None)
-    assert "BACKUP_TEST_KEY" in typed(old, "backup", file)["warnings"][0]
+    assert "BACKUP_TEST_KEY" in typed(old, "backup", file, "--plain")["warnings"][0]
     assert secret not in gzip.decompress(file.read_bytes())
     assert "no entry about this restore" in typed(new, "restore", file)["warnings"][-1]
     typed(old, "backup", file, "--force", "--without-keys")
@@ -241,7 +242,7 @@ def test_a_log_that_was_damaged_before_is_reported_and_restored_as_it_is(
 
 
 def test_a_backup_goes_through_a_pipe_and_may_be_unpacked(old: Path, file: Path, new: Path) -> None:
-    done = CliRunner().invoke(aip, ["backup", "-"], env={"AIP_HOME": str(old)})
+    done = CliRunner().invoke(aip, ["backup", "-", "--plain"], env={"AIP_HOME": str(old)})
     assert "keys included  keys/councils/ (5), keys/persons/ (1), keys/audit.key" in done.stderr
     file.write_bytes(gzip.decompress(done.stdout_bytes))
     assert typed(new, "restore", file, "--dry-run")["files"] > 50
@@ -291,6 +292,49 @@ def test_a_cut_or_altered_backup_is_refused_before_anything_is_written(
         with pytest.raises((Corrupt, FromLater)):
             restoring.restore(Home(new), file, "user:ada")
         assert not new.parent.exists()
+
+
+def test_a_backup_is_encrypted_and_says_that_its_key_must_outlast_the_machine(
+    old: Path, file: Path, new: Path
+) -> None:
+    (old / "artifacts/large").write_bytes(large := random.Random(1).randbytes(3 * 2**20))
+    done = CliRunner().invoke(aip, ["backup", "-"], env={"AIP_HOME": str(old)})
+    assert "with AIP_BACKUP_KEY; keep a copy of it off this machine" in done.stderr
+    assert large[1_000:1_032] not in done.stdout_bytes  # Compression leaves random bytes as they are.
+    file.write_bytes(done.stdout_bytes + bytes(10_240))
+    assert typed(new, "restore", file)["is_encrypted"]
+    assert (new / "artifacts/large").read_bytes() == large
+
+
+@pytest.mark.parametrize("key", ["", "short"])
+def test_without_a_key_only_plain_backups_are_made_and_restored(
+    old: Path, file: Path, new: Path, key: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    typed(old, "backup", encrypted := file.with_name("encrypted"))
+    monkeypatch.setenv("AIP_BACKUP_KEY", "another" * 5)
+    assert "another key" in typed(new, "restore", encrypted, code=2)
+    monkeypatch.setenv("AIP_BACKUP_KEY", key)
+    assert "does not have its key" in typed(new, "restore", encrypted, code=2)
+    assert "keep a copy off this machine" in typed(old, "backup", file, code=2)
+    assert (file.exists(), new.parent.exists()) == (False, False)
+    assert not typed(old, "backup", file, "--plain")["is_encrypted"]
+    assert not typed(new, "restore", file)["is_encrypted"]
+
+
+def test_an_encrypted_backup_that_is_cut_altered_or_reordered_is_refused(
+    old: Path, file: Path, new: Path
+) -> None:
+    typed(old, "backup", file)
+    data, ends = file.read_bytes(), [len(MAGIC) + SALT_BYTES]
+    while (end := ends[-1]) < len(data):
+        ends.append(end + SIZE_BYTES + int.from_bytes(data[end : end + SIZE_BYTES]))
+    first, second, third = ends[1:4]
+    swapped = data[:first] + data[second:third] + data[first:second] + data[third:]
+    for broken in (*damaged(data, seed=2), *(data[:end] for end in ends[:-1]), swapped):
+        file.write_bytes(broken)
+        with pytest.raises(Corrupt):
+            restoring.restore(Home(new), file, "user:ada")
+    assert not new.parent.exists()
 
 
 def member(name: str, data: bytes = b"", **fields: Any) -> Member:

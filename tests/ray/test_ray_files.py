@@ -379,7 +379,7 @@ def test_the_terminal_attaches_and_saves_and_replaces_no_file(office, tmp_path):
 @pytest.mark.nightly
 def test_a_backup_has_the_files(office, tmp_path):
     say(office.ada, "Keep", file := File("kept.txt", "for ever"))
-    command(office, "backup", tmp_path / "all.tar.gz")
+    command(office, "backup", tmp_path / "all.tar.gz", "--plain")
     with tarfile.open(tmp_path / "all.tar.gz") as backup:
         assert any(name.endswith(file.sha256[2:]) for name in backup.getnames())
 

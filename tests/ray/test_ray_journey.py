@@ -316,7 +316,9 @@ def test_encryption_backup_erasure_and_expiry_cover_every_store(tmp_path, monkey
         CommandLine(old)("keys", "seal")
         with running(old, monkeypatch) as (_, client_of):
             bob = use_as("bob", old, client_of, plans)
-            assert CommandLine(old).json("backup", backup)["warnings"][1:] == []  # The first names the key.
+            assert (
+                CommandLine(old).json("backup", backup, "--plain")["warnings"][1:] == []
+            )  # The first names the key.
             files, used = files_of(old), used | used_stores(old)
         assert markers(files) == {"ada-said-books": {"data/default/books/books.sqlite"}}
         assert not any(token.encode() in data for token in accounts.valid for data in files.values())

@@ -27,7 +27,13 @@ BASE_URLS = {
 }
 BEARER = "ANTHROPIC_AUTH_TOKEN"
 # The database's key opens all secrets, and so the vendors' keys too.
-WITHHELD = ("OPENAI_ADMIN_KEY", "OPENAI_WEBSOCKET_BASE_URL", "AIP_DATABASE_URL", "AIP_DATABASE_KEY")
+WITHHELD = (
+    "OPENAI_ADMIN_KEY",
+    "OPENAI_WEBSOCKET_BASE_URL",
+    "AIP_DATABASE_URL",
+    "AIP_DATABASE_KEY",
+    "AIP_BACKUP_KEY",
+)
 # Matches credentials with which a client could call a model without going through the proxy.
 UNGOVERNED = re.compile(
     "|".join(spec.key for name, spec in PROVIDERS.items() if spec.key and name not in BASE_URLS)

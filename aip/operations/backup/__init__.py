@@ -4,6 +4,7 @@
     snapshot.py    reads them as they were at one instant, while their writers continue
     own_files.py   captures the files and databases that agents write
     archive.py     the format of the file
+    encryption.py  encrypts the file
     create.py      `aip backup`
     restore.py     `aip restore`
     report.py      the result of a backup or a restore

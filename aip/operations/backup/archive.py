@@ -6,6 +6,8 @@
     contents.json    `Contents`: the snapshot's time, the included and omitted key files, and the members to ignore
     sha256           the SHA-256 of all bytes of the archive before this member, in hex
 
+Unless it was asked for as plain, the compressed archive is encrypted (`encryption.py`).
+
 The checksum detects damage but not forgery, as it is not a signature. The reader accepts only files and folders with plain
 relative names, and ignores owners and permissions. It parses the tar headers itself, one by one. `tarfile.open` would keep all
 headers in memory, and would read extended headers of any size.
@@ -15,6 +17,7 @@ from __future__ import annotations
 
 import gzip
 import hashlib
+import io
 import json
 import tarfile
 import zlib
@@ -26,6 +29,7 @@ from typing import BinaryIO, TypeVar
 import msgspec
 
 from ...errors import Corrupt, FromLater
+from .encryption import MAGIC, Decryptor, Encryptor
 
 FORMAT = 2  # Format 1 did not include agents' files.
 HEAD, HOME, CONTENTS, CHECKSUM = "backup.json", "home/", "contents.json", "sha256"
@@ -73,7 +77,7 @@ class Member:
 
 
 class ArchiveWriter:
-    def __init__(self, file: BinaryIO, head: Head) -> None:
+    def __init__(self, file: BinaryIO | Encryptor, head: Head) -> None:
         self._file = file
         self._gzip = zlib.compressobj(COMPRESSION_LEVEL, wbits=16 + zlib.MAX_WBITS)
         self._digest = hashlib.sha256()
@@ -113,15 +117,21 @@ class ArchiveWriter:
 
 
 class ArchiveReader:
-    """Reads a backup, raising `Corrupt` or `FromLater`. The checksum is verified only when `members` is exhausted."""
+    """Reads a backup, raising `Corrupt`, `FromLater` or `UsageError`. The checksum is verified at the end of `members`."""
 
     contents: Contents
     checksum: str
 
     def __init__(self, file: BinaryIO, name: str) -> None:
         self._name = name
-        is_packed = file.read(len(_GZIP_MAGIC)) == _GZIP_MAGIC  # A browser may have unzipped the backup.
+        start = file.read(len(MAGIC))
         file.seek(0)
+        self.is_encrypted = start == MAGIC
+        if self.is_encrypted:
+            file = io.BufferedReader(Decryptor(file, name, self.damaged))
+        is_packed = self.is_encrypted or start.startswith(
+            _GZIP_MAGIC
+        )  # A browser may have unzipped a plain backup.
         self._file = gzip.GzipFile(fileobj=file) if is_packed else file
         self._digest = hashlib.sha256()
         self._unread_bytes = self._padding_bytes = 0

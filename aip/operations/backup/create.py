@@ -1,9 +1,9 @@
-"""Writes the backup of a data directory. This needs no running platform and no key, and changes nothing in the directory."""
+"""Writes the backup of a data directory. This needs no running platform, and changes nothing in the directory."""
 
 from __future__ import annotations
 
 import os
-from contextlib import closing
+from contextlib import closing, nullcontext
 from dataclasses import replace
 from pathlib import Path
 from typing import BinaryIO
@@ -19,6 +19,7 @@ from ...storage.at_rest import NODES, sealing_of
 from ...storage.settings import VERSION, Home
 from .archive import FORMAT, ArchiveWriter, Contents, Head
 from .contents import Kind, is_copied, kind_of
+from .encryption import Encryptor, seal_for_backups
 from .own_files import is_shared_memory
 from .report import BackupResult, audit_problems, disk_errors
 from .snapshot import Snapshot
@@ -31,11 +32,14 @@ def back_up(
     target: Path | BinaryIO,
     *,
     with_keys: bool = True,
+    plain: bool = False,
     force: bool = False,
     with_data: bool = True,
     copy_of: Home | None = None,
 ) -> BackupResult:
     """Write a backup to a stream, or atomically and durably to a file. With `force` an existing file is replaced.
+
+    The backup is encrypted unless it is `plain`.
 
     `with_keys` includes private keys and secrets, and `with_data` the files that agents write themselves. Raises `UsageError`,
     `NotFound`, `DiskFull` and `Unavailable`. With `copy_of`, the folder is a copy of the database whose cache that is.
@@ -44,11 +48,12 @@ def back_up(
         _check_home(home)
         if isinstance(target, Path):
             _check_target(copy_of or home, target, force=force)
-            with private_file(target, replace=force) as file:
-                report = _write(home, file, copy_of, with_keys=with_keys, with_data=with_data)
-        else:
-            report = _write(home, target, copy_of, with_keys=with_keys, with_data=with_data)
-            target.flush()
+        seal = None if plain else seal_for_backups()
+        with private_file(target, replace=force) if isinstance(target, Path) else nullcontext(target) as file:
+            output = file if seal is None else Encryptor(file, seal)
+            report = _write(home, output, copy_of, with_keys=with_keys, with_data=with_data)
+            file.flush()
+    report = replace(report, is_encrypted=not plain)
     try:
         return replace(report, audit_problems=audit_problems(home))
     except OSError as error:  # The retention policy may delete a log segment during the backup.
@@ -84,7 +89,7 @@ def _check_target(home: Home, path: Path, *, force: bool) -> None:
 
 
 def _write(
-    home: Home, file: BinaryIO, copy_of: Home | None, *, with_keys: bool, with_data: bool
+    home: Home, file: BinaryIO | Encryptor, copy_of: Home | None, *, with_keys: bool, with_data: bool
 ) -> BackupResult:
     # Any worker may take up the work in a database at any time, so that counts as running.
     before, was_running, root = home.root.stat(), bool(copy_of) or is_running(home), (copy_of or home).root

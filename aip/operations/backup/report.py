@@ -28,6 +28,7 @@ class BackupResult:
     keys_left_out: tuple[str, ...]
     warnings: tuple[str, ...] = ()
     audit_problems: tuple[str, ...] = ()
+    is_encrypted: bool = False
     # True if the restored backup's unfinished work is held until an operator releases, resolves or cancels it.
     is_held: bool = False
     newer_log: str = ""  # The original's audit log, if a restore has found it.

@@ -95,7 +95,7 @@ def restore(
         if not dry_run and not (home.root / RESTORING).exists():
             _check_home(home)  # Fail early, since verifying a large file takes minutes.
         with path.open("rb") as file:
-            verified = _verify(ArchiveReader(file, str(path)))
+            verified = _verify(archive := ArchiveReader(file, str(path)))
             contents = verified.contents
             report = BackupResult(
                 str(home.root),
@@ -104,6 +104,7 @@ def restore(
                 verified.size_bytes,
                 contents.keys_included,
                 contents.keys_left_out,
+                is_encrypted=archive.is_encrypted,
                 is_held=contents.was_running is not False if hold is None else hold,
             )
             if dry_run:

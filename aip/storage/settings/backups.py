@@ -12,6 +12,7 @@ from ...errors import UsageError
 from .file import Section
 
 NAME = "backups"
+BACKUP_KEY = "AIP_BACKUP_KEY"
 FILE_WORD, FOLDER_WORD = "{file}", "{folder}"
 KEEP_MAX = 10_000  # A year of hourly backups.
 COMMAND_WORDS_MAX = 100
@@ -71,6 +72,9 @@ class BackupSettings(Section):
         default=[],
         max_length=COMMAND_WORDS_MAX,
         description='Runs after each backup, such as [rclone, copy, "{file}", "offsite:aip"].',
+    )
+    plain: Annotated[bool, Field(description=f"Whether to leave them unencrypted, without {BACKUP_KEY}.")] = (
+        False
     )
     with_keys: Annotated[bool, Field(description="Whether the files have private keys and secrets.")] = True
     with_data: Annotated[bool, Field(description="Whether they have agents' own folders in data/.")] = True

@@ -102,7 +102,7 @@ def lose_and_restore(user: User, seed: int, rate: float, is_embedded: bool) -> O
                 time.sleep(rng.uniform(0, BACKUP_WITHIN_S))
                 owed = {invoice.name for invoice in payables.invoices if invoice.acknowledged_s}
                 owed |= load.effects().keys()
-                back_up(home, backup)
+                back_up(home, backup, plain=True)
                 time.sleep(rng.uniform(0, LOSS_WITHIN_S))
                 wrong, lost_at_s = [*load.wrong, *payables.wrong], _kill(home, manager)
                 payables.abandon()

@@ -159,7 +159,9 @@ class Life:
     def back_up(self) -> None:
         folder = self._user.folder / f"backups-{self.done['back_up']}"
         command = ["mv", "{file}", str(self._offsite)]
-        self._write_settings(backups={"folder": str(folder), "cron": LEAP_DAY, "command": command})
+        self._write_settings(
+            backups={"folder": str(folder), "cron": LEAP_DAY, "command": command, "plain": True}
+        )
 
         def has_arrived() -> bool:
             progress = read_progress(self._home)
