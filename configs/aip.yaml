@@ -141,7 +141,7 @@
 
 # Encryption at rest of secrets, keys, runs and journals. It begins with the next `aip up`, or with `aip keys seal`.
 #at_rest:
-#  key: ""                                # secret:NAME of a random key in the environment or the keyring, or nodes; empty: no encryption.
+#  key: ""                                # secret:NAME of a random key in the environment or the keyring, or nodes; empty: none, or a database's.
 
 # The nodes that must pass attestation to get the platform's keys. A changed setting applies to nodes that join later.
 #nodes:

@@ -31,8 +31,10 @@ from aip.consensus.postgres.lease import HELD, LEASE_S, RELEASED, Lease, LeaseLo
 from aip.consensus.postgres.tables import open_tables
 from aip.consensus.postgres.target import WentBack
 from aip.errors import Unavailable, UsageError
+from aip.storage.at_rest import memory
 from aip.storage.settings import Home
 
+from ..launch.keys import share_database_key
 from ..records.earlier_holders import note_earlier_holder
 from ..records.platform import holder_lock_path, is_held, lease_lock_path, locked, read_record
 from ..records.processes import end
@@ -139,6 +141,8 @@ class Attachment:
 
     async def _follow(self, found: Lease, lock: ExitStack) -> None:
         with lock:
+            lock.callback(memory.forget, self.home)
+            share_database_key(self.home)
             try:
                 await Follower(self.machine, found, self._temp_root).run()
             finally:

@@ -6,7 +6,7 @@ it. Each step is durable before the next, and `Attachment` takes those of an imp
     import                                          export
     the folder is tied to the database, as moving   the folder becomes a cache of the database
     the database gets a notice, which blocks it     the database gets a notice, and its inbox is closed
-    the files are committed                         the files are synced
+    the files are committed                         the files are decrypted and synced
     the folder becomes an ordinary cache            the folder loses its tie
     the notice is deleted
 """
@@ -26,14 +26,20 @@ from aip.actors.launch import keys
 from aip.actors.launch.ray_head import temp_root
 from aip.actors.records.platform import refuse_half_restored
 
+from ..base.system.forwarding import directly
 from ..client.worker_roster import PINNED, Roster
+from ..compute.knowledge import restore_documents
 from ..consensus.postgres import inbox
 from ..consensus.postgres.database import Database
 from ..consensus.postgres.mirror import stored_paths
 from ..consensus.postgres.tables import open_tables
 from ..errors import NotFound, UsageError
 from ..runtime.guard.restore_record import refuse_unsettled
+from ..runtime.journal.disk import convert_journals
 from ..storage import stores
+from ..storage.at_rest import seal_of, sealing_of
+from ..storage.at_rest.conversion import open_files
+from ..storage.at_rest.settings import key_name, uses_database_key
 from ..storage.environment_name import admit_to, name_of
 from ..storage.settings import DATABASE_KEY, DATABASE_RECORD, DATABASE_URL, Home
 from .backup.restore import sync_all
@@ -68,6 +74,8 @@ def move_in(home: Home, say: Callable[[str], None]) -> dict[str, Any]:
             f"{home.root} has no state to import", hint="name the data directory of a stopped platform"
         )
     keys.refuse_on_nodes(home)
+    if (sealing := sealing_of(home)) is not None and sealing.key == DATABASE_KEY:
+        seal_of(home, sealing)  # The backup of a database may have another key than this one.
     if any(entry.state == PINNED for entry in Roster(home).entries()):
         raise UsageError(
             f"a release is pinned in {home.root}, and the database's other machines would not know that",
@@ -117,6 +125,10 @@ def move_out(home: Home, say: Callable[[str], None]) -> dict[str, Any]:
                     hint="stop their senders, run the platform until the table `inbox` is empty, and export again",
                 )
     shutil.rmtree(home.platform / "workers", ignore_errors=True)  # It lists the workers of other machines.
+    if uses_database_key(home) and not key_name(home):
+        with directly():
+            open_files(home, convert_journals, is_exported=True)
+            restore_documents(home)
     paths = {part for path in map(PurePath, stored_paths(f"{home.root}/")) for part in (path, *path.parents)}
     sync_all([str(home.root / path) for path in paths])
     (home.root / DATABASE_RECORD).unlink()

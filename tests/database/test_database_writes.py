@@ -184,8 +184,9 @@ def test_a_mirror_undoes_changes_by_hand_and_is_not_used_while_it_is_stale(machi
     holder, follower = machines.start("a", program=WRITER), machines.start("b", program=WRITER)
     holder.ask("secret.keep_in_file('ONE', 'one')")
     follower.ask("count(1)")
-    (follower.home / "secrets" / "ONE").write_text("two")
-    until(lambda: (follower.home / "secrets" / "ONE").read_text() == "one")
+    stored = (file := follower.home / "secrets" / "ONE").read_bytes()
+    file.write_text("two")
+    until(lambda: file.read_bytes() == stored)
     assert f"secrets/ONE {UNDONE}" in follower.log
 
     # The platform may run on Ray, and then needs the code of a plan that a follower has packed.

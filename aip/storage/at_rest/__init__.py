@@ -10,7 +10,7 @@ this:
     sealing.py            encrypts and decrypts bytes
     conversion.py         encrypts and decrypts a data directory
     lines.py              encrypts logs line by line
-    memory.py             keeps the key of `key: nodes` in memory while a platform runs
+    memory.py             keeps the key of the nodes or of a database in memory while a platform runs
     this module           reads and writes files, encrypted or not
 
 The file `keys/at_rest.json` names the encryption key. Without it, all files are read and written as plaintext. It is created
@@ -20,7 +20,7 @@ A conversion may be killed at any step. Each file is replaced atomically, and it
 every file stays readable, and the next conversion finishes the job.
 
 The key itself is in the environment or the keyring, never in the data directory. With `key: nodes`, the cluster's nodes provide
-it at each start.
+it at each start. The cache of a database is encrypted with that database's key, unless `at_rest` names another.
 
 Limit: encryption protects only against readers of the disk. Anyone who can write to the data directory can replace an encrypted
 file with a plaintext one.
@@ -40,7 +40,7 @@ from ...base.system import from_keyring, keyring_note
 from ...base.system.private_file import locked, remove_path, write_private
 from ...errors import Corrupt, Denied, Unavailable
 from .. import stores
-from ..settings import Home
+from ..settings import DATABASE_KEY, Home
 from .sealing import Cipher, HomeKeyNeeded, Seal, is_sealed
 
 RECORD = f"{stores.KEYS.path}/at_rest.json"
@@ -48,6 +48,8 @@ NODES = "the key of the nodes"  # The key name for `key: nodes`. It is not a val
 KEYS_MAX = 4  # The number of keys that a process caches. A data directory has only one key.
 
 _recovered: dict[Path, str] = {}  # Keys from recovery shares, by data directory.
+# The keys of the databases that this process has opened, by their caches. A program may have passed one as an argument.
+database_keys: dict[Path, str] = {}
 
 
 @dataclass(frozen=True, slots=True)
@@ -225,6 +227,12 @@ def another_key(sealing: Sealing, name: str) -> HomeKeyNeeded:
             f"this data directory is encrypted with {sealing.key}, but aip.yaml names another key",
             hint=f"to change keys, decrypt the data directory first: `aip keys {command}`",
         )
+    if sealing.key == DATABASE_KEY != name:
+        return HomeKeyNeeded(
+            f"this data directory is encrypted with {DATABASE_KEY}, but aip.yaml names another key",
+            hint="remove `at_rest` from aip.yaml; to change keys, decrypt the state first with `aip database export`, "
+            "or with `aip keys open` if it is in no database",
+        )
     return HomeKeyNeeded(
         f"this data directory is encrypted with another key than the present value of {name}",
         hint=f"provide the former value as {sealing.key}; to change keys, decrypt the data directory with it first: `aip "
@@ -240,10 +248,13 @@ def key_named(home: Home, name: str) -> str:
     """Return the encryption key `name` from the environment, the keyring or the cluster's nodes. Raises `HomeKeyNeeded`."""
     if key := _recovered.get(home.root):
         return key
-    if name != NODES:
+    if name not in (NODES, DATABASE_KEY):
         return os.environ.get(name) or _in_keyring(name)
     from . import memory
 
+    if name == DATABASE_KEY:
+        key = database_keys.get(home.root) or memory.read(home)
+        return key or os.environ.get(name, "").strip() or _in_keyring(name)
     if key := memory.read(home):
         return key
     raise HomeKeyNeeded(

@@ -27,24 +27,24 @@ from ...base.system.private_file import (
     write_private,
 )
 from ...errors import Denied, UsageError
-from ..settings import Home
+from ..settings import DATABASE_KEY, Home
 from ..settings.secret_names import file_of
 from . import NODES, Sealing, another_key, held, place_of, record_path, seal_of, seal_under, sealing_of
 from .encrypted_files import REST, SEALED, SECRETS, STAMP_KEY, Patterns
 from .lines import bound_to, has_sealed, line_opener, sealed_lines
 from .sealing import OVERHEAD_BYTES, Seal, is_sealed
-from .settings import key_name
+from .settings import key_name, uses_database_key
 
 _LOG = ".jsonl"  # The suffix of files that are encrypted line by line.
 
 
 def seal_home(home: Home) -> int:
-    """Encrypt the plaintext secrets and keys, if aip.yaml names a key. Return their number.
+    """Encrypt the plaintext secrets and keys, if aip.yaml names a key or the folder is a cache. Return their number.
 
     All later writes are encrypted too. Raises `HomeKeyNeeded` if the data directory is encrypted and its key is missing, so
     that no platform starts without the key.
     """
-    name, sealing = key_name(home), sealing_of(home)
+    name, sealing = key_name(home) or (DATABASE_KEY if uses_database_key(home) else ""), sealing_of(home)
     if not name:
         if sealing is not None:
             seal_of(home, sealing)
@@ -90,18 +90,18 @@ def open_home(home: Home, open_journals: Callable[[Home], int]) -> int:
     return open_files(home, open_journals)
 
 
-def open_files(home: Home, open_journals: Callable[[Home], int]) -> int:
+def open_files(home: Home, open_journals: Callable[[Home], int], *, is_exported: bool = False) -> int:
     """Decrypt all files, even if aip.yaml still has `at_rest`, and return their number.
 
-    Key recovery uses this. The next start then encrypts the files under a new key.
+    Key recovery uses this. The next start then encrypts the files under a new key. A cache is refused until it `is_exported`.
     """
     sealing = sealing_of(home)
     if sealing is None:
         return 0
-    if home.has_database:
+    if home.has_database and not is_exported:
         raise UsageError(
             f"cannot decrypt {home.root}, which is only the cache of a database",
-            hint="move the state out with `aip database export`, decrypt that folder, and import it into an empty schema",
+            hint="move the state out with `aip database export`, which leaves only the encryption of `at_rest`",
         )
     seal = seal_of(home, sealing)
     _write_record(home, replace(sealing, seals_new=False))

@@ -1,4 +1,4 @@
-"""Keeps the key for `key: nodes` in a private file in shared memory while the platform runs, so that it is never on disk."""
+"""Keeps the key of `key: nodes` or of a database in a private file in shared memory while the platform runs, never on disk."""
 
 from __future__ import annotations
 

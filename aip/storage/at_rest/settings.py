@@ -6,10 +6,10 @@ from typing import Annotated
 
 from pydantic import AfterValidator, Field
 
-from ..settings import Home
+from ..settings import DATABASE_KEY, Home
 from ..settings.file import Section, section
 from ..settings.secret_names import PREFIX, is_reference
-from . import NODES
+from . import NODES, sealing_of
 
 NAME = "at_rest"
 
@@ -29,7 +29,7 @@ class AtRestSettings(Section):
         str,
         AfterValidator(_reference),
         Field(
-            description="secret:NAME of a random key in the environment or the keyring, or nodes; empty: no encryption."
+            description="secret:NAME of a random key in the environment or the keyring, or nodes; empty: none, or a database's."
         ),
     ] = ""
 
@@ -38,3 +38,11 @@ def key_name(home: Home) -> str:
     """Return the configured key's name, `NODES`, or "" if encryption is off. Raises `SettingsInvalid`."""
     key = section(home, NAME, AtRestSettings).key
     return NODES if key == "nodes" else key.removeprefix(PREFIX)
+
+
+def uses_database_key(home: Home) -> bool:
+    """Return whether the folder is a cache that is encrypted with its database's key, or will be. Raises `SettingsInvalid`."""
+    if not home.has_database:
+        return False
+    sealing = sealing_of(home)
+    return (key_name(home) if sealing is None else sealing.key) in ("", DATABASE_KEY)
