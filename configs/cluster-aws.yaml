@@ -7,4 +7,3 @@ system: ami-0123456789abcdef0 # Sandboxes need Docker and Linux 5.12 or later, s
 head: {type: m7i.xlarge, disk_gb: 100}
 workers: {type: m7i.2xlarge, min: 0, max: 20, slots: 4000}
 edge: {type: t3.medium, max: 2, slots: 500}
-tls: true

@@ -8,4 +8,3 @@ image: europe-west3-docker.pkg.dev/my-project/aip/aip:0.1.0 # Made with configs/
 system: projects/my-project/global/images/family/docker # With Docker and Linux 5.12 or later, which sandboxes need.
 head: {type: n2-standard-4, disk_gb: 100}
 workers: {type: n2-standard-8, min: 0, max: 20, slots: 4000}
-tls: true

@@ -8,4 +8,3 @@ hosts:
 user: aip
 key: ~/.ssh/id_ed25519
 environment: /opt/aip # The same Python environment on each of them: `pip install` of the same wheel.
-tls: true

@@ -32,9 +32,9 @@ from aip.consensus.postgres.tables import open_tables
 from aip.consensus.postgres.target import WentBack
 from aip.errors import Unavailable, UsageError
 from aip.storage.at_rest import memory
+from aip.storage.at_rest.conversion import share_database_key
 from aip.storage.settings import Home
 
-from ..launch.keys import share_database_key
 from ..records.earlier_holders import note_earlier_holder
 from ..records.platform import holder_lock_path, is_held, lease_lock_path, locked, read_record
 from ..records.processes import end

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import sys
-from contextlib import suppress
 from dataclasses import replace
 
 from aip.base.system import require_linux
 from aip.consensus.settings import folder_of, settings_of
-from aip.errors import AIPError, UsageError
-from aip.storage.at_rest import NODES, another_key, database_keys, memory, sealing_of
-from aip.storage.at_rest.conversion import seal_home
-from aip.storage.at_rest.settings import key_name, uses_database_key
+from aip.errors import UsageError
+from aip.storage.at_rest import NODES, another_key, memory, sealing_of
+from aip.storage.at_rest.conversion import seal_home, share_database_key
+from aip.storage.at_rest.settings import key_name
 from aip.storage.settings import RECOVERY_RECORD, Home
 
 from ..ipc.paths import SHARES, last_node_with
@@ -80,16 +78,6 @@ def before_ray(home: Home, *, may_restore: bool) -> None:
         from ..keys.files import require_recovery
 
         require_recovery(home)
-
-
-def share_database_key(home: Home) -> None:
-    """Give the key of a cache to this machine's processes that do not open the database, such as those of Ray.
-
-    If that fails, such a process needs the key in its environment, and says so.
-    """
-    with suppress(AIPError):
-        if sys.platform == "linux" and uses_database_key(home) and home.root in database_keys:
-            memory.keep(home, database_keys[home.root])
 
 
 def after_ray(home: Home, platform: PlatformRecord, on_progress: Progress) -> None:

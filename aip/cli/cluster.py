@@ -88,7 +88,7 @@ _spec_options = option_set(
     click.option("--environment", help="Instead of an image: the Python environment on each node."),
     click.option("--redis", metavar="HOST:PORT", help="A Redis that keeps Ray's state if the head fails."),
     click.option("--replicas", type=int, help="kuberay: 3 or 5 pods keep the journals."),
-    click.option("--tls", is_flag=True, default=None, help="Encrypt Ray's own traffic."),
+    click.option("--tls/--no-tls", default=None, help="Encrypt Ray's own traffic (default: yes)."),
 )
 
 
@@ -171,8 +171,8 @@ def check(session: Session, file: Path, definitions: tuple[Path, ...]) -> None:
     """Check a cluster file against the schema of the tool that launches it: `ray up` or KubeRay.
 
     For `ray up`, the schema comes from the installed Ray. For KubeRay, the check uses your cluster's custom resource
-    definitions and the rules of the KubeRay operator. Your KubeRay operator may enable feature gates that are off by default.
-    In that case, also pass the operator's Deployment with --crd.
+    definitions and the rules of the KubeRay operator. TLS between nodes needs a feature gate that is off by default, so also
+    pass the operator's Deployment with --crd.
     """
     _check(_text(file), str(file), [_text(crd) for crd in definitions])
     show_value(

@@ -1,4 +1,4 @@
-# Cluster aip with its gateway open at port 8000 behind an Ingress that ends TLS, for KubeRay 1.7. Written by `aip cluster render`: change cluster.yaml, not this.
+# Cluster aip with its gateway open at port 8000 behind an Ingress that ends TLS, for KubeRay 1.7. TLS between its nodes needs cert-manager, and the operator's --feature-gates=RayClusterMTLS=true. Written by `aip cluster render`: change cluster.yaml, not this.
 
 apiVersion: v1
 kind: PersistentVolumeClaim
@@ -30,6 +30,8 @@ spec:
   autoscalerOptions:
     version: v2
     idleTimeoutSeconds: 300
+  tlsOptions:
+    enabled: true
   gcsFaultToleranceOptions:
     redisAddress: redis:6379
     redisPassword:

@@ -64,6 +64,7 @@ def autoscaler_config(head: Host, workers: Sequence[Host], slots: int) -> dict[s
             "hosts": {"head": head.address, "workers": [host.address for host in workers]},
             "workers": {"min": 0, "slots": slots},
             "idle_minutes": IDLE_S / 60,
+            "tls": False,  # These hosts get a token, but no authority.
             "user": "root",
             "key": "~/.ssh/id_ed25519",
             "environment": str(Path(sys.executable).parent.parent),

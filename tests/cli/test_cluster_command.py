@@ -37,6 +37,14 @@ def test_an_option_overrides_the_file(typed: Type, tmp_path: Path) -> None:
     assert "agent_slots: 10" in text
 
 
+@pytest.mark.parametrize(
+    ("words", "sign"), [(AWS, 'RAY_USE_TLS="1"'), ("--provider kuberay --image a:1", "tlsOptions:")]
+)
+def test_a_rendered_cluster_has_tls_unless_it_is_turned_off(typed: Type, words: str, sign: str) -> None:
+    assert sign in typed(f"cluster render {words}").stdout
+    assert typed(f"cluster render {words} --no-tls").stdout.count(sign) == 0
+
+
 def test_missing_options_are_named(typed: Type) -> None:
     assert typed("cluster render").exit_code == 2
     assert typed("cluster render --provider gcp --image a:1").exit_code == 2
@@ -54,9 +62,7 @@ def test_launching_makes_secrets_once_and_for_one_user(
 
     monkeypatch.setattr(cluster, "ray_up", ray_up)
     file = tmp_path / "cluster.yaml"
-    file.write_text(
-        f"{{name: lab, provider: aws, region: eu-west-1, image: 'a:1', folder: {tmp_path}, tls: true}}"
-    )
+    file.write_text(f"{{name: lab, provider: aws, region: eu-west-1, image: 'a:1', folder: {tmp_path}}}")
     assert typed(f"cluster launch {file} --yes").exit_code == 0
     secrets = {path.name: path.read_bytes() for path in (tmp_path / "lab").iterdir()}
     assert set(secrets) == {"token", "ca.crt", "ca.key"}

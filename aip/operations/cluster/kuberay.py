@@ -37,6 +37,8 @@ def documents(spec: ClusterSpec, kind: str) -> tuple[str, tuple[Mapping[str, Any
             f"there is no manifest of the kind {kind!r}", hint=f"the kinds are {', '.join(KINDS)}"
         )
     purpose, manifests = build(spec)
+    if spec.tls and kind != "secret":
+        purpose += " TLS between its nodes needs cert-manager, and the operator's --feature-gates=RayClusterMTLS=true."
     return f"{purpose} Written by `aip cluster render`: change cluster.yaml, not this.", manifests
 
 
@@ -121,6 +123,8 @@ def _spec(spec: ClusterSpec, *, gateway: bool = False) -> Json:
         "enableInTreeAutoscaling": True,
         "autoscalerOptions": {"version": "v2", "idleTimeoutSeconds": round(spec.idle_minutes * 60)},
     }
+    if spec.tls:
+        cluster["tlsOptions"] = {"enabled": True}
     if spec.redis:
         password = {"secretKeyRef": {"name": _secret_name(spec), "key": "redis_password"}}
         cluster["gcsFaultToleranceOptions"] = {

@@ -95,7 +95,7 @@ class ClusterSpec(_Part):
     setup: tuple[str, ...] = Field((), description="Commands that prepare a node, before all others.")
     idle_minutes: float = Field(5, gt=0, description="A worker without agents leaves after this long.")
     folder: Word = Field("~/.aip/clusters", description="Where token and certificates lie on this machine.")
-    tls: bool = Field(False, description="Encrypt Ray's own traffic (gRPC, both sides with certificates).")
+    tls: bool = Field(True, description="Encrypt Ray's own traffic (gRPC, both sides with certificates).")
     redis: Word = Field("", description="HOST:PORT of a Redis: the cluster survives the loss of its head.")
     replicas: int = Field(
         1, description="kuberay: 3 or 5 pods keep the journals, and a lost head restores itself."
@@ -126,10 +126,6 @@ class ClusterSpec(_Part):
             raise ValueError(f"provider {self.provider} needs {', '.join(missing)}")
         if bool(self.image) == bool(self.environment):
             raise ValueError("say where AIP is on the nodes: set exactly one of `image` and `environment`")
-        if self.tls and self.provider is Provider.KUBERAY:
-            raise ValueError(
-                "`tls` is not allowed, since KubeRay makes certificates itself: use `tlsOptions` and feature gate RayClusterMTLS"
-            )
         if self.replicas != 1:
             self._check_replicas()
         return self

@@ -12,7 +12,9 @@ from __future__ import annotations
 import json
 import os
 import re
+import sys
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import asdict, replace
 from pathlib import Path
 
@@ -26,10 +28,22 @@ from ...base.system.private_file import (
     try_lock,
     write_private,
 )
-from ...errors import Denied, UsageError
+from ...errors import AIPError, Denied, UsageError
 from ..settings import DATABASE_KEY, Home
 from ..settings.secret_names import file_of
-from . import NODES, Sealing, another_key, held, place_of, record_path, seal_of, seal_under, sealing_of
+from . import (
+    NODES,
+    Sealing,
+    another_key,
+    database_keys,
+    held,
+    memory,
+    place_of,
+    record_path,
+    seal_of,
+    seal_under,
+    sealing_of,
+)
 from .encrypted_files import REST, SEALED, SECRETS, STAMP_KEY, Patterns
 from .lines import bound_to, has_sealed, line_opener, sealed_lines
 from .sealing import OVERHEAD_BYTES, Seal, is_sealed
@@ -63,6 +77,16 @@ def seal_home(home: Home) -> int:
         if sealing != wanted:
             _write_record(home, wanted)
         return _convert(home, SECRETS, seal, to_sealed=True, are_secrets=True)
+
+
+def share_database_key(home: Home) -> None:
+    """Give the key of a cache to this machine's processes that do not open the database, such as those of Ray.
+
+    If that fails, such a process needs the key in its environment, and says so.
+    """
+    with suppress(AIPError):
+        if sys.platform == "linux" and uses_database_key(home) and home.root in database_keys:
+            memory.keep(home, database_keys[home.root])
 
 
 def seal_rest(home: Home) -> int:

@@ -30,6 +30,11 @@ HOSTS = (
 THREE = "{provider: local, hosts: {head: 10.0.0.1, workers: [10.0.0.2, 10.0.0.3, 10.0.0.4]}, environment: /opt/aip}"
 KUBERAY = f"{{provider: kuberay, image: '{IMAGE}'}}"
 
+MTLS = {"spec": {"containers": [{"args": ["--feature-gates=RayClusterMTLS=true"]}]}}
+OPERATOR = yaml.safe_dump(
+    {"apiVersion": "v1", "kind": "List", "items": [{"kind": "Deployment", "spec": {"template": MTLS}}]}
+)
+
 
 def rendered(source: str, kind: str = "cluster") -> Any:
     return yaml.safe_load(render(read(source, "cluster.yaml"), kind).text())
@@ -74,14 +79,16 @@ def definitions() -> dict[str, str]:
 )
 def test_each_manifest_is_valid_by_kuberays_crd(name: str, kind: str, definitions: dict[str, str]) -> None:
     text = (CONFIGS / "kuberay" / f"{name}.yaml").read_text()
-    assert problems_of(text, [definitions[kind]]) == []
-    assert problems_of(text.replace("rayStartParams", "rayStartParameters"), [definitions[kind]]) != []
+    assert problems_of(text, [definitions[kind], OPERATOR]) == []
+    assert (
+        problems_of(text.replace("rayStartParams", "rayStartParameters"), [definitions[kind], OPERATOR]) != []
+    )
 
 
 FEWER = "workers: {min: 2, max: 2, slots: 500}"
 SHAPES = {
     "aws": AWS,
-    "aws tls": f"{AWS[:-1]}, tls: true}}",
+    "aws plain": f"{AWS[:-1]}, tls: false}}",
     "aws redis": f"{AWS[:-1]}, redis: 'redis:6379'}}",
     "aws gpu": f"{AWS[:-1]}, workers: {{type: g6.xlarge, max: 3}}}}",
     "aws fixed": f"{AWS[:-1]}, {FEWER}}}",
@@ -107,7 +114,7 @@ def test_every_shape_and_kind_renders_a_valid_kuberay_manifest(definitions: dict
     specs = [read(source, "cluster.yaml") for shape, source in SHAPES.items() if "kuberay" in shape]
     texts = [render(spec, kind).text() for spec in specs for kind in ("cluster", "service", "job", "secret")]
     assert (
-        problems_of("\n---\n".join(texts), definitions.values()) == []
+        problems_of("\n---\n".join(texts), [*definitions.values(), OPERATOR]) == []
     )  # At once: the definitions take seconds to read.
 
 
@@ -125,24 +132,17 @@ def test_edited_manifest_is_checked_against_the_operators_rules() -> None:
     (workers,) = cluster["spec"]["workerGroupSpecs"]
     workers["resources"] = {"gpu_slots": "500"}
     workers["template"]["spec"]["containers"][0]["resources"]["limits"]["nvidia.com/gpu"] = 1
-    assert judged(cluster) == []
+    assert judged(cluster, OPERATOR) == []
     workers["rayStartParams"] = {"num-gpus": "1"}
-    (problem,) = judged(cluster)
+    (problem,) = judged(cluster, OPERATOR)
     assert problem.startswith("RayCluster spec.workerGroupSpecs.0: num-gpus in rayStartParams, and resources")
 
 
 def test_the_operators_deployment_says_which_feature_gates_are_on() -> None:
     cluster = rendered_documents(KUBERAY)[1]
-    cluster["spec"]["tlsOptions"] = {"enabled": True}
     (problem,) = judged(cluster)
     assert "RayClusterMTLS" in problem
-    pod = {"spec": {"containers": [{"args": ["--feature-gates=RayClusterMTLS=true"]}]}}
-    operator = {
-        "apiVersion": "v1",
-        "kind": "List",
-        "items": [{"kind": "Deployment", "spec": {"template": pod}}],
-    }
-    assert judged(cluster, yaml.safe_dump(operator)) == []
+    assert judged(cluster, OPERATOR) == []
 
 
 def test_gcp_gpu_machine_terminates_on_host_maintenance() -> None:
@@ -207,7 +207,7 @@ def test_setup_command_is_rendered_unchanged(words: str) -> None:
 
 def test_a_login_shell_of_a_node_knows_what_ray_needs(tmp_path: Path) -> None:
     """`ray up` runs each command so; what it leaves behind is what `ray down` finds."""
-    spec = read(HOSTS[:-1] + ", redis: 'redis:6379'}", "cluster.yaml")
+    spec = read(HOSTS[:-1] + ", redis: 'redis:6379', tls: false}", "cluster.yaml")
     (tmp_path / ".bashrc").touch()
     home = {"HOME": str(tmp_path), "PATH": os.environ["PATH"]}
     for command in [*setup_commands(spec), *setup_commands(spec)]:  # Twice: `ray up` is run again.
@@ -341,7 +341,7 @@ def test_a_file_that_its_launcher_would_misread_is_found() -> None:
 
 
 def test_a_kubernetes_manifest_is_judged_by_the_definitions_it_is_given() -> None:
-    text = render(read(KUBERAY, "cluster.yaml")).text()
+    text = render(read(KUBERAY[:-1] + ", tls: false}", "cluster.yaml")).text()
     with pytest.raises(NotFound, match="RayCluster"):
         problems_of(text)
     with pytest.raises(NotFound, match="not checked"):  # Rather than passed.
