@@ -29,6 +29,7 @@ from aip.governance.kill import Fence
 from aip.governance.session_labels import SessionLabels
 from aip.runtime.guard.restore_record import last_restore
 from aip.storage import stores
+from aip.storage.at_rest import database_keys
 from aip.storage.environment_name import set_name
 from aip.storage.settings import DATABASE_RECORD, DATABASE_SCHEMA, DATABASE_URL, Home
 
@@ -173,6 +174,7 @@ class Machine:
                 f"{root} is the cache of another database than {self.database}, or that schema was dropped and made again",
                 hint=f"check {DATABASE_URL} and {DATABASE_SCHEMA}; to go on with this database, remove the folder",
             )
+        database_keys[root] = self.database.key
         if self.tie.is_of_commands and not self.is_command:
             self.note(is_of_commands=False)
         if not (root / OLDEST).exists():
@@ -281,6 +283,7 @@ class Machine:
                 f"a platform runs in {home.root} whose state is not in {self.database}",
                 hint=f"check {DATABASE_URL} and {DATABASE_SCHEMA}, or set AIP_HOME to another folder",
             )
+        database_keys[home.root] = self.database.key
         return lease
 
     async def check(self, lease: Lease) -> None:
