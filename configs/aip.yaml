@@ -67,7 +67,7 @@
 #        url: "secret:SLACK_URL"          # The secret with its URL.
 #      events: ["approval", "doubt", "budget", "failed"]  # Any of kill, approval, question, login, doubt, budget, failed, stalled, rollback, chat. failed includes failed runs, abandoned calls, dropped times and failing updates.
 #      project: default                   # The project whose work it hears of.
-#      arguments: true                    # Whether it gets unlabelled arguments.
+#      arguments: false                   # Whether it gets unlabelled arguments.
 #      per_minute: 10                     # More waiting work becomes a summary. [1 to 1000]
 #      from_level: throttle               # The lowest level that is reported; lowered orders are always reported. [one of throttle, pause, quarantine, drain, terminate, revoke, lockdown]
 #    night-shift:                         # A receiver of notifications, with exactly one of `webhook`, `slack` and `smtp`.
@@ -82,7 +82,7 @@
 #        timeout_s: 20                    # The time limit of one attempt. [more than 0, at most 60]
 #      events: ["kill"]                   # Any of kill, approval, question, login, doubt, budget, failed, stalled, rollback, chat. failed includes failed runs, abandoned calls, dropped times and failing updates.
 #      project: default                   # The project whose work it hears of.
-#      arguments: true                    # Whether it gets unlabelled arguments.
+#      arguments: false                   # Whether it gets unlabelled arguments.
 #      per_minute: 10                     # More waiting work becomes a summary. [1 to 1000]
 #      from_level: throttle               # The lowest level that is reported; lowered orders are always reported. [one of throttle, pause, quarantine, drain, terminate, revoke, lockdown]
 #    pager:                               # A receiver of notifications, with exactly one of `webhook`, `slack` and `smtp`.
@@ -92,7 +92,7 @@
 #        timeout_s: 10                    # The time limit of one attempt. [more than 0, at most 60]
 #      events: ["kill"]                   # Any of kill, approval, question, login, doubt, budget, failed, stalled, rollback, chat. failed includes failed runs, abandoned calls, dropped times and failing updates.
 #      project: default                   # The project whose work it hears of.
-#      arguments: true                    # Whether it gets unlabelled arguments.
+#      arguments: false                   # Whether it gets unlabelled arguments.
 #      per_minute: 10                     # More waiting work becomes a summary. [1 to 1000]
 #      from_level: pause                  # The lowest level that is reported; lowered orders are always reported. [one of throttle, pause, quarantine, drain, terminate, revoke, lockdown]
 
@@ -114,6 +114,7 @@
 #  timezone: UTC                          # The time zone of `cron`.
 #  keep: 7                                # The newest files that stay in the folder. [1 to 10000]
 #  command: []                            # Runs after each backup, such as [rclone, copy, "{file}", "offsite:aip"].
+#  plain: false                           # Whether to leave them unencrypted, without AIP_BACKUP_KEY.
 #  with_keys: true                        # Whether the files have private keys and secrets.
 #  with_data: true                        # Whether they have agents' own folders in data/.
 #  timeout_s: 3600                        # The time limit of one backup, and that of the command. [more than 0, at most 86400]
@@ -140,7 +141,7 @@
 
 # Encryption at rest of secrets, keys, runs and journals. It begins with the next `aip up`, or with `aip keys seal`.
 #at_rest:
-#  key: ""                                # secret:NAME of a random key in the environment or the keyring, or nodes; empty: no encryption.
+#  key: ""                                # secret:NAME of a random key in the environment or the keyring, or nodes; empty: none, or a database's.
 
 # The nodes that must pass attestation to get the platform's keys. A changed setting applies to nodes that join later.
 #nodes:

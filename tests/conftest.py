@@ -25,11 +25,13 @@ settings.load_profile("ci")  # Hypothesis also uses it where CI is set.
 
 # Commands go to the platforms of the tests, whatever gateway the person here is logged in to.
 os.environ["AIP_CONTEXT"] = "local"
+os.environ["AIP_BACKUP_KEY"] = "b4" * 32
 for name in (
     "AIP_DATABASE_URL",
     "AIP_DATABASE_KEY",
     "AIP_DATABASE_SCHEMA",
     "AIP_ENVIRONMENT",
+    "AIP_BEHIND_TLS_PROXY",
 ):  # Nor do they go to that person's database.
     os.environ.pop(name, None)
 

@@ -31,6 +31,8 @@ from aip.consensus.postgres.lease import HELD, LEASE_S, RELEASED, Lease, LeaseLo
 from aip.consensus.postgres.tables import open_tables
 from aip.consensus.postgres.target import WentBack
 from aip.errors import Unavailable, UsageError
+from aip.storage.at_rest import memory
+from aip.storage.at_rest.conversion import share_database_key
 from aip.storage.settings import Home
 
 from ..records.earlier_holders import note_earlier_holder
@@ -139,6 +141,8 @@ class Attachment:
 
     async def _follow(self, found: Lease, lock: ExitStack) -> None:
         with lock:
+            lock.callback(memory.forget, self.home)
+            share_database_key(self.home)
             try:
                 await Follower(self.machine, found, self._temp_root).run()
             finally:

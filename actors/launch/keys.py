@@ -8,7 +8,7 @@ from aip.base.system import require_linux
 from aip.consensus.settings import folder_of, settings_of
 from aip.errors import UsageError
 from aip.storage.at_rest import NODES, another_key, memory, sealing_of
-from aip.storage.at_rest.conversion import seal_home
+from aip.storage.at_rest.conversion import seal_home, share_database_key
 from aip.storage.at_rest.settings import key_name
 from aip.storage.settings import RECOVERY_RECORD, Home
 
@@ -70,6 +70,7 @@ def before_ray(home: Home, *, may_restore: bool) -> None:
         raise another_key(sealing, name)
     if not needs_nodes(home):
         seal(home)
+        share_database_key(home)
         return
     # The key would have to stay in shared memory, which macOS does not offer as files.
     require_linux("`at_rest: {key: nodes}`", "encrypt the data directory with a secret as its key")
@@ -96,7 +97,7 @@ def refuse_unfinished(home: Home) -> None:
 
 
 def seal(home: Home) -> int:
-    """Encrypt the secrets and keys if aip.yaml requires it, and return their number. Raises `HomeKeyNeeded`."""
+    """Encrypt the secrets and keys if aip.yaml or a database requires it, and return their number. Raises `HomeKeyNeeded`."""
     count = seal_home(home)
     if (home.root / RECOVERY_RECORD).exists():
         from ..keys.recovery import keep_owner_key

@@ -37,6 +37,8 @@ def documents(spec: ClusterSpec, kind: str) -> tuple[str, tuple[Mapping[str, Any
             f"there is no manifest of the kind {kind!r}", hint=f"the kinds are {', '.join(KINDS)}"
         )
     purpose, manifests = build(spec)
+    if spec.tls and kind != "secret":
+        purpose += " TLS between its nodes needs cert-manager, and the operator's --feature-gates=RayClusterMTLS=true."
     return f"{purpose} Written by `aip cluster render`: change cluster.yaml, not this.", manifests
 
 
@@ -47,7 +49,7 @@ def _cluster(spec: ClusterSpec) -> tuple[str, tuple[Json, ...]]:
 
 def _service(spec: ClusterSpec) -> tuple[str, tuple[Json, ...]]:
     # RayService is avoided: it upgrades by starting a second cluster, which would be a second writer of the journals.
-    about = f"Cluster {spec.name} with its gateway open at port {GATEWAY_PORT}, for KubeRay 1.7."
+    about = f"Cluster {spec.name} with its gateway open at port {GATEWAY_PORT} behind an Ingress that ends TLS, for KubeRay 1.7."
     head = {"ray.io/cluster": spec.name, "ray.io/node-type": "head"}
     service = {
         "apiVersion": "v1",
@@ -121,6 +123,8 @@ def _spec(spec: ClusterSpec, *, gateway: bool = False) -> Json:
         "enableInTreeAutoscaling": True,
         "autoscalerOptions": {"version": "v2", "idleTimeoutSeconds": round(spec.idle_minutes * 60)},
     }
+    if spec.tls:
+        cluster["tlsOptions"] = {"enabled": True}
     if spec.redis:
         password = {"secretKeyRef": {"name": _secret_name(spec), "key": "redis_password"}}
         cluster["gcsFaultToleranceOptions"] = {
@@ -195,7 +199,7 @@ def _head(spec: ClusterSpec, gateway: bool) -> Json:
 _UP = f"until (exec 3<>/dev/tcp/127.0.0.1/{node.PORT}) 2>/dev/null; do sleep 1; done; aip up --address 127.0.0.1:{node.PORT}"
 
 
-_GATEWAY_UP = f" && aip gateway up --host 0.0.0.0 --port {GATEWAY_PORT} --replicas 3"
+_GATEWAY_UP = f" && aip gateway up --host 0.0.0.0 --port {GATEWAY_PORT} --replicas 3 --behind-tls-proxy"
 
 
 # Copy the mounted keys and secrets into the data directory if it has no state yet. They cannot be used in place, since a
