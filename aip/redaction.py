@@ -180,7 +180,7 @@ def _fields(value: Any) -> dict[str, Any]:
         return {}
     # `vars` runs no code of the class, such as the lazy loading of a database's row.
     if hasattr(value, "__dict__"):
-        return vars(value)
+        return cast(dict[str, Any], vars(value))
     return {name: getattr(value, name, None) for name in kind.__dataclass_fields__}
 
 
