@@ -8,15 +8,17 @@
     is an effect that either has queued      the same, and unless its task has `compensate`
 
 The agent that has queued an effect or sent a message has gone on as if that had happened, and a compensation would undo it. So it
-goes on, or its refund would be paid alone.
+goes on, or its refund would be paid alone. A timer and a message to the run's own agents cannot outlast the run, so the
+compensation asks for those first (`unhandled_work_of`), and is left to a person if there are any.
 
-Durable work that may have begun gets a clean-up. A timer ends as `cancelled`. Any other message ends as `refused`, and so stays
-listed for a person to retry or dismiss.
+Durable work that may have begun gets a clean-up. A timer ends as `cancelled`, unless a compensation undoes it. Any other message
+ends as `refused`, and so stays listed for a person to retry or dismiss.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import cache
@@ -53,11 +55,15 @@ class _Sender(NamedTuple):
     """A run whose messages are withdrawn, if it has sent them by `until_s`."""
 
     until_s: float
-    undone: frozenset[
-        str
-    ]  # The finished items of its tasks with `compensate`, as in the label `COMPENSATED`.
-    # Whether the task that has started this run, or an ancestor, has `compensate`.
-    is_compensated: bool = False
+    # The finished items of its tasks with `compensate`, as in the label `COMPENSATED`.
+    undone: frozenset[str]
+    # The tasks with `compensate` that have started this run or an ancestor, each as `RUN/TASK`.
+    compensated_by: tuple[str, ...] = ()
+
+    def undoing_tasks(self, message: Message) -> tuple[str, ...]:
+        """Return the tasks whose compensations undo a message of this run, each as `RUN/TASK`."""
+        item = dict(message.repeats).get(COMPENSATED, "")
+        return self.compensated_by + ((item.rpartition("/")[0],) if item in self.undone else ())
 
 
 class EndedServices:
@@ -103,7 +109,7 @@ class EndedServices:
             if is_later:
                 return with_begun and is_own and messages.needs_clean_up(message.id)
             if message.keep_s:
-                return sender is not None and not (sender.is_compensated or _is_compensated(message))
+                return sender is not None and not (sender.compensated_by or _is_compensated(message))
             if messages.is_set(message.id) and message.timer:
                 # The repeating timer of another agent is that agent's to cancel.
                 return sender is not None or (is_own and not message.timer.repeats)
@@ -111,7 +117,7 @@ class EndedServices:
                 return progress.state is not State.WORKING and not messages.needs_clean_up(message.id)
             if is_own or sender is None:
                 return is_own
-            return not (sender.is_compensated or dict(message.repeats).get(COMPENSATED) in sender.undone)
+            return not sender.undoing_tasks(message)
 
         # The newest come first, so that no queue advances to a message that is about to end.
         found = [entry for entry in messages.listed() if is_meant(*entry)]
@@ -121,13 +127,41 @@ class EndedServices:
             for id in (message.id for message, _ in batch):
                 if id not in messages or not is_meant(*messages.get(id)):
                     continue
-                if messages.is_set(id) and messages.get(id)[0].run in senders:
+                sender = senders.get((message := messages.get(id)[0]).run)
+                if messages.is_set(id) and sender and not sender.undoing_tasks(message):
                     project.delivery.cancel(id)
                 else:
                     project.delivery.refuse(id, _withdrawn(spec, *messages.get(id)))
             await project.journal.durable()
             await asyncio.sleep(0)
         await project.journal.durable()  # A repeated request may find only what is not on disk yet.
+
+    @handles(BrokerClient.unhandled_work_of)
+    async def _unhandled_work_of(self, run: str, task: str) -> dict[str, str]:
+        spec = await self._spec(run)
+        messages = self._store.project(spec.project).messages
+        runs = {message.run for message, _ in messages.listed()}
+        senders = await asyncio.to_thread(_senders, self._home, run, math.inf, runs)
+        sent = [
+            (message, progress.state)
+            for message, progress in messages.listed()
+            if message.run in senders
+            and not message.cancels
+            and f"{run}/{task}" in senders[message.run].undoing_tasks(message)
+        ]
+        retried = {message.retry_of for message, _ in sent}
+
+        def is_unhandled(message: Message, state: State) -> bool:
+            if state not in ENDED:
+                return _is_for(message, spec) or f"/{message.run}." in message.recipient
+            # A timer is `cancelled` when its agent replaces it, or takes it back.
+            return state is not State.DONE and not (message.timer and state is State.CANCELLED)
+
+        return {
+            message.id: str(state)
+            for message, state in sent
+            if message.id not in retried and is_unhandled(message, state)
+        }
 
     @handles(BrokerClient.end_work_of)
     async def _end_work_of(self, run: str, since_s: float) -> dict[str, str]:
@@ -160,8 +194,9 @@ def _senders(home: Home, root: str, until_s: float, runs: Iterable[str]) -> dict
     """Return the run `root`, and those of `runs` that descend from it."""
 
     @cache
-    def compensated_children(run: str) -> set[str]:
-        return set(current_children(home, run, {task.name for task in compensated_tasks(run)}))
+    def compensated_children(run: str) -> dict[str, tuple[str]]:
+        names = (task.name for task in compensated_tasks(run) if task.spec.plan)
+        return {child: (f"{run}/{name}",) for name in names for child in current_children(home, run, {name})}
 
     @cache
     def compensated_tasks(run: str) -> list[TaskRun]:
@@ -184,7 +219,7 @@ def _senders(home: Home, root: str, until_s: float, runs: Iterable[str]) -> dict
                 return _Sender(
                     min(outer.until_s, read_journal(home, run)[0].verdict_at_s or until_s),
                     undone(run),
-                    outer.is_compensated or run in compensated_children(parent),
+                    outer.compensated_by + compensated_children(parent).get(run, ()),
                 )
         return None
 

@@ -34,6 +34,8 @@ from .store import MessageStore
 
 CHOSEN_MAX = 10_000  # The maximum number of messages that one request retries. That many take a few seconds.
 BATCH = 200  # The maximum number of messages in one write. Other work may run between writes.
+# The `began_in` of cancelled work whose clean-up has named no run. Only the run that has its records continues it.
+UNKNOWN_RUN = "r-unknown"
 
 
 class FailedWork:
@@ -178,7 +180,7 @@ class FailedWork:
         for message, progress in (own, clean_up) if clean_up else (own,) * bool(again.cancels):
             if run := message.began_in or (progress.error and progress.error.details.get(BEGAN_IN)):
                 return msgspec.structs.replace(again, began_in=str(run))
-        return again
+        return msgspec.structs.replace(again, began_in=UNKNOWN_RUN) if clean_up else again
 
     async def _continued(self, project: ProjectMessages, id: str, again: Message) -> Message:
         """Accept `again` as the retry of the message `id`, keeping the original's answers, approvals and chat history.

@@ -104,7 +104,10 @@ MERGED: Mapping[Request[..., Any], Merge] = {
     B.is_open: lambda parts, _: max(parts, key=(None, False, True).index),
     B.has_work_of: lambda parts, _: any(parts),
     B.withdraw_work_of: lambda *_: None,
-    B.end_work_of: lambda parts, _: {id: state for part in parts for id, state in part.items()},
+    **dict.fromkeys(
+        (B.end_work_of, B.unhandled_work_of),
+        lambda parts, _: {id: state for part in parts for id, state in part.items()},
+    ),
     B.erase_messages: _sum,
     B.erase_conversations: _sum,
     B.erase_ended: _sum,

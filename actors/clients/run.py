@@ -54,6 +54,10 @@ class RunClient(Client):
         """Return the short view that a list of runs needs, with only `state` and `error` for each task."""
 
     @idempotent
+    async def recount(self) -> RunView:
+        """Raise the totals of the run's budget to those in the record of the last restore, and return the short view."""
+
+    @idempotent
     async def act(
         self,
         verb: str,

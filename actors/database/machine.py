@@ -223,7 +223,9 @@ class Machine:
 
     def notice(self, event: str) -> notices.Notice:
         by = f"{self.home.root} on {socket.gethostname()}"
-        return notices.Notice(event, by, self.tie.machine, last_restore(self.home).restored_at_s)
+        return notices.Notice(
+            event, by, self.tie.machine, last_restore(self.home).restored_at_s, is_unsettled=True
+        )
 
     @property
     def place(self) -> str:
@@ -303,7 +305,10 @@ class Machine:
         log.warning("%s lacks commits that %s has seen in it", self.database, self.home.root)
         with suppress(OSError):  # A folder without a log, or without room, must still follow the database.
             await asyncio.to_thread(shutil.copytree, self.home.audit, aside)
-            log.warning("the audit log that this folder had is kept for `aip restored settle %s`", aside)
+            log.warning("the audit log that this folder had is kept for `aip database settle %s`", aside)
+            await asyncio.to_thread(
+                shutil.copytree, policy := stores.POLICY.at(self.home), aside.parent / policy.name
+            )
         (self.home.platform / SEEN).unlink(missing_ok=True)
         self.mirror.position = -1
         held_in = self.tie.held_in if lease.token == self.tie.token else ""

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import os
 import time
+from contextlib import suppress
 
 import msgspec
 
 from aip.base.system.private_file import append_private, write_private
-from aip.errors import UsageError
+from aip.errors import Corrupt, UsageError
 from aip.governance.audit.segments import entries, is_log, last_index, log_path, verifier_path
 from aip.governance.audit.signed_log import verifiers
 from aip.governance.audit.signed_note import KEY_BYTES, Signer, signer_of
+from aip.governance.policy.rollout import load_versions
 from aip.runtime.guard.restore_record import Restore, last_restore, record_path
+from aip.storage import stores
 from aip.storage.at_rest import write_file
 from aip.storage.settings import Home
 
@@ -51,7 +54,10 @@ def write_restore(
         is_unsettled=is_unsettled,
         resumes=resumes,
         spent=last_restore(home).spent,
+        ended_services=last_restore(home).ended_services,
     )
+    with suppress(Corrupt):  # The platform reports that when it starts.
+        record = msgspec.structs.replace(record, policy_number=load_versions(stores.POLICY.at(home)).number)
     home.state.mkdir(mode=0o700, exist_ok=True)
     write_private(record_path(home), msgspec.json.encode(record), replace=True)
 

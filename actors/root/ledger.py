@@ -25,7 +25,7 @@ import msgspec
 from aip.base.formats.amounts import UNPRICED_USD_MICRO
 from aip.base.ids import CALLS, PROJECT_PAYS, pool_of, project_account, project_of_pool
 from aip.errors import AIPError, ErrorRecord, to_record
-from aip.governance.audit.feed import ROWS_MAX
+from aip.governance.audit.feed import FLUSH_EVERY_S, ROWS_MAX
 from aip.governance.projects import DEFAULT
 from aip.governance.projects.quota import DAY_S, exceeded
 from aip.orchestration import platform_ledger as core
@@ -46,6 +46,7 @@ from aip.results.approvals import BudgetStatus
 from aip.runtime.delivery.frame_auth import SenderNotAllowed
 from aip.runtime.delivery.peer_identity import PEER, VISITOR
 from aip.runtime.spending import Charge
+from aip.runtime.tick import Ticker
 from aip.storage import stores
 from aip.storage.settings import Home
 from aip.telemetry.metrics import Measure
@@ -91,7 +92,7 @@ class LedgerKeeper:
         is_there: Callable[[str], bool],
         note: Note = lambda *_: None,
     ) -> None:
-        self._note = note
+        self._note, self._ticker = note, Ticker()
         self._home, self._term, self._quotas, self._is_there = home, term, quotas, is_there
         self.clock: Callable[[], float] = time.time
         self.queue = HoldQueue(self)
@@ -134,6 +135,7 @@ class LedgerKeeper:
         if not self.state.is_known(change, now):
             self._journal.append((core.CHANGE, core.encode((now, change))))
             self.state.change(change, now)
+            self._ticker.wake()
 
     def _reserve(self, hold: Hold) -> ErrorRecord | None:
         check_amounts(hold.amounts)
@@ -371,13 +373,17 @@ class LedgerKeeper:
         if is_known and (self._quotas.has_ended(run) or not (self._home.runs / run).exists()):
             self._write(Forget(run), now)
 
+    async def keep_logging(self) -> None:
+        while True:
+            await self._ticker.next(lambda: "state" in vars(self) and self.state.grown, FLUSH_EVERY_S)
+            self.log_sums()
+
     async def keep(self) -> None:
         while True:
             await asyncio.sleep(SWEEP_EVERY_S)
             with suppress(AIPError):  # On a full disk, the next sweep retries.
                 if self._is_used:
                     self.sweep(self.clock())
-                    self.log_sums()
 
     def sweep(self, now: float) -> None:
         """Charge the budget reservations of dead processes in full, and forget expired accounts and ended runs."""

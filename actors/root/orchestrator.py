@@ -283,6 +283,7 @@ class Orchestrator(Process):
         self.task(self.backups.keep_measuring())
         self.task(self.updates.watch.keep())
         self.task(self.quotas.ledger.keep())
+        self.task(self.quotas.ledger.keep_logging())
         self.task(self.retention.keep())
         self.task(self._journal.keep_purging())
         self.task(keep_removing(self.site.health, self.peers.socket, self._supervisors))

@@ -5,18 +5,23 @@ good, because the next attempt replays finished calls without paying again. One 
 messages is journaled when the attempt ends.
 
 Each share (`ctx.split`) is journaled with what it has spent of the units that it limits.
+
+The totals that a budget limits also go to the audit log, from which a restored run learns what its backup lacks (semantics H7).
+A total of the run is named `UNIT`, and one of a task `TASK GENERATION UNIT`, since a person's retry renews that budget.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
+from itertools import batched
 from typing import Any
 
 from aip.base.formats.amounts import UNPRICED_USD_MICRO
 from aip.errors import AIPError, ErrorRecord, NotFound, to_record
+from aip.governance.audit.feed import FLUSH_EVERY_S, ROWS_MAX
 from aip.orchestration.budget import MESSAGE_COST, Amounts, account_of, parent_of, task_of
 from aip.orchestration.machine import run_messages as msg
 from aip.orchestration.machine.run_driver import RunDriver
@@ -28,13 +33,15 @@ from aip.runtime.delivery.frame_auth import SenderNotAllowed
 from aip.runtime.delivery.peer_identity import PEER
 from aip.runtime.delivery.placement import CellRecord
 from aip.runtime.spending import MODEL_CALLS
+from aip.runtime.tick import Ticker
 
 from ..clients.ledger import SHARED, Grant, PayerClient, PlatformLedgerClient, Release, Reserve, cell_of
 from ..ipc.request import handles
 from .budget import Pool, RunLedger
 
 REPORT_AGAIN_S = 0.2
-LOG_EVERY_S = 60.0  # As for the sums of the platform's ledger.
+
+Note = Callable[[str, str, dict[str, Any]], None]
 
 
 class RunAccounts:
@@ -44,6 +51,7 @@ class RunAccounts:
         plan: Plan,
         driver: RunDriver,
         tenant: str,
+        note: Note,
         *,
         has_database: bool = False,
     ) -> None:
@@ -55,6 +63,8 @@ class RunAccounts:
         self._id = run
         self._driver = driver
         self._logged: dict[str, int] = {}  # The totals that the audit log has got from this process.
+        self._logged_spent: dict[str, int] = {}  # The run's spending at that time.
+        self._note, self.ticker = note, Ticker()
         self._take(plan)
 
     def _take(self, plan: Plan) -> None:
@@ -67,17 +77,16 @@ class RunAccounts:
     def _run(self) -> Run:
         return self._driver.machine.run
 
-    def open(self, life: int, lost: Amounts | None = None) -> RunLedger:
+    def open(self, life: int) -> RunLedger:
         """Build the run's ledger from the journal, and return it.
 
         Some calls may have been in flight when the run's previous process ended. Their budget is reserved again.
 
         `life` is the generation number of the run's process. It tells this ledger's reservations from those of earlier
-        processes. `lost` is further spending, which the caller is about to journal.
+        processes.
         """
         run = self._run
-        spent = Counter(run.spent) + Counter(lost)
-        self._ledger = RunLedger(self._id, life, run.ledger.statement(self._id).limits, spent)
+        self._ledger = RunLedger(self._id, life, run.ledger.statement(self._id).limits, run.spent)
         for agent in self._plan.serves:
             self._ledger.begin(account_of(self._id, agent), 0, {})
         for call in run.calls_in_flight.values():
@@ -88,22 +97,49 @@ class RunAccounts:
             self._ledger.adopt(call.reservation, account, call.amounts)
         return self._ledger
 
-    def lacking(self, logged: Amounts) -> dict[str, int]:
-        """Return what a restored run has spent after its backup, by the totals that the original has `logged`."""
-        return {} if self._run.has_ended else dict(Counter(logged) - Counter(self._run.spent))
+    def _totals(self) -> Iterator[tuple[str, TaskRun | None, str, int]]:
+        """Yield the name, task, unit and amount of each limited total. A total comes after those that count towards it."""
+        run = self._run
+        for task in reversed(run.order):
+            for unit, left in task.shared_budget_left().items() if task.spec.budget else ():
+                yield f"{task.name} {task.generation} {unit}", task, unit, task.spec.budget[unit] - left
+        for unit in run.ledger.statement(self._id).limits:
+            yield unit, None, unit, run.spent.get(unit, 0)
 
-    def log_spent(self, note: Callable[[str, str, dict[str, Any]], None]) -> None:
-        """Write the totals that the run's budget limits to the audit log if they have grown, for a restore."""
-        limits = self._run.ledger.statement(self._id).limits if self._run.spent else {}
-        totals = {unit: amount for unit, amount in self._run.spent.items() if unit in limits}
-        if totals != self._logged:
-            note("budget.sums", self._id, {"rows": [(0, *total) for total in totals.items()]})
-            self._logged = totals
+    def raise_totals(self, logged: Amounts) -> None:
+        """Charge what a restored run has spent after its backup, by the totals that the original has `logged`."""
+        if not self.has_budget or self._run.has_ended:
+            return
+        if self._logged:
+            self.log_spent()
+        for name, task, unit, total in self._totals() if logged else ():
+            if (lost := {unit: logged.get(name, 0) - total})[unit] > 0:
+                self._driver.record(msg.Charge(lost, task.name if task else "", is_restored=True))
+                names = [task.name, *(f"{other.name}+added" for other in task.lineage())] if task else []
+                self._ledger.count_lost([account_of(self._id, part) for part in names], lost)
+                self.changed.set()
+        self.log_spent(is_growth=False)
 
-    async def keep_logging(self, note: Callable[[str, str, dict[str, Any]], None]) -> None:
+    def log_spent(self, *, is_growth: bool = True) -> None:
+        """Write the totals that have changed to the audit log, each with what this process has added to it."""
+        if not self.has_budget or self._run.spent == self._logged_spent:
+            return
+        totals = {name: total for name, _, _, total in self._totals() if total}
+        rows = [
+            (0, name, total, max(0, total - before) * is_growth)
+            for name, total in totals.items()
+            if total != (before := self._logged.get(name, 0))
+        ]
+        for page in batched(rows, ROWS_MAX, strict=False):
+            self._note("budget.sums", self._id, {"rows": page})
+        self._logged, self._logged_spent = totals, dict(self._run.spent)
+
+    async def keep_logging(self) -> None:
         while True:
-            await asyncio.sleep(LOG_EVERY_S)
-            self.log_spent(note)
+            await self.ticker.next(
+                lambda: self.has_budget and self._run.spent != self._logged_spent, FLUSH_EVERY_S
+            )
+            self.log_spent()
 
     def begin(self, task: TaskRun) -> str:
         """Open the task's account, within the budgets of the tasks that have added it, and return the account's name."""

@@ -54,7 +54,7 @@ from ..records.run_spec import RunSpec
 from .attempted_run import AttemptedRun
 from .child_runs import ChildRuns
 from .full_disk import across_full_disk
-from .service_end import end_messages
+from .service_end import check_handled, end_messages
 from .shared import Shared
 from .sub_run import after_tasks, inherited_session
 
@@ -100,6 +100,9 @@ class RunAttempts:
         active = self._active
         lease, name, sent = dispatch.lease, dispatch.attempt, list[str]()
         try:
+            await check_handled(
+                active.peers, active.site.home, active.spec, active.machine.run, dispatch.task
+            )
             if active.needs_cells and active.machine.run.tasks[dispatch.task].spec.heartbeat_s is None:
                 with contextlib.suppress(TimeoutError):  # Wait at most a tenth of the attempt's time.
                     async with asyncio.timeout(
@@ -134,6 +137,7 @@ class RunAttempts:
         lease, name = start.lease, start.attempt
         spent: dict[str, int] = {}
         try:
+            await check_handled(active.peers, active.site.home, active.spec, active.machine.run, start.task)
             value = await active.values.stored(await self._children.run(start, spent))
         except asyncio.CancelledError:
             error = to_record(Cancelled(f"attempt {name} was cancelled"))

@@ -227,6 +227,15 @@ class RunLedger:
                 self._plan.grant(LeaseRequest(account, holder, spent, {}, {})).reservation, spent
             )
 
+    def count_lost(self, accounts: Sequence[str], spent: Amounts) -> None:
+        """Take spending that a restore had lost out of the plan's budget, and out of those of `accounts` that are open."""
+        self._spent_before = dict(Counter(self._spent_before) + Counter(spent))
+        for account in (self._run, *accounts):
+            with contextlib.suppress(NotFound), self._paying(account):
+                limits = self._plan.statement(account).limits
+                left = {unit: max(0, limit - spent.get(unit, 0)) for unit, limit in limits.items()}
+                self._plan.replace_limits(account, left)
+
     def newly_spent(self, account: str) -> dict[str, int]:
         """Return what the account has spent since the last call of this method."""
         reported = self._reported.get(account)

@@ -167,6 +167,7 @@ class ActiveRun:
             self.plan,
             self.driver,
             self.spec.project,
+            self.feed.note,
             has_database=self.site.home.has_database,
         )
         self._council_gates = CouncilGates(self, self.driver, self.spec.project)
@@ -303,14 +304,22 @@ class ActiveRun:
         if step.events or not (self.machine.run.has_ended and self._view_path().exists()):
             self._has_had_command.set()
         remove_file(self._view_path())  # A run that had ended is resuming, so its final view is stale.
-        lost = self.accounts.lacking(last_restore(self.site.home).spent.get(self.run, {}))
-        self.ledger = self.accounts.open(self.generation, lost)
+        self.ledger = self.accounts.open(self.generation)
         self.driver.apply(step)
-        if lost:
-            self.driver.record(msg.Charge(lost))
+        self._follow_restore()
         if self.spec.updated_by:
             with contextlib.suppress(UsageError):  # A run that is already ending refuses the update.
                 self._journal_update(self.spec, self.plan)
+
+    def _follow_restore(self) -> None:
+        """Take over what the original of a restored run has spent after the backup, and pause a service that has ended there."""
+        restore, run = last_restore(self.site.home), self.machine.run
+        self.accounts.raise_totals(restore.spent.get(self.run, {}))
+        is_unmoved = run.moved_at_s <= restore.restored_at_s and not (run.has_ended or run.ending)
+        if self.run in restore.ended_services and is_unmoved and run.state is not RunState.PAUSED:
+            reason = "it has ended after the backup; `aip restored settle OLD_LOG` cancels it"
+            self.driver.apply(self.machine.handle(msg.Pause("restore", reason), time.time()))
+            self.task(self._orchestrator.service_paused(self.run, True))
 
     def _is_durable(self, agent: str | None, capability: str) -> bool:
         """Return whether a capability may be durable.
@@ -465,6 +474,7 @@ class ActiveRun:
 
     def _after_step(self) -> None:
         """Close the accounts of ended tasks, and wake requests that wait for a new view."""
+        self.accounts.ticker.wake()
         for account in self.ledger.owned():
             task = self.machine.run.tasks.get(account.partition("/")[2])
             if task is None or task.state.terminal:
@@ -761,8 +771,8 @@ class ActiveRun:
         if self.accounts.has_budget:
             units, kill = self._shared.watched_units, KillClient(self._shared.process.peers)
             self.task(self.accounts.report(PlatformLedgerClient(self.peers)))
-            self.task(self.accounts.keep_logging(self.feed.note))
-            self._opened.callback(self.accounts.log_spent, self.feed.note)
+            self.task(self.accounts.keep_logging())
+            self._opened.callback(self.accounts.log_spent)
             await SpendReporter(self.run, units, self.ledger.spent, kill).keep()
 
     # Requests of people and programs
@@ -809,6 +819,11 @@ class ActiveRun:
     @handles(RunClient.short)
     async def _short_view(self) -> RunView:
         return self._journaled_view() if self.driver.is_ahead else short_view(self.machine.run)
+
+    @handles(RunClient.recount)
+    async def _recount(self) -> RunView:
+        self._follow_restore()
+        return await self._short_view()
 
     @handles(RunClient.is_open)
     async def _is_open(self, task: str, unit: int) -> bool:
@@ -899,6 +914,8 @@ class ActiveRun:
             self.ledger.set_limits(input.budget)
             self.accounts.changed.set()
         self._apply_command(step)
+        if verb == "retry":  # A run that had ended has not taken its sums yet.
+            self._follow_restore()
         # Leave out `answer`: it may be personal, and the audit log is permanent.
         details = {"reason": reason, "budget": budget, "task": task, "all": all, "fresh": fresh}
         details |= {"keep": keep, "approve": verb == "decide" and approve, "comment": comment}
@@ -955,8 +972,7 @@ class ActiveRun:
         if step >= Step.CUT:
             self.driver.cut()
         work = await self._cell_drain.take(step)
-        if self.accounts.has_budget:
-            self.accounts.log_spent(self.feed.note)
+        self.accounts.log_spent()
         if step == Step.FLUSH:
             await self.driver.journal.durable()
         return work

@@ -152,14 +152,15 @@ def refuse_begun_before(envelope: Envelope, spec: RunSpec) -> tuple[tuple[str, s
     """Raise `ServiceEnded` for a durable message that was first due before the service's current run was submitted.
 
     A twin may have begun such a message, and the retry of a clean-up may still find its records. Only the agent can tell that,
-    so return the labels that ask it to check.
+    so return the labels that ask it to check. The retry of cancelled work always needs its records, since it would otherwise
+    skip the effects that its clean-up has undone.
     """
-    first_due = dict(envelope.labels).get(FIRST_DUE) if envelope.origin.startswith(BROKER) else None
-    if not first_due or float(first_due) >= spec.submitted_at:
+    labels = dict(envelope.labels) if envelope.origin.startswith(BROKER) else {}
+    if BEGAN_IN in labels and CANCEL not in labels:
+        return (ONLY_CONTINUE,)
+    if FIRST_DUE not in labels or float(labels[FIRST_DUE]) >= spec.submitted_at:
         return ()
-    if (FOR_TWIN, spec.run) in envelope.labels or (
-        is_clean_up(envelope) and BEGAN_IN in dict(envelope.labels)
-    ):
+    if (FOR_TWIN, spec.run) in envelope.labels or BEGAN_IN in labels:
         return (ONLY_CONTINUE,)
     raise ServiceEnded(
         f"cannot continue: this message began in a run of the service {spec.plan} that has ended"

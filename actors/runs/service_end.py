@@ -16,10 +16,11 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
-from aip.errors import AIPError, PlatformUnavailable
+from aip.errors import AIPError, PlatformUnavailable, Refused
 from aip.governance.session_labels import SessionLabels
 from aip.orchestration.machine.run_lifecycle import RunState
 from aip.orchestration.machine.run_state import Run
+from aip.orchestration.machine.run_tasks import COMPENSATION_SUFFIX
 from aip.runtime.guard.sessions import kept_sessions
 from aip.runtime.journal.disk_space import with_room
 from aip.runtime.settlement import Ending, Fate, Open, fate
@@ -34,6 +35,7 @@ from ..records.run_spec import RunSpec
 # The timeout for requests to the broker. It is short, since a person is waiting for the cancellation.
 ASK_S = 5.0
 LOOK_S, LOOK_S_MAX = 0.05, 5.0
+HANDLED_WITHIN_S = 30.0
 NAMED_MAX = 5
 _OPEN = ("accepted", "working", "asking", "held", "scheduled")
 
@@ -79,6 +81,34 @@ async def withdraw_backlog(peers: Peers, home: Home, spec: RunSpec, run: Run) ->
         pause_s = min(2 * pause_s, LOOK_S_MAX)
 
 
+async def check_handled(peers: Peers, home: Home, spec: RunSpec, run: Run, name: str) -> None:
+    """Raise `Refused` if the task `name` is a compensation, and would undo a message or a timer that is never handled.
+
+    A message that is on its way to the run's own agents gets `HANDLED_WITHIN_S`. A person's retry is not checked.
+    """
+    undone = name.removesuffix(COMPENSATION_SUFFIX)
+    if undone == name or name in run.retried_undoings or not stores.has_messages(home, spec.project):
+        return
+    await withdraw_backlog(peers, home, spec, run)
+    until_s, pause_s = time.monotonic() + HANDLED_WITHIN_S, LOOK_S
+    while True:
+        with contextlib.suppress(PlatformUnavailable):
+            if not (states := await BrokerClient(peers).unhandled_work_of(spec.run, undone)):
+                return
+            if time.monotonic() > until_s or {*states.values()} - {"accepted", "working"}:
+                break
+        await asyncio.sleep(pause_s)
+        pause_s = min(2 * pause_s, LOOK_S_MAX)
+    raise Refused(
+        f"{undone} is not compensated, since messages or timers that it has sent were not handled: {_named(states)}",
+        hint=f"see `aip messages show ID`; if the compensation is right without them, run `aip retry {spec.run}/{name}`",
+    )
+
+
+def _named(states: dict[str, str]) -> str:
+    return ", ".join(f"{id} is {state}" for id, state in list(states.items())[:NAMED_MAX])
+
+
 def carry_labels(store: SessionLabels, spec: RunSpec, *, has_ended: bool) -> None:
     """Give a service's new run the data labels of the states that it inherits, or keep them once it has ended."""
     if not (spec.serves and store.count()):
@@ -107,9 +137,8 @@ async def end_messages(peers: Peers, run: str, since_s: float, tell: Callable[[s
     while states := await broker.end_work_of(run, since_s):
         waiting = [id for id, state in states.items() if state in _OPEN]
         if not waiting:
-            named = ", ".join(f"{id} is {state}" for id, state in list(states.items())[:NAMED_MAX])
             raise CleanUpFailed(
-                f"the service was cancelled, but {len(states)} clean-ups did not finish: {named}",
+                f"the service was cancelled, but {len(states)} clean-ups did not finish: {_named(states)}",
                 messages=list(states)[:100],
             )
         tell(f"{len(waiting)} left; {waiting[0]} is {states[waiting[0]]}: aip messages show {waiting[0]}")

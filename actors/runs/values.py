@@ -6,11 +6,10 @@ Small values go into the run's journal, and large ones into the artifact store.
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
-from contextlib import suppress
 from typing import Any
 
-from aip.errors import AIPError
 from aip.orchestration.artifact import ArtifactRef
 from aip.orchestration.machine import run_events as ev
 from aip.orchestration.machine.run import RunMachine
@@ -18,6 +17,7 @@ from aip.orchestration.machine.run_lifecycle import BY_RELEASE, RunState
 from aip.orchestration.machine.run_retries import unfinished_tasks
 from aip.orchestration.machine.run_state import Run
 from aip.orchestration.machine.run_tasks import CLEAN_UP_SUFFIX, MESSAGES_CLEAN_UP
+from aip.orchestration.plan import Role
 from aip.orchestration.views.run_view import view
 from aip.results.runs import RunView
 from aip.runtime import codec
@@ -31,6 +31,8 @@ from .full_disk import across_full_disk
 from .shared import Shared
 
 LOADED_MAX = 256  # The maximum number of decoded artifacts cached in memory.
+
+_log = logging.getLogger("aip.stranded")
 
 
 class RunValues:
@@ -90,9 +92,19 @@ async def failure_of(home: Home, spec: RunSpec, run: Run) -> Stranded | None:
         return None
     left = run.error.details.get("not_undone", ()) if run.error else ()
     left = [task for task in left if task != MESSAGES_CLEAN_UP]  # The broker lists these until their retry.
-    if run.state is not RunState.KILLED and any(task.spec.compensate or task.spec.plan for task in run.order):
-        with suppress(AIPError, OSError):  # A damaged journal or audit log must not keep the run from ending.
+    unfinished = [
+        task.name
+        for task in run.order
+        if task.spec.role is Role.WORK
+        and (task.spec.compensate or task.spec.plan)
+        and not all(map(task.is_finished, range(task.units.count if task.units else 0)))
+    ]
+    if unfinished and run.state is not RunState.KILLED:
+        try:
             left += await asyncio.to_thread(list, left_out_of_compensations(home, run.id))
+        except Exception as error:  # noqa: BLE001 - no damage may keep the run from ending, or from being listed
+            _log.warning("The effects of %s cannot be read, so it is listed as not undone: %s", run.id, error)
+            left += unfinished
     not_undone = tuple(dict.fromkeys(task.partition(CLEAN_UP_SUFFIX)[0] for task in left))
     if not (run.state is RunState.FAILED or not_undone):
         return None

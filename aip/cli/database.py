@@ -10,7 +10,6 @@ import msgspec
 from aip.actors.database.notices import RESTORE, Notice, put
 
 from ..consensus.postgres import inbox
-from ..errors import UsageError
 from ..operations.database_moves import attached, move_in, move_out
 from ..operations.deployments import declare_move
 from ..runtime import codec
@@ -20,6 +19,7 @@ from .framework import text
 from .framework.command import CommandGroup
 from .framework.output import Column, show_rows, show_value
 from .framework.session import Json, Session, person
+from .restored import check_newer_log, newer_log
 
 _STATUS = """
 SELECT json_build_object(
@@ -128,22 +128,16 @@ def restored(session: Session, without_log: bool) -> None:
     aip database settle --without-log
     """,
 )
-@click.argument("log", type=click.Path(path_type=Path, readable=False), required=False)
-@click.option(
-    "--without-log",
-    is_flag=True,
-    help="No newer log exists, so the restored keys, data and sums count as they are.",
-)
+@newer_log
 def settle(session: Session, log: Path | None, without_log: bool) -> None:
-    """Let workers start after `aip database restored`, with the kill orders, revocations, erasures and sums of a newer audit log.
+    """Let workers start on a database that has gone back in time, with the revocations, erasures and sums of a newer audit log.
 
-    LOG is a copy of the folder audit/ of a worker's cache, or an export. No worker may run. Once they do,
-    `aip restored settle LOG` decides the held work.
+    LOG is a copy of the folder audit/ of a worker's cache, or an export. A worker that has noticed the loss itself keeps one in
+    set-aside/. No worker may run. Once they do, `aip restored settle LOG` decides the held work.
     """
     from ..operations.backup.settle import Settler, offline_recorder, settle_without_log
 
-    if (log is None) != without_log:
-        raise UsageError("give either the newer log, or --without-log", hint=DATABASE_CURE)
+    check_newer_log(log, without_log, DATABASE_CURE)
     home, record, repeated = session.home, offline_recorder(session.home, person()), dict[str, int]()
     with attached(home) as attachment, attachment.claimed(RESTORE, session.say) as holder:
         if log is None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -134,6 +134,23 @@ _decision("resolve", "End restored work that the original has done. No clean-up 
 _decision("cancel", "Cancel restored work. Its clean-ups and compensations run, as after any cancellation.")
 
 
+def newer_log[Callback: Callable[..., None]](command: Callback) -> Callback:
+    """Add the argument and the option by which a command gets the newer audit log, or learns that there is none."""
+    without_log = click.option(
+        "--without-log",
+        is_flag=True,
+        help="No newer log exists, so the restored keys, data and sums count as they are.",
+    )
+    log = click.argument("log", type=click.Path(path_type=Path, readable=False), required=False)
+    return log(without_log(command))
+
+
+def check_newer_log(log: Path | None, without_log: bool, cure: str, *of_log: bool) -> None:
+    """Raise `UsageError` unless a command has got a log, or else --without-log and none of the flags `of_log`."""
+    if (log is None) != without_log or (without_log and any(of_log)):
+        raise UsageError("give either the newer audit log, or --without-log alone", hint=cure)
+
+
 @restored.command(
     "settle",
     examples="""
@@ -143,12 +160,7 @@ _decision("cancel", "Cancel restored work. Its clean-ups and compensations run, 
     aip restored settle --without-log
     """,
 )
-@click.argument("log", type=click.Path(path_type=Path, readable=False), required=False)
-@click.option(
-    "--without-log",
-    is_flag=True,
-    help="No newer log exists, so the backup's keys, data and sums count as they are.",
-)
+@newer_log
 @click.option(
     "--complete",
     is_flag=True,
@@ -159,8 +171,8 @@ def settle(session: Session, log: Path | None, without_log: bool, complete: bool
     """Bring a restored data directory up to date with the original platform's audit log, and resolve its held work.
 
     LOG is the old data directory, a copy of its folder audit/, or an export. The log is verified first. It shows what happened
-    after the backup was taken. Kill orders, revocations, erasures and the sums of rules and budgets from that period
-    are applied again. Effects from that period are not repeated.
+    after the backup was taken. Kill orders, revocations, erasures, the policy and the sums of rules and budgets from that
+    period are applied again. Effects from that period are not repeated.
 
     No platform starts on a restored data directory until this command or `aip restore` has applied the log. That first run starts
     nothing, so start the platform and repeat the command for the held work. Exit code 4 if some work may still be on hold.
@@ -170,8 +182,7 @@ def settle(session: Session, log: Path | None, without_log: bool, complete: bool
     from ..operations.backup.settle import Settler, settle_without_log
     from .audit.log import recorder
 
-    if (log is None) != without_log or (without_log and (complete or dry_run)):
-        raise UsageError("give either the original's log, or --without-log alone", hint=SETTLE_CURE)
+    check_newer_log(log, without_log, SETTLE_CURE, complete, dry_run)
     if log is None:
         settle_without_log(session.home, recorder(session))
         line = "The platform may start, with the keys, data and sums of its backup."

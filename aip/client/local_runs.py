@@ -140,6 +140,10 @@ class LiveRuns(StoredRuns):
     def _live(self, run_id: str, after: int, wait_s: float) -> RunView | None:
         return self._view_from(run_id, lambda run: run.view(after, wait_s))
 
+    def recount(self, run_id: str) -> None:
+        """Let a run take over the sums of a settled restore. A run without a process does so at its next start."""
+        self._view_from(run_id, lambda run: run.recount())
+
     def _view_from(
         self, run_id: str, ask: Callable[[RunClient], Coroutine[Any, Any, RunView]]
     ) -> RunView | None:

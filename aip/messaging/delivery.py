@@ -124,7 +124,8 @@ class Delivery:
         """
         (message, progress), record, now = self._messages.get(id), to_record(error), self._clock()
         if message.cancels and isinstance(error, Cancelled):
-            self._end_attempt(id, self._messages.done(id, b"", now))
+            # A retry of the cancelled work needs the error, which names the service's run that has the records.
+            self._end_attempt(id, self._messages.move(id, State.DONE, now, answer=b"", error=record))
             return
         if held := self.hold_for(message, error):
             self._end_attempt(id, held)

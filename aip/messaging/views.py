@@ -65,7 +65,7 @@ def listed(message: Message, progress: MessageProgress) -> MessageRow:
 
 
 def whole(message: Message, progress: MessageProgress) -> MessageView:
-    error, waits = progress.error, waiting(message, progress)
+    error, waits = None if progress.state is State.DONE else progress.error, waiting(message, progress)
     if len(progress.waits) > 1 and progress.state in (State.HELD, State.ASKING):
         error = to_record(combined([from_record(wait.error) for wait in progress.waits]))
     held = (wait for wait in waits if wait["kind"] != "question" and progress.state is State.HELD)
@@ -88,7 +88,7 @@ def shown(messages: Messages, id: str) -> MessageView:
     view = whole(*messages.get(id))
     if clean_up := messages.clean_up_of(id):
         message, progress = clean_up
-        code = progress.error.code if progress.error else ""
+        code = progress.error.code if progress.error and progress.state is not State.DONE else ""
         view["clean_up"] = {"message": message.id, "state": str(progress.state), "code": code}
     return view
 

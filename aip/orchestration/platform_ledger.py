@@ -235,14 +235,14 @@ class PlatformLedger:
         self._holders: dict[tuple[int, str], dict[str, int]] = {}
         self._reserved = Counter[tuple[int, str]]()
         # The (period end, name) of each spending total that has grown since `take_grown` last ran.
-        self._grown: set[tuple[int, str]] = set()
+        self.grown: set[tuple[int, str]] = set()
 
     def take_grown(self) -> list[tuple[int, str, int]]:
         """Return (period end, name, amount) for each spending total that has grown since the last call.
 
         The period end is 0 for a total that never resets.
         """
-        grown, self._grown = sorted(self._grown), set()
+        grown, self.grown = sorted(self.grown), set()
         places = ((ends_s, name, *self._place_of(ends_s, name)) for ends_s, name in grown)
         return [(ends_s, name, sums[key]) for ends_s, name, sums, key in places if key in sums]
 
@@ -403,11 +403,11 @@ class PlatformLedger:
                 del self._holders[key], self._reserved[key]
         for unit, amount in settle.spent.items() if hold.account.name in self.accounts else ():
             _add(self._totals.setdefault(hold.account.name, {}), unit, amount)
-            self._grown.add((0, f"{hold.account.name} {unit}"))
+            self.grown.add((0, f"{hold.account.name} {unit}"))
         for meter in meters(hold.account, hold.person, at_s):
             if meter.ends_s:
                 _add(self._period(meter.ends_s).spent, meter.name, settle.spent.get(meter.unit, 0))
-                self._grown.add((meter.ends_s, meter.name))
+                self.grown.add((meter.ends_s, meter.name))
                 self._mark(meter, None)
 
     def _mark(self, meter: Meter, is_refused: bool | None) -> None:

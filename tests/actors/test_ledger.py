@@ -62,7 +62,7 @@ class Desk:
         self.driver.apply(
             self.driver.machine.accept("r-1", SOURCE % BUDGET, codec.encode({}), "user:ada", 0.0)
         )
-        self.accounts = RunAccounts("r-1", plan, self.driver, "")
+        self.accounts = RunAccounts("r-1", plan, self.driver, "", lambda *_: None)
         self.of_run = self.accounts.open(1)
         self.start()
 

@@ -71,7 +71,7 @@ class Run:
         step = self.driver.recover(load=lambda ref: None, rng=random.Random(0))
         step = step or self.driver.machine.accept("r-1", self.source, codec.encode({}), "user:ada", 0.0)
         self.state = self.driver.machine.run
-        self.accounts = RunAccounts("r-1", plan, self.driver, "")
+        self.accounts = RunAccounts("r-1", plan, self.driver, "", lambda *_: None)
         self.ledger = self.accounts.open(self.life)
         self.driver.apply(step)
         await began.wait()

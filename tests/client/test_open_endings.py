@@ -7,6 +7,7 @@ import threading
 from collections import Counter
 from contextlib import closing
 from http.server import BaseHTTPRequestHandler, HTTPServer
+from unittest.mock import Mock
 
 import pytest
 from click.testing import CliRunner
@@ -17,7 +18,7 @@ from aip.actors.records.plan_releases import change_release, latest_release
 from aip.actors.runs.run import ActiveRun
 from aip.cli.framework.session import Session
 from aip.cli.main import aip as command_line
-from aip.errors import AIPError, PlanInvalid
+from aip.errors import AIPError, Corrupt, PlanInvalid
 from aip.gateway.app import application as gateway
 from aip.governance.session_labels import SessionLabels
 from aip.storage import stores
@@ -77,6 +78,21 @@ class Wallet(aip.Agent):
     async def order(self, to: str, ctx: aip.Context) -> list[str]:
         sent = [await ctx.send(to, {"claim": claim}, "pay") for claim in (1, 2)]
         return [*sent, await ctx.send(to, {"claim": 3}, "pay", after=3_600)]
+
+    @aip.capability
+    async def bill(self, to: str, after: float, ctx: aip.Context) -> str:
+        return await ctx.send(to or await ctx.spawn(Wallet), {"claim": 1}, "pay", after=after or None)
+
+    @aip.capability(durable=True)
+    async def reserve(self, ctx: aip.Context) -> None:
+        await ctx.effect("hold", book, "hold")
+        try:
+            await ctx.wait_for_event("go")
+            await ctx.effect("pay", book, "pay")
+        except asyncio.CancelledError:
+            if not has("keep"):
+                await ctx.effect("free", book, "free")
+            raise
 
     @aip.capability
     async def post(self, to: list[str], ctx: aip.Context) -> list[str]:
@@ -229,18 +245,52 @@ def test_a_cancelled_run_takes_back_what_it_has_sent_unless_a_compensation_undoe
     shop.platform.pause(service := shop.platform.runs()[0]["run"])
     order = task("order", **{"with": {"to": "shop.wallet/bob"}})
     undo = {"capability": "order", "with": {"to": "shop.wallet/eve"}}
-    run = shop.submit(
-        name="job",
-        tasks={"fee": order, "a": order | {"compensate": undo}, "b": task("hang", needs=["fee", "a"])},
-    )
+    undone = task("post", compensate=undo, **{"with": {"to": ["shop.wallet/bob"]}})
+    run = shop.submit(name="job", tasks={"fee": order, "a": undone, "b": task("hang", needs=["fee", "a"])})
     shop.hanging(run)
     ids = [row["message"] for row in shop.platform.messages()]
     shop.platform.cancel(run)
-    assert Counter(shop.states(ids)) == {"refused": 2, "cancelled": 2, "accepted": 2}
+    assert Counter(shop.states(ids)) == {"refused": 2, "cancelled": 1, "accepted": 1}
     shop.ended(run, "cancelled")
     shop.platform.resume(service)
-    until(lambda: len(shop.ledger) == 4)
-    assert sorted(shop.ledger) == [1, 1, 2, 2]
+    until(lambda: len(shop.ledger) == 3)
+    assert sorted(shop.ledger) == [1, 1, 2]
+
+
+@pytest.mark.parametrize("since", ["kept", "freed", "removed"])
+def test_a_cancelled_message_goes_on_in_the_next_run_only_if_nothing_is_undone(shop, since):
+    shop.trouble(*["keep"] * (since == "kept"))
+    message = shop.platform.send("shop.wallet/ada", {}, "reserve")
+    until(lambda: shop.states([message]) == ["scheduled"])
+    shop.platform.cancel_message(message)
+    until(lambda: shop.platform.message(message)["clean_up"]["state"] == "done")
+    run = shop.cancel()
+    if since == "removed":
+        shop.remove(run)
+    shop.submit()
+    shop.platform.send_event("go")
+    for _ in range(1 if since == "kept" else 2):
+        message = shop.platform.retry_message(message)["message"]
+        until(lambda: shop.platform.message(message)["ended_at"])  # noqa: B023
+    assert shop.ledger == ["hold", "pay" if since == "kept" else "free"]
+    if since != "kept":
+        assert "--fresh" in shop.platform.message(message)["error"]["hint"]
+        shop.app.wait_for(shop.platform.retry_message(message, fresh=True)["message"])
+        assert shop.ledger[2:] == ["hold", "pay"]
+
+
+def test_each_withdrawn_message_can_be_retried_however_far_it_had_come(shop):
+    shop.cancel(shop.platform.runs()[0]["run"])
+    run = shop.submit(message_limits={"concurrency": 3})
+    shop.trouble("closed")
+    ids = [shop.platform.send("shop.wallet/ada", {"claim": claim}, "pay") for claim in range(3)]
+    until(lambda: "working" in shop.states(ids))
+    shop.cancel(run)
+    shop.trouble()
+    shop.submit()
+    for id in ids:
+        shop.app.wait_for(shop.platform.retry_message(id)["message"])
+    assert shop.ledger == [0, 1, 2]
 
 
 def test_a_cancelled_service_takes_back_what_it_has_sent_to_agents_queues_and_subscribers(shop):
@@ -475,6 +525,61 @@ def test_a_cancellation_lists_an_item_that_has_acted_and_cannot_be_refunded(shop
     shop.trouble()
     rows = until(shop.platform.stranded_work)
     assert [(row["run"], row["not_undone"]) for row in rows] == [(run, ["charge"])]
+
+
+@pytest.mark.parametrize("damage", [Corrupt("a line is cut"), OSError(5, "I/O error")])
+def test_a_cancelled_run_is_listed_if_its_effects_cannot_be_read(shop, monkeypatch, damage):
+    monkeypatch.setattr("aip.actors.records.made_effects.about_run", Mock(side_effect=damage))
+    test_a_cancellation_lists_an_item_that_has_acted_and_cannot_be_refunded(shop, "slow bob")
+
+
+def billed(to, after):
+    """Return a task that sends a charge, by default to an agent of its own run."""
+    return task("bill", **{"with": {"to": to, "after": after}})
+
+
+REFUND = task("refund", **{"with": {"charged": ["ann"]}})
+
+
+@pytest.mark.parametrize(
+    ("first", "end"),
+    [
+        (billed("shop.wallet/bob", 3_600), "cancelled"),
+        (billed("", 0), "cancelled"),
+        (billed("", 3_600), "failed"),
+        ({"plan": "child.yaml"}, "cancelled"),
+    ],
+)
+def test_a_refund_waits_for_a_person_if_its_charge_is_never_delivered(shop, first, end):
+    shop.trouble("closed", "cy")
+    (shop.folder / "child.yaml").write_text(
+        json.dumps(plan("child", {"a": billed("shop.wallet/bob", 3_600)}))
+    )
+    last = task("hang") if end == "cancelled" else task("charge", **{"with": {"who": "cy"}})
+    run = shop.submit(name="job", tasks={"a": first | {"compensate": REFUND}, "b": last | {"needs": ["a"]}})
+    if end == "cancelled":
+        shop.hanging(run)
+        shop.platform.cancel(run)
+    shop.ended(run, end)
+    assert shop.ledger == []
+    assert [row["not_undone"] for row in until(shop.platform.stranded_work)] == [["a"]]
+    assert f"aip retry {run}/a.compensate" in shop.platform.run(run)["tasks"]["a.compensate"]["error"]["hint"]
+    shop.platform.retry(run, "a.compensate")
+    until(lambda: shop.ledger == ["-ann"])
+
+
+def test_the_refund_of_a_failed_run_follows_a_charge_that_is_on_its_way(shop):
+    shop.trouble("closed", "cy")
+    last = task("charge", needs=["a"], **{"with": {"who": "cy"}})
+    run = shop.submit(name="job", tasks={"a": billed("", 0) | {"compensate": REFUND}, "b": last})
+    until(
+        lambda: (
+            shop.platform.run(run)["tasks"].get("a.compensate", {}).get("state") in ("running", "succeeded")
+        )
+    )
+    shop.trouble()
+    shop.ended(run, "failed")
+    assert shop.ledger == [1, "-ann"]
 
 
 def test_a_compensation_that_reads_the_whole_list_is_refused(shop):

@@ -201,8 +201,12 @@ def test_a_database_that_goes_back_under_its_holder_holds_the_work_once(machines
     assert follower.ask("call('add')") == "2"
     follower.stop()
     restore(machines, copy)
-    until(lambda: holder.ask(HELD) == "1")
-    assert (holder.ask("call('add')"), machines.paid) == ("1", [2])
+    until(lambda: "is not settled" in holder.log)
+    holder.stop()
+    [log] = holder.home.glob("set-aside/*/audit")
+    assert "keys of effects" in succeeds(machines, "a", "database", "settle", str(log), "-o", "json")
+    holder = machines.start("a")
+    assert (holder.ask(HELD), holder.ask("call('add')"), machines.paid) == ("1", "1", [2])
     holder.ask("platform.decide_restored('resolve', all=True)")
     holder.ask("platform.send('shop.till/a', {'invoice': 3}, 'refund')")
     hold = last_restore(Home(holder.home))
@@ -234,14 +238,14 @@ def test_a_restore_while_no_worker_runs_holds_the_work(machines, witness):
         shutil.rmtree(first.home)
         succeeds(machines, "laptop", "database", "restored")
         assert "aip database settle" in machines.aip("laptop", "up", "--foreground").stderr
-        assert "keys of effects" in succeeds(
-            machines, "laptop", "database", "settle", str(newer), "-o", "json"
-        )
+    else:
+        assert "set-aside/TIME/audit" in refusal(machines, "a")
+        [newer] = first.home.glob("set-aside/*/audit")
+    assert "keys of effects" in succeeds(machines, "laptop", "database", "settle", str(newer), "-o", "json")
     second = machines.start("a")
     assert (second.ask(HELD), second.ask("call('add')"), machines.paid) == ("1", "1", [2])
     if witness != "operator":
-        [log] = second.home.glob("set-aside/*/audit")
-        assert "resolved     1" in succeeds(machines, "a", "restored", "settle", str(log))
+        assert "resolved     1" in succeeds(machines, "a", "restored", "settle", str(newer))
     assert (holds_of(machines, "a"), machines.paid) == (1, [2])
 
 

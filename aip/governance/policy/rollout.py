@@ -23,8 +23,8 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -32,7 +32,7 @@ import msgspec
 
 from ...base.system.listing import is_litter
 from ...base.system.private_file import locked, remove_path, write_private
-from ...errors import Corrupt, NotFound, UsageError
+from ...errors import AIPError, Corrupt, NotFound, UsageError
 from ...storage import stores
 from ...storage.crypto.key_pair import name_of
 from ...storage.settings import Home
@@ -171,6 +171,16 @@ def activate(
 def ensure_active(home: Home) -> Version:
     """Return the active policy version, activating the shipped bundle if there is none."""
     return load_versions(folder(home)).active or activate(home, shipped(), as_first=True)
+
+
+def activate_stored(home: Home, version: Version, folders: Iterable[Path]) -> bool:
+    """Activate a version from the first of these folders that has its bundle. Return whether that has succeeded."""
+    for place in folders:
+        with suppress(AIPError, OSError):
+            load_bundle(place, version)
+            activate(home, _bundle_path(place, version.digest))
+            return True
+    return False
 
 
 def roll_back(home: Home) -> Version:

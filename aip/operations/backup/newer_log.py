@@ -52,7 +52,7 @@ STOPPED = frozenset({"cancelled", "refused", "failed", "expired"})
 JOURNALED_S_MAX = 5.0
 # The log records these operator actions, but with too little detail to repeat them.
 NOT_REPEATED = (
-    *("kill.lifted", "policy.activated", "policy.rolled_back", "project.", "role.granted", "secret.set"),
+    *("kill.lifted", "project.", "role.granted", "secret.set"),
     *("credential.issued", "credential.unbound", "conversations.erased", "run.updated", "upgrade.done"),
     "rule.sums",  # Only if the key that encrypts them is lost.
 )
@@ -102,7 +102,8 @@ class NewerLog:
     revoked_logins: set[tuple[str, str]] = field(default_factory=set)  # Pairs of person and login.
     erasures: Erasures = field(default_factory=Erasures)
     sums: dict[tuple[int, str], int] = field(default_factory=dict)  # Those of budgets.
-    spent: dict[str, dict[str, int]] = field(default_factory=dict)  # The totals of runs' budgets, by unit.
+    spent: dict[str, dict[str, int]] = field(default_factory=dict)  # The totals of runs' budgets.
+    policy: Mapping[str, Any] | None = None  # The detail of the last activation.
     rule_sums: dict[tuple[int, str], int] = field(default_factory=dict)
     not_repeated: Counter[str] = field(default_factory=Counter)
     _claimers: set[str] = field(default_factory=set)
@@ -178,7 +179,9 @@ class NewerLog:
             case "kill.lifted" if not detail.get("remains") and subject in self.kill_orders:
                 del self.kill_orders[subject]
             case "budget.sums" if RUN.match(subject):
-                self.spent[subject] = {unit: amount for _, unit, amount in detail["rows"]}
+                self.spent.setdefault(subject, {}).update(row[1:3] for row in detail["rows"])
+            case "policy.activated" | "policy.rolled_back":
+                self.policy = detail
             case "budget.sums":
                 self.sums |= {(ends_s, name): amount for ends_s, name, amount in detail["rows"]}
             case "rule.sums" if "sums" in detail:

@@ -1,7 +1,7 @@
 """Brings a restored data directory up to date with the original platform's audit log (`newer_log.py`, guarantee H7).
 
-1. Before the platform starts, reapply kill orders and revocations, raise the sums, and record the logged effects. Only then may
-   the platform start, so they all apply from its first moment.
+1. Before the platform starts, reapply the policy, kill orders and revocations, raise the sums, record the logged effects, and
+   note the services that have ended. Only then may the platform start, so they all apply from its first moment.
 2. On the running platform, repeat erasures and schedule changes, and the first step for a log that has grown since.
 3. Last, resolve, cancel or release the held messages and runs, and end the services that had ended on the original platform.
 
@@ -28,6 +28,7 @@ import msgspec
 from aip.actors.records.restored import audit_signer, rewrite_restore
 from aip.actors.records.run_spec import ownership
 
+from ...base.ids import RUN
 from ...base.principals import is_same
 from ...base.system.private_file import remove_path
 from ...client.mentions import erase_records
@@ -40,9 +41,12 @@ from ...governance.audit.log_writer import OfflineLog
 from ...governance.audit.segments import entries, log_path
 from ...governance.kill import Level
 from ...governance.kill.operations import fence_of, raise_order
+from ...governance.kill.orders import PLATFORM
+from ...governance.policy import rollout
 from ...governance.projects import ProjectStore
 from ...orchestration.machine.run_lifecycle import ENDED
 from ...orchestration.platform_ledger import CHANGE, Forget, encode
+from ...orchestration.stored_runs import SPEC_FILE
 from ...runtime.guard.restore_record import ACTIONS, UPGRADED, Erasures, last_restore
 from ...runtime.journal.disk import DiskStorage
 from ...runtime.journal.state_journal import StateJournal
@@ -107,12 +111,14 @@ class Settler:
             return entry
 
         self._disclosed = disclosed
+        self._policies = [rollout.folder(root) for root in (home, Home(source), Home(source.parent))]
         self._log.fold(later, disclosed)
         self._repeated, self._not_repeated = Counter[str](), Counter(self._log.not_repeated)
 
     def restrict(self, record: Callable[[Sequence[Any]], None]) -> None:
-        """Reapply the logged kill orders and revocations, and note what runs have spent. `record` audits the changes."""
+        """Reapply the logged policy, kill orders and revocations, and note the runs' sums and ends. `record` audits changes."""
         home, log, now = self._home, self._log, time.time()
+        self._activate_policy()
         for target, orders in log.kill_orders.items():
             for order in orders:
                 level, standing = Level(order["level"]), fence_of(home).orders().standing.get(target)
@@ -124,11 +130,46 @@ class Settler:
             self._remove(file_of(name, home), "removed secrets")
         for person, id in log.revoked_logins:
             self._remove(stores.LOGINS.at(home, person_folder(person)) / id, "revoked logins")
-        if spent := {run: units for run, units in log.spent.items() if (home.runs / run).is_dir()}:
-            known = last_restore(home).spent
-            higher = {run: dict(Counter(units) | Counter(known.get(run))) for run, units in spent.items()}
-            rewrite_restore(home, spent=known | higher)
-            self._repeated["budgets of runs"] = len(spent)
+        restore, spent = last_restore(home), self._spent()
+        higher = {run: dict(totals | Counter(restore.spent.get(run))) for run, totals in spent.items()}
+        runs = filter(RUN.match, (*log.cancelled_runs, *log.states))
+        ended = (run for run in runs if (home.runs / run / SPEC_FILE).exists())
+        services = {*restore.ended_services, *(run for run in ended if ownership(home, run).serves)}
+        rewrite_restore(home, spent=restore.spent | higher, ended_services=tuple(sorted(services)))
+        self._repeated["budgets of runs"] = len(spent)
+
+    def _spent(self) -> dict[str, Counter[str]]:
+        """Return the logged totals of the restored runs' budgets, with what these have spent on the restored platform."""
+        home = self._home
+        spent = {
+            run: Counter(totals) for run, totals in self._log.spent.items() if (home.runs / run).is_dir()
+        }
+        for entry in entries(home.audit, last_restore(home).log_entries) if spent else ():
+            if entry["kind"] == "budget.sums" and (totals := spent.get(entry["subject"])):
+                totals.update({row[1]: sum(row[3:]) for row in entry["detail"]["rows"] if row[1] in totals})
+        return spent
+
+    def _activate_policy(self) -> None:
+        """Activate the original's last policy, unless an operator has chosen one since. Without its bundle, stop all work."""
+        home, logged, place = self._home, self._log.policy, rollout.folder(self._home)
+        versions = rollout.load_versions(place)
+        if not logged or not logged["number"] > versions.number == last_restore(home).policy_number:
+            return
+        version = rollout.Version(logged["revision"], logged["digest"])
+        if version == versions.active or rollout.activate_stored(home, version, self._policies):
+            rewrite_restore(home, policy_number=rollout.load_versions(place).number)
+            self._repeated["policies"] += version != versions.active
+            return
+        if (
+            standing := fence_of(home).orders().standing.get(PLATFORM)
+        ) is None or standing.level < Level.QUARANTINE:
+            reason = (
+                f"the policy {version.revision} was activated after the backup, and its bundle is missing or rejected: "
+                "load a policy with `aip policy reload`, and then lift this order"
+            )
+            raise_order(home, PLATFORM, reason, self._by, time.time(), Level.QUARANTINE)
+        rewrite_restore(home, policy_number=-1)
+        self._not_repeated["the policy, so a kill order stops all work (`aip kill status`)"] = 1
 
     def _revoke(self, record: Callable[[Sequence[Any]], None]) -> None:
         home, log, now = self._home, self._log, time.time()
@@ -263,6 +304,8 @@ class Settler:
         for request, sums in zip(requests, self._sums(), strict=True):
             for start in range(0, len(sums), ROWS_AT_ONCE):
                 platform.get(request(sums[start : start + ROWS_AT_ONCE]))
+        for run in self._spent():
+            platform._runs.recount(run)
         if self._log.erasures:
             erased, left = repeat(
                 platform, platform._calls.joined, msgspec.structs.replace(self._log.erasures, by=self._by)
@@ -355,11 +398,10 @@ class Settler:
             await journal.close()
 
     def _end_services(self, platform: Platform) -> None:
+        ended = last_restore(self._home).ended_services
         for run in platform.runs():
-            id = run["run"]
-            has_ended = id in self._log.cancelled_runs or id in self._log.states
-            if has_ended and run["state"] not in ENDED and ownership(self._home, id).serves:
-                platform._act(id, "cancel", self._by, reason=REASON)
+            if run["run"] in ended and run["state"] not in ENDED:
+                platform._act(run["run"], "cancel", self._by, reason=REASON)
                 self._repeated["cancelled services"] += 1
 
 

@@ -181,6 +181,7 @@ class Charge(msgspec.Struct, frozen=True):
     spent: dict[str, int]
     task: str = ""
     reservation: str = ""
+    is_restored: bool = False  # The amounts come from the log of a restore, so no attempt will report them.
 
 
 Input = (

@@ -94,6 +94,8 @@ class Run:
         self.state: RunState | None = None
         self.reason = ""
         self.moved_by = ""  # The `by` of the last RunMoved: a person, or "budget".
+        self.moved_at_s = 0.0
+        self.retried_undoings: set[str] = set()  # The compensations and clean-ups that a person has retried.
         self.accepted_at_s = 0.0
         # The time from which the plan's deadline counts: the run's acceptance, or the last retry by a person.
         self.counted_from_s = 0.0
@@ -317,7 +319,7 @@ class Run:
     def _run_moved(self, event: ev.RunMoved) -> None:
         self._move(event.state, event)
         self.reason = event.reason
-        self.moved_by = event.by
+        self.moved_by, self.moved_at_s = event.by, event.at_s
 
     def _run_ending(self, event: ev.RunEnding) -> None:
         self.ending = event
@@ -414,6 +416,7 @@ class Run:
         return RetryScope(self.tasks, self.order)
 
     def _undoing_retried(self, task: TaskRun, event: ev.RunRetried) -> None:
+        self.retried_undoings.add(task.name)
         self._reset(task)
         task.begin_generation()
         task.generation -= 1  # The next generation's keys belong to the compensation of a retried task.
@@ -495,6 +498,7 @@ class Run:
                 for unit in self._units_served(approval):
                     self.unit_gates[unit].remove(task.number)
             del self.tasks[task.name]
+            self.retried_undoings.discard(task.name)
             self._reset(task)
             self.open_count -= 1
         self.phase, self.verdict, self.verdict_at_s = Role.WORK, None, None

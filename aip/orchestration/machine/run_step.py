@@ -134,7 +134,9 @@ class RunStep:
             return  # This charge is a duplicate.
         task, spent = self.run.tasks.get(act.task), self.run.countable(act.spent)
         if spent or act.reservation:
-            name, in_report = ("", False) if task is None else (task.name, task.is_in_flight)
+            name, in_report = (
+                ("", False) if task is None else (task.name, task.is_in_flight and not act.is_restored)
+            )
             self.emit(ev.CallsCharged(self.now_s, spent, None, name, act.reservation, in_report))
 
     def set_expiry(self, task: TaskRun) -> None:

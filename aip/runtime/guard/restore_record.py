@@ -44,7 +44,8 @@ SETTLE_CURE = (
     "revocations by hand, and run `aip restored settle --without-log`"
 )
 DATABASE_CURE = (
-    "stop the workers, and apply the newer audit log with `aip database settle OLD_LOG`; if that log is lost, run "
+    "stop the workers, and apply the newer audit log with `aip database settle OLD_LOG`; a worker that has noticed the loss "
+    "keeps it as set-aside/TIME/audit in its data directory; if that log is lost, run "
     "`aip database settle --without-log`, and repeat the later kill orders and revocations by hand"
 )
 
@@ -85,8 +86,12 @@ class Restore(msgspec.Struct, frozen=True, omit_defaults=True):
     erasures: Erasures | None = None  # The next start repeats these (`aip/client/repeated_erasures.py`).
     is_unsettled: bool = False
     resumes: bool = False  # Whether the operator has let the work go on, whatever the original has done.
-    # The totals of runs' budgets in the original's log, by run and unit. A run raises its own to these when it starts.
+    # The totals of runs' budgets in the original's log, by run. A run raises its own to these (`actors/runs/accounts.py`).
     spent: dict[str, dict[str, int]] = {}
+    # The services that have ended on the original. Each pauses until the settlement cancels it, or a person resumes it.
+    ended_services: tuple[str, ...] = ()
+    # The policy's count of activations. Once it differs, an operator has chosen a policy, and the log's no longer counts.
+    policy_number: int = -1
 
     def holds(self, changed_at_s: float) -> bool:
         """Return whether unfinished work is on hold after the restore.

@@ -30,7 +30,8 @@ from .transcript import REHEARSAL, Work, work_id
 LABEL = "aip.transcripts"
 # The broker adds this label when it resends a durable message. The value is the time when the first delivery was due.
 FIRST_DUE = "aip.first_due"
-# A service adds this label to a twin's message or a clean-up from before its run. The agent may only continue that work.
+# A service adds this label to a twin's message or a clean-up from before its run, and to the retry of cancelled work. The agent
+# may only continue that work.
 ONLY_CONTINUE = ("aip:continue", "1")
 # The label names under which a rehearsal's result stores the id of the original transcript, and the id of the original run.
 ORIGINAL, ORIGINAL_RUN = "aip.original", "aip.original_run"

@@ -4,7 +4,9 @@ Each act is a generator that gets a platform three times: before the backup, aft
 """
 
 import os
+import shutil
 from functools import partial
+from pathlib import Path
 
 import msgspec
 import pytest
@@ -17,6 +19,8 @@ from aip.cli.audit.log import recorder
 from aip.cli.framework.session import Session
 from aip.cli.main import aip as command_line
 from aip.errors import AIPError, BudgetExceeded, NotFound, UsageError
+from aip.governance.kill.operations import fence_of
+from aip.governance.kill.orders import PLATFORM
 from aip.governance.projects import ProjectStore, Role
 from aip.orchestration.platform_ledger import Account, Hold, PlatformLedger
 from aip.protocols.mcp.personal_login import PersonalStorage, logins_of
@@ -186,6 +190,101 @@ def test_no_platform_starts_on_a_restore_until_it_is_settled():
         (entry,) = typed("new", "audit", "query", "--kind", "home.settled")
         assert entry["detail"]["without_log"]
     assert ProjectStore(Home.find("new")).page().keys[key].revoked_at
+
+
+def logged_sums(home):
+    return [
+        row
+        for entry in typed(home, "audit", "query", "--kind", "budget.sums")
+        for row in entry["detail"]["rows"]
+    ]
+
+
+def spend_once(platform, unit):
+    platform.call(CLERK, "spend", {"unit": unit})
+
+
+def test_a_run_at_work_adds_the_latest_spending_of_its_original_to_its_own():
+    with opened("old", "budgeted.yaml") as platform:
+        typed("old", "backup", "backup")
+        for unit in ("tool_calls", "tokens"):
+            spend_once(platform, unit)
+        until(lambda: len(logged_sums("old")) == 2)
+        shutil.copytree("old/audit", "log")  # The original is lost without a shutdown.
+    shutil.rmtree("old")
+    typed("new", "restore", "backup")
+    typed("new", "restored", "settle", "--without-log")
+    with opened("new", "budgeted.yaml") as platform:
+        spend_once(platform, "tool_calls")
+        until(lambda: logged_sums("new"))
+        for _ in range(2):
+            typed("new", "restored", "settle", "log")
+        for unit, left in ("tokens", 2), ("tool_calls", 1):
+            for _ in range(left):
+                spend_once(platform, unit)
+            with pytest.raises(BudgetExceeded):
+                spend_once(platform, unit)
+
+
+def test_a_task_keeps_what_it_has_spent_after_the_backup():
+    with opened("old") as platform:
+        run = platform.submit(PAYABLES / "spending.yaml", {})
+        until(lambda: platform.run(run).get("wakes_at_s"))
+        typed("old", "backup", "backup")
+        platform.send_event("go")
+        until(lambda: state(platform, run) == "succeeded")
+    typed("new", "restore", "backup")
+    with opened("new") as platform:
+        platform.decide_restored("release", [run])
+        platform.send_event("go")
+        until(lambda: state(platform, run) in ("failed", "succeeded"))
+        assert platform.run(run)["tasks"]["spend"]["error"]["code"] == BudgetExceeded.code
+
+
+@pytest.mark.parametrize("decision", ["settle", "resume"])
+def test_a_service_that_was_cancelled_after_the_backup_takes_no_work(decision, paid):  # noqa: F811
+    with opened("old") as platform:
+        run = platform.runs()[0]["run"]
+        typed("old", "backup", "backup")
+        platform.cancel(run)
+        until(lambda: state(platform, run) == "cancelled")
+    typed("new", "restore", "backup")
+    with opened("new") as platform:
+        with pytest.raises(AIPError, match="paused"):
+            platform.call(CLERK, "pay", {"invoice": "A1"})
+        if decision == "settle":
+            typed("new", "restored", "settle", "old")
+            until(lambda: state(platform, run) == "cancelled")
+        else:
+            platform.resume(run)
+    with opened("new") as platform:
+        platform.call(CLERK, "pay", {"invoice": "A2"})
+    assert paid() == ["A2"]
+
+
+@pytest.mark.parametrize("case", ["with its bundle", "without its bundle", "reloaded since"])
+def test_a_restore_does_not_revert_the_policy(case):
+    def reload(home, name):
+        Path(f"{name}.yaml").write_text(f"rules: [{{name: {name}, capability: {name}, then: deny}}]")
+        return typed(home, "policy", "reload", f"{name}.yaml")["digest"]
+
+    with opened("old"):
+        typed("old", "backup", "backup")
+        digest = reload("old", "pay")
+        until(lambda: digest in str(typed("old", "audit", "query", "--kind", "policy.activated")))
+    os.rename("old", "moved")
+    typed("new", "restore", "backup")
+    if case == "without its bundle":
+        shutil.rmtree("moved/policy")
+    elif case == "reloaded since":
+        digest = reload("new", "log")
+    settled = typed("new", "restored", "settle", "moved/audit", code=None)
+    orders = fence_of(Home.find("new")).orders().standing
+    if case == "without its bundle":
+        assert "aip policy reload" in orders[PLATFORM].reason
+        assert "kill order" in str(settled["not_repeated"])
+    else:
+        assert (typed("new", "policy", "show")["in_force"]["digest"], orders) == (digest, {})
 
 
 def test_a_key_that_has_first_spent_after_the_backup_gets_its_sum():

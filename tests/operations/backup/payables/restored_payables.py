@@ -31,6 +31,12 @@ class Clerk(aip.Agent):
         async with ctx.reserve(**{unit: 1}) as held:
             held.settle(**{unit: 1})
 
+    @aip.capability(durable=True)
+    async def spend_on_event(self, ctx: aip.Context) -> None:
+        await ctx.wait_for_event("go", timeout="1h")
+        async with ctx.reserve(tokens=2) as held:
+            held.settle(tokens=2)
+
     @aip.capability
     async def log(self, text: str, ctx: aip.Context) -> None:
         ctx.log.warning(text)
