@@ -98,7 +98,7 @@ class Stranded(msgspec.Struct, frozen=True, omit_defaults=True):
             if not self.not_undone:
                 return f"A run of {self.about} has failed ({self.cause})."
             tasks = ", ".join(self.not_undone)
-            cure = f"`aip run show {self.id}` says whether to retry a compensation; undo the rest by hand"
+            cure = f"`aip run show {self.id}` has the cause; then retry a compensation, or undo that by hand"
             return f"A run of {self.about} has stopped ({self.cause}), and could not undo {tasks}: {cure}."
         if self.is_tell:
             return f"A tell to {self.about} was dropped ({self.cause})."

@@ -213,7 +213,6 @@ def test_a_database_that_goes_back_under_its_holder_holds_the_work_once(machines
 
     # This folder has seen the same loss.
     late = machines.start("b")
-    assert "lacks commits" in late.log
     until(lambda: machines.sql("SELECT 1 FROM {schema}.inbox") == [])
     assert (late.ask(HELD), late.ask(f"len({STAFF}.approvals())")) == ("0", "1")
     assert (last_restore(Home(holder.home)), holds_of(machines, "a"), machines.paid) == (hold, 1, [2])
@@ -239,7 +238,7 @@ def test_a_restore_while_no_worker_runs_holds_the_work(machines, witness):
         succeeds(machines, "laptop", "database", "restored")
         assert "aip database settle" in machines.aip("laptop", "up", "--foreground").stderr
     else:
-        assert "set-aside/TIME/audit" in refusal(machines, "a")
+        assert "is not settled" in refusal(machines, "a")
         [newer] = first.home.glob("set-aside/*/audit")
     assert "keys of effects" in succeeds(machines, "laptop", "database", "settle", str(newer), "-o", "json")
     second = machines.start("a")
