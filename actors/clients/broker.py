@@ -363,6 +363,10 @@ class BrokerClient(OnDemandClient):
         """Durably end the backlog and the timers that an ending run has had until `until_s`."""
 
     @idempotent
+    async def unhandled_work_of(self, run: str, task: str) -> dict[str, str]:
+        """Return `{message id: state}` for the messages of a finished task that have ended unhandled, or end with its run."""
+
+    @idempotent
     async def end_work_of(self, run: str, since_s: float) -> dict[str, str]:
         """Cancel the unfinished durable work of the service `run`, which starts a clean-up message for each piece of work.
 

@@ -236,7 +236,8 @@ class Attachment:
             yield holder
         finally:
             if holder is not None:
-                if isinstance(holder.lost, WentBack):  # The next holder may have no evidence of its own.
+                # The next holder may have no evidence of its own. A loss that was reported has its notice already.
+                if isinstance(holder.lost, WentBack) and not holder.lost.details.get("is_reported"):
                     with suppress(DatabaseUnavailable):
                         self.thread.run(notices.put(self.machine.connection, self.machine.notice(RESTORE)))
                 self.thread.run(holder.close())
@@ -327,7 +328,9 @@ class Attachment:
         await self._copies.watch(found)
         for id, notice in (await self.read_notices() if has_inbox else {}).items():
             if notice.is_new_loss(self.home):
-                raise WentBack(f"{machine.database} has gone back in time, as {notice.by} reports")
+                raise WentBack(
+                    f"{machine.database} has gone back in time, as {notice.by} reports", is_reported=True
+                )
             if notice.event == RESTORE:
                 await inbox.delete(machine.connection, [id], found.token)
 

@@ -56,6 +56,7 @@ NOT_KNOWN = (
     "kill orders",
     "revoked keys, roles, logins and secrets",
     "erasures and deleted conversations",
+    "changes of the policy",
     "the sums of rules and budgets",
     "effects",
 )

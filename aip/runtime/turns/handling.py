@@ -36,7 +36,7 @@ from ..transcripts.transcript import AGAIN, PlatformSteps
 from ..waits import CANCEL, cancelled
 from . import once
 from .actions import Actions
-from .acts import acts_of, ids_as_twin
+from .acts import acts_of, ids_as_twin, work_of
 from .bookings import log_of_reports, note_task, report
 from .claimed_acts import note_act
 from .key_use import check_keyless
@@ -293,10 +293,12 @@ async def _check_twin_has_begun(turn: CellTurn, sent: bytes) -> None:
     )  # Its calls must not inherit the label.
     if turn.acts is not None and turn.acts.has_log:
         return
-    steps, ids = cast(PlatformSteps | None, turn.cell.steps), ids_as_twin(turn, sent)
-    if not (steps and ids and await steps.first_begun(ids)):
+    steps, ids = cast(PlatformSteps | None, turn.cell.steps), [work_of(turn), *ids_as_twin(turn, sent)]
+    if not (steps and await steps.first_begun(ids)):
         raise ServiceEnded(
-            "cannot continue: this message is older than its service, and may have begun in an earlier one"
+            "cannot continue: this work may have begun in an earlier run of its service, and has no recorded steps",
+            hint="see what it has done (`aip audit query --kind effect`); `aip messages retry --fresh` starts it anew, "
+            "and repeats its effects",
         )
 
 
