@@ -70,7 +70,12 @@ class BrokerErasure:
         for number, (message, progress) in enumerate(list(messages.listed())):
             if not number % SEARCHED_AT_ONCE_MAX:
                 await asyncio.sleep(0)
-            if message.id in messages.chats or _is_own(message, person, of_runs):
+            is_own = _is_own(message, person, of_runs)
+            # An erasure leaves the person's effects that wait for their connector.
+            if message.keep_s and progress.state not in ENDED and (is_own or is_of(message.sender, person)):
+                matches.append(Naming(message.id, person, message.recipient, True))
+                continue
+            if message.id in messages.chats or is_own:
                 continue
             if progress.is_on_disk and message.id in messages:
                 message, progress = messages.get(message.id)

@@ -17,7 +17,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
-from aip.base.ids import node_of_cell, project_of_pool
+from aip.base.ids import node_of_cell, plain_type, project_of_pool
 from aip.base.system import runnable_s
 from aip.base.system.ownership import owned
 from aip.compute.environment import Environment
@@ -44,7 +44,7 @@ from aip.runtime.turns.turn import CURRENT
 from aip.telemetry.metrics import Measure
 
 from ..base.metrics import cell_measures
-from ..base.process import Process
+from ..base.process import Process, only_clients
 from ..clients.cell import CellClient, PeerTransport
 from ..clients.checkpoints import NodeCellCheckpoints, ShardCheckpoints
 from ..clients.effects import StampedEffects
@@ -375,6 +375,16 @@ class CellProcess(Process):
             if (activation := host.agents.get(address)) is not None and activation.is_idle:
                 self.cell.tasks.start(host.stop(activation))
         return [address for address in agents if address not in host.agents]
+
+    @handles(CellClient.erase_receipts)
+    async def _erase_receipts(self, classes: list[str], receipts: dict[str, str]) -> tuple[int, list[str]]:
+        from aip.agent.transactions import erase_receipts
+
+        only_clients("erase receipts")
+        for kind in list(self.cell.host.types.values()):
+            if kind.cls is None and plain_type(kind.name) in classes:
+                await self.cell.host.starts.load(kind)
+        return await erase_receipts(receipts)
 
     @handles(CellClient.count)
     async def _count(self, kind: str, since_s: float) -> Tally | None:

@@ -77,6 +77,10 @@ class CellClient(Client):
         """
 
     @idempotent
+    async def erase_receipts(self, classes: list[str], receipts: dict[str, str]) -> tuple[int, list[str]]:
+        """Import those of the agent `classes` that the cell hosts, and call `aip.agent.transactions.erase_receipts`."""
+
+    @idempotent
     async def release_run(self, run: str) -> None:
         """Stop the agents of a run that has ended, and call their `on_stop`."""
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any, TypedDict
+from typing import TYPE_CHECKING, Any, Literal, TypedDict
 
 import msgspec
 
@@ -109,6 +109,15 @@ class Forgotten(TypedDict):
 
     agents: int
     held: list[str]
+
+
+class ErasedStates(msgspec.Struct):
+    """The result of `erase_person`. `kept` maps the address of each agent that may still hold the person's data to the reason."""
+
+    states: list[str] = []
+    results: int = 0
+    kept: dict[str, Literal["written", "keyed", "named"]] = {}
+    busy: int = 0  # The number of erased agents that have not stopped yet.
 
 
 class ShardClient(Client):
@@ -247,6 +256,15 @@ class ShardClient(Client):
         """Remove the saved states of a person's conversation agents. Return (number of agents, number that are still busy).
 
         If `mark` is given, remove only the conversation that this hash identifies.
+        """
+
+    @idempotent
+    async def erase_person(
+        self, person: str, named: list[str], spared_runs: list[str], dry_run: bool
+    ) -> ErasedStates:
+        """Erase a person's data at agents outside their conversations, in all projects (`actors/shard/erasure.py`).
+
+        The agents in `named` count as the person's. The agents of `spared_runs` are left out.
         """
 
     @idempotent

@@ -241,7 +241,9 @@ class ShardDoubts:
                 if doubt
                 else f"wait for the end of {view['work']}, or cancel it",
             )
-        detail = {"key": f"once:{name}/{value}", "state": view["state"], "work": view["work"], "by": by}
+        # The value is encrypted for the holder's person, and so is erased with them.
+        detail = {"key": business_key(f"once:{name}/{value}", id), "person": view["person"]}
+        detail |= {"state": view["state"], "work": view["work"], "by": by}
         detail |= {"comment": comment[:COMMENT_CHARS_MAX]} | ({"tenant": project} if project else {})
         await self._process.feed.record("once.released" if release else "once.shown", name, detail)
         if release and keys.get(project, id) != claim:
@@ -336,7 +338,8 @@ class ShardDoubts:
             if status == "done" and not is_of_connector and effect_table.is_suspect(result):
                 raised = effect_table.ENDINGS[effect_table.Outcome.RAISED]
                 kind, more = raised.audited_as, more | raised.detail
-            self._process.feed.note(kind, agent, about | more)
+            person = {"person": detail["person"]} if "person" in detail else {}
+            self._process.feed.note(kind, agent, about | person | more)
             return
         if detail.get("is_transaction"):  # The next attempt reads its receipt.
             self._transactions.add(about["key"])

@@ -7,7 +7,7 @@ import re
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from types import FunctionType, MethodType
 from typing import TYPE_CHECKING, Any, TypedDict
-from weakref import WeakSet
+from weakref import WeakKeyDictionary
 
 from ..base.ids import ONCE, UNDOABLE
 from ..errors import UsageError
@@ -17,8 +17,9 @@ if TYPE_CHECKING:
     from ..runtime.durable.turn_keys import TurnKeys
 
 
-# The functions that `aip.transaction` has made. An attribute would not do, since a further decorator would copy it.
-TRANSACTIONS: WeakSet[Callable[..., Any]] = WeakSet()
+# The functions that `aip.transaction` has made, with their sources. An attribute would not do, since a further decorator would
+# copy it.
+TRANSACTIONS: WeakKeyDictionary[Callable[..., Any], Any] = WeakKeyDictionary()
 
 
 class EffectOptions(TypedDict, total=False):
@@ -31,9 +32,15 @@ class EffectOptions(TypedDict, total=False):
 
 def is_transaction(action: Any) -> bool:
     """Return whether an effect's function, with or without bound arguments, was made by `aip.transaction`."""
+    return bool(transaction_name(action))
+
+
+def transaction_name(action: Any) -> str:
+    """Return the name by which the audit log knows a function of `aip.transaction`, or "" for any other action."""
     while isinstance(action, functools.partial | MethodType):
         action = action.__func__ if isinstance(action, MethodType) else action.func
-    return isinstance(action, FunctionType) and action in TRANSACTIONS
+    is_made = isinstance(action, FunctionType) and action in TRANSACTIONS
+    return f"{action.__module__}:{action.__qualname__}" if is_made else ""
 
 
 def check_undoable(turn: Turn, key: str | None) -> None:

@@ -36,7 +36,7 @@ import itertools
 import logging
 import re
 import time
-from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping
 from contextlib import AsyncExitStack, contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -58,7 +58,7 @@ from ..runtime.transcripts import typed_values
 from ..runtime.transcripts.transcript import StepsDiverged
 from ..runtime.unknown_outcome import leaves_unknown
 from ..storage.settings import Limits
-from .effects import TRANSACTIONS
+from .effects import TRANSACTIONS, transaction_name
 
 T = TypeVar("T")
 
@@ -189,7 +189,7 @@ def transaction(source: Any) -> Callable[[Callable[..., T]], Callable[..., T]]:
         wrapper: Any = run if is_async else lambda *args, **kwargs: _finished(run(*args, **kwargs))
         functools.update_wrapper(wrapper, function)
         wrapper.__signature__ = signature.replace(parameters=parameters)
-        TRANSACTIONS.add(wrapper)
+        TRANSACTIONS[wrapper] = source
         return wrapper  # type: ignore[no-any-return]
 
     if inspect.isfunction(source) and any(
@@ -221,6 +221,49 @@ def remove_receipts(source: Any, *, older_than_days: float = KEPT_DAYS) -> int:
     before = datetime.now(UTC) - timedelta(days=older_than_days)
     statement = f"DELETE FROM aip_receipts WHERE created_at < '{before:%Y-%m-%d %H:%M:%S}+00'"  # noqa: S608 - it is a date
     return int(_finished(_transact(source, False, lambda database: database.execute(statement))))
+
+
+def erasure_sql(ids: Iterable[str]) -> str:
+    """Return the statement that blanks the results in these receipts. Their rows still keep a repeat from writing."""
+    return f"UPDATE aip_receipts SET result = substr(result, 1, 0) WHERE length(result) > 0 AND id IN ({_listed(ids)})"  # noqa: S608
+
+
+def _listed(ids: Iterable[str]) -> str:
+    return ", ".join(f"'{bytes.fromhex(id).hex()}'" for id in ids)
+
+
+async def erase_receipts(receipts: Mapping[str, str]) -> tuple[int, list[str]]:
+    """Blank receipts in the databases of this process's transactions. `receipts` maps each id to its function's name, or "".
+
+    Return the number of blanked results, and the ids that are settled. An id is settled if its row was found, or if the database
+    of its function has none. Without a name, that must hold for all databases.
+    """
+    loaded = [(transaction_name(function), function, source) for function, source in TRANSACTIONS.items()]
+    names, settled, failed, count = {name for name, _, _ in loaded}, set[str](), set[str](), 0
+    is_each_known = names.issuperset(receipts.values())
+
+    async def blank(database: _Database) -> tuple[int, list[str]]:
+        if database.vendor == "sqlite":  # Otherwise the old bytes stay in the file's free space.
+            await database.execute("PRAGMA secure_delete = ON")
+        query = f"SELECT id, length(result) FROM aip_receipts WHERE id IN ({_listed(receipts)})"  # noqa: S608
+        rows = await _awaited((await database.run(query, {})).fetchall())
+        await database.execute(erasure_sql(receipts))
+        return sum(bool(size) for _, size in rows), [id for id, _ in rows]
+
+    for name, function, source in loaded:
+        if is_each_known and name not in receipts.values():
+            continue
+        steps = _transact(source, is_async := inspect.iscoroutinefunction(function), blank)
+        try:
+            blanked, found = await (steps if is_async else asyncio.to_thread(_finished, steps))
+        except Exception as error:  # noqa: BLE001 - each driver has errors of its own
+            failed |= {name, ""}
+            _log.warning("the receipts of %s cannot be erased: %s", name, type(error).__name__)
+        else:
+            count += blanked
+            settled.update(found)
+    searched = ({*names, ""} if names else names) - failed
+    return count, [id for id, name in receipts.items() if id in settled or name in searched]
 
 
 # The steps --------------------------------------------------------------------------------------------------------------
@@ -284,7 +327,8 @@ async def _once(source: Any, is_async: bool, call: _Work, receipt: Receipt, argu
             f"the transaction {receipt.effect!r} has committed under this key with other arguments",
             hint="give each distinct effect its own key=, and read arguments that change, such as the time, in `ctx.step`",
         )
-    return typed_values.unpack(codec.decode(bytes(stored)))
+    # An erasure leaves an empty result.
+    return typed_values.unpack(codec.decode(bytes(stored))) if len(stored) else None
 
 
 def _is_lost(error: Exception) -> bool:

@@ -38,15 +38,32 @@ from .framework.session import Session, person
     is_flag=True,
     help="Go on although people whose ids differ only in capitals lose their transcripts, memories and audit content too.",
 )
-@click.option("--dry-run", is_flag=True, help="Only print the runs that would go, and what would stay.")
+@click.option(
+    "--state",
+    "states",
+    multiple=True,
+    metavar="ADDRESS",
+    help="Also erase the state and the results of this agent, which an earlier erasure has listed. May be repeated.",
+)
+@click.option(
+    "--dry-run", is_flag=True, help="Only print the runs and states that would go, and what would stay."
+)
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 def erase(
-    session: Session, name: str, reason: str, mentions: bool, namesakes: bool, dry_run: bool, yes: bool
+    session: Session,
+    name: str,
+    reason: str,
+    mentions: bool,
+    namesakes: bool,
+    states: tuple[str, ...],
+    dry_run: bool,
+    yes: bool,
 ) -> None:
     """Erase a person's data in all projects, and list what remains.
 
-    This removes the person's conversations, messages, transcripts, memories, log lines and ended runs. It also destroys the key
-    that encrypts their values in the audit log. Erasing cannot be undone, and is safe to repeat. The command starts the
+    This removes the person's conversations, messages, transcripts, memories, log lines and ended runs, the results of
+    their effects, and the states that they alone have written. It also destroys the key that encrypts their values in the audit
+    log. Erasing cannot be undone, and is safe to repeat. The command starts the
     platform if none is running.
 
     The exit code is 4 if some of the person's data remains, such as an unfinished run. It is also 4 if someone else's record,
@@ -58,10 +75,12 @@ def erase(
 
     whom = check_member(f"user:{name.removeprefix('user:')}")
     with session.started_local_platform() as platform:
-        erasure = Erasure(platform, whom, person())
+        erasure = Erasure(platform, whom, person(), states)
         scope = text.line(
             f"the data of {whom} in all projects, with {text.count(len(erasure.runs), 'ended run')}"
         )
+        if states:
+            scope += f", and the states of {text.line(', '.join(states))}"
         if mentions:
             scope += ", and the records of others that name them"
         if erasure.namesakes:
@@ -76,7 +95,7 @@ def erase(
     def render() -> None:
         counts = ", ".join(text.count(count, kind[:-1].replace("_", " ")) for kind, count in erased.items())
         if dry_run:
-            session.write("\n  ".join((f"would erase  {scope}", *erasure.runs)))
+            session.write("\n  ".join((f"would erase  {scope}", *erasure.runs, *erasure.states)))
         else:
             nothing = "nothing" if erasure.kept else "nothing: no data was found under this name"
             session.write(f"erased       {counts or nothing}")

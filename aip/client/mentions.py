@@ -35,11 +35,12 @@ from ..governance.audit.segments import lines, log_path
 from ..memory.persons import Mentions
 from ..messaging.states import ENDED
 from ..orchestration.stored_runs.transcript_reader import TranscriptReader
-from ..runtime.guard.conversations import owner_name
+from ..runtime.guard.conversations import conversation_mark, owner_name
 from ..runtime.transcripts import lifetime
 from ..runtime.transcripts.step_log import Log
 from ..runtime.turns.audit_note import PERSONAL
 from ..storage import stores
+from ..storage.stores.store import Store
 from .conversations import tenants_with_messages
 
 if TYPE_CHECKING:
@@ -52,7 +53,24 @@ _EVENT_KEY = re.compile(r"[/:](event-[0-9a-f]{24})\Z")
 Record = tuple[
     str, str, str
 ]  # The kind of a record, its tenant or run, and its id. A log line's id is its time.
-Kept = tuple[str, str]  # A description of a record that is not erased, and the remedy.
+Kept = tuple[str, str, list[str]]  # The fields of a `KeptData`.
+
+
+def places(*kept_in: Store) -> list[str]:
+    """Return the folders of these stores, relative to the data directory."""
+    return [store.relative() for store in kept_in]
+
+
+# The stores in which a message, a conversation or a transcript leaves data.
+OF_WORK = places(
+    stores.MESSAGES,
+    stores.PARTITIONS,
+    stores.ATTACHMENTS,
+    stores.STEPS,
+    stores.TRANSCRIPTS,
+    stores.CHECKPOINTS,
+    stores.RULE_MEMORY,
+)
 
 
 class Mentioned:
@@ -119,18 +137,31 @@ class Mentioned:
             listed = _some(ids)
             if is_open:
                 remedy = f"let that work end, or stop it (aip messages cancel, aip cancel); then {erase}"
-                yield f"unfinished {what} that name them: {listed}", remedy
+                yield f"unfinished {what} that name them: {listed}", remedy, OF_WORK
             else:
-                yield f"{what} that name them: {listed}", erase
+                yield f"{what} that name them: {listed}", erase, OF_WORK
         if self._damaged:
             files = f"{stores.TRANSCRIPTS.at(self._platform.home)}/*/ID*"
             yield (
                 f"damaged transcripts, which were not searched and may name them: {_some(self._damaged)}",
                 f"restore the files {files} from a backup, or delete them; then repeat this command",
+                places(stores.TRANSCRIPTS),
             )
         for run in self._services:
             if count := self._lines(run, dry_run=True):
-                yield f"lines of others in the log of {run} that name them ({count})", erase
+                yield (
+                    f"lines of others in the log of {run} that name them ({count})",
+                    erase,
+                    [stores.RUNS.relative(run)],
+                )
+
+    def covers(self, agent: str) -> bool:
+        """Return whether the agent is that of a conversation or an event which `kept` lists, and goes with it."""
+        event, mark = _EVENT_KEY.search(agent), conversation_mark(agent)
+        if mark:
+            return any(mark in chat.recipient for _, chat in self._chats)
+        work = (*(item for _, item in self._messages), *self._transcripts)
+        return event is not None and any(item.recipient.endswith(event[1]) for item in work)
 
     def erase(self, by: str) -> Counter[str]:
         """Erase the data that mentions the person. Data of unfinished messages, conversations and tasks is kept.
@@ -238,6 +269,7 @@ def in_audit_log(
             yield (
                 f"the audit entry {index}, which is cut off, was not searched and may name them",
                 "aip audit verify; restore its file from a backup, or run aip audit retain once it is old enough",
+                places(stores.AUDIT),
             )
     for holder, count in sorted(counts.items()):
         if person_name(holder) != person_name(person):
@@ -245,4 +277,5 @@ def in_audit_log(
             yield (
                 f"audit entries {whose} that name them ({count})",
                 f"aip audit retain, once they are old enough; or with all content {whose}: aip audit erase {shlex.quote(holder)}",
+                places(stores.AUDIT),
             )

@@ -148,21 +148,27 @@ class DecisionView(TypedDict):
 
 
 class KeptData(TypedDict):
-    """A person's data that an erasure has left. `remedy` says what to do before the erasure is repeated."""
+    """A person's data that an erasure has left. `remedy` says what to do before the erasure is repeated.
+
+    Each of `places` is a path within the data directory, `table:NAME` for a table of a database, or the URL of a server.
+    """
 
     what: str
     remedy: str
+    places: list[str]
 
 
 class ErasureReport(TypedDict):
     """The outcome of an erasure, which is complete only if `kept` is empty.
 
-    `erased` has counts by the kind of data, `runs` the person's ended runs, and `not_reached` the places that no erasure reaches.
+    `erased` has counts by the kind of data, `runs` the person's ended runs, and `states` the agents outside their conversations
+    whose states are erased. `not_reached` describes the data that no erasure finds.
     """
 
     person: str
     dry_run: bool
     runs: list[str]
+    states: list[str]
     erased: dict[str, int]
     kept: list[KeptData]
     not_reached: list[str]

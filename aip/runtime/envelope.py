@@ -236,6 +236,15 @@ SALTED = b"s"  # Appended to a salted digest, to tell it from the unsalted diges
 _CALL_DIGEST = re.compile(r"(?<![0-9a-f])[0-9a-f]{24}(?![0-9a-f])")
 
 
+# Matches the plain value in a business key, as in `once:NAME/VALUE aip.shared:once=ID=WORK` (`state/shared_keys.py`).
+BUSINESS_VALUE = re.compile(
+    r"(once:[^/ ]+/)(?!~[0-9a-f]{16} aip\.shared:)(.*)(?= aip\.shared:once=)", re.DOTALL
+)
+CLAIM_LABEL = (
+    "aip:once:"  # The beginning of a label's name. Its value is a holder's address and its business key.
+)
+
+
 def work_ids(labels: Iterable[tuple[str, str]], run: str) -> tuple[str, ...]:
     """Return the id of the durable message or run that an envelope belongs to, followed by the ids in its `CAUSES` label.
 
@@ -252,15 +261,19 @@ def causes_label(causes: Iterable[str]) -> tuple[tuple[str, str], ...]:
 
 
 def masked(key: str, salt: Salt) -> str:
-    """Return an idempotency key in which the digest of a tool call's arguments is replaced by a salted value."""
-    return _CALL_DIGEST.sub(lambda _: f"~{salt(key).hex()[:16]}", key)
+    """Return an idempotency key in which the digest of a tool call's arguments, and a business key's value, are salted hashes."""
+    plain = key
+    if " aip.shared:once=" in key:
+        key = BUSINESS_VALUE.sub(lambda found: f"{found[1]}~{salt(found[0]).hex()[:16]}", key)
+    return _CALL_DIGEST.sub(lambda _: f"~{salt(plain).hex()[:16]}", key)
 
 
 def record(envelope: Envelope, person: str = "", salt: Salt | None = None) -> bytes:
     """Encode an admitted message as an audit log record, which becomes a leaf of the Merkle tree of its flush.
 
     The payload and answers are replaced by their SHA-256, and the credential by the person. The hashes are salted per message,
-    so that a reader of the log cannot test guesses. The label `approved` is dropped, since its digests are unsalted.
+    so that a reader of the log cannot test guesses. The label `approved` is dropped, since its digests are unsalted. So
+    are the labels of claims, which have the values of business keys.
     """
     prefix, key, labels = salt(envelope.id) if salt else b"", envelope.idempotency_key, envelope.labels
     return encode(
@@ -270,7 +283,10 @@ def record(envelope: Envelope, person: str = "", salt: Salt | None = None) -> by
             answers=envelope.answers and hashlib.sha256(prefix + envelope.answers).digest(),
             credential=person,
             idempotency_key=masked(key, salt) if key and salt else key,
-            labels=labels and tuple(label for label in labels if label[0] != "approved"),
+            labels=labels
+            and tuple(
+                label for label in labels if label[0] != "approved" and not label[0].startswith(CLAIM_LABEL)
+            ),
         )
     )
 

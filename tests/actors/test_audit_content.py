@@ -19,6 +19,7 @@ from aip.orchestration.stored_runs import stored_logs
 from aip.runtime.envelope import Envelope, decode_record, record
 from aip.runtime.guard.conversations import conversation_key
 from aip.runtime.guard.credential import Credentials
+from aip.runtime.state.shared_keys import business_key, business_parts
 from aip.storage.settings import Home
 
 OF_ADA = f"clerk/{conversation_key('user:ada', 'c')}"
@@ -74,6 +75,18 @@ def test_only_legacy_entries_count_as_plain_content(home):
     assert not has_plain_content(
         "approval.decided", entered(home, "approval.decided", "m-1", detail)["detail"]
     )
+
+
+@pytest.mark.parametrize("value", ["Elm Road", "Elm/1#2", "once:a/Elm\nRoad"])
+def test_the_value_of_a_business_key_is_content_and_its_claim_a_fact(home, value):
+    detail = {"key": "pay:" + business_key(f"once:till.pay/{value}", "c1", "w1"), "person": "user:ada"}
+    entry = entered(home, "effect.begun", "till/any", detail)
+    assert Disclosure.of(home)(entry)["detail"] == detail
+    logged = entry["detail"]["key"]
+    assert ("Elm" in logged, business_parts(logged)) == (False, ("c1", "w1"))
+    assert entered(home, "effect.done", "till/any", {"key": logged})["detail"] == {"key": logged}
+    assert not has_plain_content("effect.begun", entry["detail"])
+    assert has_plain_content("effect.begun", entry["detail"] | detail)
 
 
 def test_a_refusal_names_its_rules_without_their_texts(home):
@@ -136,5 +149,5 @@ def test_a_cut_off_audit_entry_is_reported_as_not_searched(home):
     home.audit.mkdir(exist_ok=True)
     log_path(home.audit).write_bytes(whole + whole[:-9])
     vault = Vault(PersonKeyFolder(home), os.urandom)
-    ((what, _),) = in_audit_log(SimpleNamespace(home=home), vault, "ada@example.org", {})
+    ((what, *_),) = in_audit_log(SimpleNamespace(home=home), vault, "ada@example.org", {})
     assert what == "the audit entry 1, which is cut off, was not searched and may name them"

@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from ...base.ids import name_of_key, person_name
+from ...runtime.envelope import BUSINESS_VALUE
 from ...runtime.guard.conversations import NAME_CHARS_MAX, conversation_owner
 from ...runtime.turns.audit_note import PREFIX
 from .entry_fields import AGENT_FIELDS, run_said
@@ -34,8 +35,8 @@ WITHOUT_CONTENT = (
     process.ended process.killed process.start project. retention. role. settings. site. slots. speaker.
     supervisor. upgrade.""".split(),  # noqa: SIM905
 )
-# These fields hold an effect's idempotency key. Such a key may contain a digest of a tool call's arguments. The digest is
-# masked, since it could reveal those arguments.
+# These fields hold an effect's idempotency key. Such a key may contain a digest of a tool call's arguments, or the value
+# of a business key. Both are masked, and the whole key is content.
 KEYS = ("key", "asked")
 
 
@@ -83,7 +84,8 @@ def has_plain_content(kind: str, detail: Mapping[str, Any]) -> bool:
 
     A value does not count if its digests are already masked.
     """
-    return CONTENT not in detail and bool(split(kind, detail)[1])
+    has_value = any(BUSINESS_VALUE.search(str(detail.get(name, ""))) for name in KEYS)
+    return has_value or (CONTENT not in detail and bool(split(kind, detail)[1]))
 
 
 def holder(person: str) -> str:

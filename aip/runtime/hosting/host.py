@@ -100,7 +100,7 @@ class Host:
     ) -> None:
         self._cell = cell
         self._router = cell.router
-        self._starts = Starts(cell, self, epochs)
+        self.starts = Starts(cell, self, epochs)
         self._quota = quota
         self.types = dict(types)
         self.agents: dict[str, Activation] = {}
@@ -300,6 +300,7 @@ class Host:
             self._router.has_room(activation.address)
         turn = self.turns[envelope.id] = CellTurn(cell, activation, envelope)
         activation.turns[turn] = None
+        activation.serve(envelope.credential)
         cell.ticker.wake()
         if 0 < envelope.deadline < self.next_deadline:
             self.next_deadline = envelope.deadline
@@ -505,7 +506,7 @@ class Host:
             self._check_intensity(activation.address)
             if self._quota is not None:
                 await self._quota.admit(activation.address, activation.run)
-            await self._starts.incarnate(activation)
+            await self.starts.incarnate(activation)
         except Fenced:
             self._remove(activation)
             self._send_mail_on(activation, later=True)

@@ -18,6 +18,7 @@ from collections.abc import Callable, Sequence
 import msgspec
 
 from ..ports import Act, Attempted
+from ..transcripts.step_log import StepsErased
 from ..transcripts.transcript import Superseded, TooManySteps
 
 PREFIX = "aip.acts:"
@@ -26,12 +27,14 @@ PAGE_BYTES = 2_048  # Each addition journals the newest page again, so pages are
 LOG_BYTES_MAX = 10 * 2**20
 
 
-class _Head(msgspec.Struct, array_like=True):
+class _Head(msgspec.Struct, array_like=True, omit_defaults=True):
     entries: list[tuple[str, Act]] = []  # Each entry is paired with the attempt that has added it.
     pages: int = 0
     count: int = 0
     size_bytes: int = 0
     writer: str = ""  # The attempt that has added the latest act.
+    owner: str = ""  # As in `EffectRequest`.
+    is_erased: bool = False
 
 
 Find = Callable[[str], bytes | None]
@@ -50,7 +53,7 @@ def capability_in(key: str) -> str:
 
 def read(find: Find, key: str) -> list[Act]:
     """Return the entries of a log. `find` returns the value that the agent's ledger has for a key."""
-    head = _head(find(key) or b"\x90")
+    head = _kept_head(find, key)
     if head.size_bytes > LOG_BYTES_MAX:
         raise TooManySteps(
             f"cannot start again: an earlier attempt has done more than the {LOG_BYTES_MAX >> 20} MiB of its records hold"
@@ -60,7 +63,7 @@ def read(find: Find, key: str) -> list[Act]:
 
 def added(find: Find, to: Attempted, acts: list[Act], reader: str = "") -> list[tuple[str, bytes]]:
     """Return the ledger's keys and values that add `acts` to a log, which `reader` may have taken over. Raises `Superseded`."""
-    head = _head(find(to.key) or b"\x90")
+    head = _kept_head(find, to.key)
     if head.size_bytes > LOG_BYTES_MAX or not (head.count or any(map(_begins_log, acts))):
         return []
     if made := [act for act in acts if act.status == "made"]:
@@ -70,12 +73,28 @@ def added(find: Find, to: Attempted, acts: list[Act], reader: str = "") -> list[
         if head.writer != to.attempt and head.count != to.known and _is_behind(find, to, head, made):
             return []
         head.writer = to.attempt
+    head.owner = head.owner or to.owner
     head.entries += [(to.attempt, act) for act in acts]
     head.count, head.size_bytes = head.count + len(acts), head.size_bytes + len(_encode([to.attempt, *acts]))
     if len(value := _encode(head)) <= PAGE_BYTES:
         return [(to.key, value)]
     page = f"{to.key}#{head.pages}", value
     return [page, (to.key, _encode(msgspec.structs.replace(head, entries=[], pages=head.pages + 1)))]
+
+
+def erased(stored: bytes, owner: str | None) -> bytes:
+    """Return a head or a page without its entries if it is that of `owner`, or of any person if that is None."""
+    try:
+        found = _head(stored).owner
+    except msgspec.ValidationError:  # Marks and counters have keys with `PREFIX` too (`turns/repeats.py`).
+        return stored
+    return _encode(_Head(is_erased=True)) if found and owner in (None, found) else stored
+
+
+def _kept_head(find: Find, key: str) -> _Head:
+    if (head := _head(find(key) or b"\x90")).is_erased:
+        raise StepsErased("this work may have acted, and its records were erased with a person's data")
+    return head
 
 
 def _begins_log(act: Act) -> bool:

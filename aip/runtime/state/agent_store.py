@@ -20,6 +20,7 @@ import msgspec
 
 from ...base.ids import is_standing, lineage, type_of
 from ...errors import Corrupt
+from ..ports import WRITERS_MAX
 from .passivated_agents import BEFORE, HELD, PAGE_BYTES, STATE, Directory, Sleeper, Sleepers, can_sleep
 
 if TYPE_CHECKING:
@@ -50,9 +51,27 @@ class StoredAgent(msgspec.Struct, array_like=True):
         False  # False if an earlier release has made the record (`aip/migrations/agent_keys.py`).
     )
 
+    # The `owner_digest` of each person for whom the state was written, and of the one whom its class declares as its owner.
+    writers: tuple[str, ...] = ()
+    owner: str = ""
+
+    @property
+    def all_writers(self) -> tuple[str, ...]:
+        """The writers, with "" for the unknown ones of a state that lists none."""
+        return self.writers or ("",) * (self.state is not None)
+
+    def drop_state(self) -> None:
+        """Delete the state and its copy for a rollback. An instance that still runs can save no more."""
+        self.state, self.before, self.written_by, self.forgets = None, None, "", bool(self.cell)
+        self.writers, self.owner = (), ""
+
     @property
     def flags(self) -> int:
         return HELD * bool(self.cell) | STATE * (self.state is not None) | BEFORE * (self.before is not None)
+
+
+def joined_writers(*lists: Iterable[str]) -> tuple[str, ...]:
+    return tuple(dict.fromkeys(chain(*lists)))[: WRITERS_MAX + 1]
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -175,6 +194,16 @@ class AgentStore:
                 count[0] += 1
                 count[1] += bool(agent.cell)
         return counts
+
+    def copies(self) -> Iterator[list[tuple[str, StoredAgent]]]:
+        """Yield every copy of every agent for reading, a page at a time, and last those in memory.
+
+        The store may change between two pages. An agent that moves meanwhile is found in a later page, or in memory.
+        """
+        number = 0
+        while number := min((page for page in self._sleepers.directory.pages if page > number), default=0):
+            yield [(address, _decode(data)) for address, data in self._sleepers.copies(number)]
+        yield list(self._awake())
 
     # Removal
 

@@ -27,7 +27,7 @@ the agent's generations. An agent has at most five generations, besides inherite
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import product
+from itertools import islice, product
 from struct import Struct
 from typing import TYPE_CHECKING
 
@@ -44,6 +44,7 @@ DAY_S = 86_400.0
 # The size of the write buffer. Effect keys are random, so new keys are spread over all pages. With a million keys, the buffer
 # collects about 50 changes for each page write.
 BUFFER_BYTES = 2 * 2**20
+READ_AT_ONCE = 5_000  # The number of effects that an erasure reads before it lets other requests in.
 
 _GENERATION = Struct(">IQ")  # A generation's name: its first day, and the number of its first effect.
 _NUMBER = Struct(">Q")
@@ -115,6 +116,27 @@ class EffectArchive:
         for generation in {name for agent in agents for name in self._generations.get(agent, ())}:
             self.map.clear(generation + _RESULTS)
         self.map.check_cleared()
+
+    def effects(self) -> Iterator[list[tuple[str, str, bytes, bytes]]]:
+        """Yield batches of (agent, key, place in the map, result). The archive may change between two batches."""
+        for generation, agent in {
+            name: agent for agent, names in self._generations.items() for name in names
+        }.items():
+            prefix, start = generation + _KEYS, b""
+            while entries := list(islice(self.map.scan(prefix, start), READ_AT_ONCE)):
+                start = entries[-1][0] + b"\0"
+                # Results are read in the order of their pages.
+                places = sorted((generation + _RESULTS + number, entry) for entry, number in entries)
+                yield [
+                    (agent, entry[len(prefix) :].decode(errors="surrogatepass"), place, result)
+                    for place, entry in places
+                    if (result := self.map.get(place))
+                ]
+
+    def rewrite(self, place: bytes, result: bytes) -> None:
+        """Replace a result. Removing it first makes the next snapshot rewrite its page, which a mere change might not."""
+        self.map.put(place, None)
+        self.map.put(place, result)
 
     @property
     def day(self) -> int:

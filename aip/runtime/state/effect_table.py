@@ -51,7 +51,7 @@ import msgspec
 from ...base.principals import folded
 from ...errors import MAY_HAVE_ACTED, AIPError, AlreadyDone, InvalidPayload, UsageError
 from .. import codec, marks
-from ..guard.credential import is_outsider, person_of
+from ..guard.credential import is_outsider, owner_digest, person_of
 from ..ports import EffectGrant, EffectRequest
 from ..transcripts.transcript import StepsDiverged
 from . import effect_record
@@ -196,10 +196,17 @@ def asked_by(request: EffectRequest, key: str, credential: str, offer: str) -> E
     """Add its person to a request under `key`. A buyer counts as another person at each `offer`."""
     if BUSINESS in key:  # The key's claim knows its person.
         return request
-    person = hashlib.sha256(
-        f"{key} {folded(person_of(credential))} {offer}".encode(errors="surrogatepass")
-    ).hexdigest()[:16]
-    return msgspec.structs.replace(request, person=person, is_outsider=is_outsider(credential))
+    person = person_of(credential)
+    return msgspec.structs.replace(
+        request,
+        person=_requester(key, person, offer),
+        is_outsider=is_outsider(credential),
+        owner=owner_digest(person),
+    )
+
+
+def _requester(key: str, person: str, offer: str = "") -> str:
+    return hashlib.sha256(f"{key} {folded(person)} {offer}".encode(errors="surrogatepass")).hexdigest()[:16]
 
 
 def outcome_of_status(status: int) -> Outcome:
@@ -246,9 +253,41 @@ def ended(request: EffectRequest, outcome: Outcome, result: bytes = codec.NIL, w
 
     The record keeps only the class of the error `why`. Its text may quote a person, and is in the audit log, which erases it.
     """
-    state, kind = ENDINGS[outcome].state, re.match(r"[A-Z]\w{0,99}(?=:|$)", why)
-    record = Record(state, request, result, kind[0] if kind else why and "an error")
-    return None if state is State.NEW else effect_record.encode(record)
+    state = ENDINGS[outcome].state
+    return (
+        None if state is State.NEW else effect_record.encode(Record(state, request, result, _class_in(why)))
+    )
+
+
+def _class_in(why: str) -> str:
+    kind = re.match(r"[A-Z]\w{0,99}(?=:|$)", why)
+    return kind[0] if kind else why and "an error"
+
+
+def erased(key: str, stored: bytes, person: str | None) -> bytes:
+    """Return an ended record without its result if that is `person`'s, or whoever's if `person` is None.
+
+    Its state and its request stay, so a repeat still does not act. An earlier release has stored the text of an error, with no
+    sign of its person. Every such text is cut down to its class.
+    """
+    record = effect_record.of_ended(stored, False)
+    request, parts = record.request, key.partition("~try")[0].split(":")
+    if record.result is stored:  # Counters and marks lie among the records.
+        return stored
+    if person is None or request.owner or not request.person:
+        is_theirs = person is None or request.owner == owner_digest(person)
+    else:  # An earlier release has stored only this digest. The effect's name and its own key may both have colons.
+        is_theirs = any(
+            request.person == _requester(":".join(parts[at:]), person) for at in range(len(parts))
+        )
+    left = msgspec.structs.replace(
+        record, result=codec.NIL if is_theirs else record.result, why=_class_in(record.why)
+    )
+    return stored if left == record else effect_record.encode(left)
+
+
+def result_in(stored: bytes) -> bytes:
+    return effect_record.of_ended(stored, False).result
 
 
 def outlasts_failure(begun: bytes | None) -> bool:

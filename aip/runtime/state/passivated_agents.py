@@ -185,14 +185,18 @@ class Sleepers:
             (number, pages[number].size_bytes) for number in (*sorted(condemned), *sorted(sparse - condemned))
         ]
 
-    def dissolve(self, number: int) -> dict[str, bytes]:
-        """Discard a page, and return its live agents. If this raises `Corrupt`, nothing has changed."""
+    def copies(self, number: int) -> list[tuple[str, bytes]]:
+        """Return the address and bytes of each agent in a page, including the outdated copies."""
         page, offset, copies = self._read(number), _HEAD.size, []
         while offset < self.directory.pages[number].size_bytes:
             address, data, offset = _agent_at(page, number, offset)
             copies.append((address, data))
+        return copies
+
+    def dissolve(self, number: int) -> dict[str, bytes]:
+        """Discard a page, and return its live agents. If this raises `Corrupt`, nothing has changed."""
         woken = {}
-        for address, data in copies:
+        for address, data in self.copies(number):
             line = self._line(address)
             if line is not None and int(line.split()[3]) == number:
                 self._outdate(address, line)

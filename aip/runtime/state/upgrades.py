@@ -30,7 +30,7 @@ import msgspec
 from ...base.ids import base_type, lineage, type_of
 from ...errors import NotFound, UsageError
 from . import effect_table
-from .agent_store import AgentStore, StoredAgent
+from .agent_store import AgentStore, StoredAgent, joined_writers
 from .checkpoint_records import FinalRecord, ReturnRecord, SuccessionRecord, TakeOverRecord, WatchRecord
 from .effect_archive import EffectArchive
 from .passivated_agents import BEFORE, STATE
@@ -196,6 +196,8 @@ class Upgrades:
         successor.logging = tuple({name: None for member in family.values() for name in member.logging})
         successor.twin = next((member.twin for member in family.values() if member.twin), "")
         successor.has_one_key = all(member.has_one_key or member.heir for member in family.values())
+        successor.writers = joined_writers(*(member.all_writers for member in family.values()))
+        successor.owner = next((member.owner for member in family.values() if member.owner), "")
         if last := self._last(predecessors):
             left = self._agents[last]
             author = left.written_by or type_of(last)
@@ -259,6 +261,7 @@ class Upgrades:
                     continue  # This agent has not moved to the new version yet.
                 # The agent has a state under both versions, so the new version has inherited nothing. The older version's state
                 # is thus the state from before the upgrade.
+                stored.writers = joined_writers(stored.all_writers, left.all_writers)
                 stored.before, left.state = (left.state, left.written_by or older), None
             if record.before and not self._succession.successor(agent):
                 stored.state, stored.written_by = stored.before or (None, "")

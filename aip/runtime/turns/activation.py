@@ -23,7 +23,8 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from ...storage.settings import Limits
 from ..delivery.mailbox import Mailbox
-from ..ports import KeyName
+from ..guard.credential import writers_of
+from ..ports import WRITERS_MAX, KeyName
 
 if TYPE_CHECKING:
     from ...agent import Agent
@@ -84,6 +85,13 @@ class Activation:
         str, ...
     ] = ()  # Its addresses under earlier names of its class, whose work it continues too.
     keys: tuple[KeyName, ...] = ()  # The business keys that its class had used when it started.
+    served: tuple[str, ...] = ()  # The `writers_of` its messages, whose data its attributes may hold.
+
+    def serve(self, credential: str) -> None:
+        """Add the people of a message to `served`."""
+        for writer in writers_of(credential) if len(self.served) <= WRITERS_MAX else ():
+            if writer not in self.served:
+                self.served += (writer,)
 
     @property
     def is_at_work(self) -> bool:

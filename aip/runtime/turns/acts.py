@@ -53,6 +53,7 @@ from ..transcripts.transcript import ENDS_THE_ATTEMPT, StepsDiverged, id_of_work
 from ..waits import OF_DURABLE_WORK, WAITS, each
 from .claimed_acts import counted
 from .client_call import before_act
+from .effect_ledger import owner_of
 from .turn import DIVERGED, CellTurn
 
 # The beginning of the label by which a call names its entry in its caller's log. The length of the call's chain follows.
@@ -80,7 +81,9 @@ class Acts:
         self.writes_ahead = bool(envelope.idempotency_key) or turn.has_failed
         self.earlier = EarlierActs((), is_durable)
         self._turn = turn
-        self._log = Attempted(turn.agent, log_key(envelope.capability, self.work), envelope.id, 0)
+        self._log = Attempted(
+            turn.agent, log_key(envelope.capability, self.work), envelope.id, 0, owner_of(turn)
+        )
         self._unwritten: list[Act] = []
         self._waits: list[Act] = []  # The entries for what has had to wait in this attempt, or was cut off.
         self._open_calls: dict[

@@ -11,15 +11,12 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
 
 from ...errors import AIPError
-from ..envelope import Envelope
+from ..envelope import CLAIM_LABEL, Envelope
 from ..guard.approval import with_label
 from ..ports import Claim, ClaimChange, NoteAct
 from ..state.shared_keys import business_parts
 from .turn import CellTurn, person_detail
 
-LABEL = (
-    "aip:once:"  # The beginning of the label's name. Its value is the holder's address and the marked key.
-)
 ACTED = "once.acted"
 # The marked keys of the `ctx.effect`s in whose actions the code runs. Other turns inherit the value, so each key has its turn.
 AROUND: ContextVar[tuple[tuple[CellTurn, str], ...]] = ContextVar("aip_claims_around", default=())
@@ -34,7 +31,7 @@ async def change(turn: CellTurn, asked: ClaimChange) -> Claim:
 def claims_of(turn: CellTurn) -> list[str]:
     """Return the marked keys of the turn's work, and of the work that waits for it."""
     envelope = turn.whole.envelope
-    labels = (value.partition(" ") for name, value in envelope.labels if name.startswith(LABEL))
+    labels = (value.partition(" ") for name, value in envelope.labels if name.startswith(CLAIM_LABEL))
     # A tell inherits its sender's labels, but begins a chain of its own.
     keys = [key for holder, _, key in labels if holder in envelope.chain or key == turn.whole.business_key]
     return keys + _around(turn)
@@ -46,7 +43,7 @@ def _around(turn: CellTurn) -> list[str]:
 
 def labelled(envelope: Envelope, holder: str, key: str) -> Envelope:
     """Return a message with the label of a claim, or without it if `holder` is empty."""
-    return with_label(envelope, LABEL + business_parts(key)[0], holder and f"{holder} {key}")
+    return with_label(envelope, CLAIM_LABEL + business_parts(key)[0], holder and f"{holder} {key}")
 
 
 def with_claims(turn: CellTurn, call: Envelope) -> Envelope:
@@ -95,7 +92,9 @@ async def counted(
         for act in noted if has_failed(error) else ():
             with suppress(AIPError):  # The act then stays counted, which at worst stops another request.
                 if not (await change(turn, NoteAct(act.key, act.token, False, True))).acts:
-                    turn.cell.audit.note("once.unacted", turn.agent, {"key": act.key})
+                    turn.cell.audit.note(
+                        "once.unacted", turn.agent, {"key": act.key, **person_detail(turn.envelope)}
+                    )
         raise
 
 

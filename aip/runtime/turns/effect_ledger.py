@@ -12,6 +12,7 @@ from ...errors import AlreadyDone
 from .. import codec, marks
 from ..durable.arguments import digest_of
 from ..durable.key_spellings import rival_keys
+from ..guard.credential import owner_digest, person_of
 from ..ports import EffectGrant, EffectRequest
 from ..state import effect_table
 from ..state.business_keys import BY_RIVAL
@@ -97,7 +98,7 @@ def request_of_call(turn: CellTurn, key: str = "") -> EffectRequest:
     envelope, labels = turn.envelope, turn.labels
     if not envelope.idempotency_key or KEYLESS in envelope.idempotency_key:
         return EffectRequest(
-            is_call=True, callers=_callers(turn)
+            is_call=True, callers=_callers(turn), owner=owner_of(turn)
         )  # No other arguments can come under this key.
     run, _, task = (
         labels.get("attempt", "").rpartition("/")[0].partition("/")
@@ -120,6 +121,11 @@ def asked_by(turn: CellTurn, request: EffectRequest, key: str | None) -> EffectR
         return request
     key, offer = key or turn.envelope.idempotency_key, turn.labels.get("offer", "")
     return effect_table.asked_by(request, key, turn.envelope.credential, offer)
+
+
+def owner_of(turn: CellTurn) -> str:
+    """Return `EffectRequest.owner` for the records of a turn."""
+    return "" if turn.is_lifecycle else owner_digest(person_of(turn.envelope.credential))
 
 
 def _callers(turn: CellTurn) -> tuple[str, ...]:

@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 import msgspec
 
-from ...agent.effects import is_transaction
+from ...agent.effects import is_transaction, transaction_name
 from ...base.signatures import return_type_of
 from ...errors import (
     AIPError,
@@ -271,7 +271,8 @@ class OwnEffect:
         if approvers := approvers_of(turn):
             decided["approvers"] = list(approvers)
         if self._request.has_receipt:
-            decided["is_transaction"] = True
+            # An erasure finds the receipt's database by the function's name (`client/receipts.py`).
+            decided |= {"is_transaction": True, "transaction": transaction_name(self._function)}
         try:
             await turn.cell.services.note_effect(turn.envelope, turn.agent, self._key, self._name)
             await turn.cell.audit.record(

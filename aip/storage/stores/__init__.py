@@ -41,9 +41,7 @@ _SIGNED = (
 )
 _SPECS = (Files("runs/*", r"spec\.msgpack", Copy.WHOLE, Encryption.FILE),)
 _WITH_RUNS = Retention(("runs_days",), "`runs_days`", by_age=False)
-_NAMED = (
-    "their name and idempotency keys, in the audit log and in records of effects, payments and reputation"
-)
+_NAMED = "their name, agents' keys and idempotency keys, in the audit log and in records of effects, payments and reputation"
 _SAID = "what other people's runs, councils and kill orders say of them, and their decisions in others' work"
 _UNMARKED = (
     "events, messages and transcripts of others that have them without this id, such as by their name alone"
@@ -209,7 +207,7 @@ CHECKPOINTS = Store(
     readable="",
     erasure=Erasure(
         "conversations",
-        "what shared agents and those of events keep in states and results of effects, and effects that are still due",
+        "states and results that others or an earlier version have stored, if they have them without this id",
     ),
     retention=Retention(
         (), "with their run, service or chat; business keys until they are released", by_age=False
