@@ -57,6 +57,7 @@ from ..clients.shard import (
     AnyHolderRequest,
     ChangeClaim,
     CountTries,
+    ErasedStates,
     FindEffect,
     Forgotten,
     Granted,
@@ -367,11 +368,31 @@ class CheckpointShard(Process):
         self.feed.note(
             "conversations.erased", tenant or "default", {"agents": len(erased), "by": by, "rows": [whose]}
         )
+        return len(erased), await self._stop_erased(erased)
+
+    @handles(ShardClient.erase_person)
+    async def _erase_person(
+        self, person: str, named: list[str], spared_runs: list[str], dry_run: bool
+    ) -> ErasedStates:
+        _only(person, VISITOR.name)
+        from .erasure import StateErasure
+
+        erasure = StateErasure(self._table, person, named, spared_runs, dry_run=dry_run)
+        for _ in erasure.steps():
+            await asyncio.sleep(0)
+        if not dry_run:
+            self._outdated.set()
+            await self._journal.compact()
+            erasure.found.busy = await self._stop_erased(erasure.found.states)
+        return erasure.found
+
+    async def _stop_erased(self, erased: list[str]) -> int:
+        """Wait a while for agents whose state is erased to stop, and return the number that still run."""
         until = self.clock() + ERASED_STOP_S
         outdated = self._table.upgrades.outdated
         while (busy := sum(map(len, outdated(erased).values()))) and self.clock() < until:  # noqa: ASYNC110
             await asyncio.sleep(RETIRE_EVERY_S)
-        return len(erased), busy
+        return busy
 
     @handles(ShardClient.erase_transcripts)
     async def _erase_transcripts(

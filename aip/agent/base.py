@@ -52,6 +52,8 @@ class Agent:
     # Whether the agent itself stores sensitivity labels (`ctx.data_labels()`) together with its data. If not, AIP tracks which
     # labels the agent's state has acquired.
     tracks_labels: ClassVar[bool] = False
+    # The person whose data the state is, such as "user:app/shop/{key}" for `profile/4711`. Erasing that person deletes it.
+    belongs_to: ClassVar[str] = ""
     # "typed": `ctx.step` and `ctx.effect` return their function's own types. "plain": they return dicts, lists and strings.
     step_results: ClassVar[Literal["typed", "plain"]] = "typed"
     capabilities: ClassVar[Mapping[str, Capability]] = {}
@@ -73,6 +75,12 @@ class Agent:
             raise UsageError(
                 f"{cls.__name__}.step_results is invalid: {cls.step_results!r}",
                 hint='write "typed" or "plain"',
+            )
+        pattern = cls.belongs_to
+        if isinstance(pattern, str) and pattern and not (pattern.startswith("user:") and "{key}" in pattern):
+            raise UsageError(
+                f"{cls.__name__}.belongs_to names no person by the agent's key: {pattern!r}",
+                hint='write "user:app/APP/{key}" for the users of an application, or "user:{key}"',
             )
         specs = dict(cls.capabilities)
         for name, value in cls.__dict__.items():

@@ -373,6 +373,7 @@ class Platform(LocalConnection, PlatformAPI):
         reason: str = "",
         mentions: bool = False,
         namesakes: bool = False,
+        states: Sequence[str] = (),
         dry_run: bool = False,
     ) -> ErasureReport:
         """Erase a person's data in all projects, as `aip erase` does (docs/operate/backup.md).
@@ -386,7 +387,8 @@ class Platform(LocalConnection, PlatformAPI):
             reason: This stays in the audit log, so it should not name the person.
             mentions: Also erase the ended events, messages, conversations and transcripts of others that name the person.
             namesakes: Go on although people whose ids differ only in capitals lose data too.
-            dry_run: Change nothing, and report the runs that would go and what would stay.
+            states: Also erase the states and results of these agents, by their addresses in `kept`.
+            dry_run: Change nothing, and report the runs and states that would go and what would stay.
 
         Raises:
             Denied: A namesake would lose data. Nothing was erased.
@@ -404,7 +406,7 @@ class Platform(LocalConnection, PlatformAPI):
             )
         person = check_member(str(id)) if app is None else person_of(id, app)
         self._across_takeover(lambda: self.get(self.orchestrator.status()))
-        erasure = Erasure(self, person, whoami())
+        erasure = Erasure(self, person, whoami(), states)
         if erasure.namesakes and not (namesakes or dry_run):
             raise refusal(erasure.shared, person, "namesakes=True")
         # An erasure would also remove the details by which a person decides whether such an effect has happened.

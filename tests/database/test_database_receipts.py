@@ -22,7 +22,8 @@ from sqlalchemy.orm import DeclarativeBase, scoped_session, sessionmaker
 from warm_python import WARM_PYTHON
 
 import aip
-from aip.agent.transactions import receipt_id, receipts_sql, remove_receipts
+from aip.agent.effects import transaction_name
+from aip.agent.transactions import erase_receipts, receipt_id, receipts_sql, remove_receipts
 from aip.errors import PlatformUnavailable, UsageError
 from aip.runtime.state.checkpoint import CheckpointTable
 from aip.runtime.state.shared_keys import SHARED
@@ -146,6 +147,21 @@ async def test_a_receipt_answers_when_the_ledger_has_lost_the_effect_and_refuses
         assert books.rows == (1, 1)
         await p.call("clerk/b", "enter", usd=6)
         assert books.rows == (2, 2)
+
+
+@using(*SYNCHRONOUS, *ASYNCHRONOUS)
+async def test_an_erased_receipt_has_no_result_and_still_keeps_a_repeat_from_writing(books, monkeypatch):
+    own = {}  # The transactions of earlier tests have lost their databases.
+    for module in ("effects", "transactions"):
+        monkeypatch.setattr(f"aip.agent.{module}.TRANSACTIONS", own)
+    async with clerk(function := books.writing(), key="A17") as p:
+        await p.call("clerk/a", "enter")
+        id, name = books.sql("SELECT id FROM aip_receipts"), transaction_name(function)
+        for count in (1, 0):
+            assert await erase_receipts({id: name, "0a": name, "0b": "absent:book"}) == (count, [id, "0a"])
+        assert books.sql("SELECT length(result) FROM aip_receipts") == 0
+        p.checkpoints.table.store[next(iter(p.checkpoints.table.store.contents()[0]))].effects.clear()
+        assert (await p.call("clerk/a", "enter"), books.rows) == ("None", (1, 1))
 
 
 @pytest.mark.parametrize("is_durable", [True, False])

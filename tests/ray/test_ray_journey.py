@@ -337,10 +337,9 @@ def test_encryption_backup_erasure_and_expiry_cover_every_store(tmp_path, monkey
             # Erase Ada. A decrypted copy shows what the key would still open.
             aip("project", "key", "default", "--revoke", ada.key["id"])
             erased = aip.json("erase", "user:ada", "--yes", code=4)
-            assert [one["remedy"] for one in erased["kept"]] == [
-                "revoke it there"
-            ]  # The MCP server cannot revoke.
-            assert any("data/" in one for one in erased["not_reached"])
+            consent, books = erased["kept"]
+            assert consent["remedy"] == "revoke it there"  # The MCP server cannot revoke.
+            assert books["places"] == ["data/default/books"]
             check_kept(bob, new, his)
             assert "ada-said" not in aip("audit", "query", "--limit", 10_000, "-o", "json")
             assert not logins_of(new, "user:ada")

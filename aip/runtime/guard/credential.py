@@ -39,7 +39,7 @@ from typing import Any
 import msgspec
 
 from ...base.formats.spelling import identity, normal_name
-from ...base.principals import kind_of
+from ...base.principals import folded, kind_of
 from ...errors import Denied, UsageError
 from ..envelope import Envelope
 
@@ -210,6 +210,21 @@ def person_of(credential: str) -> str:
         return _read(_decoded(credential)).claims.person if credential else ""
     except CredentialInvalid:
         return ""
+
+
+@lru_cache(CACHED_MAX)
+def owner_digest(person: str) -> str:
+    """Return the digest by which an erasure finds a person's states and results (`actors/shard/erasure.py`). "" stays ""."""
+    return person and hashlib.sha256(folded(person).encode(errors="surrogatepass")).hexdigest()[:16]
+
+
+def writers_of(credential: str) -> tuple[str, ...]:
+    """Return the `owner_digest` of each person whose data a message may hold. "" stands for unknown people.
+
+    An account of the platform's machine is also that of an application, which calls on behalf of anybody.
+    """
+    own = owner_digest(person_of(credential))
+    return (own, "") if own and is_local(credential, "") else (own,)
 
 
 def is_outsider(credential: str) -> bool:

@@ -17,11 +17,13 @@ import msgspec
 from ...agent import Context, Principal, turn_of
 from ...base.ids import (
     ACROSS_RUNS,
+    ANY,
     base_type,
     check_address,
     is_channel,
     is_standing,
     is_well_known,
+    key_as_written,
     levels_below,
     plain_type,
     type_name,
@@ -46,7 +48,7 @@ from ..durable.step_request import kind_of
 from ..envelope import WAITED_S_MAX, Envelope, Kind, ProgressUpdate, redirected, work_ids
 from ..guard import question
 from ..guard.approval import with_label
-from ..guard.credential import MAY, condition, end_after
+from ..guard.credential import MAY, condition, end_after, owner_digest, writers_of
 from ..new_message import CHAT, NewMessage, Timer
 from ..outages import note_callee
 from ..ports import Act, Logged
@@ -590,6 +592,11 @@ class Actions:
             activation.labels.exchange(turn, saves=True)
         if turn.whole.business_key and turn.running is not None and logged is None:
             await note_act(turn, syncs=False)
+        # An update has only its own turn's data, but a checkpoint may have that of any earlier turn.
+        is_update = hasattr(activation.instance, "State") and not turn.is_lifecycle
+        writers = writers_of(turn.envelope.credential) if is_update else activation.served
+        if (owner := _declared_owner(turn)) or any(writers):
+            logged = msgspec.structs.replace(logged or Logged([]), writers=writers, owner=owner)
         activation.saving = activation.saving or asyncio.Lock()
         # Serialise concurrent saves, so that an earlier one cannot overwrite a later one (A5).
         async with activation.saving:
@@ -822,3 +829,10 @@ class Actions:
                 hint="run it as a task of a plan",
             )
         return f"{turn.run}/{task}"
+
+
+def _declared_owner(turn: CellTurn) -> str:
+    """Return the `owner_digest` of the person whom the agent's `belongs_to` names, or ""."""
+    pattern = getattr(turn.activation.instance, "belongs_to", "")
+    key = key_as_written(turn.agent) if pattern and isinstance(pattern, str) else ""
+    return owner_digest(pattern.replace("{key}", key)) if key not in ("", ANY) else ""

@@ -81,11 +81,10 @@ def test_nothing_is_left_and_no_repeat_acts_again_even_after_a_restore():
 
     typed("restored", "restore", "backup")
     with opened("restored") as platform:
-        # The ledger has lost both results, so each transaction reads its receipt.
-        for capability in ("ship", "sample"):
-            assert user(platform, 4711).call(TILL, capability, MOVE) is None
-        with pytest.raises(AlreadyDone):
-            platform.call(TILL, "welcome", MOVE)
+        # The ledger has lost this result, so the transaction reads its receipt.
+        assert user(platform, 4711).call(TILL, "ship", MOVE) is None
+        for capability in ("welcome", "sample"):
+            assert user(platform, 4711).call(TILL, capability, MOVE) == {"error": AlreadyDone.code}
     with opened() as platform:
         for capability in ("ship", "fee"):
             assert user(platform, 4711).call(TILL, capability, MOVE) is None
