@@ -127,7 +127,9 @@ class NewerLog:
                 self._effects_of.setdefault(work, []).append(effect)
 
     def _add_effect(self, entry: Entry, opened: Entry) -> None:
-        kind, detail, key = entry["kind"], detail_of(opened), (entry["subject"], text_of(opened, "key"))
+        # A business key is known by the id of its claim, which stays readable when its value is erased.
+        named = entry if BUSINESS in text_of(entry, "key") else opened
+        kind, detail, key = entry["kind"], detail_of(opened), (entry["subject"], text_of(named, "key"))
         earlier = self.effects.get(key)
         if kind in ("effect.begun", "effect.done", "effect.kept", "once.acted"):
             # A person's resolution of an effect lists no work ids, so keep those from the effect's earlier entries.
