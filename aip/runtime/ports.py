@@ -24,6 +24,10 @@ PlannedTools = dict[str, tuple[tuple[str, ...], tuple[str, ...]]]  # By tool ser
 WatchCall = Callable[[str, Sequence[Any], Sequence[Any]], Callable[[], None]]
 
 
+# An agent lists at most so many people as the writers of its state. A longer list stands for everybody.
+WRITERS_MAX = 64
+
+
 class NotSent(Exception):
     """The destination could not be reached and has received nothing: its messages may be sent elsewhere."""
 
@@ -99,6 +103,7 @@ class EffectRequest(msgspec.Struct, frozen=True, array_like=True, omit_defaults=
     is_outsider: bool = False
     # The digests of the agents that wait for a call whose key AIP has derived: by their classes, and by their names in plans.
     callers: tuple[str, ...] = ()
+    owner: str = ""  # The `owner_digest` of the person, by which an erasure finds the result.
 
 
 ANY_REQUEST = EffectRequest()
@@ -145,20 +150,23 @@ class Act(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     until: int = 0  # For a wait that has ended its attempt: the count within the attempt at that end.
 
 
-class Attempted(msgspec.Struct, frozen=True, array_like=True):
+class Attempted(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """Names a log and the attempt that adds to it. `known` is the number of entries that the attempt has read."""
 
     agent: str
     key: str
     attempt: str
     known: int
+    owner: str = ""  # As in `EffectRequest`.
 
 
 class Logged(msgspec.Struct, frozen=True, array_like=True):
-    """The entries that a `ctx.update` stores in one commit with its state (`turns/updates.py`)."""
+    """The facts stored in one commit with a state: its people, and the entries of a `ctx.update` (`turns/updates.py`)."""
 
     entries: list[tuple[Attempted, list[Act]]]  # The additions to the logs of the work and of its callers.
     counter: str = ""  # The key of a counter that becomes 1 (`turns/repeats.py`). The commit is then synced.
+    writers: tuple[str, ...] = ("",)  # The `writers_of` the messages from which the state may have data.
+    owner: str = ""  # The `owner_digest` of the person whom the agent's `belongs_to` names.
 
 
 class Claim(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):

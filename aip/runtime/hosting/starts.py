@@ -27,6 +27,7 @@ from .run_queue import RunQueue
 
 if TYPE_CHECKING:  # A client's cell has no agents, so it avoids these imports.
     from ...agent import Agent
+    from ..turns.agent_type import AgentType
 
 # How long an upgraded agent waits for its old version to finish a turn. The old version's incarnation is then revoked. The wait
 # is long because model calls take minutes.
@@ -117,7 +118,11 @@ class Starts:
             _declare_state(instance, turn.restored)
 
     async def _import(self, activation: Activation) -> None:
-        """Import the agent's class in a thread, since some modules take minutes, and the other agents go on meanwhile.
+        message = lifecycle_message(activation, self._cell.name, None)
+        await self.load(activation.kind, CellTurn(self._cell, activation, message))
+
+    async def load(self, kind: AgentType, turn: CellTurn | None = None) -> None:
+        """Import an agent's class in a thread, since some modules take minutes, and the other agents go on meanwhile.
 
         Imports run one at a time, because modules that import each other can fail if two threads start from different ends.
         """
@@ -126,18 +131,17 @@ class Starts:
         def load() -> None:
             asyncio.set_event_loop(loop)  # Some modules request the event loop at import time.
             try:
-                activation.kind.load()
+                kind.load()
             finally:
                 # Unset the loop, since this thread is reused for blocking code, which may run a loop of its own.
                 asyncio.set_event_loop(None)
 
-        turn = CellTurn(self._cell, activation, lifecycle_message(activation, self._cell.name, None))
         try:
             async with asyncio.timeout(IMPORT_S_MAX), self._importing:
                 await self._cell.threads.run(turn, load)
         except TimeoutError:
             raise UserError(
-                f"{activation.kind.entry} was not imported within {IMPORT_S_MAX:g} s",
+                f"{kind.entry} was not imported within {IMPORT_S_MAX:g} s",
                 hint="load models and data in `on_start`, not while the module is imported",
             ) from None
 

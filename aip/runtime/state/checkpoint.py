@@ -59,7 +59,7 @@ from ..ports import (
 from ..transcripts.transcript import StepsDiverged, Superseded
 from ..waits import HELD_KEY
 from . import act_log, effect_table
-from .agent_store import AgentStore, StoredAgent
+from .agent_store import AgentStore, StoredAgent, joined_writers
 from .business_keys import BusinessKeys, digest
 from .checkpoint_records import (
     ActivationRecord,
@@ -98,6 +98,7 @@ WHOLE_BYTES = 256  # A state up to this size is journaled in full, since a delta
 FORGOTTEN_AT_ONCE = 1_000  # The maximum number of runs, and of agents, in one `ForgetRecord`.
 
 MADE = "made"
+_NOTHING_LOGGED = Logged([])
 _OPEN = ("begun", MADE)
 # Matches the 32-digit conversation id in the address of a conversation's agent (`conversations.py`).
 _MARK = re.compile(r"\+([0-9a-f]{32})")
@@ -214,7 +215,11 @@ class CheckpointTable:
     ) -> StateRecord | EditRecord | UpdateRecord | None:
         stored = self.check(agent, incarnation)
         saved = self._saved(agent, stored, state)
-        if logged is None:
+        logged = logged or _NOTHING_LOGGED
+        writers = joined_writers(stored.all_writers, logged.writers)
+        if saved and (writers, logged.owner) != (stored.writers or ("",), stored.owner):
+            saved = msgspec.structs.replace(saved, writers=writers or ("",), owner=logged.owner)
+        if not logged.entries:
             return saved
         try:
             entries = self._logged(logged.entries)
@@ -586,6 +591,8 @@ class CheckpointTable:
         if isinstance(record, ActivationRecord):
             self.upgrades.inherit(record.agent)
         stored = self.store.get(record.agent) or self._added(record.agent)
+        if isinstance(record, StateRecord | EditRecord) and record.writers:
+            stored.writers, stored.owner = record.writers, record.owner
         match record:
             case StateRecord():
                 stored.state, stored.written_by = record.state, ""
@@ -624,7 +631,7 @@ class CheckpointTable:
         self.archive.erase(erased)
         for agent in erased:
             stored = self.store[agent]
-            stored.state, stored.before, stored.written_by, stored.forgets = None, None, "", bool(stored.cell)
+            stored.drop_state()
             stored.effects = {
                 key: (status, None if status == "done" else result)
                 for key, (status, result) in stored.effects.items()

@@ -20,18 +20,24 @@ class ActivationRecord(msgspec.Struct, frozen=True, array_like=True, tag="a"):
     is_first: bool = False  # The agent had no record before.
 
 
-class StateRecord(msgspec.Struct, frozen=True, array_like=True, tag="s"):
+class StateRecord(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, tag="s"):
+    """A whole state. `writers` and `owner` are those of `StoredAgent`, and are set only if one of them changes."""
+
     agent: str
     state: bytes
+    writers: tuple[str, ...] = ()
+    owner: str = ""
 
 
-class EditRecord(msgspec.Struct, frozen=True, array_like=True, tag="d"):
+class EditRecord(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, tag="d"):
     """A state delta: keep the first `before` and the last `after` bytes of the previous state, with `middle` between them."""
 
     agent: str
     before: int
     middle: bytes
     after: int
+    writers: tuple[str, ...] = ()
+    owner: str = ""
 
 
 class ReleaseRecord(msgspec.Struct, frozen=True, array_like=True, tag="r"):
