@@ -17,12 +17,13 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Any, TypeVar, cast, overload
 
+from ..base.formats.validation import validated
 from ..base.ids import check_capability
 from ..base.principals import is_outside_event
 from ..base.signatures import signature_of, text_if_unresolved
 from ..errors import AgentFailed, InvalidPayload, UsageError
 from ..runtime.agent_error import sendable
-from ..runtime.codec import as_json, unmarked, validated
+from ..runtime.codec import as_json, unmarked
 from ..runtime.terms import OF_FUNCTIONS, PLAIN, Approval, Terms, check_once_name
 from .context import Context
 from .method_calls import guarded

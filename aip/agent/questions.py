@@ -6,9 +6,10 @@ from collections.abc import Mapping
 from typing import Any
 
 from ..base.formats.json_schema import SchemaUnusable, UntrustedSchema
+from ..base.formats.validation import validated
 from ..errors import InvalidPayload, UsageError
 from ..message import MESSAGE_FIELD, Message, text_message
-from ..runtime.codec import as_json, has_objects, unmarked, validated
+from ..runtime.codec import as_json, has_objects, unmarked
 from ..runtime.guard.question import Question, form, with_defaults
 from ..runtime.marks import with_unset
 from ..runtime.transcripts.message_values import answered

@@ -15,7 +15,8 @@ from contextlib import aclosing, suppress
 from typing import Any, TypeVar
 
 import msgspec
-from pydantic import BaseModel, ValidationError
+from pydantic import BaseModel
+from pydantic_core import from_json
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response, StreamingResponse
 from starlette.types import Receive, Scope, Send
@@ -23,6 +24,7 @@ from starlette.types import Receive, Scope, Send
 from ..client.http_values import EVENT, JSON, MSGPACK, carried
 from ..errors import AIPError, InvalidPayload, UsageError, plain
 from ..governance.projects import Role
+from ..protocols.bodies import CONTAINERS_MAX, ValueCount, body_of, check_json
 from ..protocols.message_bodies import RequestBody as RequestBody
 from ..runtime import codec
 from .access.auth import Caller
@@ -67,17 +69,19 @@ def caller_of(request: Request, scope: str, role: Role) -> Caller:
 async def read_body(request: Request, kind: type[M], most: int = 0) -> M:
     """Read the body and validate it as `kind`. `most` overrides the size limit `limits.request_bytes`."""
     data = await read_bytes(request, most or service_of(request).limits.request_bytes) or b"{}"
+    value = _parsed(request, data, is_packed := _media_type(request) == MSGPACK, from_json)
+    return body_of(kind, carried(value) if is_packed else value, "see docs/operate/gateway.md")
+
+
+def _parsed(request: Request, data: bytes, is_packed: bool, parse_json: Callable[[bytes], Any]) -> Any:
+    if is_packed:
+        # Each value takes at least a byte, so a short body needs no count.
+        return codec.decode_exact(ValueCount().add(data) if len(data) > CONTAINERS_MAX else data)
+    check_json(data)
     try:
-        if _media_type(request) == MSGPACK:
-            return kind.model_validate(carried(codec.decode_exact(data)))
-        return kind.model_validate_json(data)
-    except ValidationError as error:
-        if error.errors()[0]["type"] == "json_invalid":
-            raise not_json(request, error.errors()[0]["msg"]) from None
-        problems = "; ".join(
-            f"{'.'.join(map(str, issue['loc']))}: {issue['msg']}" for issue in error.errors()
-        )
-        raise UsageError(f"invalid request: {problems}", hint="see docs/operate/gateway.md") from None
+        return parse_json(data or b"{}")
+    except (msgspec.DecodeError, ValueError, RecursionError) as error:
+        raise not_json(request, str(error)) from None
 
 
 def not_json(request: Request, why: str) -> InvalidPayload:
@@ -290,10 +294,7 @@ class PartStream(Response):
 async def read_arguments(request: Request) -> dict[str, Any]:
     data = await read_bytes(request, service_of(request).limits.request_bytes)
     is_packed = _media_type(request) == MSGPACK and not hasattr(request.state, "stranger")
-    try:
-        arguments = codec.decode_exact(data) if is_packed else msgspec.json.decode(data or b"{}")
-    except (msgspec.DecodeError, RecursionError) as error:
-        raise not_json(request, str(error)) from None
+    arguments = _parsed(request, data, is_packed, msgspec.json.decode)
     if not isinstance(arguments, dict) or not all(isinstance(name, str) for name in arguments):
         raise InvalidPayload("arguments must be a JSON object, from names to values")
     return arguments

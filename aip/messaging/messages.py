@@ -43,6 +43,7 @@ from ..runtime.guard.question import decode_answers
 from ..runtime.guard.transitions import check_in_time
 from ..runtime.journal.pages import Pages
 from ..runtime.journal.records import Form, Lift, Record
+from ..runtime.new_message import KEY_CHARS_MAX, key_too_long
 from ..runtime.outages import outside_cause
 from ..runtime.planned_times import Dropped, with_dropped
 from ..runtime.settlement import OVERDUE_S, Ending, Open, obstacle
@@ -386,7 +387,7 @@ class Messages:
                 and ahead.by_key.keys().isdisjoint(keys)
             ):
                 # If the messages do not all fit, some of them may still fit individually.
-                with suppress(QueueFull):
+                with suppress(QueueFull, UsageError):
                     self._accept(alike, ahead)
                     answers += map(_id, alike)
                     continue
@@ -409,10 +410,13 @@ class Messages:
         return ahead.written
 
     def _accept(self, alike: list[Message], ahead: Ahead) -> None:
-        """Add all the messages in `alike` to the batch `ahead`, or raise `QueueFull` and add none.
+        """Add all the messages in `alike` to the batch `ahead`, or raise `QueueFull` or `UsageError` and add none.
 
         The messages have the same recipient. Ended messages are evicted if space is short.
         """
+        for message in alike:
+            if len(message.given_key) > KEY_CHARS_MAX and not message.retry_of:
+                raise key_too_long(message.given_key)
         recipient = alike[0].recipient
         waiting = ahead.waiting.get(recipient, 0) + len(alike)
         waiting_max = KEPT_EFFECTS_MAX if alike[0].keep_s else WAITING_MAX

@@ -248,27 +248,3 @@ def _link(value: Any) -> Any:
     if type(value).__module__ != "aip.file":
         raise ValueError(f"Unable to serialize unknown type: {type(value)}")
     return value.link
-
-
-def validated(adapter: Any, value: Any, *what: str, by_name: bool = False) -> Any:
-    """Validate a value with a pydantic `TypeAdapter`. Raises `InvalidPayload`, which names `what` and each wrong field.
-
-    With `by_name`, a field that has an alias is also read under its own name.
-    """
-    try:
-        if by_name:
-            return adapter.validator.validate_python(value, by_name=True)
-        return adapter.validator.validate_python(value)
-    except ValueError as error:
-        from pydantic import ValidationError  # Imported only on failure, to keep the success path fast.
-
-        if not isinstance(error, ValidationError):
-            raise
-        problems = [
-            {"where": ".".join(map(str, item["loc"])), "message": item["msg"], "type": item["type"]}
-            for item in error.errors(include_url=False, include_input=False)[:20]
-        ]
-        first = "; ".join(f"{p['where'] or 'value'}: {p['message']}" for p in problems[:5])
-        if error.error_count() > 5:
-            first += f"; and {error.error_count() - 5} more"
-        raise InvalidPayload(f"{' '.join(what)}: {first}", problems=problems) from None

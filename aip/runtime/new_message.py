@@ -10,11 +10,15 @@ from datetime import timedelta, timezone
 
 import msgspec
 
+from ..errors import UsageError
+
 # Stands among the effects of a chat turn for all calls whose effects AIP cannot know, such as those to a remote agent.
 OUTSIDE_CALL = "a call to the outside"
 IN_BACKGROUND = " in the background"  # Marks a background job's name among the effects of a chat turn.
 # The label that carries the idempotency key which a message's sender has chosen (`turns/repeats.py`).
 GIVEN_KEY = "aip:key"
+# The limit of a new idempotency key, and of a new value under `once_per`. Longer ones that are stored are still found.
+KEY_CHARS_MAX = 2_000
 # The label of all work that a chat turn starts, however late: the conversation's id, a space, and its agent's address without a
 # version. See `actors/broker/opened_turns.py`.
 CHAT = "aip.chat"
@@ -103,6 +107,13 @@ class NewMessage(msgspec.Struct, frozen=True, gc=False, omit_defaults=True, rena
     data: str = ""  # The data labels that the sender's plan or task declares, separated by commas.
     # The labels by which its work notices a repeat (`turns/repeats.py`).
     repeats: tuple[tuple[str, str], ...] = ()
+
+
+def key_too_long(key: str) -> UsageError:
+    return UsageError(
+        f"the idempotency key is too long: {len(key)} characters, limit {KEY_CHARS_MAX}",
+        hint="use an id or a digest",
+    )
 
 
 def given_key(key: str) -> str:

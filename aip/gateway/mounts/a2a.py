@@ -48,7 +48,8 @@ from ...base.ids import base_type
 from ...errors import NotFound
 from ...governance.projects import Role
 from ...protocols.a2a.card import LEGACY, PATH, SCOPE, VERSION, WELL_KNOWN, Json, agent_card, sign_card
-from ...protocols.a2a.integers import protected_body, restored_body
+from ...protocols.a2a.integers import FREE_FORM, protected_body, restored_body
+from ...protocols.bodies import check_envelope
 from ...protocols.message_bodies import Draft
 from ...results.messages import MessagePage, MessageView, WebhookView
 from ...runtime.guard.conversations import conversation_key
@@ -64,6 +65,8 @@ if TYPE_CHECKING:
 
 
 CARDS_PER_S = 5.0  # The rate limit per client address. A card is a few kilobytes, and clients may cache it.
+# The values in a request, with its data. The SDK converts and checks each in Python, and blocks the event loop meanwhile.
+VALUES_MAX = 20_000
 CARD_S = 60  # How long a client may cache a card. After an upgrade, the card can be stale for this long.
 A2A_JSON, JSON = "application/a2a+json", "application/json"
 VERSION_HEADER = "A2A-Version"
@@ -264,7 +267,9 @@ class AgentApp:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         request = ProtectedRequest(scope, receive)
-        await request.body()  # `while_connected` requires that the body has been read.
+        body = await request.body()  # `while_connected` requires that the body has been read.
+        check_envelope(body, (), VALUES_MAX)
+        check_envelope(body, FREE_FORM)
         response = await self._respond(request)
         media_types = f"{request.headers.get('accept')} {request.headers.get('content-type')}"
         if response.media_type == A2A_JSON and A2A_JSON not in media_types:

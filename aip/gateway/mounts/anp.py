@@ -22,13 +22,14 @@ from contextlib import asynccontextmanager
 from typing import Annotated, Any
 
 import msgspec
-from pydantic import BaseModel, ConfigDict, Field, ValidationError
+from pydantic import BaseModel, ConfigDict, Field
 from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import ASGIApp, Receive, Scope, Send
 
+from ...base.formats.validation import validated
 from ...base.ids import ANY
-from ...errors import AIPError, Denied, InvalidPayload, NotFound, UnknownCapability, UsageError, plain
+from ...errors import AIPError, Denied, NotFound, UnknownCapability, UsageError, plain
 from ...governance.projects import QuotaExceeded, Role
 from ...governance.projects.project import KeyRefused
 from ...identity import proof
@@ -204,13 +205,8 @@ class AgentNetwork:
                 f"the registry has no method {called.method[:100]!r}", hint=f"it has: {', '.join(METHODS)}"
             )
         kind = METHODS[called.method]
-        try:
-            params = kind.model_validate(called.arguments(list(kind.model_fields)))
-        except ValidationError as error:
-            problems = "; ".join(
-                f"{'.'.join(map(str, issue['loc']))}: {issue['msg']}" for issue in error.errors()
-            )
-            raise InvalidPayload(f"invalid arguments for {called.method}: {problems}") from None
+        given = called.arguments(list(kind.model_fields))
+        params = validated(kind, given, f"invalid arguments for {called.method}")
         registry, tenant = self._service.cell.registry, caller.project.tenant
         if isinstance(params, Search):
             return await registry.search(params.words, params.capability, params.limit, tenant, caller.person)

@@ -36,6 +36,7 @@ from starlette.routing import Route
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from ...errors import AIPError, PlatformUnavailable
+from ...protocols.bodies import check_json
 from ...storage.settings import DEFAULT_LIMITS
 from ..access.auth import SIGNED_IN, Caller, NotAllowed, refusal_of
 from ..transport.body import BODY_S, check_nesting, read_bytes
@@ -172,6 +173,7 @@ class Mounted:
                 check_host(request, self._own_host, self._origins)
             self._check_scope(scope)
             body = await read_bytes(request, self.mount.size_bytes_max, self.mount.body_s_max)
+            check_json(body)
             check_nesting(body, self.mount.nesting_max)
             if self._app is None:
                 raise PlatformUnavailable("the gateway is unavailable while it starts or shuts down")

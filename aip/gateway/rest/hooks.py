@@ -16,6 +16,7 @@ from ... import secret
 from ...errors import AIPError, Killed, NotFound, PlatformUnavailable
 from ...governance.projects import DEFAULT
 from ...orchestration.triggers import WebhookTrigger
+from ...protocols.bodies import check_json
 from ...protocols.signed_webhooks import (
     SignatureRefused,
     challenge_answer,
@@ -49,6 +50,7 @@ async def receive(request: Request) -> Response:
     if not isinstance(trigger, WebhookTrigger):
         raise NotFound(f"the trigger {trigger.name} is not a webhook")
     body = await read_bytes(request, BODY_BYTES_MAX)
+    check_json(body)
     try:
         key = await asyncio.to_thread(secret.resolve, trigger.secret, service.home)
     except AIPError:  # Replace the error with a generic one, since the client is not authenticated.

@@ -3,19 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-import re
 
 from starlette.requests import Request
 
 from ...errors import UsageError
+from ...protocols.bodies import structure_of
 from .problem import MediaType, TooDeep, TooLarge
 
 BODY_S = 60.0  # The time limit for a body. A slower client is assumed to be tying up the connection.
 
-# Matches a JSON string, even one that is cut off at the end of the body. The pattern never backtracks.
-_STRING = re.compile(rb'"[^"\\]*+(?:\\.[^"\\]*+)*+["\\]?', re.DOTALL)
 _BRACKETS = bytes.maketrans(b"[]{}", b"()()")
-_OTHERS = bytes(set(range(256)) - set(b"[]{}"))
 
 
 async def read_bytes(request: Request, most: int, within_s: float = BODY_S) -> bytes:
@@ -46,7 +43,7 @@ def check_nesting(data: bytes, levels: int) -> None:
     """
     if data.count(b"[") + data.count(b"{") <= levels:
         return
-    brackets = _STRING.sub(b"", data).translate(_BRACKETS, _OTHERS)
+    brackets = structure_of(data).translate(_BRACKETS, b",")
     for _ in range(levels):
         inner = brackets
         brackets = inner.replace(b"()", b"")

@@ -18,13 +18,14 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Annotated, Any, Protocol
 
 import msgspec
-from fastapi import APIRouter, Body, Query, Request
-from pydantic import Base64Bytes, Field, StrictStr, ValidationError
+from fastapi import APIRouter, Query, Request
+from pydantic import Base64Bytes, BaseModel, Field, StrictStr
 from starlette.responses import Response
 
 from ...errors import AIPError, UsageError
 from ...runtime.batcher import REQUESTS_MAX
 from ...runtime.codec import as_json, decode_exact
+from ..bodies import ValueCount, body_of, json_of
 from ..message_bodies import Address, Draft, RequestBody, SettleBody, SubscribeBody, TakeBody
 
 # Maps each message state to the delivery status that a client is shown. Every message ends in one of the last five states.
@@ -44,6 +45,8 @@ RECEIPTS = {
 KEY_CHARS_MAX = 1_000  # The maximum length of an idempotency key, the same as in the `/v1` API.
 # The maximum length of a conversation name, which is stored with each message. A UUID has 36.
 CONVERSATION_CHARS_MAX = 200
+
+HINT = "see docs/guides/messages.md"
 
 Json = Mapping[str, Any]
 
@@ -83,10 +86,9 @@ def respond(value: Any, status: int = 200) -> Response:
     return Response(msgspec.json.encode(as_json(value)), status, media_type="application/json")
 
 
-def invalid(found: Iterable[Any]) -> UsageError:
-    """Convert pydantic's validation errors for a request body to one `UsageError`."""
-    text = "; ".join(f"{'.'.join(map(str, error['loc']))}: {error['msg']}" for error in found)
-    return UsageError(f"invalid request: {text}", hint="see docs/guides/messages.md")
+async def read_body[M: BaseModel](request: Request, kind: type[M]) -> M:
+    """Read a body in place of FastAPI, whose validation would report every fault."""
+    return body_of(kind, json_of(await request.body()), HINT)
 
 
 def with_receipt(message: Json) -> Json:
@@ -97,7 +99,8 @@ router = APIRouter(prefix="/messages")
 
 
 @router.post("")
-async def send(request: Request, body: Annotated[Any, Body()]) -> Response:
+async def send(request: Request) -> Response:
+    body, count = json_of(await request.body()), ValueCount()
     items = body if isinstance(body, list) else [body]
     if not 0 < len(items) <= REQUESTS_MAX:
         raise UsageError(
@@ -105,7 +108,9 @@ async def send(request: Request, body: Annotated[Any, Body()]) -> Response:
         )
     key = request.headers.get("idempotency-key", "")
     keys = (f"{key} {place}" if key and items is body else key for place in range(len(items)))
-    answers = await host_of(request).send_all([_read(item, k) for item, k in zip(items, keys, strict=True)])
+    answers = await host_of(request).send_all(
+        [_read(item, k, count) for item, k in zip(items, keys, strict=True)]
+    )
     if items is not body:
         if isinstance(answers[0], AIPError):
             raise answers[0]
@@ -120,16 +125,14 @@ async def send(request: Request, body: Annotated[Any, Body()]) -> Response:
     return Response(msgspec.json.encode(results), media_type="application/json")
 
 
-def _read(given: Any, key: str) -> Draft | AIPError:
+def _read(given: Any, key: str, count: ValueCount) -> Draft | AIPError:
     """Parse one message to send, or return its error. `key` is the idempotency key to use if the message has none."""
     try:
         if isinstance(given, dict) and "msgpack" in given:
-            given = decode_exact(Packed.model_validate(given).msgpack)
-        sent = Send.model_validate(given)
+            given = decode_exact(count.add(body_of(Packed, given, HINT).msgpack))
+        sent = body_of(Send, given, HINT)
     except AIPError as error:
         return error
-    except ValidationError as error:
-        return invalid(error.errors())
     return Draft(sent.to, sent.message, sent.capability, sent.key or key, sent.conversation)
 
 
@@ -143,8 +146,8 @@ async def conversation(request: Request, conversation: Annotated[str, Query(min_
 
 
 @router.post("/take")
-async def take(request: Request, body: TakeBody) -> Response:
-    return respond(await host_of(request).take(body))
+async def take(request: Request) -> Response:
+    return respond(await host_of(request).take(await read_body(request, TakeBody)))
 
 
 @router.get("/subscriptions")
@@ -153,8 +156,8 @@ async def subscriptions(request: Request, topic: str = "") -> Response:
 
 
 @router.post("/subscriptions")
-async def subscribe(request: Request, body: SubscribeBody) -> Response:
-    return respond(await host_of(request).subscribe(body), 201)
+async def subscribe(request: Request) -> Response:
+    return respond(await host_of(request).subscribe(await read_body(request, SubscribeBody)), 201)
 
 
 @router.delete("/subscriptions")
@@ -169,5 +172,6 @@ async def show(request: Request, message: str) -> Response:
 
 
 @router.post("/{message}/settle")
-async def settle(request: Request, message: str, body: SettleBody) -> Response:
+async def settle(request: Request, message: str) -> Response:
+    body = await read_body(request, SettleBody)
     return respond(with_receipt(await host_of(request).settle(message, body)))

@@ -26,6 +26,7 @@ from pydantic import BaseModel, Field
 from starlette.exceptions import HTTPException
 from starlette.responses import Response, StreamingResponse
 
+from ...base.formats.validation import refusal
 from ...errors import AIPError, NotFound, UsageError
 from ..questions import answers_in, question_of, questions_in
 from ..unexpected import unexpected_error
@@ -156,7 +157,8 @@ async def agent(request: Request, name: str) -> Response:
 
 
 @router.post("/runs")
-async def create(request: Request, body: RunCreate) -> Response:
+async def create(request: Request) -> Response:
+    body = await messages.read_body(request, RunCreate)
     host, session = host_of(request), body.session.id if body.session else body.session_id
     if body.session and body.session_id not in (None, session):
         raise UsageError("`session_id` differs from `session.id`")
@@ -187,7 +189,8 @@ async def show(request: Request, run: str) -> Response:
 
 
 @router.post("/runs/{run}")
-async def resume(request: Request, run: str, body: RunResume) -> Response:
+async def resume(request: Request, run: str) -> Response:
+    body = await messages.read_body(request, RunResume)
     host, id = host_of(request), message_id(run)
     message = await host.show(id)
     if message["state"] == "held":
@@ -318,7 +321,8 @@ def create_app(problem: Problem, prefix: str) -> FastAPI:
 
     async def refuse(request: Request, error: Exception) -> Response:
         if isinstance(error, RequestValidationError):
-            error = messages.invalid({**e, "loc": e["loc"][1:]} for e in error.errors())
+            faults = [{**fault, "loc": fault["loc"][1:]} for fault in error.errors()]
+            error = UsageError(refusal("invalid request", faults, len(faults)).message, hint=messages.HINT)
         elif isinstance(error, HTTPException):
             error = NotFound(
                 f"there is no {request.method} {request.scope['path']}",
@@ -331,7 +335,6 @@ def create_app(problem: Problem, prefix: str) -> FastAPI:
     app = FastAPI(
         openapi_url=None,
         redirect_slashes=False,
-        strict_content_type=False,  # A body without a content type is parsed as JSON.
         exception_handlers=dict.fromkeys(
             (AIPError, RequestValidationError, HTTPException, Exception), refuse
         ),

@@ -19,6 +19,7 @@ from typing import Any
 import msgspec
 
 from ...errors import InvalidPayload, NotFound, UnknownCapability, UsageError, to_record
+from ..bodies import NotJson
 
 PARSE_ERROR, INVALID_REQUEST, NO_METHOD, INVALID_PARAMS, SERVER_ERROR = (
     -32_700,
@@ -29,10 +30,6 @@ PARSE_ERROR, INVALID_REQUEST, NO_METHOD, INVALID_PARAMS, SERVER_ERROR = (
 )
 
 Id = str | int | float | None
-
-
-class NotJson(UsageError):
-    """The request body is not valid JSON."""
 
 
 class Request(msgspec.Struct, frozen=True):

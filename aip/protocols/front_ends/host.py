@@ -14,12 +14,13 @@ from itertools import dropwhile
 from typing import Any, Protocol, TypeVar
 
 import msgspec
-from pydantic import BaseModel, ValidationError
+from pydantic import BaseModel
 
-from ...errors import AIPError, Cancelled, ErrorRecord, NotFound, UsageError, from_record
+from ...errors import AIPError, Cancelled, ErrorRecord, NotFound, from_record
 from ...file import File
 from ...message import text_message
 from ...messaging.chat_views import IN_DOUBT as IN_DOUBT
+from ..bodies import body_of, json_of
 from ..questions import answers_in
 
 Json = Mapping[str, Any]
@@ -74,17 +75,7 @@ class Part(BaseModel, extra="allow"):
 
 def parsed(kind: type[M], body: bytes) -> M:
     """Parse a JSON body into `kind`. Raise `UsageError` with the first invalid field as `param`."""
-    try:
-        return kind.model_validate_json(body)
-    except ValidationError as error:
-        first = error.errors()[0]
-        place = ".".join(map(str, first["loc"]))
-        problem = f"{place}: {first['msg']}" if place else first["msg"]
-        raise UsageError(
-            f"invalid request: {problem}",
-            hint="see docs/reference/limits.md#requests-of-chat-front-ends",
-            param=place,
-        ) from None
+    return body_of(kind, json_of(body), "see docs/reference/limits.md#requests-of-chat-front-ends")
 
 
 def text_in(content: str | Sequence[Part] | None) -> str:

@@ -26,6 +26,7 @@ from enum import IntEnum
 from sys import float_info
 from typing import Any
 
+from ...base.formats.validation import validated
 from ...errors import InvalidPayload
 from .. import codec
 from ..marks import with_unset
@@ -266,7 +267,7 @@ def received(annotation: Any, plain: Any, what: str, refuses: Refuses = Refuses.
     adapter = TypeAdapter(annotation)
     return Receiver(annotation).read(
         plain,
-        lambda data: codec.validated(adapter, data, what, by_name=True),
+        lambda data: validated(adapter, data, what, by_name=True),
         what,
         refuses,
         by_name=True,
@@ -286,7 +287,7 @@ def answered(annotation: Any, reply: Any, with_defaults: Any) -> Any:
         unset = [*(with_defaults.keys() - reply.keys()), *getattr(reply, "unset", ())]
         with_defaults = with_unset(with_defaults | reply, unset)
     adapter = TypeAdapter(annotation)
-    return with_marks(with_defaults, lambda data: codec.validated(adapter, data, "the answer"), annotation)[1]
+    return with_marks(with_defaults, lambda data: validated(adapter, data, "the answer"), annotation)[1]
 
 
 @functools.lru_cache(WARNINGS_MAX)

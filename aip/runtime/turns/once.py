@@ -43,7 +43,7 @@ from ..guard.conversations import conversation_owner
 from ..guard.credential import is_outsider
 from ..guard.question import decode_answers
 from ..marks import Summary
-from ..new_message import SCHEDULED_AT
+from ..new_message import KEY_CHARS_MAX, SCHEDULED_AT
 from ..ports import Claim, Details, EffectGrant, LeaveClaim, TakeClaim
 from ..state import business_keys, effect_table
 from ..state.business_keys import SLEEP_S_MAX, State
@@ -86,6 +86,7 @@ class Request:
     by: tuple[str, ...] = ()  # The arguments in `once_per`.
     effect: str = ""  # The name of the `ctx.effect`.
     digest: str = ""  # For `ctx.once`, the digest of its call, its planned time and its effect's arguments.
+    is_too_long: bool = False  # It may use a key that is claimed already, and takes no new one.
 
     @property
     def key(self) -> str:
@@ -131,6 +132,7 @@ def of_call(turn: CellTurn, spec: Capability | None, terms: Terms) -> Request:
         spellings=tuple(others),
         rivals=rivals(parts),
         by=tuple(terms.once_per),
+        is_too_long=sum(len(part) for part in parts if isinstance(part, str)) > KEY_CHARS_MAX,
     )
 
 
@@ -298,6 +300,11 @@ async def _take(turn: CellTurn, request: Request, asked: Claim, cancels: bool) -
             request.key + f"#{claim.releases + 1}" * bool(claim.releases), claim.id, claim.work
         )
         if claim.attempt == asked.attempt:
+            if request.is_too_long and claim.since_s == asked.since_s and not (claim.status or claim.acts):
+                message = f"the value of the business key {request.name} is too long: the limit is {KEY_CHARS_MAX} characters"
+                return Taken(
+                    key, refusal=InvalidPayload(message, hint="name the business by an id or a digest")
+                )
             is_lost = claim.acts and not request.is_effect and not await _has_steps(turn, request.works)
             return Taken(
                 key, refusal=business_keys.refusal(take, claim, State.HALF_DONE) if is_lost else None

@@ -58,6 +58,14 @@ class Till(aip.Agent):
     async def approved(self, order: str, usd: int) -> str:
         return pay(order, usd)
 
+    @aip.capability(effect=True, once_per="order")
+    async def by_initial(self, order: str) -> str:
+        return pay(f"initial-{order[0]}", 1)
+
+    @aip.capability(effect=True)
+    async def keyed(self, order: str) -> str:
+        return pay(order, 1)
+
     @aip.capability(effect=True, once_per="order.id")
     async def nested(self, order: Order) -> str:
         return pay(f"n{order.id}", order.usd)
