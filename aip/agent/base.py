@@ -13,10 +13,10 @@ from dataclasses import dataclass, replace
 from types import MappingProxyType
 from typing import Any, ClassVar, Literal
 
+from ..base.formats.validation import validated
 from ..base.ids import type_name
 from ..errors import UnknownCapability, UsageError
 from ..migrations.versions import STATED, state_version
-from ..runtime.codec import validated
 from ..runtime.terms import PLAIN, Terms
 from .context import Context
 from .contract import Capability, Mark

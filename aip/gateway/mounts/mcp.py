@@ -38,6 +38,7 @@ from aip.actors.records.name_resolution import unknown
 from ...base.ids import ANY, escaped
 from ...errors import UsageError, to_record
 from ...governance.projects import Role
+from ...protocols.bodies import check_envelope
 from ...runtime.turns.caller_log import LogReader
 from ...storage.settings import DEFAULT_LIMITS, VERSION
 from ..access.auth import Caller
@@ -200,6 +201,7 @@ class Sessions:
             await send(message)
 
         body = (await receive())["body"]  # `Mounted` delivers the complete body in one message.
+        check_envelope(body, ("arguments",) if _calls_tool(body) else ())
         if not _needs_stream(headers, body):
             late = LateAnswer(send)
             send = late.send
@@ -267,7 +269,18 @@ class _Sent(msgspec.Struct):
     params: _Params
 
 
-_sent = msgspec.json.Decoder(_Sent)
+class _Method(msgspec.Struct):
+    method: str
+
+
+_sent, _method = msgspec.json.Decoder(_Sent), msgspec.json.Decoder(_Method)
+
+
+def _calls_tool(body: bytes) -> bool:
+    try:
+        return _method.decode(body).method == "tools/call"
+    except msgspec.DecodeError, ValueError, RecursionError:
+        return False
 
 
 def _needs_stream(headers: Headers, body: bytes) -> bool:

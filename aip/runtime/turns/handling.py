@@ -26,9 +26,9 @@ from ..delivery.live_text import PassageWriter, is_summary
 from ..durable.open_calls import HAS_CLEANED_UP, OpenCall
 from ..envelope import Kind, Part, Taken
 from ..guard import approval
-from ..new_message import GIVEN_KEY
+from ..new_message import GIVEN_KEY, KEY_CHARS_MAX, key_too_long
 from ..outages import PROBE
-from ..state.effect_table import Record, State
+from ..state.effect_table import Record, State, Step
 from ..state.repeat_table import Fact
 from ..terms import Terms
 from ..transcripts.lifetime import ONLY_CONTINUE, ServiceEnded
@@ -40,6 +40,7 @@ from .acts import acts_of, ids_as_twin
 from .bookings import log_of_reports, note_task, report
 from .claimed_acts import note_act
 from .key_use import check_keyless
+from .marks_and_holds import take
 from .once_per import once_per
 from .own_effect import of_call, of_capability
 from .planned_tools import FOLLOWERS, follow_plan
@@ -116,6 +117,8 @@ async def _answer(turn: CellTurn) -> bytes:
     spec, terms = await _declaration(turn, instance)
     once.check_key(envelope.idempotency_key)
     if (turn.envelope.labels or envelope.idempotency_key) and not hasattr(type(instance), "_passes_on"):
+        if len(envelope.idempotency_key) > KEY_CHARS_MAX and await _has_new_key(turn, terms):
+            raise key_too_long(envelope.idempotency_key)
         if GIVEN_KEY in turn.labels:
             once.check_key(turn.labels[GIVEN_KEY])
             turn.envelope = await under_given_key(turn, spec)
@@ -138,6 +141,16 @@ async def _answer(turn: CellTurn) -> bytes:
     return await (_reviewed if _needs_review(turn, terms) else _begin)(
         turn, instance, spec, terms, envelope.payload
     )
+
+
+async def _has_new_key(turn: CellTurn, terms: Terms) -> bool:
+    """Return whether the turn is a client's call whose idempotency key has no record. The broker checks those of messages."""
+    if not has_clients_key(turn) or "message" in turn.labels or _cancels(turn):
+        return False
+    if terms.effect or terms.recorded_as:
+        effect = of_call(turn, *(terms.recorded_as or (turn.envelope.capability, "")))
+        return await effect.step_now() is Step.ACT
+    return await take(turn, f"aip.account:{turn.envelope.idempotency_key}", None) is None
 
 
 async def _declaration(turn: CellTurn, instance: Agent) -> tuple[Capability | None, Terms]:

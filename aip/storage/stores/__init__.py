@@ -14,7 +14,8 @@
     retention        the removal of old files, and the disk usage forecast of `aip doctor`
     quota            a project's stored bytes (`deployment/project_use.py`)
 
-To add a store, declare it in this file. `tests/ray/test_ray_journey.py` fails on any file that no store declares.
+To add a store, declare it in this file. `tests/ray/test_ray_journey.py` fails on any file that no store declares,
+and `tests/storage/test_canary.py` on a store that has no row there.
 """
 
 from __future__ import annotations
@@ -126,7 +127,7 @@ CODE = Store(
         Files(".*/**", ANY, Copy.NONE, Encryption.NONE),
         Files("", r"\..*", Copy.NONE, Encryption.NONE),
         Files("*/**", ANY, Copy.WHOLE, Encryption.NONE),
-        Files("", r".+\.(json|use)", Copy.WHOLE, Encryption.NONE),
+        Files("", r".+\.(json|use|embedded-.+)", Copy.WHOLE, Encryption.NONE),
     ),
     readable="code",
     erasure=IMPERSONAL,
