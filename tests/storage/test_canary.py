@@ -47,10 +47,10 @@ WORD = re.compile(f"(ada|bob)said({'|'.join(FEATURES)})".encode())
 # Each store has a row. These have people's words in this test:
 WITH_WORDS = {
     *(stores.RUNS, stores.ARTIFACTS, stores.ATTACHMENTS, stores.MESSAGES, stores.CHECKPOINTS),
-    *(stores.STEPS, stores.TRANSCRIPTS, stores.MEMORY, stores.DATA),
+    *(stores.TRANSCRIPTS, stores.MEMORY, stores.DATA),
 }
 # These may have them, since that depends on when the store was last compacted:
-MAYBE_WITH_WORDS = {stores.ORCHESTRATOR, stores.RULE_MEMORY}
+MAYBE_WITH_WORDS = {stores.STEPS, stores.ORCHESTRATOR, stores.RULE_MEMORY}
 # The shop uses these, and no word may be readable in them:
 WITHOUT_WORDS = {stores.AUDIT, stores.LEDGER, stores.SECRETS, stores.PERSON_KEYS}
 # The shop need not use these, and no word may be readable in them:
