@@ -54,7 +54,6 @@ ACTORS = (
     "nodes.agent",
     "shard.process",
 )
-POLICY_ENGINE = "regopy"
 INSPECTION = (
     "aip.compute.copy_guard",
     "aip.compute.inspection_server",
@@ -91,10 +90,13 @@ def serve(listener: socket.socket, parent: int) -> NoReturn:
     """Fork a process for each request, until the other end of the pipe `parent` closes."""
     import ray
 
+    from aip.governance.policy.engine import rego_library
+
     ray._raylet.setproctitle(TITLE)
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # The kernel reaps the processes.
-    for module in (*(f"aip.actors.{name}" for name in ACTORS), POLICY_ENGINE, *INSPECTION, WORKER):
+    for module in (*(f"aip.actors.{name}" for name in ACTORS), *INSPECTION, WORKER):
         importlib.import_module(module)
+    rego_library()
     for module in LATE_IMPORTS:
         with contextlib.suppress(ImportError):  # Another version of Ray may not have this module.
             importlib.import_module(module)

@@ -8,7 +8,7 @@ A replay runs the code again, and so creates its spans again. AIP drops the dupl
     It ends in any other way.                       Exports it.
 
 AIP drops a span by never ending it, so no exporter gets it. AIP also adds a root span for the work, through the application's
-own tracer provider. Spans outside of turns are not changed.
+own tracer provider, and removes resolved secrets from each span of a turn. Spans outside of turns are not changed.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from opentelemetry import trace
 from opentelemetry.context import Context
 
 from ...errors import AIPError
+from ...redaction import RESOLVED, redacted
 from ...runtime.current_turn import current_turn
 from ...runtime.durable.attempt_trace import TRACERS, AttemptTrace
 from ...runtime.durable.branches import running_serial
@@ -37,6 +38,7 @@ PLACES_MAX = (
     100_000  # The maximum number of (parent, name) pairs tracked per attempt. Further spans get random ids.
 )
 ON_END = "aip_on_end"  # The span attribute that holds the callback that decides whether to end the span.
+IS_OF_TURN = "aip_is_of_turn"
 
 _WORK_IDS: ContextVar[_FixedIds | None] = ContextVar("span_ids_of_work", default=None)
 
@@ -82,9 +84,13 @@ def install(module: ModuleType) -> None:
         span = start(self, name, context, kind, attributes, links, start_time, *given, **options)
         if on_end is not None and span.is_recording():
             setattr(span, ON_END, on_end)
+        if turn is not None and span.is_recording():
+            setattr(span, IS_OF_TURN, True)
         return span
 
     def end_span(self: Any, end_time: int | None = None) -> None:
+        if RESOLVED.spellings and hasattr(self, IS_OF_TURN) and self.is_recording():
+            _remove_secrets(self)
         if on_end := getattr(self, ON_END, None):
             setattr(self, ON_END, lambda *_: None)  # A retained span must not keep its turn alive.
             on_end(self, functools.partial(end, self, end_time or time.time_ns()))
@@ -94,6 +100,18 @@ def install(module: ModuleType) -> None:
     module.Tracer.start_span = functools.wraps(start)(start_span)
     module.Span.end = functools.wraps(end)(end_span)
     TRACERS.append(_Spans)
+
+
+def _remove_secrets(span: Any) -> None:
+    """Filter a span that has not ended. The SDK has no public way to change an event, or a status that is set."""
+    span.update_name(redacted(span.name))
+    if (attributes := redacted(given := dict(span.attributes))) is not given:
+        span.set_attributes(attributes)
+    span._status = trace.Status(span.status.status_code, redacted(span.status.description))
+    for event in span.events:
+        event._name = redacted(event.name)
+        if (attributes := redacted(given := dict(event.attributes or {}))) is not given:
+            event._attributes = attributes
 
 
 class _FixedIds:

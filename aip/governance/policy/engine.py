@@ -23,6 +23,8 @@ import importlib
 import importlib.metadata
 import json
 import re
+import resource
+import sys
 import threading
 import weakref
 from collections.abc import Sequence
@@ -90,6 +92,19 @@ def path_of(path: str) -> tuple[str, ...]:
     return parts
 
 
+def rego_library() -> Any:
+    """Import rego-cpp's package. Raises `ImportError` or `OSError`.
+
+    Its allocator reserves more address space than `ulimit -v` ever grants, and aborts the process if that fails. So under such
+    a limit, the allocator of the C++ library is loaded first and takes its place.
+    """
+    if sys.platform == "linux" and resource.getrlimit(resource.RLIMIT_AS)[0] != resource.RLIM_INFINITY:
+        import ctypes
+
+        ctypes.CDLL("libstdc++.so.6", ctypes.RTLD_GLOBAL)
+    return importlib.import_module("regopy")
+
+
 class _Program:
     """A bundle in an interpreter, with its compiled queries. Only the holder of `lock` may use either."""
 
@@ -116,7 +131,7 @@ class RegoCppEngine:
     def __init__(self, *, tests: bool = False) -> None:
         """Create the engine. If `tests` is true, it will also load a bundle's test modules. Raises `Unavailable`."""
         try:
-            self._regopy = importlib.import_module("regopy")
+            self._regopy = rego_library()
         except (
             ImportError,
             OSError,
@@ -211,7 +226,7 @@ def engine_name() -> str:
 @cache
 def builtin_takes(name: str, count: int | None) -> bool:
     """Return whether rego-cpp has this built-in function, with `count` parameters unless that is None."""
-    regopy = importlib.import_module("regopy")
+    regopy = rego_library()
     interpreter = regopy.Interpreter()
     interpreter.log_level, interpreter.strict_built_in_errors = regopy.LogLevel.NONE, True
     if count is None or not interpreter.is_builtin(name):

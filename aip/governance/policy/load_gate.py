@@ -249,7 +249,7 @@ def try_out(bundle: Bundle) -> Trial:
 
 
 def _watch_memory() -> None:
-    """End this process if it grows too large. rego-cpp's allocator cannot start under a limit on the address space."""
+    """End this process if it grows too large. A limit on the address space would count what rego-cpp only reserves."""
     import psutil
 
     process = psutil.Process()

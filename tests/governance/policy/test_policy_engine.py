@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import subprocess
+import sys
 from typing import Any
 
 import pytest
@@ -132,3 +134,14 @@ def test_engines_share_an_interpreter_only_for_the_same_rules_and_data() -> None
     assert engines.pop(0)._program is engines[0]._program
     engines.append(loaded(20, 1))
     assert [engine.evaluate("sum/value", {}) for engine in engines] == [11, 12, 21]
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux obeys a limit on the address space")
+def test_the_engine_starts_under_a_limit_on_the_address_space():
+    program = (
+        "import resource; resource.setrlimit(resource.RLIMIT_AS, (4 << 30, 4 << 30))\n"
+        "from aip.governance.policy.engine import RegoCppEngine\n"
+        "print(RegoCppEngine().lacks({'count', 'no_such_function'}))"
+    )
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
+    assert (done.stdout, done.stderr) == ("{'no_such_function'}\n", "")
