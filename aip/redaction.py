@@ -10,13 +10,15 @@ filtered in the process where it arises, so no other process has to know the sec
     a log record, and a printed line            `log_taps.redact_logs` and `RunLogs`
     an audit entry                              the audit feed
     the arguments that a person is shown        `approval.demand`
+    a question to a person                      `Context.question`
+    a span that the application makes in a turn `application_spans.py`
 
 Transcripts, traces, dead letters and notifications are made of these. The arguments and results of calls, steps and effects are
 not filtered, since the author sends them and a replay needs them unchanged.
 
-A value is found as it is, percent-encoded, escaped as in JSON or `repr`, and inside base64, as in a Basic header. A value that
-could be an ordinary word or number, such as `postgres`, is found only where a credential stands: after `=` or `Bearer`, or as
-the password of a URL.
+A value is found as it is, percent-encoded, escaped as in JSON or `repr`, and inside base64, as in a Basic header. Its two
+ends are also found beside `...`, since pydantic shortens a value so. A value that could be an ordinary word or number, such as
+`postgres`, is found only where a credential stands: after `=` or `Bearer`, or as the password of a URL.
 
 The client of an outside party also has a `Redaction` of its own, with the secrets that it has sent there. That one is applied to
 the party's answers, and finds words too.
@@ -32,14 +34,13 @@ from typing import Any, NamedTuple, TypeVar, cast
 T = TypeVar("T")
 
 REDACTED = "[secret]"
-SECRET_CHARS_MIN = (
-    4  # A shorter value, such as `1` or `no`, occurs in any text by chance, and is never removed.
-)
+# A shorter value, such as `1` or `no`, occurs in any text by chance, and is never removed.
+SECRET_CHARS_MIN = 4
+END_CHARS_MIN, END_CHARS_MAX = 6, 80  # The lengths at which an end of a shortened value is found.
 WORD_CHARS_MAX = 15  # Up to this length, a value of digits alone or of small letters alone counts as a word.
 BASE64_CHARS_MIN = 7  # A shorter piece of base64 would occur in pictures by chance.
-VERSIONS_MAX = (
-    16  # This many values of each name are remembered, since a secret may be rotated while it is in use.
-)
+# This many values of each name are remembered, since a secret may be rotated while it is in use.
+VERSIONS_MAX = 16
 
 _BASE64 = "[A-Za-z0-9+/]?"
 _URL_PASSWORD = re.compile(r"\w://[^/:@\s]*:([^/\s]+)@")
@@ -61,9 +62,8 @@ class Redaction:
         self._adding = threading.Lock()
         self._by_name: dict[str, dict[str, list[tuple[int, _Spelling]]]] = {}
         self._values: tuple[tuple[str, bytes], ...] = ()
-        self._chars_min = (
-            0  # A shorter text contains no anchor, which spares most fields of a record the search.
-        )
+        # A shorter text contains no anchor, which spares most fields of a record the search.
+        self._chars_min = 0
         self.spellings: tuple[_Spelling, ...] = ()
         for number, secret in enumerate(secrets):
             self.add(secret, str(number))
@@ -155,6 +155,11 @@ def _spellings(secret: str) -> Iterator[_Spelling]:
     )
     as_credential = rf"(?:(?<==)|(?<=[Bb]earer )){pattern}(?![\w:/-])|(?<=:){pattern}(?=@)"
     yield _Spelling(anchor, pattern, as_credential if is_word else "")
+    if not is_word and (sizes := range(min(len(secret) - 1, END_CHARS_MAX), END_CHARS_MIN - 1, -1)):
+        heads = "|".join(re.escape(secret[:size]) for size in sizes)
+        tails = "|".join(re.escape(secret[-size:]) for size in sizes)
+        yield _Spelling(secret[:END_CHARS_MIN], rf"(?:{heads})(?=\.\.\.|…)")
+        yield _Spelling(secret[-END_CHARS_MIN:], rf"(?:(?<=\.\.\.)|(?<=…))(?:{tails})")
     data = secret.encode(errors="replace")
     # Base64 has three spellings, by the number of bytes before the secret. The characters at its ends mix with the neighbours.
     for offset in range(3):

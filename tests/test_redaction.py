@@ -4,6 +4,7 @@ import base64
 import dataclasses
 import json
 import logging
+import random
 import sys
 from urllib.parse import quote, quote_plus
 
@@ -14,7 +15,7 @@ from address_kit import until
 import aip
 from aip import secret
 from aip.compute.environment import Environment, store_values
-from aip.errors import EffectInDoubt, UsageError, to_record
+from aip.errors import EffectInDoubt, InputNeeded, UsageError, to_record
 from aip.redaction import RESOLVED, redacted
 from aip.runtime.transcripts.typed_values import pack_error, unpack_error
 from aip.storage.settings import Home
@@ -65,6 +66,31 @@ def test_an_ordinary_word_is_removed_only_where_a_credential_stands(resolved, va
         assert redacted(place.format(word)) == place.format("[secret]")
 
 
+@pytest.mark.parametrize("length", [20, 28, 51, 108])
+@pytest.mark.parametrize("around", ["{}", "Bearer {}", {"token": "{}"}])
+def test_a_value_that_pydantic_shortens_is_removed(resolved, length, around):
+    key = resolved(base64.b32encode(random.Random(length).randbytes(99)).decode()[:length])
+    with pytest.raises(pydantic.ValidationError) as raised:
+        pydantic.TypeAdapter(int).validate_python(json.loads(json.dumps(around).replace("{}", key)))
+    said = to_record(raised.value).message
+    assert "[secret]" in said
+    assert [at for at in range(length - 5) if key[at : at + 6] in said] == []
+
+
+class Asker(aip.Agent):
+    @aip.capability
+    async def ask(self, ctx: aip.Context) -> bool:
+        return await ctx.question(f"Retry? {secret.resolve('secret:SHOP_KEY')}", bool)
+
+
+async def test_a_person_is_asked_without_the_secret(resolved):
+    resolved()
+    async with platform(configured(Asker, "asker")) as client:
+        with pytest.raises(InputNeeded) as raised:
+            await client.call("asker/a", "ask")
+    assert [question["text"] for question in raised.value.details["questions"]] == ["Retry? [secret]"]
+
+
 def test_a_value_of_three_characters_is_never_removed(resolved):
     assert redacted(f"debug={resolved('yes')}") == "debug=yes"
 
@@ -109,7 +135,7 @@ def test_handlers_get_no_secret_from_aips_loggers(resolved, caplog):
     try:
         raise ValueError(resolved())
     except ValueError:
-        logging.getLogger("aip.agent").exception("at %s", KEY)
+        logging.getLogger("aip.agent").exception("at %s", KEY, extra={"request": {"token": KEY}})
     assert "at [secret]" in caplog.text
     assert "ValueError: [secret]" in caplog.text
     assert MARK not in str(vars(caplog.records[0]))

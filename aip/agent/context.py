@@ -24,6 +24,7 @@ from typing import (
 
 from ..base import ids
 from ..errors import AIPError, EventTimeout, InvalidPayload, UsageError
+from ..redaction import redacted
 from ..runtime.codec import has_objects, unmarked
 from ..runtime.new_message import SCHEDULED_AT
 from ..runtime.terms import check_once_name, seconds_of, timer_of
@@ -576,7 +577,7 @@ class Context:
         """
         from .questions import ask_until_valid
 
-        return await ask_until_valid(self._turn, text, schema, name)
+        return await ask_until_valid(self._turn, redacted(text), schema, name)
 
     async def sample(self, prompt: str, *, system: str = "", tokens_max: int = 1_000, name: str = "") -> str:
         """Ask the caller's model (MCP sampling), as `question` asks a person. Callers without a model decline.

@@ -16,12 +16,13 @@ from functools import cache
 from io import TextIOWrapper
 from typing import Any
 
-from ...redaction import redacted
+from ...redaction import RESOLVED, redacted
 from .ownership import OWNER
 
 _call_handlers = logging.Logger.callHandlers
 _taps: list[logging.Handler] = []
 _thread = threading.local()
+_USUAL = frozenset(vars(logging.makeLogRecord({})))  # The fields of a record without `extra`.
 
 
 class _AlwaysEnabledLogger(logging.Logger):
@@ -52,11 +53,13 @@ def redact_logs() -> None:
 
     This covers AIP's loggers, and all loggers in a cell or in the work of an embedded actor. The application's own records stay.
     """
-    make_record = logging.getLogRecordFactory()
+    make_record = logging.Logger.makeRecord  # A record factory would not see the fields of `extra`.
 
     def make_redacted(*args: Any, **kwargs: Any) -> logging.LogRecord:
         record = make_record(*args, **kwargs)
-        if _taps or OWNER.get() is not None or str(record.name).partition(".")[0] == "aip":
+        is_ours = _taps or OWNER.get() is not None or str(record.name).partition(".")[0] == "aip"
+        if is_ours and RESOLVED.spellings:
+            vars(record).update({name: redacted(vars(record)[name]) for name in vars(record).keys() - _USUAL})
             with suppress(Exception):  # A handler reports a message that does not fit its arguments.
                 if (text := redacted(message := record.getMessage())) is not message:
                     record.msg, record.args = text, ()
@@ -66,7 +69,7 @@ def redact_logs() -> None:
                     record.exc_info, record.exc_text = None, text
         return record
 
-    logging.setLogRecordFactory(make_redacted)
+    logging.Logger.makeRecord = make_redacted  # type: ignore[method-assign]
 
 
 def printed_record() -> logging.LogRecord | None:
