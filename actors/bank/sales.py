@@ -20,9 +20,10 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import os
+from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, nullcontext, suppress
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -199,7 +200,7 @@ class Sales:
             name = _name(sale.buyer, other, sale.key)
             if self._payment(name)[1] or self.has_failed_for_other(name, call):
                 raise UsageError(
-                    f"this idempotency key was used for another call of {other}, which sells the same effect",
+                    f"this idempotency key was used for another call of {other}, which sells the same effect, or was withdrawn",
                     hint="use a new key for each call",
                 )
 
@@ -208,13 +209,26 @@ class Sales:
         return self._books.paid(first := f"{name}.1") == 0 and self._books.paid_for_other(first, call)
 
     async def _of_same_effect(self, sale: Sale) -> list[str]:
-        """Return the seller's offers of this capability, if it is an effect and so runs only once under a key."""
-        is_effect = (await self.stakes.declared(sale.kind, sale.sold.capability)).is_effect
+        """Return the seller's offers that may sell this capability, if it is an effect and so runs only once under a key.
+
+        Nothing says what a withdrawn offer has sold, so each of them counts.
+        """
+        if not (await self.stakes.declared(sale.kind, sale.sold.capability)).is_effect:
+            return []
+        seller, sold = sale.seller, (sale.sold.agent, sale.sold.capability)
         return [
-            f"{sale.seller.name}/{name}"
-            for name, terms in (sale.seller.offers.items() if is_effect else ())
-            if (terms.agent, terms.capability) == (sale.sold.agent, sale.sold.capability)
+            f"{seller.name}/{name}"
+            for name in sorted({*seller.offers, *self._sold[account_of(seller.name)]})
+            if (terms := seller.offers.get(name)) is None or (terms.agent, terms.capability) == sold
         ]
+
+    @cached_property
+    def _sold(self) -> defaultdict[str, set[str]]:
+        """The names of the offers whose sales the books remember, by the seller's account."""
+        names = defaultdict[str, set[str]](set)
+        for entry in (ended.entry for ended in self._books.ended if ended.entry.call):
+            names[entry.target].add(entry.purpose.partition("/")[2])
+        return names
 
     def _hold(self, sale: Sale, id: str, call: bytes) -> Entry | None:
         """Reserve the price, and the seller's possible penalty. Return the entry of the penalty, if there is one."""
@@ -225,6 +239,7 @@ class Sales:
         )
         stake = self.stakes.back(sale.offer, sold, sale.buyer, id, until) if sold.stake else None
         if sold.usd_micro:
+            self._sold[price.target].add(sale.offer.partition("/")[2])
             books.write([*books.hold(price), *(books.hold(stake) if stake else ())])
         return stake
 

@@ -17,7 +17,7 @@ from aip.identity.reputation import Beta
 from aip.runtime import codec
 from aip.runtime.envelope import Envelope
 from aip.runtime.new_message import NewMessage
-from aip.runtime.ports import PlannedTools, Workspaces
+from aip.runtime.ports import PlanKeys, PlannedTools, Workspaces
 
 from ..ipc.peers import Peers
 from .broker import BrokerClient
@@ -117,9 +117,9 @@ class RegistryResolver:
             self._names[run] = name
         return name
 
-    async def plan_types(self, run: str) -> list[str]:
-        plan: Names = await self._of_plan(run, "addresses", {})
-        return [type_of(first) for first, _ in plan.values()]
+    async def plan_keys(self, run: str) -> PlanKeys:
+        keys: PlanKeys = await self._of_plan(run, "plan_keys", PlanKeys())
+        return keys
 
     async def planned_tools(self, run: str) -> PlannedTools:
         terms: PlannedTools = await self._of_plan(run, "planned_tools", {})

@@ -170,6 +170,7 @@ class EmbeddedHost(ProcessHost):
         self.earlier_bundles: set[str] = set()  # Earlier code versions that runs and schedules still use.
         # All stored versions of the application. A timer or a message may still be addressed to an agent of any of them.
         self.own_bundles: set[str] = set()
+        self.renamed: dict[str, list[str]] = {}  # As in `AgentType`.
         self.has_failed = False  # Whether the platform has to be closed and reopened.
         # The holder calls this periodically. It sets `has_failed` if a file that clients need is gone.
         self.check_files: Callable[[], None] = lambda: None
@@ -328,6 +329,7 @@ class EmbeddedHost(ProcessHost):
         """Do nothing: all cells share an event loop that is already set up."""
 
     def agent_type(self, pool: PoolSpec, kind: AgentType) -> AgentType:
+        kind = replace(kind, renamed=self.renamed)
         if not pool.code_root:
             return kind
         imported = replace(kind, code_root=str(self._code.folder), reproduction="", release=self.release)

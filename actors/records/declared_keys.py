@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Iterator
 
 from aip.base.ids import TOOLS_ONCE_PER, capability_name, plain_type
 from aip.migrations.plans import stored_plan
 from aip.orchestration.parse.agents import TOOL_SERVER
-from aip.runtime.ports import KeyName
+from aip.runtime.ports import KeyName, PlanKeys
 from aip.runtime.terms import OF_FUNCTIONS
 
 from .run_spec import RunSpec
@@ -30,6 +31,12 @@ def keys_of_plan(spec: RunSpec) -> Iterator[KeyName]:
             for tool, by in entry.config.get(TOOLS_ONCE_PER, {}).items():
                 name = capability_name(tool)
                 yield KeyName(OF_FUNCTIONS + name, kind, "", spec.plan, name, tuple(by))
+
+
+def plan_keys(spec: RunSpec, application: str) -> PlanKeys:
+    """`application` is the release of the application that embeds the platform, whose code all runs get."""
+    release = hashlib.sha256((application or spec.bundle).encode() + spec.plan_source).hexdigest()[:16]
+    return PlanKeys(release, tuple(key for key in keys_of_plan(spec) if key.name))
 
 
 def freed_keys(new: RunSpec, old: RunSpec) -> list[str]:

@@ -34,6 +34,9 @@ class PlanRelease(msgspec.Struct, frozen=True):
     rules: bytes = b""  # The encoded `PlanRules`.
     id: str = ""  # The id of the release of the application that embeds this plan.
     at_s: float = 0.0  # The time at which that release has replaced another.
+    renamed: dict[
+        str, list[str]
+    ] = {}  # For each agent that is held, the removed agents whose states it may need.
 
 
 _decode = msgspec.msgpack.Decoder(PlanRelease).decode

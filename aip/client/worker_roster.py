@@ -8,8 +8,8 @@ such an arrival. One case is ambiguous: a worker that starts in an older release
 still run. It may replace a recycled worker during a rolling deployment, so it keeps their rank. It counts as a rollback only
 once the newer release has no workers left (`is_returning`).
 
-A release whose start has failed outranks no other, and its workers refuse requests. Releases are compared only within one
-plan name.
+A release whose start has failed keeps its rank while it has workers, so older code does no work that is meant for it. Releases
+are compared only within one plan name.
 
 With a database, the process that keeps the folder lists the entries of the other machines in the file `elsewhere`
 (`actors/database/machine.py`), and tickets come from the database. A container that restarts has lost its folder, and may
@@ -117,14 +117,8 @@ def newer_than(worker: Entry, entries: Sequence[Entry]) -> list[Entry]:
     """Return the entries that outrank a worker's release. A pin outranks all other releases, and only they are outranked then."""
     if pin := mark_of(worker, entries, PINNED):
         return [] if pin.release == worker.release else [pin]
-    failed = {entry.release for entry in entries if entry.state == FAILED}
-    failed -= {entry.release for entry in entries if entry.state == DEPLOYED}
     rank = rank_of(worker, entries)
-    return [
-        entry
-        for entry in entries
-        if entry.plan == worker.plan and entry.rank > rank and entry.release not in failed
-    ]
+    return [entry for entry in entries if entry.plan == worker.plan and entry.rank > rank]
 
 
 def is_returning(worker: Entry, entries: Sequence[Entry]) -> bool:
@@ -374,5 +368,6 @@ class Roster:
         if all(entry.state == FAILED for entry in able):
             raise PlatformUnavailable(
                 f"no platform runs in {root}: the application's workers have failed to start it",
-                hint="see the application's log, under the logger aip.embedded",
+                hint="see the application's log, under the logger aip.embedded; to go on with an older release, "
+                "stop the workers of the newer one, or use `aip deployment pin`",
             )

@@ -49,6 +49,15 @@ class KeyName(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     capability: str = ""
     by: tuple[str, ...] = ()  # The arguments in `once_per`. A key from `ctx.once` has none.
     effect: str = ""  # The name of the `ctx.effect`, unless it is the last part of `name`.
+    # An older key has no claim. It is the author's own text, which holds for an "agent", or holds across the runs of a "plan".
+    scope: str = ""
+
+
+class PlanKeys(msgspec.Struct, frozen=True, array_like=True):
+    """Identifies a plan together with its code, and lists the keys that it declares."""
+
+    release: str = ""
+    declared: tuple[KeyName, ...] = ()
 
 
 class Activated(msgspec.Struct, frozen=True, array_like=True):
@@ -198,7 +207,7 @@ class Details(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
 
 
 class KeyUse(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Says which code asks under which name. By itself, it asks whether a capability or an effect may run without a key."""
+    """Says which code asks under which name. By itself, it asks whether work may act without a claim."""
 
     release: str
     asked: KeyName
@@ -206,9 +215,15 @@ class KeyUse(msgspec.Struct, frozen=True, array_like=True, tag=True):
     declared: tuple[
         tuple[str, tuple[str, ...]], ...
     ] = ()  # The `name` and `by` of each key that the code declares.
-    kinds: tuple[str, ...] = ()  # The classes of the plan's agents.
+    plan_release: str = (
+        ""  # As in `PlanKeys`. Unlike `release`, it is the same for a plan's classes and tool servers.
+    )
     lost: tuple[KeyName, ...] = ()  # The stored keys that an effect without a key may have had.
-    request: str = ""  # The digest of all that a value from `ctx.once` is expected to be made of.
+    call: str = ""  # The digest of the call's arguments, its agent's key and its planned time.
+    request: str = ""  # The digest of `call` and the effect's arguments, from which a key's value is expected to be made.
+    value: str = ""  # The text of an older key.
+    root: str = ""  # As in `Claim`.
+    is_step: bool = False  # As in `TakeClaim`.
 
 
 class TakeClaim(msgspec.Struct, frozen=True, array_like=True, tag=True):
@@ -377,7 +392,7 @@ class Resolver(Protocol):
         """
 
     async def plan_name(self, run: str) -> str: ...
-    async def plan_types(self, run: str) -> list[str]: ...
+    async def plan_keys(self, run: str) -> PlanKeys: ...
     async def planned_tools(self, run: str) -> PlannedTools: ...
 
     async def is_open(self, tenant: str, root: str, asker: str = "") -> bool | None:

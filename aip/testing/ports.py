@@ -32,7 +32,7 @@ from ..runtime.envelope import Envelope
 from ..runtime.guard.checks import Check, Permit
 from ..runtime.hosting.cell import Cell
 from ..runtime.new_message import NewMessage
-from ..runtime.ports import CellLost, EffectGrant, EffectRequest, NotSent, PlannedTools, Workspaces
+from ..runtime.ports import CellLost, EffectGrant, EffectRequest, NotSent, PlanKeys, PlannedTools, Workspaces
 from ..runtime.spending import Charge
 from ..runtime.state.doubt import Doubt
 from ..runtime.state.memory_checkpoints import MemoryCheckpoints
@@ -207,8 +207,8 @@ class LocalResolver:
     async def plan_name(self, run: str) -> str:
         return "test"
 
-    async def plan_types(self, run: str) -> list[str]:
-        return [kind.name for kind in self._kinds]
+    async def plan_keys(self, run: str) -> PlanKeys:
+        return PlanKeys("test")
 
     async def planned_tools(self, run: str) -> PlannedTools:
         return {}

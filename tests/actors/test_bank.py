@@ -487,6 +487,20 @@ async def test_a_key_pays_for_an_effect_at_only_one_of_its_offers(client: Client
     assert (await client.ask("statement", project="beta"))["usd_micro"] in ((96, 94) if is_effect else (90,))
 
 
+async def test_the_key_of_a_withdrawn_offer_pays_at_no_other(client: Client, shop) -> None:
+    await client.pay(OWNER, "project:beta", 100)
+    sales = client.banks[-1]._sales
+    sales.stakes._declared[f"echo@{POOL}", "echo"] = Declared(UntrustedSchema({}), True)
+    await shop("echo", "1")
+    with ProjectStore(client.made.site.home).changed(lambda changes: None) as page:
+        page.put(msgspec.structs.replace(page.project("default"), offers={"fast": Offer("echo", "echo", 6)}))
+    for _ in range(2):
+        with pytest.raises(UsageError, match="was withdrawn"):
+            await shop("fast", "1")
+        del sales._sold  # After a restart, only the books know the offer.
+    assert (await shop("fast", "2"))["usd_micro"] == 6
+
+
 async def test_a_failed_purchase_of_an_effect_moves_to_another_offer_only_unchanged(
     client: Client, shop
 ) -> None:

@@ -103,15 +103,15 @@ def test_a_command_that_only_passes_through_leaves_the_running_release_alone(tmp
     assert "hands the platform over" not in web.log
 
 
-def test_a_release_that_fails_to_start_gives_the_platform_back(tmp_path, start):
+def test_a_release_that_fails_to_start_gives_the_platform_back_only_with_its_last_worker(tmp_path, start):
     old = start(release(tmp_path / "1", "one"))
     new = start(
         release(tmp_path / "2", "two"), before=SETTING.format("Application.deploy = lambda *_, **__: 1 / 0")
     )
     assert "ZeroDivisionError" in new.ask()
-    assert old.ask() == "one"
-    until(lambda: "has failed to start" in new.log)
-    assert "ZeroDivisionError" in new.ask()  # The old code serves only its own workers.
+    assert "have failed to start it" in old.ask()  # No platform runs, so the old code gets no timer either.
+    new.stop()
+    until(lambda: old.ask() == "one")
     assert old.log.count("hands the platform over") == 1
 
 

@@ -190,7 +190,11 @@ def test_a_renamed_effect_is_held_until_its_successor_is_declared(shop):
             "another value",
         ),
         (
-            [('effect("pay"', 'effect("transfer"'), ("Clerk", "Teller"), ("{clerk:", "{teller:")],
+            [
+                ('effect("pay"', 'effect("transfer"'),
+                ("Clerk", "Teller"),
+                ("{clerk:", "{clerk: {use: 'office:Teller'}, teller:"),
+            ],
             "under a new name",
         ),
         ([('effect("pay"', 'effect("transfer"'), ("Clerk", "Teller")], "under a new name"),
@@ -202,9 +206,9 @@ def test_an_edit_of_ctx_once_holds_a_paid_value_until_the_key_is_retired(shop, e
     for (old, new), file in itertools.product(edits, ("office.py", "plan.yaml")):
         if old in (shop.app / file).read_text():
             shop.edit(old, new, file)
-    agent = "teller" if "{teller:" in (shop.app / "plan.yaml").read_text() else "clerk"
+    agent = "teller" if " teller:" in (shop.app / "plan.yaml").read_text() else "clerk"
     # Each key that has taken the value and is no longer in use needs its own decision.
-    retired = ["clerk.pay", *["clerk.ship", "clerk.refund"] * (len(edits) > 1)]
+    retired = ["clerk.pay", *["clerk.ship", "clerk.refund", "clerk.enter@clerk"] * (len(edits) > 1)]
     states, (row,), ledger = shop.life(
         f"send = lambda capability, **given: platform.send('shop.{agent}/' + capability, given, capability)",
         "states = [ask('dispatch', order='B'), state(id := send('settle', order='A'))]",
@@ -240,6 +244,24 @@ def test_a_step_may_have_the_address_of_its_agent_across_a_release(tmp_path):
     refunded = "until(lambda: 'refund' in open('../ledger').read())"
     assert shop.life("platform.send_event('signed')", f"state({id!r}) == 'done' and {refunded}")
     assert [line.partition(":")[0] for line in shop.ledger] == ["sign", "refund"]
+
+
+def test_waiting_work_keeps_the_address_that_an_earlier_aip_has_given_a_later_attempt(tmp_path):
+    shop, wait = Shop(tmp_path), 'await ctx.wait_for_event("signed")'
+    sign = 'await ctx.effect("sign", act, "sign", ctx.agent)'
+    shop.edit('await ctx.send(ctx.agent, {"text": "due"}, "remind", after="1d")', "pass")
+    shop.edit(wait, f'{wait}\n        {sign}\n        await ctx.wait_for_event("sealed")')
+    id = shop.life("state(id := send('later'), 'scheduled')", "id")
+    shop.edit("import aip", "import aip  # The second release.")
+    shop.life(
+        "from aip.runtime.transcripts.transcript import Transcript",
+        "Transcript.first_version = lambda self: self.attempts[-1].agent.partition('/')[0]",
+        "platform.send_event('signed')",
+        "until(lambda: __import__('os').path.exists('../ledger'))",
+        f"state({id!r}, 'scheduled')",
+    )
+    assert shop.life("platform.send_event('sealed')", f"state({id!r})") == "done"
+    assert len(shop.ledger) == 1
 
 
 def test_the_names_of_an_earlier_format_come_from_the_audit_log(tmp_path):

@@ -155,18 +155,17 @@ def test_three_replicas_are_replaced_and_rolled_back(machines):
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("program", [EMBED, OPTIONAL])
-def test_a_release_that_fails_to_start_gives_the_platform_back_to_another_machine(machines, program):
+def test_a_release_that_fails_to_start_gives_the_platform_back_only_with_its_last_worker(machines, program):
     old = machines.start("a")
     assert old.ask("call('add')") == "1"
     new = machines.start("b", "two", BROKEN + program)
     assert "ZeroDivisionError" in new.ask("call('edition')")
-    assert [old.ask("call('add')"), *editions(old)] == ["2", "one"]
-    until(lambda: "has failed to start" in new.log)
-    assert "ZeroDivisionError" in new.ask("call('edition')")  # The old code serves only its own workers.
-    assert "ZeroDivisionError" in new.ask(
-        "type(platform)._ask()"
-    )  # A send in a transaction begins with this.
+    assert "have failed to start it" in old.ask("call('add')")
+    # A send in a transaction begins with this.
+    assert "ZeroDivisionError" in new.ask("type(platform)._ask()")
     new.stop()
+    until(lambda: editions(old) == ["one"])
+    assert old.ask("call('add')") == "2"
     assert editions(machines.start("c", "three")) == ["three"]
 
 

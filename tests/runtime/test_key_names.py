@@ -1,14 +1,17 @@
 """A request is held if it may be an earlier business key in another form, and only then (semantics E15)."""
 
 import itertools
+from unittest.mock import patch
 
 import pytest
 
 from aip.base.ids import CALL_ROOT
 from aip.errors import NotFound, UsageError
+from aip.runtime.journal.paged_map import PagedMap
 from aip.runtime.ports import Claim, Details, KeyName, KeyUse, LeaveClaim, NoteAct, TakeClaim
 from aip.runtime.state.checkpoint import CheckpointTable
-from aip.runtime.state.checkpoint_records import NamesRecord, decode_record, encode_record
+from aip.runtime.state.checkpoint_records import DayRecord, NamesRecord, decode_record, encode_record
+from aip.runtime.state.effect_archive import KEPT_DAYS
 from aip.runtime.state.key_names import NAMES_MAX, name_in
 from aip.runtime.state.shared_keys import business_key
 
@@ -41,7 +44,12 @@ class Shard:
         work = f"w-{next(numbers)}"
         asked = Claim(work=work, arguments=("a",), root=root or work, attempt=work)
         take = TakeClaim(
-            key.name, value, asked, (work,), Details(agent=AGENT), use=KeyUse(release, key, **use)
+            key.name,
+            value,
+            asked,
+            (work,),
+            Details(agent=AGENT),
+            use=KeyUse(release, key, root=asked.root, **use),
         )
         if (claim := self.change(take)).attempt != work:
             return "held" if claim.held else claim.status
@@ -100,9 +108,48 @@ def test_two_calls_of_one_piece_of_work_tell_their_keys_apart(shard, roots):
     assert shard.ask("two", dispatch) == "acts"
 
 
-@pytest.mark.parametrize(("kinds", "step"), [(("teller",), "held"), (("teller", "clerk"), "acts")])
-def test_a_key_of_a_class_that_its_plan_has_lost_holds_any_name(shard, kinds, step):
-    assert shard.ask("two", KeyName("teller.transfer", "teller", "", "shop", "settle"), kinds=kinds) == step
+@pytest.mark.parametrize(("plan", "step"), [("shop", "held"), ("depot", "acts")])
+def test_a_key_holds_any_name_of_its_plan_and_no_other_class_of_another_plan(shard, plan, step):
+    assert shard.ask("two", KeyName("teller.transfer", "teller", "", plan, "settle")) == step
+
+
+def test_a_class_and_a_tool_server_of_one_plan_share_a_release(shard):
+    steps = [
+        shard.ask(release, key, "B", plan_release="first") for release, key in (("one", PAY), ("bank", WIRE))
+    ]
+    assert [*steps, shard.ask("bank", WIRE, plan_release="second")] == ["acts"] * 3
+
+
+def test_a_claim_that_was_left_unused_takes_its_traces_back(shard):
+    shard.ask("one", PAY, "B", call="B", ends=False)
+    assert shard.ask("two", TRANSFER, "order-B", call="B") == "held"
+    claim = shard.table.business.get("", shard.table.business.id_of("", PAY.name, "B"))
+    shard.change(LeaveClaim(PAY.name, "B", claim.attempt))
+    assert shard.ask("two", TRANSFER, "order-B", call="B") == "acts"
+
+
+def test_traces_last_as_long_as_older_keys_and_are_then_removed(shard):
+    def pass_days(count: int) -> int:
+        for _ in range(count):
+            shard.table.apply(DayRecord(0.0))
+        return len(list(shard.table.archive.map.scan(b"\xf4")))
+
+    pass_days(KEPT_DAYS - 1)
+    shard.ask("one", PAY, "B", call="B", request="pay B")
+    assert (pass_days(KEPT_DAYS), shard.ask("two", TRANSFER, "order-B", call="B")) == (4, "held")
+    assert pass_days(1) == 0
+
+
+def test_a_request_reads_no_more_in_a_larger_store(shard):
+    def reads(value: str) -> int:
+        with patch.object(PagedMap, "get", autospec=True, side_effect=PagedMap.get) as get:
+            shard.ask("two", TRANSFER, value, call=value, request=f"transfer {value}")
+        return get.call_count
+
+    first = reads("B")
+    for value in map(str, range(200)):
+        shard.ask("one", PAY, value, call=value, request=f"pay {value}")
+    assert reads("C") == first
 
 
 def test_an_equal_request_with_another_value_is_held_after_a_release_until_the_key_is_retired(shard):
@@ -161,7 +208,7 @@ def test_a_retired_name_counts_again_once_a_later_release_uses_it(shard):
 
 @pytest.mark.parametrize(("declared", "step"), [((), "held"), (((WIRE.name, WIRE.by),), "acts")])
 def test_a_tool_of_a_renamed_server_is_held(shard, declared, step):
-    assert [shard.ask("bank", WIRE), shard.ask("bank2", MOVED, declared=declared)] == ["acts", step]
+    assert [shard.ask("bank", WIRE, "B"), shard.ask("bank2", MOVED, "B", declared=declared)] == ["acts", step]
 
 
 def test_the_names_outlast_a_snapshot_and_are_bounded(shard):

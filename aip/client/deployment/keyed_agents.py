@@ -5,7 +5,9 @@ classes. A plan that is submitted makes that type the successor of its earlier v
 `aip upgrade` does. That includes a return to earlier code. A canary and the version beside it stay as they are.
 
 A version of a user's class is an earlier one only if a plan of the same name, from the same folder or of the same application has
-used it. Unrelated plans may well have a class of the same name, and must not see each other's states.
+used it. Unrelated plans may well have a class of the same name, and must not see each other's states. They may
+even have one name. So a plan is refused until a person forces it, if its name's last run came from another folder that still has
+that plan, and this plan's text differs.
 
 An agent with another class or `config` may be another agent, and other plans may share the earlier one. So its state stays, and
 the submission is refused until a person forces it.
@@ -25,7 +27,7 @@ from aip.actors.records.pool import PoolSpec
 from aip.actors.records.run_spec import RunSpec, read_spec
 
 from ...base.ids import OWN_CODE, base_type, is_well_known, plain_type, project_of, project_of_pool
-from ...errors import NotFound
+from ...errors import AIPError, NotFound
 from ...migrations.plans import stored_plan
 from ...storage.settings import Home
 
@@ -79,10 +81,12 @@ def continue_keyed_agents(
             if _is_own(kind, pool) or kind not in spec.types.values()
         }
     elif not force and (left := left_behind(platform.home, spec, latest_run(spec.plan), is_left)):
-        from ...runtime.transcripts.transcript import StepsDiverged
-
-        raise StepsDiverged(
-            f"the submission is refused, since it {LEAVES}: {'; '.join(left)}", hint=f"{KEEP}; {AFRESH}"
+        raise _refusal(f"{LEAVES}: {'; '.join(left)}", f"{KEEP}; {AFRESH}")
+    elif not force and (file := namesake(platform.home, spec, latest_run(spec.plan), is_left)):
+        raise _refusal(
+            f"would take over the agents with a `key` of the plan {spec.plan} in {file}",
+            "if that is another plan, change `metadata.name`; if this is its next version, add --force to `aip submit`, "
+            "or pass force=True",
         )
     for kind, pool in keyed.items():
         older = _older(kind, pool, pools, is_related)
@@ -95,6 +99,25 @@ def continue_keyed_agents(
             older = [other for other in dict.fromkeys((*in_charge.values(), *older)) if other != kind]
             platform.get(platform.orchestrator.declare_pool(pool, {}, {kind: older}))
             platform.get(platform.shard.succeed(successor=kind, predecessors=older, by=spec.submitted_by))
+
+
+def _refusal(harm: str, hint: str) -> AIPError:
+    from ...runtime.transcripts.transcript import StepsDiverged
+
+    return StepsDiverged(f"the submission is refused, since it {harm}", hint=hint)
+
+
+def namesake(home: Home, spec: RunSpec, last_run: str, is_left: Callable[[str], bool]) -> Path | None:
+    """Return the file of a plan with this name that may be unrelated, and whose stored agents this one would get."""
+    last = _stored_spec(home, last_run)
+    if last is None or last.plan_source == spec.plan_source or _applications(home, spec.bundle):
+        return None
+    own = {(base_type(kind), pool.types[kind]) for kind, pool in _keyed(spec) if not _is_own(kind, pool)}
+    is_shared = any(
+        (base_type(kind), pool.types[kind]) in own and is_left(kind) for kind, pool in _keyed(last)
+    )
+    file = Path(last.code_from, Path(last.plan_file).name)
+    return file if is_shared and last.code_from not in ("", spec.code_from) and file.exists() else None
 
 
 def _is_serving(home: Home, spec: RunSpec) -> bool:

@@ -21,8 +21,8 @@ from aip.actors.launch.embedded import HostType
 from aip.actors.launch.embedded_host import TO_RAY, EmbeddedHost, check_settings, pools_of
 from aip.actors.records.plan_releases import change_release, latest_release
 from aip.actors.records.platform import PlatformRecord, read_record
-from aip.actors.records.run_spec import RunSpec
-from aip.actors.records.unfinished import unfinished_runs
+from aip.actors.records.run_spec import RunSpec, read_spec
+from aip.actors.records.unfinished import latest_run, unfinished_runs
 
 from ...agent import Agent
 from ...compute.imported_code import ImportedCode
@@ -111,11 +111,44 @@ class Application:
         self._release_rules()
         if latest_release(self.home, "", self.name).id != self.release.id:
             change_release(self.home, "", self.name, id=self.release.id, at_s=time.time())
+        change_release(self.home, "", self.name, renamed=(renamed := self._renamed_agents()))
         host = host_type(site, code)
+        host.renamed = renamed
         host.release, host.released_at_s = self.release.id, latest_release(self.home, "", self.name).at_s
         host.earlier_bundles = bundles
         host.own_bundles = bundles | {mark.stem for mark in self.home.code.glob(self._mark("*").name)}
         return host
+
+    def _renamed_agents(self) -> dict[str, list[str]]:
+        """Return each new agent with a `State` that has come as others were removed, and those of them that have left states.
+
+        Only a person knows whether it is one of them, so it is held until a release has both, or the states are deleted.
+        """
+        plan, known = parse(self.source, self.file), latest_release(self.home, "", self.name).renamed
+        if not (plan.serves and (run := latest_run(self.home, "", self.name))):
+            return {}
+        last = read_spec(self.home, run)
+        gone = [
+            former
+            for name in last.serves
+            if name not in plan.agents
+            for former in (name, *known.get(name, ()))
+        ]
+        formers = {name: known.get(name, []) if name in last.types else gone for name in plan.serves}
+        if not any(formers.values()):
+            return {}
+        from ..deployment.orphans import Orphans
+
+        states = Orphans(self.home, self.spec(), None).states
+        return {
+            name: left
+            for name, names in formers.items()
+            if (left := [former for former in names if former in states and former not in plan.agents])
+            and (name in known or name not in states)
+            and (
+                build.is_contained(agent := plan.agents[name]) or hasattr(self.code.load(agent.use), "State")
+            )
+        }
 
     def warnings(self) -> Iterator[str]:
         for run in unfinished_runs(self.home):

@@ -204,7 +204,7 @@ class Worker:
     def _ask(self) -> None:
         """Ask an older release for the platform, without waiting. Its holder takes no message from the inbox after this.
 
-        Raises `PlatformUnavailable` if this worker's release has failed to start, and an older one would take the message.
+        Raises `PlatformUnavailable` if this worker's release has failed to start, since an older one may yet take the message.
         """
         if self._has_entered and (problem := self.problem) and self._roster.has_failed_to_start():
             raise PlatformUnavailable(problem.message, hint=problem.hint) from problem.__cause__
@@ -407,12 +407,6 @@ class Worker:
                 f"{holder}, with the release from {code.folder}; this worker is only its client, "
                 "since a later deployment or a rollback has replaced its own release; `aip deployment pin` makes it run again"
             )
-        elif roster.has_failed_to_start():
-            text = f"{holder}, with an older release, since this worker's release has failed to start"
-            self._warn(text)
-            hint = "see the application's log, under the logger aip.embedded; then restart the new workers"
-            # This worker's requests are refused, since the older code would do them at its old amounts.
-            return self._settle("", self.problem or PlatformUnavailable(text, hint=hint))
         else:
             if time.monotonic() > self._ask_at_s:
                 roster.set_state(ASKS)

@@ -113,9 +113,9 @@ class TurnKeys:
         "hidden_rivals",
         "is_unpatched",
         "key",
+        "lasting",
         "misuse",
         "model_calls",
-        "once_names",
         "refusal",
         "report_log",
         "reports",
@@ -155,8 +155,8 @@ class TurnKeys:
         self.report_log: Any = None  # The `Acts` that keep the reports if the capability is AIP's own.
         # The rivals of each key whose text is only a digest (`key_spellings.py`).
         self.hidden_rivals: dict[str, Sequence[str]] = {}
-        # The names of the keys from `ctx.once` that the attempt has reached, each with the name of its effect.
-        self.once_names: dict[str, str] = {}
+        # The name of the effect for each lasting key that the attempt has reached, by the key's name and scope.
+        self.lasting: dict[tuple[str, str], str] = {}
         self.is_unpatched = False  # Whether the work has taken the old branch of a `ctx.patched`.
         self.steps_run = 0  # How many steps this attempt has performed rather than replayed.
         # The calls of a framework's tools that the code has cancelled in this attempt, by name and arguments.

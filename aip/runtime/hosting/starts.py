@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Protocol
 
-from ...base.ids import project_of
+from ...base.ids import project_of, served_parts
 from ...base.shield import shield
 from ...errors import (
     Fenced,
@@ -20,6 +20,7 @@ from ..envelope import Envelope, HandOver, Kind
 from ..guard.authority import Authority
 from ..guard.sessions import plan_rules
 from ..ports import Activated
+from ..transcripts.transcript import StepsDiverged
 from ..turns.activation import Activation
 from ..turns.turn import CURRENT, CellPort, CellTurn
 from .claims import HAND_OVER_WAIT_S, Claims
@@ -169,6 +170,8 @@ class Starts:
     async def _ask_incarnation(self, activation: Activation, force: bool) -> Activated:
         cell, address = self._cell, activation.address
         cell.locator.addresses.check_may_start(address)
+        if (renamed := activation.kind.renamed) and (name := served_parts(address)[1]) in renamed:
+            raise _renamed(name, ", ".join(renamed[name]))
         answer = await cell.checkpoints.activate(address, cell.name, cell.locator.epoch, force)
         self._host.run_queue.end_start(activation)  # The rest of the start may wait for other agents.
         return answer
@@ -205,6 +208,14 @@ class Starts:
             return True
         self._host.restore_mail(activation, hand_over)
         return not was_busy  # After a long wait, a third cell may hold the agent.
+
+
+def _renamed(name: str, former: str) -> StepsDiverged:
+    return StepsDiverged(
+        f"the agent {name} is held: its release has removed {former}, whose stored states it would start without",
+        hint=f"if it is that agent, call it {former} in the plan again, and send its work there; "
+        "if it is another, deploy one release that has both",
+    )
 
 
 def _upgraded(address: str, successor: str) -> Upgraded:

@@ -22,7 +22,7 @@ count its acts, and those of the agents that it calls. So does an effect for the
 A holder whose approval is denied never runs again, so a waiting request has to guess whether the holder's work has ended. No
 payment depends on that guess: a claim passes on only while nothing has happened under it, and each act first checks its holder.
 
-`key_names.py` keeps a renamed key from acting again for the values of its earlier name.
+`key_names.py` keeps an edited key from acting again for the values of its earlier form.
 
 Claims lie in the archive's map (`effect_archive.py`), so a look-up reads one page. A claim holds no personal data. The holder's
 person, its agent and the result are its *details*, which expire and are erased as other results are:
@@ -30,7 +30,6 @@ person, its agent and the result are its *details*, which expire and are erased 
     CLAIMS key                                        the claim
     DETAILS month key                                 its details
     OWNERS month person project conversation key      nothing; an erasure finds the details by it
-    ORIGINS request                                   the claim to which a `ctx.once` has led, which shows a changed value
 
 This module does no I/O.
 """
@@ -50,13 +49,14 @@ from ...base.principals import folded, is_same
 from ...errors import AlreadyDone, Sleeping
 from .. import marks
 from ..guard.conversations import HASH_CHARS, conversation_of
-from ..ports import ANY_REQUEST, Claim, ClaimChange, Details, KeyName, KeyUse, LeaveClaim, NoteAct, TakeClaim
+from ..ports import ANY_REQUEST, Claim, ClaimChange, Details, KeyUse, LeaveClaim, NoteAct, TakeClaim
 from ..transcripts.transcript import Superseded
 from . import effect_table
-from .checkpoint_records import ClaimRecord, EffectRecord, KeyOrigin, NamesRecord
+from .checkpoint_records import ClaimRecord, EffectRecord, NamesRecord, Trace
 from .effect_archive import GENERATION_DAYS, KEPT_DAYS, EffectArchive, Span
 from .effect_table import Outcome, Step
-from .key_names import KeyNames, Names, why_held
+from .key_names import OF_AGENT, KeyNames, Names, why_held
+from .key_traces import KeyTraces, left_by, sought_by
 from .shared_keys import business_parts
 
 if TYPE_CHECKING:
@@ -73,7 +73,8 @@ BY_RIVAL = (
     "write the time in UTC, as in at.astimezone(UTC); if that was another act, add what tells them apart to the key",
 )
 # No generation of the archive has a name that begins with such a byte.
-_CLAIMS, _DETAILS, _OWNERS, _ORIGINS = b"\xf0", b"\xf1", b"\xf2", b"\xf3"
+_CLAIMS, _DETAILS, _OWNERS = b"\xf0", b"\xf1", b"\xf2"
+_ORIGINS = b"\xf3"  # An earlier release has left entries here, which are only removed.
 _ID_BYTES = 16
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -234,6 +235,7 @@ class BusinessKeys:
         self, archive: EffectArchive, namesakes: dict[str, list[str]], names: dict[str, Names]
     ) -> None:
         self._archive, self._map, self.namesakes, self.names = archive, archive.map, namesakes, names
+        self._traces = KeyTraces(archive)
 
     def names_of(self, project: str) -> KeyNames:
         return KeyNames(project, self.names.get(project) or Names(), self.namesakes)
@@ -327,11 +329,10 @@ class BusinessKeys:
 
         The claim of a request that is held has only the cause.
         """
-        project, details, names, origin = project_of(agent), None, None, None
+        project, details, names = project_of(agent), None, None
         if isinstance(change, KeyUse):
-            for lost, _ in self.names_of(project).earlier_forms(change):
-                return Claim(held=("", why_held(change.asked, lost))), None
-            return Claim(), self.names_of(project).decide_use(change)
+            why, names = self._review(project, change)
+            return Claim(held=("", why) if why else None), names
         if isinstance(change, NoteAct):
             claim = _noted(before := self.held(agent, change.key), change)
         elif isinstance(change, LeaveClaim):
@@ -346,52 +347,71 @@ class BusinessKeys:
             claim, details = _taken(before, take), None if holder and before.status else take.details
             if take.use is not None:
                 is_new = claim.attempt == take.claim.attempt and not (claim.status or claim.acts)
-                earlier, of_work = self._earlier_form(project, take, take.use)
-                if is_new and earlier is None and take.use.request:
-                    origin = self._origin(project, take, take.use, claim)
-                    earlier = None if origin else take.use.asked
-                if earlier is None:
-                    names = self.names_of(project).decide_use(take.use, of_work)
-                elif is_new:
-                    return Claim(held=("", why_held(take.use.asked, earlier))), None
-        return claim, names if claim == before else ClaimRecord(project, claim, details, names, origin)
+                why, names = self._review(project, take.use, take, claim.id if is_new else "")
+                if why and is_new:
+                    return Claim(held=("", why)), None
+        return claim, names if claim == before else ClaimRecord(project, claim, details, names)
 
-    def _earlier_form(self, project: str, take: TakeClaim, use: KeyUse) -> tuple[KeyName | None, list[str]]:
-        """Return an earlier key under which the request's act may have happened, or may be about to.
-
-        Also return the names of those that its own work has taken, and that are other acts for that reason.
-        """
-        names, of_work, root = self.names_of(project), list[str](), take.claim.root
-        for other, is_of_release in names.earlier_forms(use):
-            if other.name in names.aliases(take.name):
-                return other, []
-            claim = self._claim(project, other.name, take.value, *take.spellings, *take.rivals)
+    def _review(
+        self, project: str, use: KeyUse, take: TakeClaim | None = None, taken: str = ""
+    ) -> tuple[str, NamesRecord | None]:
+        """Return why a request is held, or else the record of its names and traces. `taken` is the claim that it gets anew."""
+        names, asked, of_work = self.names_of(project), use.asked, list[str]()
+        if other := names.changed_form(use):
+            return why_held(asked, other), None
+        values = (take.value, *take.spellings, *take.rivals) if take else ()
+        found = [trace for id in sought_by(use, values) for trace in self._traces.find(project, id)]
+        by_name = {trace.name: trace for trace in found if trace.name != asked.name}
+        for other, is_of_release in names.suspects(use) if take or by_name else ():
+            claim = Claim() if other.scope or not take else self._claim(project, other.name, *values)
+            trace = by_name.get(other.name)
+            if not (has_value := _is_taken(claim)):
+                if trace is None or not self._stands(project, trace):
+                    continue
+                claim = self.get(project, trace.value)
             # One message or task has asked for both keys, in the calls of two capabilities. Without its plan, a
             # name may stem from the audit log, which does not show its capability.
-            is_one_work = claim.root == root and not root.startswith(CALL_ROOT) and bool(other.plan)
+            is_one_work = trace.root == _short(use.root) if trace and other.scope else claim.root == use.root
+            is_one_work &= not use.root.startswith(CALL_ROOT) and bool(other.plan)
             # A run, or a client's key, may also have outlasted a release, so these count only if the name is still in use.
-            is_one_work |= is_of_release and claim.root.partition("/")[0] == root.partition("/")[0]
-            if is_one_work and not other.by and other.capability != use.asked.capability:
-                of_work.append(other.name)
-            elif claim.work or claim.status or claim.acts:
-                return other, []
-        return None, of_work
+            is_one_work |= is_of_release and claim.root.partition("/")[0] == use.root.partition("/")[0]
+            if not is_one_work or other.by or other.capability == asked.capability:
+                return why_held(asked, other, has_value), None
+            of_work.append(other.name)
+        # Each effect may have a name of its own, so one without a key is noted only if it has met a key.
+        record = names.decide_use(use, of_work) if asked.name or use.lost or by_name else None
+        if not (value := taken or (use.value and _short(use.value))):
+            return "", record
+        if (own := self._trace(project, use, value)) is None:
+            return why_held(asked, asked), None
+        traces = tuple(
+            (id, own if id == use.request else replace(own, value=value)) for id in left_by(use, values[:1])
+        )
+        return "", replace(record or NamesRecord(project), traces=traces) if traces else record
 
-    def _origin(self, project: str, take: TakeClaim, use: KeyUse, claim: Claim) -> KeyOrigin | None:
-        """Return the record of a request that takes `claim`, or None if it has taken another one under another release."""
-        id = _key(project, self.names_of(project).origin_id(use))
-        own = KeyOrigin(id.hex(), claim.id, digest(use.release, size=6).hex())
-        if (stored := self._map.get(_ORIGINS + id)) is None:
-            return own
-        known = KeyOrigin(own.id, *(part.hex() for part in msgspec.msgpack.decode(stored)))
-        if not known.claim:
-            return known
-        first = self.get(project, known.claim)
-        if known.claim == claim.id or not (first.work or first.status or first.acts):
-            return own
-        # The code takes its values from elsewhere. A replay of durable work has passed the first one.
-        is_varying = known.release == own.release or (take.is_step and first.root == claim.root)
-        return KeyOrigin(own.id) if is_varying else None
+    def _stands(self, project: str, trace: Trace) -> bool:
+        """Return whether a trace's act may have happened. A claim that was left unused, or released, takes its traces back."""
+        return bool(trace.root or not trace.value) or _is_taken(self.get(project, trace.value))
+
+    def _trace(self, project: str, use: KeyUse, value: str) -> Trace | None:
+        """Return the trace of a new act, or None if an equal request has had another value under another release."""
+        names, asked = self.names_of(project), use.asked
+        root = _short(use.root) if asked.scope else ""
+        own = Trace(
+            asked.name, value, _short(use.release + use.plan_release), root, names.retirements(asked.name)
+        )
+        for known in (
+            self._traces.find(project, use.request) if use.request and asked.scope != OF_AGENT else ()
+        ):
+            is_of_key = known.name in names.aliases(asked.name) and known.retirements == names.retirements(
+                known.name
+            )
+            if is_of_key and known.value != value and self._stands(project, known):
+                # The code takes its values from elsewhere. A replay of durable work has passed the first one.
+                is_same_work = known.root == root if root else self.get(project, known.value).root == use.root
+                is_varying = not known.value or known.release == own.release or (use.is_step and is_same_work)
+                return replace(own, value="") if is_varying else None
+        return own
 
     def decide_release(self, project: str, claim: Claim) -> list[ClaimRecord]:
         """Return the records that free a key. The work that has done it keeps its result, since it may start again."""
@@ -407,6 +427,8 @@ class BusinessKeys:
 
     def apply_names(self, record: NamesRecord) -> None:
         KeyNames(record.project, self.names.setdefault(record.project, Names()), self.namesakes).apply(record)
+        for id, trace in record.traces:
+            self._traces.add(record.project, id, trace)
 
     def apply(self, record: ClaimRecord) -> None:
         project, claim, month = record.project, record.claim, self._archive.day // GENERATION_DAYS
@@ -424,9 +446,6 @@ class BusinessKeys:
             self._keep_details(project, key, month, details)
         stored = replace(claim, id="", month=month if claim.work or claim.status else 0)
         self._map.put(_CLAIMS + key, None if stored == Claim() else _encode(stored))
-        if origin := record.origin:
-            parts = bytes.fromhex(origin.claim), bytes.fromhex(origin.release)
-            self._map.put(_ORIGINS + bytes.fromhex(origin.id), _encode(parts))
         self._archive.keep_counting()
 
     def _keep_details(
@@ -462,7 +481,10 @@ class BusinessKeys:
 
     def expire(self, kept: Sequence[Span]) -> None:
         """Once a month, remove the details of the months that are older than `KEPT_DAYS`, unless they have days in `kept`."""
+        self._traces.expire()
         months, days = divmod(self._archive.day - KEPT_DAYS - 1, GENERATION_DAYS)
+        if not days:
+            self._map.clear(_ORIGINS)
         for month in () if days else range(months):
             if not any(first // GENERATION_DAYS <= month <= last // GENERATION_DAYS for first, last in kept):
                 self._map.clear(_DETAILS + _month(month))
@@ -475,6 +497,14 @@ class BusinessKeys:
             for found, _ in list(self._map.scan(_OWNERS + _month(month) + owner)):
                 self._map.put(_DETAILS + _month(month) + found[-_ID_BYTES:], None)
                 self._map.put(found, None)
+
+
+def _is_taken(claim: Claim) -> bool:
+    return bool(claim.work or claim.status or claim.acts)
+
+
+def _short(text: str) -> str:
+    return digest(text, size=8).hex()
 
 
 def _is_of_other(claim: Claim, holder: str, take: TakeClaim) -> bool:

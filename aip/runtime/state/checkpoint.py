@@ -557,7 +557,7 @@ class CheckpointTable:
 
     def _apply_names(self, record: NamesRecord) -> None:
         self.business.apply_names(record)
-        for doubt in list(self.doubts.values()):
+        for doubt in list(self.doubts.values()) if record.changes_names else ():
             if doubt.id.startswith(HELD_KEY) and doubt.project == record.project:
                 self._unlist(doubt)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Any
 
 import msgspec
 
@@ -131,12 +132,14 @@ class HeirRecord(msgspec.Struct, frozen=True, array_like=True, tag="heir"):
     heir: str
 
 
-class KeyOrigin(msgspec.Struct, frozen=True, array_like=True):
-    """Records the claim to which a request has led under a release. Both are empty if equal requests lead to several."""
+class Trace(msgspec.Struct, frozen=True, array_like=True):
+    """Notes that a request has acted under the key `name` (`key_traces.py`)."""
 
-    id: str
-    claim: str = ""
-    release: str = ""
+    name: str
+    value: str  # The id of its claim, or the digest of an older key. It is empty if equal requests have had several.
+    release: str  # The digest of the release.
+    root: str = ""  # For an older key, the digest of the work.
+    retirements: int = 0  # How often the name had been retired.
 
 
 class ClaimRecord(msgspec.Struct, frozen=True, array_like=True, tag="claim"):
@@ -146,7 +149,7 @@ class ClaimRecord(msgspec.Struct, frozen=True, array_like=True, tag="claim"):
     claim: Claim
     details: Details | None = None
     names: NamesRecord | None = None  # The names that its request has brought.
-    origin: KeyOrigin | None = None
+    spare: Any = None  # Stored records have this position too.
 
 
 class NamesRecord(msgspec.Struct, frozen=True, array_like=True, tag="names"):
@@ -158,6 +161,12 @@ class NamesRecord(msgspec.Struct, frozen=True, array_like=True, tag="names"):
     retired: str = ""
     successor: str = ""
     together: tuple[tuple[str, str], ...] = ()  # Pairs of names that one piece of work has used.
+    plan_release: str = ""  # The names count for this release too.
+    traces: tuple[tuple[str, Trace], ...] = ()  # Each has the id under which it is found.
+
+    @property
+    def changes_names(self) -> bool:
+        return bool(self.used or self.together or not self.traces)
 
 
 Record = (

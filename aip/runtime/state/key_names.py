@@ -1,22 +1,19 @@
-"""Remembers the names of a project's business keys, so that a renamed key does not free its values (semantics E15).
+"""Remembers the names of a project's lasting keys, so that an edited key does not free its values (semantics E15).
 
 A claim is stored under a hash of its key's name and value (`business_keys.py`). After `pay` has become `transfer`, a paid
 invoice looks new. But `ship` may rightly follow `charge` under one order's id, and the name of a `ctx.effect` shows only when it
-runs. So the shard notes which release has used which names, and *holds* a request that may be an earlier key in another form:
+runs. So the shard notes which release has used which names, and has one rule, in whichever way a key is made:
 
-    the request has                  and an earlier key has                        it is held
-    another name                     its class, its place, or a class of its       if the earlier key has taken the same value
-                                     plan that is gone
-    other arguments in `once_per`    its name                                      always, since the values cannot be compared
-    another value in `ctx.once`      its name, in another release                  if all its arguments were the same then
-    no key                           its capability, or the name of its effect     always
+    A new act is *held* if another key of its plan or class has acted for the same value or the same call (`key_traces.py`),
+    unless the two keys are known to be two acts.
 
-A key's *place* is the last part of its name, in one plan. It outlasts the renaming of a class or of a tool server.
-
-An earlier key holds nothing if the running code still declares it, or if one release has used both keys. Work that takes the
+They are two acts if the running code still declares the other key, or if one release has used both. Work that takes the
 old branch of a `ctx.patched` counts as a release of its own, since that branch may keep an old name. A release may also keep an
 old name on one road, and rename it on another. So two names from `ctx.once` in one class must have come with the same release,
 or one piece of work must have used both.
+
+A business key that keeps its place and changes its form has no values to compare, so all its requests are held. That is one
+with other arguments in `once_per`, and one whose capability or effect now has no key.
 
 A held request neither acts nor takes a claim. It waits as for an effect in doubt, with one row in the inbox for each pair of
 keys. Each change of a project's names closes these rows, and their work asks again. A person makes such a change by *retiring*
@@ -38,10 +35,13 @@ from ..ports import KeyName, KeyUse
 from .checkpoint_records import NamesRecord
 from .shared_keys import BUSINESS
 
-NAMES_MAX = 256  # Beyond this many names of one class, the oldest is forgotten. Code may compute its names.
+NAMES_MAX = (
+    256  # Beyond this many names of one class and scope, the oldest is forgotten. Code may compute its names.
+)
 RELEASES_KEPT = 64  # An earlier release is forgotten if another one has used all its names.
 EARLIER = "earlier"  # The release of the names that only the audit log shows.
 TOOL_SERVERS = "tool-server"  # The class of all MCP servers, which `KeyName.server` tells apart.
+OF_AGENT, OF_PLAN = "agent", "plan"  # The scopes of older keys (`KeyName`).
 _NAMED = re.compile(r"(?:\A|:)once:([^/ ]+)/")
 
 
@@ -87,42 +87,63 @@ class KeyNames:
     def of_plan(self, plan: str) -> tuple[KeyName, ...]:
         return tuple(key for key in self._names.used if key.plan == plan != "")
 
-    def earlier_forms(self, use: KeyUse) -> Iterator[tuple[KeyName, bool]]:
-        """Yield each earlier key that the request may stand for, and whether one release has used both."""
-        asked, releases = use.asked, self._names.releases
-        own = self.aliases(asked.name)
-        apart = {*use.declared, *_forms(use.beside), *_forms(releases.get(use.release, ()))}
-        for keys in releases.values():
-            if any(key.name and key.name in own and (key.by == asked.by or not key.by) for key in keys):
-                apart |= _forms(keys)
-        apart = {(alias, by) for name, by in apart for alias in self.aliases(name)}
-        names = {name for name, _ in apart}
-        at_hand = {alias for name, _ in (*use.declared, *_forms(use.beside)) for alias in self.aliases(name)}
+    def _in_use_with(self, use: KeyUse) -> set[tuple[str, tuple[str, ...]]]:
+        """Return the name and arguments of each key that the code declares, or that one release has used with the asked one."""
+        asked, own, forms = use.asked, self.aliases(use.asked.name), {*use.declared, *_forms(use.beside)}
+        for release, keys in self._names.releases.items():
+            if release in (use.release, use.plan_release) or any(
+                key.name and key.name in own and (key.by == asked.by or not key.by) for key in keys
+            ):
+                forms |= _forms(keys)
+        return {(alias, by) for name, by in forms for alias in self.aliases(name)}
+
+    def _is_of_class(self, asked: KeyName, other: KeyName) -> bool:
+        return other.kind in self._kinds(asked.kind) and other.server == asked.server
+
+    def changed_form(self, use: KeyUse) -> KeyName | None:
+        """Return the business key whose place the request has, with other arguments in `once_per` or without a key."""
+        asked = use.asked
+        if asked.name and not asked.by:
+            return None
         for other in self._names.used:
-            is_of_class = other.kind in self._kinds(asked.kind) and other.server == asked.server
-            is_of_plan = other.plan == asked.plan or not (other.plan and asked.plan)
-            if not asked.name and asked.effect:
-                may_be = is_of_class and is_of_plan and self._has_lost(use, other)
-            elif not asked.name:
-                is_its_key = is_of_class and is_of_plan and other.by and other.capability == asked.capability
-                may_be = bool(is_its_key) and other.name not in names
-            elif other.name in own:
-                has_other_by = (
-                    other.by and asked.by and (other.name, other.by) not in apart and other.by != asked.by
-                )
-                may_be = bool(has_other_by) and is_of_plan and other.name in self.in_namesakes(asked.name)
-            elif other.name in names:
-                is_plain = asked.by or other.by or other.name in at_hand
-                may_be = is_of_class and not (is_plain or self._are_two_acts(use, other.name))
+            if not self._is_of_class(asked, other) or (other.plan and asked.plan not in ("", other.plan)):
+                continue
+            if asked.name:
+                has_changed = other.name in self.in_namesakes(asked.name) and other.by not in ((), asked.by)
+                has_changed = has_changed and (other.name, other.by) not in self._in_use_with(use)
+            elif asked.effect:
+                has_changed = self._has_lost(use, other)
             else:
-                is_gone = not (other.server or asked.server) and {*use.kinds}.isdisjoint(
-                    self._kinds(other.kind)
-                )
-                may_be = is_of_class or (
-                    other.plan == asked.plan != "" and (is_gone or _place(other) == _place(asked))
-                )
-            if may_be:
-                yield other, other.name in names
+                has_changed = bool(other.by) and other.capability == asked.capability
+                has_changed = has_changed and other.name not in dict(self._in_use_with(use))
+            if has_changed:
+                return other
+        return None
+
+    def suspects(self, use: KeyUse) -> Iterator[tuple[KeyName, bool]]:
+        """Yield each key of another name that the request may stand for, and whether one release has used both."""
+        asked, own, in_use = use.asked, self.aliases(use.asked.name), dict(self._in_use_with(use))
+        at_hand = {alias for name, _ in (*use.declared, *_forms(use.beside)) for alias in self.aliases(name)}
+        if not asked.name:  # No name vouches for an act without a key, so its own form does.
+            in_use |= dict(
+                _forms(key for keys in self._names.releases.values() if asked in keys for key in keys)
+            )
+        for other in self._names.used:
+            if other.name in own or other.name in at_hand:
+                continue
+            is_of_class = self._is_of_class(asked, other)
+            if other.name not in in_use:
+                # The author's own text has never held beyond its plan.
+                spans_plans = OF_AGENT not in (asked.scope, other.scope) or other.plan == asked.plan
+                if other.plan == asked.plan != "" or (is_of_class and spans_plans):
+                    yield other, False
+            elif (
+                is_of_class
+                and _is_once(asked)
+                and _is_once(other)
+                and not self._are_two_acts(use, other.name)
+            ):
+                yield other, True
 
     def _has_lost(self, use: KeyUse, other: KeyName) -> bool:
         """Return whether an effect without a key had the key `other`, and no release is known to make it in both ways."""
@@ -149,22 +170,23 @@ class KeyNames:
     def _known_aliases(self, name: str) -> list[str]:
         return [alias for alias in self.aliases(name) if alias in self._names.first_releases] or [name]
 
-    def origin_id(self, use: KeyUse) -> str:
-        """Return the id under which the claim of a request is noted. A retirement makes all earlier requests unknown."""
-        names = self.in_namesakes(use.asked.name)
-        return f"{names[0]} {sum(self._names.retirements.get(name, 0) for name in names)} {use.request}"
+    def retirements(self, name: str) -> int:
+        return sum(self._names.retirements.get(alias, 0) for alias in self.in_namesakes(name))
 
     def decide_use(self, use: KeyUse, of_work: Iterable[str] = ()) -> NamesRecord | None:
         """Return the record that notes the names of a request which is not held, or None if they are known.
 
         `of_work` has the names under which the request's work has taken the same value in other calls.
         """
-        asked, known = use.asked, self._names.releases.get(use.release, ())
-        keys = dict.fromkeys((*use.beside, asked))
-        new = tuple(key for key in keys if (key.name or key.effect) and key not in known)
-        others = {*of_work, *(key.name for key in use.beside)} if asked.name else ()
+        asked, releases = use.asked, filter(None, (use.release, use.plan_release))
+        known = [self._names.releases.get(release, ()) for release in releases]
+        keys = (key for key in dict.fromkeys((*use.beside, asked)) if key.name or key.effect)
+        new = tuple(key for key in keys if not all(key in used for used in known))
+        others = {*of_work, *(key.name for key in use.beside if _is_once(key))} if _is_once(asked) else ()
         pairs = tuple(_pair(asked.name, name) for name in sorted(others) if not self._are_two_acts(use, name))
-        return NamesRecord(self._project, use.release, new, together=pairs) if new or pairs else None
+        if not (new or pairs):
+            return None
+        return NamesRecord(self._project, use.release, new, together=pairs, plan_release=use.plan_release)
 
     def decide_retire(self, name: str, successor: str = "") -> NamesRecord:
         """Return the record that retires a name, or gives it a successor. Raises `NotFound` and `UsageError`.
@@ -178,6 +200,11 @@ class KeyNames:
             raise NotFound(
                 f"no business key has the name {name!r:.200}, or it is retired already",
                 hint=f"the latest names are: {', '.join(known[-20:]) or 'none'}",
+            )
+        if successor and any(key.scope and key.name in (name, successor) for key in self._names.used):
+            raise UsageError(
+                "only business keys can share their values, since an older key has no claims",
+                hint=f"cancel the held work that has happened already, and then run: aip effects retire {name}",
             )
         if successor and name in self._names.successors:
             raise UsageError(
@@ -200,9 +227,10 @@ class KeyNames:
         names.first_releases = {
             key.name: record.release for key in record.used if key.name
         } | names.first_releases
-        names.releases[record.release] = {*names.releases.pop(record.release, ()), *record.used}
-        for kind in {key.kind for key in record.used}:
-            if forgotten := {*[key for key in names.used if key.kind == kind][:-NAMES_MAX]}:
+        for release in filter(None, (record.release, record.plan_release)):
+            names.releases[release] = {*names.releases.pop(release, ()), *record.used}
+        for group in {(key.kind, key.scope) for key in record.used}:
+            if forgotten := {*[key for key in names.used if (key.kind, key.scope) == group][:-NAMES_MAX]}:
                 names.used = [key for key in names.used if key not in forgotten]
                 names.releases = {release: keys - forgotten for release, keys in names.releases.items()}
                 gone = {key.name for key in forgotten} - {key.name for key in names.used}
@@ -232,39 +260,44 @@ def _pair(first: str, second: str) -> tuple[str, str]:
     return min(first, second), max(first, second)
 
 
+def _is_once(key: KeyName) -> bool:
+    return bool(key.name) and not (key.by or key.scope)
+
+
 def effect_of(key: KeyName) -> str:
-    """Return the name of the effect that has used a key from `ctx.once`, or "" for a key from `once_per`."""
-    return "" if key.by else key.effect or _place(key)
+    """Return the name of the effect that has used a key from `ctx.once`, or "" for any other key."""
+    return (key.effect or key.name.rpartition(".")[2]) if _is_once(key) else ""
 
 
-def _place(key: KeyName) -> str:
-    return key.name.rpartition(".")[2]
-
-
-def why_held(asked: KeyName, other: KeyName) -> str:
+def why_held(asked: KeyName, other: KeyName, has_its_value: bool = False) -> str:
     """Return the cause of a hold, and its cures. The text has no value of a key."""
     retire, by = f"`aip effects retire {other.name}", ", ".join(other.by)
-    if not asked.name and asked.effect:
+    if has_its_value:
+        return (
+            f"{asked.name} is asked for a value that {other.name} has taken, and may be that key under a new name. "
+            f"If it is, run {retire} --successor {asked.name}`. If it is another act, run {retire}`"
+        )
+    if not asked.name and asked.effect == effect_of(other) != "":
         return (
             f"the effect {asked.effect} has happened once per value as {other.name}, and now has no `ctx.once`, so it could "
             f"act again. Deploy it with its `ctx.once`, or give the key up with {retire}`"
         )
-    if asked == other:
-        return (
-            f"an equal request has had another value in the `ctx.once` of {other.name} under an earlier release, so it could "
-            f"act again. Deploy it with the earlier `ctx.once`, or accept the new values with {retire}`"
-        )
-    if not asked.name:
+    if not (asked.name or asked.effect):
         return (
             f"{asked.capability} has happened once per {by} as {other.name}, and now has no key, so it could act again. "
             f"Deploy it with its `once_per`, or give the key up with {retire}`"
         )
-    if asked.by and asked.name == other.name:
+    if asked.name == other.name and asked.by and other.by:
         return (
             f"{other.name} has happened once per {by}, and is now asked for once per {', '.join(asked.by)}, so it could act "
             f"again. Deploy it with the earlier `once_per`, or accept the new one with {retire}`"
         )
+    if asked.name == other.name:
+        return (
+            f"an equal request has had another value in the key {other.name} under an earlier release, so it could "
+            f"act again. Deploy it with the earlier key, or accept the new values with {retire}`"
+        )
     return (
-        f"{asked.name} is asked for a value that {other.name} has taken, and may be that key under a new name. "
-        f"If it is, run {retire} --successor {asked.name}`. If it is another act, run {retire}`"
+        f"{asked.name or asked.effect} is asked for a value or a call for which {other.name} has acted, and may be that act "
+        f"with an edited key. If it is, cancel the held work, or deploy the earlier key. If it is another act, run {retire}`"
     )

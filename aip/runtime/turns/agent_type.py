@@ -38,6 +38,8 @@ class AgentType:
     before_import: Callable[[], None] | None = None
     reproduction: str = ""  # A shell command that reproduces this import, for error hints.
     release: str = ""  # Identifies the code that runs, if several classes share it (`state/key_names.py`).
+    # By their names in the plan, the agents that may not start, since they may be these removed ones under a new name.
+    renamed: Mapping[str, list[str]] = field(default_factory=dict)
 
     def make(self) -> Agent:
         """Create a configured instance. Raises `UserError` if the code or its configuration is invalid."""

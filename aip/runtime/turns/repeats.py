@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -61,7 +62,7 @@ from .effect_ledger import (
     rivals_label,
     sharing,
 )
-from .key_use import check_keyless_effect
+from .key_use import check_unclaimed
 from .marks_and_holds import as_label, demand_approval, in_label, take
 from .rules import capability_of
 from .turn import CellTurn
@@ -151,8 +152,10 @@ async def keyed_effect(
     request = once.of_effect(turn, name, key, arguments()) if key and key.startswith(ONCE) else None
     if request is None:
         once.check_key(key or "")
-        if turn.activation.keys and arguments is not bytes and not only_reads:
-            await check_keyless_effect(turn, name)
+        if not only_reads:
+            given = key or turn.idempotency_key
+            has_record = partial(_has_record, turn, name, given)
+            await check_unclaimed(turn, name, given, None if arguments is bytes else arguments, has_record)
     if request is None or (key := await _key_instead(turn, name, request)):
         async with _recorded_as(turn, name, key) as own_key:
             facts = {
