@@ -100,7 +100,7 @@ def release(shop: Shop, codes: list[Code], order: str) -> list[str]:
 
 
 PARTS = 12
-ENDS = "done", "EffectInDoubt", "AlreadyDone"
+ENDS = "done", "EffectInDoubt", "AlreadyDone", "StepsDiverged"
 
 
 @pytest.mark.matrix(first=1)

@@ -267,8 +267,8 @@ def test_waiting_work_keeps_the_address_that_an_earlier_aip_has_given_a_later_at
 def test_the_names_of_an_earlier_format_come_from_the_audit_log(tmp_path):
     shop = Shop(tmp_path)
     shop.life(
-        "from aip.runtime.state.key_names import KeyNames",
-        "KeyNames.decide_use = lambda *_: None",  # An earlier format has claims, and no names.
+        "from aip.runtime.state.business_keys import BusinessKeys",
+        "BusinessKeys.apply_names = lambda *_: None",  # An earlier format has claims, and no names.
         "[ask('settle', order='A'), ask('refund', order='A'), ask('settle', order='B'), ask('dispatch', order='A')]",
     )
     shop.edit('effect("pay"', 'effect("transfer"')

@@ -23,7 +23,7 @@ from ..ports import KeyUse
 from .checkpoint_records import Trace
 from .effect_archive import KEPT_DAYS, EffectArchive
 from .key_names import OF_AGENT
-from .repeat_table import key_text
+from .repeat_table import KEYLESS, key_text
 
 NAMES_OF_TRACE_MAX = 16  # Beyond this many keys for one call or value, the oldest is forgotten.
 _TRACES = b"\xf4"  # No generation of the archive, and no claim, begins with this byte.
@@ -31,8 +31,8 @@ _decode = msgspec.msgpack.Decoder(list[Trace]).decode
 
 
 def _value_ids(use: KeyUse, values: Sequence[str]) -> list[str]:
-    """An older key gets the spelling that `ctx.once` gives the same text."""
-    if text := use.value:
+    """An older key gets the spelling that `ctx.once` gives the same text. A key that is derived from it counts as that key."""
+    if text := use.value.partition(f":{KEYLESS}")[0]:
         values = [text.removeprefix(ACROSS_RUNS) if text.startswith(ACROSS_RUNS) else key_text([text])]
     return [f"value {value}" for value in values]
 
