@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from aip.errors import PlatformUnavailable
-from aip.runtime.ports import PlannedTools
+from aip.runtime.ports import PlanKeys, PlannedTools
 
 from ..ipc.request import TIMEOUT_S, Client, Encoded, Request, idempotent
 from .orchestrator import OrchestratorClient
@@ -102,6 +102,9 @@ class RunClient(Client):
 
     @idempotent
     async def planned_tools(self) -> PlannedTools: ...
+
+    @idempotent
+    async def plan_keys(self) -> PlanKeys: ...
 
     @idempotent
     async def is_open(self, task: str, unit: int) -> bool:

@@ -58,7 +58,7 @@ from aip.runtime.hosting.drain import CellDrain, Step, Work
 from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.disk_space import is_no_room, with_room
 from aip.runtime.journal.log import DiskFull
-from aip.runtime.ports import CellLost, NotSent, PlannedTools
+from aip.runtime.ports import CellLost, NotSent, PlanKeys, PlannedTools
 from aip.runtime.turns.planned_tools import OUTSIDE_AGENT, TOOL_SERVER
 from aip.runtime.waits import ApprovalWait, DoubtWait, ExternalEventWait
 from aip.storage.at_rest import remove_file, write_file
@@ -74,6 +74,7 @@ from ..clients.shard import ShardClient
 from ..guard.plan_rules import current_label
 from ..ipc.peers import NotOpen, Peers
 from ..ipc.request import handlers_of, handles
+from ..records.declared_keys import plan_keys
 from ..records.deployed_types import may_be_durable
 from ..records.run_spec import Addresses, RunSpec, folder, plans_of, read_spec, spec_version
 from ..records.services import rests_ended
@@ -656,6 +657,10 @@ class ActiveRun:
             marks.get(agent.use, "") + agent.config["name"]: (agent.safe, agent.may_repeat)
             for agent in servers
         }
+
+    @handles(RunClient.plan_keys)
+    async def _plan_keys(self) -> PlanKeys:
+        return plan_keys(self.spec, self._shared.process.host.release)
 
     @handles(RunClient.models)
     async def _models(self) -> list[Any]:

@@ -292,9 +292,12 @@ def test_a_changed_key_fails_the_check_and_holds_its_work_until_it_is_retired(sh
     assert shop.life(f"[ask({capability!r}, order='A'), ask('tip', usd=1)]") == ["held", "done"]
     shop.edit("import aip", "import aip  # A further release.")
     assert ("under clerk.refund by order" in shop.check(), shop.ledger) == (True, [])
+    # A new name may also be any other key that has taken the value, and that this release has not used.
+    retired = ["clerk.refund", *["clerk.pay", "clerk.ship", "clerk.enter@clerk"] * (capability == "repay")]
     shop.life(
         "(held,) = until(lambda: platform.messages('held'))",
-        "platform.retire_business_key('clerk.refund')",
+        "assert any('retire clerk.refund' in str(row) for row in until(platform.approvals))",
+        f"for name in {retired}: platform.retire_business_key(name)",
         "state(held['message'], 'done')",
     )
     assert (shop.check(), shop.ledger) == ("", ["refund:A"])

@@ -167,7 +167,7 @@ class Recorder:
         self.words = frozenset(word for step in before.steps.values() for word in step.begun.name.split())
         # An earlier attempt's result, which its caller may not have received.
         self.answer = answered.result if answered else None
-        self.first_version = before.attempts[0].agent.partition("/")[0]  # The type that has begun the work.
+        self.first_version = before.first_version()
         self.start = AttemptStart(id, before.starts[-1])
         self.trace = AttemptTrace(work, before, answered is not None and answered.state == "succeeded")
 

@@ -121,14 +121,16 @@ class KeyNames:
         return None
 
     def suspects(self, use: KeyUse) -> Iterator[tuple[KeyName, bool]]:
-        """Yield each key of another name that the request may stand for, and whether one release has used both."""
+        """Yield each key of another name that the request may stand for, the likeliest first, and whether one release used both."""
         asked, own, in_use = use.asked, self.aliases(use.asked.name), dict(self._in_use_with(use))
         at_hand = {alias for name, _ in (*use.declared, *_forms(use.beside)) for alias in self.aliases(name)}
         if not asked.name:  # No name vouches for an act without a key, so its own form does.
             in_use |= dict(
                 _forms(key for keys in self._names.releases.values() if asked in keys for key in keys)
             )
-        for other in self._names.used:
+        for other in sorted(
+            self._names.used, key=lambda key: (key.capability != asked.capability, key.by != asked.by)
+        ):
             if other.name in own or other.name in at_hand:
                 continue
             is_of_class = self._is_of_class(asked, other)

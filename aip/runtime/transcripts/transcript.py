@@ -33,7 +33,7 @@ from typing import Annotated, Any, Literal, Protocol
 
 import msgspec
 
-from ...base.ids import name_in_plan, plain_type
+from ...base.ids import as_written, name_in_plan, plain_type
 from ...errors import (
     MAY_HAVE_ACTED,
     AgentLost,
@@ -485,6 +485,16 @@ class Transcript:
     def outcome(self) -> Outcome | None:
         """The outcome of the latest attempt; None if that attempt has not ended."""
         return self.outcomes.get(len(self.attempts) - 1)
+
+    def first_version(self) -> str:
+        """Return the type that `ctx.agent` has in this work: that of its first attempt, unless its steps show another.
+
+        Earlier releases have given each attempt its own address.
+        """
+        addresses = dict.fromkeys(as_written(attempt.agent) for attempt in self.attempts)
+        steps = self.steps.values() if len(addresses) > 1 else ()
+        shown = (own for own in addresses if any(own.encode() in step.begun.request for step in steps))
+        return next(shown, self.attempts[0].agent).partition("/")[0]
 
     def apply(self, entry: Entry) -> None:
         place, self._count = getattr(entry, "place", 0) or self._count, self._count + 1

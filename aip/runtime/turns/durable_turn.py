@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from ...base.ids import ACROSS_RUNS, ONCE, is_standing, served_parts, type_of
+from ...base.ids import ACROSS_RUNS, is_standing, served_parts, type_of
 from ...errors import AIPError, ApprovalNeeded, Cancelled, EffectInDoubt, Killed, Sleeping
 from .. import codec
 from ..agent_error import agent_error
@@ -44,7 +44,7 @@ from .acts import ids_as_twin
 from .bookings import note_call, note_effect, note_update, only_reads, report_tool, stream_key
 from .clean_up import cancel_recorded_calls
 from .client_call import before_act, before_call
-from .key_use import name_of_effect
+from .key_use import reach
 from .recorded_costs import RecordedHold, durable_acts_of
 from .repeated_tools import audited, hold, once_per_of, result_on_record
 from .repeats import key_for_caller, leave_kind, note_kind
@@ -613,8 +613,7 @@ class DurableTurn:
         turn, origin = self.turn, self._code.origin(key, action)
         payload = origin.arguments if callable(action) else codec.encode(request, turn.cell.limits)
         key = key or turn.idempotency_key
-        if key.startswith(ONCE):
-            turn.whole.keys.once_names[name_of_effect(turn, name, key)] = name
+        reach(turn, name, key)
         return StepRequest(
             "effect", turn.keys.scope(), f"effect {name}", payload, "", name, key, False, origin
         )

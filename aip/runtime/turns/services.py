@@ -21,7 +21,7 @@ from ..envelope import Envelope
 from ..guard.conversations import conversation_owner
 from ..guard.credential import Claims, CredentialInvalid, Credentials, person_of
 from ..new_message import IN_BACKGROUND, OUTSIDE_CALL, NewMessage
-from ..ports import Audit, Budgets, DataLabels, Effects, PlannedTools, Resolver
+from ..ports import Audit, Budgets, DataLabels, Effects, PlanKeys, PlannedTools, Resolver
 
 LABEL = re.compile(r"[a-z][a-z0-9_.-]{0,62}\Z")
 if TYPE_CHECKING:
@@ -143,8 +143,8 @@ class TurnServices:
     async def plan_name(self, run: str) -> str:
         return await self._resolver.plan_name(run) if self._resolver is not None else ""
 
-    async def plan_types(self, run: str) -> list[str]:
-        return await self._resolver.plan_types(run) if self._resolver is not None else []
+    async def plan_keys(self, run: str) -> PlanKeys:
+        return await self._resolver.plan_keys(run) if self._resolver is not None else PlanKeys()
 
     async def planned_tools(self, run: str) -> PlannedTools:
         return await self._resolver.planned_tools(run) if run and self._resolver else {}
