@@ -287,7 +287,7 @@ class Worker:
         return tie_of(self.home).machine
 
     def _run(self) -> None:
-        while not self._stopping.wait(0.0 if self.problem is None else START_AGAIN_S):
+        while self._await_retry():
             try:
                 if not self._has_entered:
                     self._enter()
@@ -298,6 +298,16 @@ class Worker:
                 self._fail(error)
                 if self._is_required and self._ready.exception() is not None:
                     return
+
+    def _await_retry(self) -> bool:
+        """Pause after a failure. Return False if this worker is closing."""
+        until_s = time.monotonic() + (0.0 if self.problem is None else START_AGAIN_S)
+        while time.monotonic() < until_s and not self._stopping.wait(SERVED_LOOK_EVERY_S):
+            if self._attachment and self._has_entered:
+                # Other machines must still see this release, or an older one would take the platform back.
+                with suppress(OSError, AIPError):
+                    self._attachment.thread.run(self._attachment.machine.announce())
+        return not self._stopping.is_set()
 
     def _fail(self, error: Exception) -> None:
         if self._is_required and not self._ready.done():

@@ -121,7 +121,7 @@ class KeyNames:
         return None
 
     def suspects(self, use: KeyUse) -> Iterator[tuple[KeyName, bool]]:
-        """Yield each key of another name that the request may stand for, the likeliest first, and whether one release used both."""
+        """Yield each other key that the request may stand for, the likeliest first, and whether one release used both."""
         asked, own, in_use = use.asked, self.aliases(use.asked.name), dict(self._in_use_with(use))
         at_hand = {alias for name, _ in (*use.declared, *_forms(use.beside)) for alias in self.aliases(name)}
         if not asked.name:  # No name vouches for an act without a key, so its own form does.

@@ -15,14 +15,9 @@ from uuid import UUID
 import msgspec
 
 from ...base.ids import (
-    ANY,
     CALL_ROOT,
-    CALLER,
-    CLIENT_CALL,
     ONCE,
     UNDOABLE,
-    call_root,
-    key_as_written,
     plain_type,
 )
 from ...base.shield import shield
@@ -39,11 +34,9 @@ from ..delivery.calls import RECEIPTS
 from ..durable.arguments import digest_of
 from ..durable.key_spellings import as_instant, rival_texts, rivals, spellings
 from ..guard.approval import in_durable_work
-from ..guard.conversations import conversation_owner
 from ..guard.credential import is_outsider
 from ..guard.question import decode_answers
 from ..marks import Summary
-from ..new_message import SCHEDULED_AT
 from ..ports import Claim, Details, EffectGrant, LeaveClaim, TakeClaim
 from ..state import business_keys, effect_table
 from ..state.business_keys import SLEEP_S_MAX, State
@@ -56,7 +49,7 @@ from ..waits import WAITS, arguments_digest, cancelled
 from .acts import ids_as_twin, work_of
 from .claimed_acts import change, is_within
 from .effect_ledger import marks_of
-from .key_use import name_of_effect, raise_if_held, use_of
+from .key_use import agent_key, raise_if_held, reach, root_of, use_of
 from .turn import CellTurn
 
 if TYPE_CHECKING:
@@ -85,7 +78,7 @@ class Request:
     rivals: tuple[str, ...] = ()
     by: tuple[str, ...] = ()  # The arguments in `once_per`.
     effect: str = ""  # The name of the `ctx.effect`.
-    digest: str = ""  # For `ctx.once`, the digest of its call, its planned time and its effect's arguments.
+    effect_arguments: bytes | None = None  # Their digest.
 
     @property
     def key(self) -> str:
@@ -124,7 +117,7 @@ def of_call(turn: CellTurn, spec: Capability | None, terms: Terms) -> Request:
     return Request(
         name,
         value,
-        tuple(id_of(_agent_key(turn), form, digest)[:16] for digest in digests if digest),
+        tuple(id_of(agent_key(turn), form, digest)[:16] for digest in digests if digest),
         (work, *ids_as_twin(turn, turn.sent)),
         is_effect,
         marks=marks_of(turn, given, without=terms.once_per),
@@ -137,12 +130,10 @@ def of_call(turn: CellTurn, spec: Capability | None, terms: Terms) -> Request:
 def of_effect(turn: CellTurn, effect: str, key: str, arguments: bytes) -> Request:
     """Describe a `ctx.effect` whose `key` comes from `ctx.once`."""
     value = key.partition("/")[2]
-    digest = id_of(_agent_key(turn), arguments)[:16]
+    digest = id_of(agent_key(turn), arguments)[:16]
     works = tuple(id_of(work, digest) for work in (work_of(turn.whole), *ids_as_twin(turn.whole, turn.sent)))
-    name, call = name_of_effect(turn, effect, key), codec.identity(turn.envelope.payload)
-    turn.whole.keys.once_names[name] = effect
     return Request(
-        name,
+        reach(turn, effect, key)[0],
         value,
         (digest,),
         works,
@@ -150,14 +141,8 @@ def of_effect(turn: CellTurn, effect: str, key: str, arguments: bytes) -> Reques
         turn.whole.recorder is not None,
         rivals=rival_texts(value, turn.keys.hidden_rivals),
         effect=effect,
-        digest=id_of(digest, call, turn.labels.get(SCHEDULED_AT, "")),
+        effect_arguments=arguments,
     )
-
-
-def _agent_key(turn: CellTurn) -> str:
-    """Return the agent's key, which is compared like an argument. All conversations of one person count as one agent."""
-    key = conversation_owner(turn.agent) or key_as_written(turn.agent)
-    return "" if key == ANY else key
 
 
 def _arguments(spec: Capability | None, terms: Terms, sent: Any) -> dict[str, Any]:
@@ -190,7 +175,7 @@ def _spelled(
     """Return the `spellings` of a call's business key, and its parts."""
 
     def part_of(fields: Any, path: str) -> Any:
-        part: Any = {"agent_key": _agent_key(turn), **fields}
+        part: Any = {"agent_key": agent_key(turn), **fields}
         for name in path.split("."):
             part = part.get(name) if isinstance(part, Mapping) else getattr(part, name, None)
         return part
@@ -234,7 +219,7 @@ async def claimed(turn: CellTurn, request: Request, *, cancels: bool = False) ->
         work=request.works[0],
         arguments=request.arguments,
         is_effect=request.is_effect,
-        root=_root_of(turn),
+        root=root_of(turn),
         since_s=now,
         attempt=cell.new_id(),
         cell=f"{cell.name}#{cell.locator.generation(cell.name)}",
@@ -274,21 +259,13 @@ def _goes_on(turn: CellTurn, error: BaseException) -> bool:
     return isinstance(error, WAITS)
 
 
-def _root_of(turn: CellTurn) -> str:
-    """Return the id of the message, the task's item or the client's call that has led to the turn."""
-    labels = turn.labels
-    attempt = labels.get("attempt") or labels.get(CALLER, "").partition(" ")[2]
-    of_call = labels.get(CLIENT_CALL, "").partition(" ")[2] or call_root(turn.idempotency_key)
-    return attempt.rpartition(".")[0] or labels.get("message") or of_call
-
-
 async def _take(turn: CellTurn, request: Request, asked: Claim, cancels: bool) -> Taken:
     details = Details(turn.cell.services.acting_for(turn.envelope), turn.agent, turn.idempotency_key)
     take = TakeClaim(
         request.name, request.value, asked, request.works, details,
         is_step=request.is_step, spellings=request.spellings, rivals=request.rivals,
         is_outsider=is_outsider(turn.envelope.credential),
-        use=await use_of(turn, request.name, request.by, request.effect, request=request.digest),
+        use=await use_of(turn, request.name, request.by, request.effect, request.effect_arguments),
     )  # fmt: skip
     patience_s = turn.remaining_s() / 2
     for tries in itertools.count(1):
