@@ -190,7 +190,11 @@ def test_a_renamed_effect_is_held_until_its_successor_is_declared(shop):
             "another value",
         ),
         (
-            [('effect("pay"', 'effect("transfer"'), ("Clerk", "Teller"), ("{clerk:", "{teller:")],
+            [
+                ('effect("pay"', 'effect("transfer"'),
+                ("Clerk", "Teller"),
+                ("{clerk:", "{clerk: {use: 'office:Teller'}, teller:"),
+            ],
             "under a new name",
         ),
         ([('effect("pay"', 'effect("transfer"'), ("Clerk", "Teller")], "under a new name"),
@@ -202,9 +206,9 @@ def test_an_edit_of_ctx_once_holds_a_paid_value_until_the_key_is_retired(shop, e
     for (old, new), file in itertools.product(edits, ("office.py", "plan.yaml")):
         if old in (shop.app / file).read_text():
             shop.edit(old, new, file)
-    agent = "teller" if "{teller:" in (shop.app / "plan.yaml").read_text() else "clerk"
+    agent = "teller" if " teller:" in (shop.app / "plan.yaml").read_text() else "clerk"
     # Each key that has taken the value and is no longer in use needs its own decision.
-    retired = ["clerk.pay", *["clerk.ship", "clerk.refund"] * (len(edits) > 1)]
+    retired = ["clerk.pay", *["clerk.ship", "clerk.refund", "clerk.enter@clerk"] * (len(edits) > 1)]
     states, (row,), ledger = shop.life(
         f"send = lambda capability, **given: platform.send('shop.{agent}/' + capability, given, capability)",
         "states = [ask('dispatch', order='B'), state(id := send('settle', order='A'))]",
@@ -242,11 +246,29 @@ def test_a_step_may_have_the_address_of_its_agent_across_a_release(tmp_path):
     assert [line.partition(":")[0] for line in shop.ledger] == ["sign", "refund"]
 
 
+def test_waiting_work_keeps_the_address_that_an_earlier_aip_has_given_a_later_attempt(tmp_path):
+    shop, wait = Shop(tmp_path), 'await ctx.wait_for_event("signed")'
+    sign = 'await ctx.effect("sign", act, "sign", ctx.agent)'
+    shop.edit('await ctx.send(ctx.agent, {"text": "due"}, "remind", after="1d")', "pass")
+    shop.edit(wait, f'{wait}\n        {sign}\n        await ctx.wait_for_event("sealed")')
+    id = shop.life("state(id := send('later'), 'scheduled')", "id")
+    shop.edit("import aip", "import aip  # The second release.")
+    shop.life(
+        "from aip.runtime.transcripts.transcript import Transcript",
+        "Transcript.first_version = lambda self: self.attempts[-1].agent.partition('/')[0]",
+        "platform.send_event('signed')",
+        "until(lambda: __import__('os').path.exists('../ledger'))",
+        f"state({id!r}, 'scheduled')",
+    )
+    assert shop.life("platform.send_event('sealed')", f"state({id!r})") == "done"
+    assert len(shop.ledger) == 1
+
+
 def test_the_names_of_an_earlier_format_come_from_the_audit_log(tmp_path):
     shop = Shop(tmp_path)
     shop.life(
-        "from aip.runtime.state.key_names import KeyNames",
-        "KeyNames.decide_use = lambda *_: None",  # An earlier format has claims, and no names.
+        "from aip.runtime.state.business_keys import BusinessKeys",
+        "BusinessKeys.apply_names = lambda *_: None",  # An earlier format has claims, and no names.
         "[ask('settle', order='A'), ask('refund', order='A'), ask('settle', order='B'), ask('dispatch', order='A')]",
     )
     shop.edit('effect("pay"', 'effect("transfer"')
@@ -270,9 +292,12 @@ def test_a_changed_key_fails_the_check_and_holds_its_work_until_it_is_retired(sh
     assert shop.life(f"[ask({capability!r}, order='A'), ask('tip', usd=1)]") == ["held", "done"]
     shop.edit("import aip", "import aip  # A further release.")
     assert ("under clerk.refund by order" in shop.check(), shop.ledger) == (True, [])
+    # A new name may also be any other key that has taken the value, and that this release has not used.
+    retired = ["clerk.refund", *["clerk.pay", "clerk.ship", "clerk.enter@clerk"] * (capability == "repay")]
     shop.life(
         "(held,) = until(lambda: platform.messages('held'))",
-        "platform.retire_business_key('clerk.refund')",
+        "assert any('retire clerk.refund' in str(row) for row in until(platform.approvals))",
+        f"for name in {retired}: platform.retire_business_key(name)",
         "state(held['message'], 'done')",
     )
     assert (shop.check(), shop.ledger) == ("", ["refund:A"])

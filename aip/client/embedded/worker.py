@@ -204,7 +204,7 @@ class Worker:
     def _ask(self) -> None:
         """Ask an older release for the platform, without waiting. Its holder takes no message from the inbox after this.
 
-        Raises `PlatformUnavailable` if this worker's release has failed to start, and an older one would take the message.
+        Raises `PlatformUnavailable` if this worker's release has failed to start, since an older one may yet take the message.
         """
         if self._has_entered and (problem := self.problem) and self._roster.has_failed_to_start():
             raise PlatformUnavailable(problem.message, hint=problem.hint) from problem.__cause__
@@ -287,7 +287,7 @@ class Worker:
         return tie_of(self.home).machine
 
     def _run(self) -> None:
-        while not self._stopping.wait(0.0 if self.problem is None else START_AGAIN_S):
+        while self._await_retry():
             try:
                 if not self._has_entered:
                     self._enter()
@@ -298,6 +298,16 @@ class Worker:
                 self._fail(error)
                 if self._is_required and self._ready.exception() is not None:
                     return
+
+    def _await_retry(self) -> bool:
+        """Pause after a failure. Return False if this worker is closing."""
+        until_s = time.monotonic() + (0.0 if self.problem is None else START_AGAIN_S)
+        while time.monotonic() < until_s and not self._stopping.wait(SERVED_LOOK_EVERY_S):
+            if self._attachment and self._has_entered:
+                # Other machines must still see this release, or an older one would take the platform back.
+                with suppress(OSError, AIPError):
+                    self._attachment.thread.run(self._attachment.machine.announce())
+        return not self._stopping.is_set()
 
     def _fail(self, error: Exception) -> None:
         if self._is_required and not self._ready.done():
@@ -407,12 +417,6 @@ class Worker:
                 f"{holder}, with the release from {code.folder}; this worker is only its client, "
                 "since a later deployment or a rollback has replaced its own release; `aip deployment pin` makes it run again"
             )
-        elif roster.has_failed_to_start():
-            text = f"{holder}, with an older release, since this worker's release has failed to start"
-            self._warn(text)
-            hint = "see the application's log, under the logger aip.embedded; then restart the new workers"
-            # This worker's requests are refused, since the older code would do them at its old amounts.
-            return self._settle("", self.problem or PlatformUnavailable(text, hint=hint))
         else:
             if time.monotonic() > self._ask_at_s:
                 roster.set_state(ASKS)
