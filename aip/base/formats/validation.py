@@ -13,7 +13,7 @@ Both accept the same values, with the same result.
 from __future__ import annotations
 
 import functools
-from typing import Any
+from typing import Any, cast
 
 from ...errors import InvalidPayload
 
@@ -38,7 +38,7 @@ def validated(kind: Any, value: Any, *what: str, by_name: bool = False) -> Any:
     if not _is_small(value):
         validator = _stopping_early(kind)
     else:
-        validator = kind.__pydantic_validator__ if isinstance(kind, type) else kind.validator
+        validator = cast(Any, kind).__pydantic_validator__ if isinstance(kind, type) else kind.validator
     try:
         return validator.validate_python(value, by_name=True) if by_name else validator.validate_python(value)
     except ValueError as error:
