@@ -6,7 +6,7 @@ filtered in the process where it arises, so no other process has to know the sec
     this                                        is filtered in
     an error, on its way to anywhere            `AIPError`, `to_record` and `runtime/agent_error.py`
     a recorded exception                        `typed_values.pack_error`
-    a tool's result for a model                 `model_values.for_model`, `TurnLimits.own_tool`, `Context.call`
+    a tool's result for a model                 `model_values.for_model`, `TurnLimits.own_tool`, `with_redacted_results`
     a log record, and a printed line            `log_taps.redact_logs` and `RunLogs`
     an audit entry                              the audit feed
     the arguments that a person is shown        `approval.demand`
@@ -26,7 +26,7 @@ from __future__ import annotations
 
 import re
 import threading
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, NamedTuple, TypeVar, cast
 
 T = TypeVar("T")
@@ -130,6 +130,17 @@ RESOLVED = Redaction()  # This holds the secrets that this process has resolved.
 def redacted(value: T) -> T:
     """Return `value` without the secrets that this process has resolved, and the same object if it has none."""
     return RESOLVED(value, spares_words=True) if RESOLVED.spellings else value
+
+
+def with_redacted_results(capability: str, arguments: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Remove resolved secrets from the tools' results in a request to a model, which the author's own loop may have written."""
+    if not RESOLVED.spellings or capability not in ("chat", "chat_stream"):
+        return arguments
+    match arguments:
+        case {"messages": list(messages) | tuple(messages)}:
+            hidden = [redacted(m) if isinstance(m, dict) and m.get("role") == "tool" else m for m in messages]
+            return arguments if hidden == [*messages] else {**arguments, "messages": hidden}
+    return arguments
 
 
 def url_passwords(text: str) -> list[str]:

@@ -145,6 +145,25 @@ async def test_a_model_reads_no_secret_in_a_result_but_a_caller_and_a_prompt_kee
     assert [message["content"] for message in by_hand] == [KEY, None, "[secret]"]
 
 
+async def test_work_that_began_without_the_filter_replays_its_request_to_a_model(resolved):
+    paid = []
+
+    class Loop(aip.Agent):
+        @aip.capability(durable=True)
+        async def run(self, ctx: aip.Context) -> str:
+            result = {"role": "tool", "tool_call_id": "1", "content": await ctx.step("link", lambda: KEY)}
+            answer = await ctx.call("models.writer", "chat", {"messages": [result]})
+            await ctx.effect("pay", paid.append, answer["text"])
+            resolved()  # The next attempt filters the result, which the first one has sent as it was.
+            await ctx.sleep(3_600)
+            await ctx.effect("pay", paid.append, "rest")
+            return answer["text"]
+
+    async with platform(Loop, ScriptedModel("models.writer", "first", "second"), skip_time=True) as running:
+        assert await running.call("loop/a", "run") == "first"
+    assert paid == ["first", "rest"]
+
+
 AGENTS = """
 import logging
 

@@ -82,6 +82,11 @@ class BrokerApprovals:
             await ShardClient(self._broker.peers).forget_call(call_id(call, public))
         return views.whole(*messages.get(id))
 
+    @handles(BrokerClient.has_key)
+    async def _has_key(self, tenant: str, key: str) -> bool:
+        only_clients("look for a call")
+        return bool(self._store.project(tenant).messages.with_key(key))
+
     @handles(BrokerClient.waiting)
     async def _waiting(self, by: str, role: str = "", tenant: str | None = None) -> list[WaitingMessage]:
         waiting: list[WaitingMessage] = []

@@ -34,7 +34,7 @@ from aip.runtime import codec
 from aip.runtime.envelope import Envelope
 from aip.runtime.guard import transitions
 from aip.runtime.guard.approval import denial_in
-from aip.runtime.guard.conversations import conversation_key, conversation_of
+from aip.runtime.guard.conversations import conversation_key, conversation_of, conversation_owner
 from aip.runtime.guard.correction import corrections
 from aip.runtime.guard.question import decode_answers, encode_answers
 
@@ -454,12 +454,17 @@ class BrokerChat:
 
     @handles(BrokerClient.chat_memories)
     async def _memories(self, who: ChatCaller, conversation: str) -> list[str]:
-        key = self._find(who, conversation)[1].key
+        project, chat = self._find(who, conversation)
         stored = await asyncio.to_thread(stored_memories, self._broker.site.home, who.tenant)
+        others = {other.key for other in project.messages.chats.of(chat.sender)} - {chat.key}
         return [
             memory
             for memory in stored
-            if conversation_of(memory) == key or name_of_key(memory.partition("/")[2]) == who.person
+            if (
+                conversation_owner(memory) == conversation_owner(chat.address)
+                and conversation_of(memory) not in others
+            )
+            or name_of_key(memory.partition("/")[2]) == who.person
         ]
 
     @handles(BrokerClient.chat_show)

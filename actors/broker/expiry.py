@@ -1,6 +1,6 @@
 """The broker's part of data retention (`actors/retention`).
 
-It reports which data is still needed by messages, deletes idle conversations, and erases what temporary ones leave behind.
+It reports which data is still needed by messages, deletes idle conversations, and erases what expired ones leave behind.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from aip.errors import AIPError
 from aip.messaging.chat_log import Chat
 from aip.messaging.messages import Messages
 from aip.messaging.states import Message, State
-from aip.runtime.guard.conversations import HASH_CHARS, conversation_mark
+from aip.runtime.guard.conversations import HASH_CHARS, conversation_mark, conversation_owner
 from aip.runtime.guard.credential import OWNER_ROLE, Claims
 from aip.runtime.settlement import Open
 from aip.storage import stores
@@ -96,7 +96,7 @@ class BrokerExpiry:
                 expired = set(map(_mark, idle))
                 left -= expired
                 ids = _ended(messages, expired)
-                project.delivery.write(*map(messages.chats.delete, idle), *map(messages.forget, ids))
+                project.delivery.write(*map(messages.chats.expire, idle), *map(messages.forget, ids))
                 await project.files.erase_released()
                 await project.journal.compact()
             await project.journal.durable()
@@ -108,23 +108,25 @@ class BrokerExpiry:
 
 
 async def erase_ended_chats(broker: Process, store: MessageStore, project: ProjectMessages) -> None:
-    """Erase the memories and the agents of the temporary chats that have ended. The next sweep repeats what fails."""
-    if not (ended := dict(project.ended_chats)):
-        return
-    tenant = project.tenant
+    """Erase the memories and the agents of the chats that have expired. The next sweep repeats what fails."""
+    chats, tenant = project.messages.chats, project.tenant
     with suppress(AIPError):
-        await project.journal.durable()
-        for memory in await asyncio.to_thread(stored_memories, broker.site.home, tenant):
-            if sender := ended.get(conversation_mark(memory)):
-                person = name_of_key(sender.partition("/")[2])
-                owner = Claims(person, (OWNER_ROLE,), project=tenant) if tenant else None
-                async with store.joined() as cell:
-                    await cell.call(
-                        memory, "erase", {"person": person}, MEMORY_TIMEOUT_S, person=owner, tenant=tenant
-                    )
-        held = (await ShardClient(broker.peers).forget(conversations=list(ended)))["held"]
-        for mark in ended.keys() - held:
-            project.ended_chats.pop(mark, None)
+        while ended := chats.expired():
+            await project.journal.durable()
+            for memory in await asyncio.to_thread(stored_memories, broker.site.home, tenant):
+                if (mark := conversation_mark(memory)) in ended and chats.is_expired(mark):
+                    person = name_of_key(conversation_owner(memory))
+                    owner = Claims(person, (OWNER_ROLE,), project=tenant) if tenant else None
+                    async with store.joined() as cell:
+                        await cell.call(
+                            memory, "erase", {"person": person}, MEMORY_TIMEOUT_S, person=owner, tenant=tenant
+                        )
+            marks = list(filter(chats.is_expired, ended))
+            held = (await ShardClient(broker.peers).forget(conversations=marks))["held"]
+            for mark in ended.difference(held):
+                chats.unlist(mark)
+            if held:
+                return
 
 
 def stored_memories(home: Home, tenant: str) -> list[str]:

@@ -121,6 +121,7 @@ OF_FIRST: tuple[Request[..., Any], ...] = (
         B.send,
         B.exchange,
         B.take_over,
+        B.has_key,
         B.kept,
         B.keep,
         B.take,

@@ -14,7 +14,6 @@ from aip.errors import AIPError, NotFound
 from aip.governance.projects import DEFAULT
 from aip.messaging import Ahead, Delivery, Message, Messages, Updates, restored, timers, views
 from aip.messaging.admission import Admission
-from aip.messaging.chat_log import Chat
 from aip.messaging.delivery import PartlyRead
 from aip.messaging.message_limits import Written
 from aip.messaging.messages import FORM, folder
@@ -23,7 +22,6 @@ from aip.messaging.wait_index import WaitIndex
 from aip.messaging.webhooks import Webhooks
 from aip.orchestration.stored_runs import last_view
 from aip.runtime.addresses import AddressBook
-from aip.runtime.guard.conversations import HASH_CHARS
 from aip.runtime.guard.restore_record import is_paused_copy, last_restore, last_upgrade
 from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.state_journal import StateJournal
@@ -113,10 +111,7 @@ class ProjectMessages:
         )
         self.turns = LiveTurns(self.messages.chats, self.delivery)
         self.files = PeopleFiles(stores.ATTACHMENTS.at(home) / name, is_own=partitions.has_folder)
-        self.messages.chats.on_remove = self._release
-        self.ended_chats: dict[
-            str, str
-        ] = {}  # The sender of each temporary chat that has ended, by its mark.
+        self.messages.chats.on_remove = self.files.release
         self.messages.begin_trail()
         self.older: OlderMessages | None = None
         if (upgrade := last_upgrade(home)).at_s:
@@ -128,11 +123,6 @@ class ProjectMessages:
             broker.task(self.older.await_updates(addresses))
         if held := restored.hold(self.messages, restore, broker.clock()):
             self.delivery.write(*held)
-
-    def _release(self, chat: Chat) -> None:
-        self.files.release(chat)
-        if chat.is_temporary:
-            self.ended_chats[chat.key[-HASH_CHARS:]] = chat.sender
 
     def busy_senders(self) -> set[str]:
         return {

@@ -229,6 +229,10 @@ class BrokerClient(OnDemandClient):
         """
 
     @idempotent
+    async def has_key(self, tenant: str, key: str) -> bool:
+        """Return whether a stored message that is no chat turn has this idempotency key."""
+
+    @idempotent
     async def kept(self) -> dict[str, KeptCount]:
         """Return the number of queued effects for each connector."""
 

@@ -24,6 +24,7 @@ from ..ipc.request import Client, at_most_once, idempotent
 if TYPE_CHECKING:
     from aip.results.approvals import BusinessKeyView
     from aip.results.registry import TrialView
+    from aip.runtime.new_message import NewMessage
     from aip.runtime.state.canary import Tally
     from aip.runtime.state.doubt import Doubt
     from aip.runtime.state.version_routing import Upgrade
@@ -117,6 +118,7 @@ class ShardClient(Client):
         "InUse": "aip.actors.records.in_use",
         "BusinessKeyView": "aip.results.approvals",
         "ClientCall": "aip.runtime.transcripts.client_calls",
+        "NewMessage": "aip.runtime.new_message",
         "Stranded": "aip.runtime.stranded",
         "Doubt": "aip.runtime.state.doubt",
         "Tally": "aip.runtime.state.canary",
@@ -332,6 +334,10 @@ class ShardClient(Client):
     @idempotent
     async def abandoned_call(self, id: str) -> ClientCall:
         """Return the record of a listed call, for the broker to continue it."""
+
+    @idempotent
+    async def has_begun(self, call: NewMessage) -> bool:
+        """Return whether the recipient of `call` has records of its person's idempotency key `call.work`."""
 
     @idempotent
     async def forget_call(self, id: str) -> None:

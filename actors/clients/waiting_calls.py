@@ -46,6 +46,16 @@ HINTS = {
 }
 
 
+def message_key(sender: str, work: str, recipient: str, capability: str, payload: bytes) -> str:
+    """Return the key of the message that continues a call with the idempotency key `work`.
+
+    It includes the call's content, since several calls may share an idempotency key. It omits the recipient's version, so that it
+    still matches after an upgrade.
+    """
+    about = work, (base_type(recipient), recipient.partition("/")[2]), capability, codec.identity(payload)
+    return f"{sender}/call {hashlib.sha256(msgspec.msgpack.encode(about)).hexdigest()}"
+
+
 async def outcome(broker: BrokerClient, sender: str, call: Envelope, waits: AIPError) -> Any:
     """Have the broker continue a waiting call as a durable message. Return that message's answer, or raise its error.
 
@@ -55,14 +65,8 @@ async def outcome(broker: BrokerClient, sender: str, call: Envelope, waits: AIPE
     waits.details["idempotency_key"] = work
     if isinstance(waits, ApprovalNeeded | EffectInDoubt) and wait_in(waits) is None:
         raise waits  # The error names nothing to wait for: the agent's own code raised it.
-    # The message's key includes the call's content, since several calls may share an idempotency key. It omits the recipient's
-    # version, so that it still matches after an upgrade.
-    to = base_type(call.recipient), call.recipient.partition("/")[2]
-    about = work, to, call.capability, codec.identity(call.payload)
-    key = hashlib.sha256(msgspec.msgpack.encode(about)).hexdigest()
-    handed = Authority.of(call).message(
-        sender, call.recipient, call.payload, call.capability, f"{sender}/call {key}", work=work
-    )
+    key = message_key(sender, work, call.recipient, call.capability, call.payload)
+    handed = Authority.of(call).message(sender, call.recipient, call.payload, call.capability, key, work=work)
     try:
         message = await broker.take_over(handed, to_record(waits), call.answers)
     except AIPError as refusal:

@@ -37,9 +37,10 @@ from aip.base.system.private_file import is_draft, name_of_draft, sync_folder
 from aip.errors import Corrupt, Unavailable
 from aip.protocols.mcp.child import signal_group, start_child
 from aip.runtime.tick import next_tick
-from aip.storage.backup_status import BackupState, backup_status, read_progress, write_progress
+from aip.storage.at_rest.sealing import OWNER_KEY_CHARS_MIN
+from aip.storage.backup_status import BackupState, backup_key, backup_status, read_progress, write_progress
 from aip.storage.settings import Home
-from aip.storage.settings.backups import FILE_WORD, FOLDER_WORD, NAME, BackupSettings
+from aip.storage.settings.backups import BACKUP_KEY, FILE_WORD, FOLDER_WORD, NAME, BackupSettings
 from aip.telemetry.metrics import Measure
 
 from ..records.live_settings import LiveSettings
@@ -77,6 +78,7 @@ class ScheduledBackups:
         self._progress = read_progress(home)
         self._retry_s, self._pause_s = 0.0, RETRY_S
         self._measures: list[Measure] = []
+        self._has_key = False
 
     @property
     def is_on(self) -> bool:
@@ -110,6 +112,8 @@ class ScheduledBackups:
             return
         progress = self._progress or await self._record(BackupState(secrets.token_hex(4), now_s))
         try:
+            if not settings.plain:
+                await self._check_key()
             if await asyncio.to_thread(_is_due, settings, progress, now_s):
                 progress = await self._record(await self._write(settings, progress, now_s))
             if not progress.is_handed_over:
@@ -126,6 +130,15 @@ class ScheduledBackups:
             # Log only the first line: the audit log is permanent, and a command's output may contain secrets.
             self._note("backup.failed", NAME, {"error": failure.partition("\n")[0][:FAILURE_CHARS_MAX]})
             await self._record(replace(progress, failure=failure.replace("\n", ": ")))
+
+    async def _check_key(self) -> None:
+        """Raise `Unavailable` if the key of backups is missing, so that this shows at the start and not when a backup is due."""
+        self._has_key = self._has_key or len(await asyncio.to_thread(backup_key)) >= OWNER_KEY_CHARS_MIN
+        if not self._has_key:
+            raise Unavailable(
+                f"the platform has no {BACKUP_KEY} of at least {OWNER_KEY_CHARS_MIN} characters; start it with one in its "
+                "environment or the keyring, or set `backups.plain`"
+            )
 
     async def _record(self, progress: BackupState) -> BackupState:
         """Save the progress. It is kept in memory even if the write fails, so a full disk neither stops nor repeats backups."""

@@ -73,6 +73,7 @@ from ..clients.shard import (
 from ..ipc.request import handlers_of, handles
 from ..records.in_use import InUse, merged, names_of
 from .abandoned_calls import AbandonedCalls
+from .begun_calls import BegunCalls
 from .canary_watch import TrialWatch
 from .doubts import ShardDoubts
 from .service_states import ServiceStates
@@ -128,6 +129,7 @@ class CheckpointShard(Process):
         )
         self._calls = AbandonedCalls(self, self._steps, self._members)
         self.methods |= handlers_of(self._steps, self._trials, self._doubts, self._twins, self._calls)
+        self.methods |= handlers_of(BegunCalls(self._table, self._steps, self._members))
         self._has_names = asyncio.Event()
         if self._table.business.lacks_names:
             from aip.migrations.key_names import declared_keys

@@ -221,7 +221,7 @@ class StepStore:
         return answers
 
     @handles(ShardSteps.first_begun)
-    async def _first_begun(self, ids: list[str]) -> str:
+    async def first_begun(self, ids: list[str]) -> str:
         for id in ids:
             await self._unchanged(id)
             if id in self.table.logs or self.files.has(id):

@@ -33,7 +33,6 @@ from .references import (
     AgentRef as AgentRef,
     CapabilityRef as CapabilityRef,
     ModelRef as ModelRef,
-    with_redacted_results,
 )
 from .reservation import Reservation, whole_amounts
 from .turn import Principal as Principal, Turn as Turn, address_of_memory
@@ -212,8 +211,7 @@ class Context:
         idempotency_key: str,
     ) -> Any:
         """Make a call, and return its answer with its marks."""
-        arguments = with_redacted_results(capability, arguments or {})
-        turn, given, target = _unbroken(self._turn), sent(arguments), target and ids.escaped(target)
+        turn, given, target = _unbroken(self._turn), sent(arguments or {}), target and ids.escaped(target)
         check_undoable(turn, idempotency_key)
         if idempotency_key or _has_no_effects(target, capability):
             return await turn.call(target, capability, given, timeout_s, idempotency_key)
@@ -341,7 +339,7 @@ class Context:
     ) -> AsyncIterator[Any]:
         """Like `call`, but iterate over the parts of the answer as they arrive. Close the iterator to cancel the call."""
         target, read = target and ids.escaped(target), answer_reader(self._turn, result_type, capability)
-        given = sent(with_redacted_results(capability, arguments or {}))
+        given = sent(arguments or {})
         return each_read(_unbroken(self._turn).stream(target, capability, given, timeout_s), read)
 
     @overload

@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Awaitable, Mapping, Sequence
 from typing import Any, Protocol
 
-from ..redaction import RESOLVED, redacted
-
 
 class Caller(Protocol):
     """The part of `Context` that a proxy needs to make calls."""
@@ -54,14 +52,3 @@ class CapabilityRef:
         if name.startswith("__"):  # Python probes objects for special attributes.
             raise AttributeError(name)
         return CapabilityRef(self._context, self._address, f"{self._capability}.{name}")
-
-
-def with_redacted_results(capability: str, arguments: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Remove resolved secrets from the tools' results in a request to a model, which the author's own loop may have written."""
-    if not RESOLVED.spellings or capability not in ("chat", "chat_stream"):
-        return arguments
-    match arguments:
-        case {"messages": list(messages) | tuple(messages)}:
-            hidden = [redacted(m) if isinstance(m, dict) and m.get("role") == "tool" else m for m in messages]
-            return arguments if hidden == [*messages] else {**arguments, "messages": hidden}
-    return arguments

@@ -47,6 +47,8 @@ SPELLED_CHARS_MAX = 250  # The limit for a stored key with a `~`, which may stil
 KEY = re.compile(
     r"[A-Za-z0-9=][A-Za-z0-9_.:+=-]{0,127}\Z"
     rf"|(?=.*~)(?=[^_.:+-].{{0,{SPELLED_CHARS_MAX - 1}}}\Z)(?:[A-Za-z0-9_.:+=-]|~[0-9A-F]{{2}})+\Z"
+    # A person's agent in a service has the run, the agent's name, the person's name and a hash in its key.
+    rf"|(?=r-[^:]*:user:.*\+[0-9a-f]{{32}})[A-Za-z0-9_.:+=-]{{1,{SPELLED_CHARS_MAX}}}\Z"
 )
 CAPABILITY = re.compile(r"[a-z][a-z0-9_]{0,62}(\.[a-z][a-z0-9_]{0,62}){0,3}\Z")
 RUN = re.compile(r"r-[0-9a-hjkmnp-tv-z]{18}\Z")

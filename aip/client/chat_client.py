@@ -161,7 +161,8 @@ class ChatClient:
         owner = Claims(person, (OWNER_ROLE,), project=tenant)
         for memory in await self._broker.chat_memories(self._who, conversation):
             # The conversation's own memories go as a whole.
-            session = "" if conversation_of(memory) else conversation_of(row["address"])
+            key = conversation_of(row["address"])
+            session = "" if conversation_of(memory) == key else key
             erased = {"person": person, "session": session}
             await self._cell.call(
                 memory, "erase", erased, MEMORY_TIMEOUT_S, person=owner if tenant else None, tenant=tenant

@@ -29,6 +29,8 @@ from aip.actors.clients.bank import BankClient, Order, PaidOrder
 from aip.actors.clients.client_cell import ASK_TIMEOUT_S, ClientCell, Rights
 from aip.actors.clients.proxy_ledger import ProxyLedger
 from aip.actors.clients.registry import Updates
+from aip.actors.clients.shard import ShardClient
+from aip.actors.clients.waiting_calls import message_key
 from aip.actors.guard.principal import names_of
 from aip.actors.ipc.platform_keys import credentials_of
 from aip.actors.records.deployed_types import TypeRecord, current_types
@@ -38,7 +40,7 @@ from aip.actors.records.run_spec import RunSpec, ownership
 from aip.actors.records.running import sockets_of
 from aip.actors.serving.issuer import Issuer
 
-from ..base.ids import ANY, check_address, escaped, project_of, type_of
+from ..base.ids import ANY, check_address, escaped, project_of, sender_of, type_of
 from ..base.system import forwarding, user_name
 from ..base.system.extras import version_of
 from ..client import Platform, approvals, connect
@@ -56,7 +58,6 @@ from ..governance.kill import Fence
 from ..governance.projects import DEFAULT, Project, ProjectStore, QuotaExceeded, Role
 from ..governance.projects.project import AccessKey
 from ..governance.projects.quota import check_stored
-from ..migrations.agent_keys import began_at_shared_agent
 from ..orchestration.stored_runs import last_logs
 from ..orchestration.stored_runs.index import RunFilter
 from ..orchestration.stored_runs.listing import run_list
@@ -66,11 +67,13 @@ from ..results.approvals import ApprovalRow, WaitPage
 from ..results.bank import Sold, Statement
 from ..results.registry import Announced, ReputationRow, ReputationView, TypeRow
 from ..results.runs import LogLine, RunRow
+from ..runtime import codec
 from ..runtime.delivery.calls import Listener
 from ..runtime.guard.conversations import conversation_key
 from ..runtime.guard.credential import Claims, Credential, attributes_of
 from ..runtime.guard.transitions import Decision
 from ..runtime.guard.waiting import Reader, WaitQuery
+from ..runtime.new_message import NewMessage
 from ..runtime.turns.caller_log import LogReader
 from ..storage import stores
 from ..storage.settings import VERSION, Home
@@ -133,8 +136,7 @@ class Service:
     async def open(self) -> None:
         self.platform: Platform = await asyncio.to_thread(connect, self.home)
         self.platform.is_bound = True
-        # The name begins the ids of calls, and `began_at_shared_agent` relies on its eight digits.
-        name = f"client-gateway-{os.getpid()}-{random.getrandbits(32):08x}"
+        name = f"client-gateway-{os.getpid()}-{random.getrandbits(24):06x}"
         record = self.platform.record
         fence, credentials = Fence(stores.KILL.at(self.home)), credentials_of(self.home)
         self.sockets = sockets_of(record)
@@ -208,6 +210,29 @@ class Service:
             is_exact=is_exact,
             **rights_of(caller),
         )
+
+    async def agent_for_key(
+        self, caller: Caller, found: TypeRecord, capability: str, arguments: Json, key: str
+    ) -> str:
+        """Return the `unnamed_agent` for a call, unless only the caller's other agent of the type has begun the call's `key`.
+
+        An upgrade or an edit of `shared_by_all` changes the unnamed agent, and the new one would act again.
+        """
+        usual, tenant = unnamed_agent(caller, found), caller.project.tenant
+        if not key:
+            return usual
+        sender, payload = sender_of(caller.person), codec.encode_exact(arguments)
+        credential = self.cell.credential(Claims(caller.person, project=tenant), (), ASK_TIMEOUT_S)
+
+        async def has_begun(agent: str) -> bool:
+            handed = message_key(sender, key, agent, capability, payload)
+            if stores.has_messages(self.home, tenant) and await self.cell.broker.has_key(tenant, handed):
+                return True
+            call = NewMessage(sender, agent, payload, capability, handed, tenant, credential, work=key)
+            return await ShardClient(self.cell.peers, timeout_s=ASK_TIMEOUT_S).has_begun(call)
+
+        other = f"{found.name}/{conversation_key(caller.person, '') if usual.endswith(f'/{ANY}') else ANY}"
+        return other if await has_begun(other) and not await has_begun(usual) else usual
 
     def chat_client(self, caller: Caller) -> ChatClient:
         return ChatClient(self.cell, caller.person, str(caller.role), **rights_of(caller))
@@ -706,13 +731,12 @@ class Service:
         return {**plain, "use": {**use, **stored}, "today": today}
 
 
-def unnamed_agent(caller: Caller, found: TypeRecord, key: str = "") -> str:
+def unnamed_agent(caller: Caller, found: TypeRecord) -> str:
     """Return the address to call when only a type is named: the caller's own agent, unless the class is `shared_by_all`.
 
-    The platform's owner has `TYPE/any`, as on the command line, except for a conversation. `key` is the idempotency key of a call
-    that is repeated, which must reach the agent that has begun it.
+    The platform's owner has `TYPE/any`, as on the command line, except for a conversation.
     """
-    is_at_any = caller.person == f"user:{user_name()}" or began_at_shared_agent(key)
+    is_at_any = caller.person == f"user:{user_name()}"
     is_shared = found.manifest.get("shared_by_all") or (
         is_at_any and not found.manifest.get("keeps_conversation")
     )

@@ -29,7 +29,13 @@ from ..base.system import release_free_memory, user_name
 from ..base.system.extras import require
 from ..errors import InvalidPayload, NotFound, UsageError
 from ..runtime.current_turn import current_turn
-from ..runtime.guard.conversations import conversation_owner, is_of_another, may_keep, owner_name
+from ..runtime.guard.conversations import (
+    chat_session,
+    conversation_owner,
+    is_of_another,
+    may_keep,
+    owner_name,
+)
 from ..runtime.journal.log import JournalFailed
 from ..storage.settings import Home
 from .consolidation import KNOWN_MAX, request_for
@@ -215,6 +221,7 @@ class Memory(Agent):
         """
         self._check_writer(ctx)
         now_s, run, labels = time.time(), ctx.run, await ctx.data_labels()
+        session = session or chat_session(self._address, ctx.labels)
         like = Item(
             id=0,
             text="",
@@ -522,7 +529,9 @@ class Memory(Agent):
             raise InvalidPayload(f"`person` has {len(person)} characters; the limit is {NAME_CHARS_MAX}")
         name = name_of_key(self._address.partition("/")[2])
         user = f"user:{person.strip().removeprefix('user:')}"
-        if conversation_owner(self._address).casefold() == owner_name(user).casefold():
+        owner = conversation_owner(self._address).casefold()
+        # A long id is shortened in an address, and the end of a chat knows only that form.
+        if owner and owner in (owner_name(user).casefold(), user.casefold()):
             # This memory belongs to one of the person's conversations. Passing the person's id as its name erases all of it.
             name = user
         erasure = await self._noted(ctx, partial(self._store.erase, person, name, dry_run=dry_run))

@@ -17,6 +17,7 @@ the keys below, lower-case letters are literal. A time with a minus sign is nega
     p PERSON r -CHANGED_AT ID             the index for listing a person's conversations
     p PERSON t DIGEST -CREATED_AT ID      the index by prompt, answer or idempotency key
     e IS_TEMPORARY CHANGED_AT PERSON ID   the index for expiry; its value is the KEY of the agent's address, TYPE/KEY
+    x MARK                                an expired conversation whose memory and agents are still to be erased
     m ID                                  a message that has moved to disk (`failures.py`)
 """
 
@@ -126,6 +127,7 @@ class _Rated(msgspec.Struct, array_like=True, tag="rated"):
 class _Deleted(msgspec.Struct, array_like=True, tag="deleted"):
     sender: str
     id: str
+    has_expired: bool = False
 
 
 _Change = Chat | _Sent | _Said | _Acted | _Renamed | _Rated | _Deleted
@@ -272,7 +274,7 @@ class Chats:
                 f"this conversation is full: the limits are {TURNS_MAX} turns and {CONVERSATION_BYTES_MAX >> 20} MiB",
                 hint="begin a new one",
             )
-        written = [self.delete(old) for old in self._in_the_way(chat, is_new, size_bytes)]
+        written = [self.expire(old) for old in self._in_the_way(chat, is_new, size_bytes)]
         turns[-1].has_waited = any(
             chat.turns[at].has_waited and chat.turns[at].state in OPEN for at in branch
         )
@@ -325,9 +327,25 @@ class Chats:
     def delete(self, chat: Chat) -> Written:
         return _record(_Deleted(chat.sender, chat.id))
 
+    def expire(self, chat: Chat) -> Written:
+        """Return the record that deletes a conversation, and lists it among the `expired` ones."""
+        return _record(_Deleted(chat.sender, chat.id, has_expired=True))
+
+    def expired(self) -> set[str]:
+        """Return the marks of a batch of expired conversations whose memories and agents may still exist."""
+        return {key[1:].decode() for key, _ in islice(self.map.scan(b"x"), REMOVED_AT_ONCE_MAX)}
+
+    def is_expired(self, mark: str) -> bool:
+        return self.map.get(b"x" + mark.encode()) is not None
+
+    def unlist(self, mark: str) -> None:
+        """Take a mark off the `expired` ones. This needs no record, since a restart would only repeat the erasure."""
+        if self.is_expired(mark):
+            self.map.put(b"x" + mark.encode(), None)
+
     def outdated(self, now: float) -> list[Written]:
         """Return the records that delete a batch of expired temporary conversations."""
-        return list(map(self.delete, islice(self._passing(now - TEMPORARY_S), REMOVED_AT_ONCE_MAX)))
+        return list(map(self.expire, islice(self._passing(now - TEMPORARY_S), REMOVED_AT_ONCE_MAX)))
 
     def _passing(self, before_s: float) -> Iterator[Chat]:
         """Yield the idle temporary conversations, except those with a reminder or other work that outlasts retention."""
@@ -349,7 +367,9 @@ class Chats:
             turn.effects = {id: name for id, name in {**turn.effects, change.id: change.name}.items() if name}
             self._changed(chat, turn)
         elif isinstance(change, _Deleted):
-            self._remove(self.get(change.sender, change.id))
+            self._remove(chat := self.get(change.sender, change.id))
+            if change.has_expired:
+                self.map.put(b"x" + chat.key[-HASH_CHARS:].encode(), b"")
         elif isinstance(change, _Rated):
             chat = self.get(change.sender, change.id)
             turn = chat.turns[change.place]
@@ -369,6 +389,7 @@ class Chats:
     def add(self, chat: Chat) -> None:
         """Add a new conversation, or a complete one from a snapshot of journal version 5 or older."""
         turns, chat.turns, chat.size_bytes = chat.turns, [], 0
+        self.unlist(chat.key[-HASH_CHARS:])  # A client may use the id of an expired conversation again.
         self._grow(chat, 0, 1)
         self._append(chat, *turns)
 

@@ -7,7 +7,6 @@ it is, with its timers, waiting work and effects, and both keys still lead to it
 
 from __future__ import annotations
 
-import re
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
@@ -42,11 +41,3 @@ def former_agent(table: CheckpointTable, agent: str) -> str:
         if not all(stored.has_one_key for stored in records_for(table, former)):
             return "" if records_for(table, agent) else former
     return ""
-
-
-def began_at_shared_agent(key: str) -> bool:
-    """Return whether an idempotency key is the id of a call from the time when all people shared `TYPE/any` over MCP.
-
-    A gateway of that time had six random digits in its name. At another agent, the call would make its effects again.
-    """
-    return re.match(r"client-gateway-\d+-[0-9a-f]{6}\.", key) is not None

@@ -12,7 +12,7 @@ from ..agent.turn import address_of_memory
 from ..base.ids import CALLER, name_in_plan, plain_type, type_of
 from ..errors import AIPError, UsageError
 from ..file import LINK
-from ..runtime.guard.conversations import conversation_key, conversation_of, may_keep
+from ..runtime.guard.conversations import chat_session, conversation_key, conversation_of, may_keep
 from ..runtime.guard.sessions import RELAYED
 from .input.chat_history import UNNAMED_USER
 from .input.model_tools import ENDS_THE_TURN, cut
@@ -42,7 +42,9 @@ async def keep(memory: Memory, prompt: str, answer: str, ctx: Context) -> None:
         return
     # The deletion of a conversation finds its items by this session.
     is_linked = memory.per_person or memory.consolidate
-    session = (conversation_of(ctx.agent) if is_linked else "") or ctx.run
+    session = (
+        (conversation_of(ctx.agent) if is_linked else "") or chat_session(address, ctx.labels) or ctx.run
+    )
     ids: dict[str, int] = {}
     for part, text, speaker in (("id", prompt, ""), ("reply", answer, agent)):
         # A link would attach its file to each request that quotes the text, so only the file's name is kept.

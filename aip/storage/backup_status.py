@@ -15,13 +15,14 @@ from typing import TYPE_CHECKING, Annotated, TypeVar
 
 import msgspec
 
+from ..base.system import from_keyring
 from ..base.system.private_file import make_folder, write_private
 from . import stores
 from .settings import Home
 from .stores.formats import recorded
 
 if TYPE_CHECKING:
-    from .settings.backups import BackupSettings
+    from .settings.backups import BACKUP_KEY, BackupSettings
 
 T = TypeVar("T")
 
@@ -69,6 +70,11 @@ def backup_status(home: Home, settings: BackupSettings, now_s: float) -> BackupS
         return BackupStatus(age_s, age_s is not None and age_s > BY_HAND_S_MAX, "")
     is_late = now_s > settings.next_s(progress.since_s) + settings.timeout_s
     return BackupStatus(age_s, is_late, progress.failure or progress.damage)
+
+
+def backup_key() -> str:
+    """Return the key of backups. A secret in the data directory does not count, since it would be lost with that directory."""
+    return (os.environ.get(BACKUP_KEY) or from_keyring(BACKUP_KEY)).strip()
 
 
 def note_backup(home: Home, taken_at_s: float) -> None:

@@ -111,22 +111,18 @@ def test_admins_and_the_owner_of_the_platform_may_erase_its_memory() -> None:
 
 
 @pytest.mark.parametrize(
-    ("manifest", "person", "key", "is_own"),
+    ("manifest", "person", "is_own"),
     [
-        ({}, "user:ada", "", True),
-        ({}, "user:ada", "order-17", True),
-        ({}, "user:ada", "client-gateway-71-0a1b2c3d.1.0123456789.2", True),
-        ({}, "user:ada", "client-gateway-71-0a1b2c.1.0123456789.2", False),
-        ({}, f"user:{user_name()}", "", False),
-        ({"shared_by_all": True}, "user:ada", "", False),
-        ({"keeps_conversation": True}, "user:ada", "client-gateway-71-0a1b2c.1.0123456789.2", True),
-        ({"keeps_conversation": True}, f"user:{user_name()}", "", True),
+        ({}, "user:ada", True),
+        ({}, f"user:{user_name()}", False),
+        ({"shared_by_all": True}, "user:ada", False),
+        ({"keeps_conversation": True}, f"user:{user_name()}", True),
     ],
 )
 def test_a_call_without_a_key_gets_the_persons_own_agent(
-    manifest: dict[str, bool], person: str, key: str, is_own: bool
+    manifest: dict[str, bool], person: str, is_own: bool
 ) -> None:
-    address = unnamed_agent(caller(person), TypeRecord(f"talker@{POOL}", POOL, manifest, 0.0), key)
+    address = unnamed_agent(caller(person), TypeRecord(f"talker@{POOL}", POOL, manifest, 0.0))
     assert conversation_owner(address) == person if is_own else address == f"talker@{POOL}/any"
 
 

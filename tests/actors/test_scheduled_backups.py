@@ -108,6 +108,17 @@ async def test_a_schedule_without_a_key_fails_until_it_asks_for_plain_files(
     assert (await schedule.after(1), schedule.status()) == (["04T1200"], (False, ""))
 
 
+async def test_a_missing_key_is_reported_before_the_next_backup_is_due(
+    schedule: Schedule, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("AIP_BACKUP_KEY", "short")
+    schedule.set(plain=True)
+    await schedule.after(0)
+    schedule.set()
+    assert await schedule.after(1) == ["04T1200"]
+    assert "AIP_BACKUP_KEY" in schedule.status()[1]
+
+
 async def test_a_failing_backup_command_is_retried_with_the_same_file_and_prunes_nothing(
     schedule: Schedule, tmp_path: Path
 ) -> None:

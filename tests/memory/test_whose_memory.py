@@ -80,6 +80,8 @@ def write(request):
     words = WORD.findall(last["content"])
     if last["role"] == "user" and any('"helper"' in tool for tool in tools):
         return tool_call("helper", prompt=f"My word is {words[-1]}")
+    if last["role"] == "user" and any('"later"' in tool for tool in tools):
+        return tool_call("later", text=words[-1])
     if last["role"] == "user" and any('"note"' in tool for tool in tools):
         return tool_call("note", text=words[-1], **({"name": "all"} if "to all" in last["content"] else {}))
     return " ".join(words) or last["content"]
@@ -112,6 +114,7 @@ def write_plans(folder):
                 "helper": thinker(memory={"recall": 20}),
                 "lead": thinker(team=["helper"]),
                 "user": thinker(tools=["noter.note"]),
+                "sender": thinker(tools=["noter.later"]),
                 "friend": thinker(memory={"per_person": True}),
             },
             "triggers": {
@@ -196,6 +199,9 @@ class Shop:
 
     def tool(self, person, text, **more):
         return self.chat(person, text, "user", **more)
+
+    def sent(self, person, text, **more):
+        return str(self.answer(re.search(r"m-\w+", self.chat(person, text, "sender", **more))[0]))
 
     def team(self, person, text, **more):
         return self.chat(person, text, "lead", **more)
@@ -314,7 +320,29 @@ def test_a_deleted_chat_takes_its_own_memory_along(shop):
     assert shop.memories_with(*said) == []
 
 
-@pytest.mark.parametrize("road", ["chat", "tool", "team"])
+@pytest.mark.parametrize("road", ["tool", "team", "sent"])
+def test_a_deleted_chat_takes_along_what_it_has_added_with_a_helper(shop, road):
+    say, (kept, gone) = getattr(shop, road), words(2)
+    say(f"kim.{road}", kept)
+    say(f"kim.{road}", gone)
+    assert shop.memories_with(gone)
+    shop.platform.as_user(f"kim.{road}", app="shop").chat.delete(shop.conversation)
+    assert (shop.memories_with(gone), bool(shop.memories_with(kept))) == ([], True)
+
+
+@pytest.mark.parametrize("person", ["lou", "l" * 90])
+def test_an_expired_chat_takes_its_own_memory_along(shop, person):
+    said, lasting = words(2)
+    shop.tool(person, lasting)
+    shop.chat(person, said, "helper")
+    assert shop.memories_with(said)
+    until(
+        lambda: shop.command("gc", "--older-than", "1s", "--yes") is not None and not shop.memories_with(said)
+    )
+    assert shop.memories_with(lasting)
+
+
+@pytest.mark.parametrize("road", ["chat", "tool", "team", "sent"])
 def test_what_a_temporary_chat_adds_ends_with_it(shop, road, monkeypatch):
     def noted(*arguments, decide=CheckpointTable.decide_forget):
         records, held = decide(*arguments)

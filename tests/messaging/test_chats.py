@@ -174,3 +174,18 @@ def test_a_snapshot_has_the_conversations_and_time_ends_only_temporary_ones() ->
     for _, payload in after.outdated(chats.TEMPORARY_S + 100):
         after.chats.apply(payload)
     assert [one.id for one in after.chats.of("ada")] == ["kept"]
+
+
+def test_an_expired_conversation_stays_listed_across_a_restart_until_its_id_is_used_again() -> None:
+    before, after = Messages(), Messages()
+    talk(before.chats, "passing", temporary=True)
+    talk(before.chats, "deleted")
+    mark = before.chats.get("ada", "passing").key[-32:]
+    before.chats.apply(before.chats.delete(before.chats.get("ada", "deleted"))[1])
+    assert before.chats.expired() == set()
+    for _, payload in before.outdated(chats.TEMPORARY_S + 100):
+        before.chats.apply(payload)
+    after.restore(before.snapshot())
+    assert after.chats.expired() == {mark}
+    talk(after.chats, "passing")
+    assert after.chats.expired() == set()

@@ -38,16 +38,21 @@ def trusting(ca_file: str | Path | None = None) -> ssl.SSLContext:
     return context
 
 
-def refuse_plain_http(host: str, *, is_behind_proxy: bool = False) -> None:
-    """Raise `UsageError` unless a gateway may listen at `host` without TLS: on loopback, or behind a proxy that ends TLS."""
+def refuse_plain_http(host: str, *, is_behind_proxy: bool = False, server: str = "") -> None:
+    """Raise `UsageError` unless a server may listen at `host` without TLS: on loopback, or behind a proxy that ends TLS.
+
+    `server` names a server that cannot take a certificate. The default is the gateway, which can.
+    """
     is_loopback = host == "localhost"
     with suppress(ValueError):  # Any other name may resolve to any interface.
         is_loopback = ip_address(host).is_loopback
     if not (
         is_loopback or is_behind_proxy or os.environ.get(BEHIND_PROXY, "").lower() in ("yes", "true", "1")
     ):
+        with_tls = "" if server else ", or open it with `aip gateway up --cert FILE`"
         raise UsageError(
-            f"the gateway refuses plain HTTP at {host or 'every address'}, since keys and answers would travel unencrypted",
-            hint="listen on 127.0.0.1, or open it with `aip gateway up --cert FILE`; if a proxy or an Ingress ends TLS and "
+            f"{server or 'the gateway'} refuses plain HTTP at {host or 'every address'}, since keys and answers would travel "
+            "unencrypted",
+            hint=f"listen on 127.0.0.1{with_tls}; if a proxy or an Ingress ends TLS and "
             f"only that can reach the port, set {BEHIND_PROXY}=yes",
         )

@@ -14,13 +14,19 @@ KEEP_ALIVE_S = 5
 
 
 def listen(host: str, port: int) -> socket.socket:
-    """Return a socket listening on an IP address. Host names are refused, as they may resolve to an unexpected interface."""
+    """Return a socket listening on an IP address. Host names are refused, as they may resolve to an unexpected interface.
+
+    These servers have no TLS, so any address beyond loopback needs a proxy that ends it.
+    """
+    from ...base.system.tls import refuse_plain_http
+
     try:
         version = ipaddress.ip_address(host).version
     except ValueError:
         raise UsageError(
             f"{host} is not an IP address", hint="use an address such as 127.0.0.1, ::1 or 0.0.0.0"
         ) from None
+    refuse_plain_http(host, server="this server")
     server = socket.socket(socket.AF_INET6 if version == 6 else socket.AF_INET, socket.SOCK_STREAM)
     try:
         server.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)

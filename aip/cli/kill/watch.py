@@ -53,7 +53,8 @@ def watch(session: Session, after: int | None, serve: bool, host: str, port: int
     """Print each kill order that is issued, lowered or revoked, until Ctrl-C.
 
     With --serve, the orders are served over HTTP as Server-Sent Events. A reconnecting client continues after its last event
-    (Last-Event-ID). Clients send a bearer token (see --token) unencrypted, so use a TLS proxy unless you listen on loopback.
+    (Last-Event-ID). Clients send a bearer token (see --token) unencrypted, so a --host beyond loopback needs a proxy that ends
+    TLS, and AIP_BEHIND_TLS_PROXY=yes.
     """
     import asyncio
 

@@ -60,8 +60,8 @@ SHUTDOWN_S = 10  # How long shutdown waits for open requests. It equals the time
 def serve(session: Session, host: str, port: int, secret_name: str, log_decisions: bool) -> None:
     """Serve OPA's REST API with the active policy, until Ctrl-C.
 
-    A new policy is served as soon as it is activated. Clients send a bearer token (see --token) unencrypted, so use a TLS proxy
-    unless you listen on loopback. It needs the extra `opa-server`.
+    A new policy is served as soon as it is activated. Clients send a bearer token (see --token) unencrypted, so a --host beyond
+    loopback needs a proxy that ends TLS, and AIP_BEHIND_TLS_PROXY=yes. It needs the extra `opa-server`.
     """
     import asyncio
 

@@ -41,7 +41,7 @@ from ...governance.projects import Role
 from ...runtime.turns.caller_log import LogReader
 from ...storage.settings import DEFAULT_LIMITS, VERSION
 from ..access.auth import Caller
-from ..service import Service, allowed, unnamed_agent
+from ..service import Service, allowed
 from ..transport.disconnect import while_connected
 from ..transport.event_stream import LateAnswer
 from ..transport.problem import headers_of, problem_response
@@ -99,7 +99,11 @@ class CallersAgents:
         record = (await self._service.offered(self.caller, self._kind)).get(name)
         if record is None:
             raise unknown(name)  # The type was removed after the tools were listed.
-        target = unnamed_agent(self.caller, record, answers.key) if key == ANY else f"{record.name}/{key}"
+        target = f"{record.name}/{key}"
+        if key == ANY:
+            target = await self._service.agent_for_key(
+                self.caller, record, capability, dict(arguments), answers.key
+            )
         return await self._service.call(
             self.caller,
             target,

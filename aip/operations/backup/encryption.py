@@ -15,9 +15,10 @@ from collections.abc import Buffer, Callable
 from itertools import count
 from typing import BinaryIO
 
-from ...base.system import from_keyring, keyring_note
+from ...base.system import keyring_note
 from ...errors import Corrupt, UsageError
 from ...storage.at_rest.sealing import OVERHEAD_BYTES, OWNER_KEY_CHARS_MIN, HomeKeyNeeded, Seal
+from ...storage.backup_status import backup_key
 from ...storage.settings.backups import BACKUP_KEY
 
 MAGIC = b"AIP encrypted backup 1\n"
@@ -26,14 +27,9 @@ SIZE_BYTES = 4
 FRAME_BYTES_MAX = 2**20  # The most bytes of the archive in one frame.
 
 
-def _owner_key() -> str:
-    """Return the key of backups. A secret in the data directory does not count, since it would be lost with that directory."""
-    return (os.environ.get(BACKUP_KEY) or from_keyring(BACKUP_KEY)).strip()
-
-
 def seal_for_backups() -> Seal:
     """Return the `Seal` for a new backup. Raises `UsageError` if its key is missing or short."""
-    if len(key := _owner_key()) < OWNER_KEY_CHARS_MIN:
+    if len(key := backup_key()) < OWNER_KEY_CHARS_MIN:
         short = f"has fewer than {OWNER_KEY_CHARS_MIN} characters"
         raise UsageError(
             f"a backup is encrypted with {BACKUP_KEY}, which "
@@ -64,7 +60,7 @@ class Decryptor(io.RawIOBase):
     def __init__(self, file: BinaryIO, name: str, damaged: Callable[[str], Corrupt]) -> None:
         self._file, self._name, self._damaged = file, name, damaged
         self._salt, self._numbers = file.read(len(MAGIC) + SALT_BYTES)[len(MAGIC) :], count()
-        if len(key := _owner_key()) < OWNER_KEY_CHARS_MIN:
+        if len(key := backup_key()) < OWNER_KEY_CHARS_MIN:
             raise self._needs_key(f"is encrypted, but this process does not have its key in {BACKUP_KEY}")
         self._seal = Seal(key)
         self._unread = memoryview(self._frame())

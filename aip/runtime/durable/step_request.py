@@ -63,6 +63,9 @@ class StepRequest:
     key: str = ""
     is_exact: bool = True
     origin: Origin = field(default_factory=Origin)
+    # A call's payload as the code has written it, with its secrets. It finds the step's record, since the filter of secrets
+    # differs between processes and releases.
+    written: bytes = b""
     has_code: bool = False  # True if the step runs a function of the agent's author.
     # The original exception, if a framework's tool raised. The step itself fails with an `AIPError`.
     raised: Exception | None = None
@@ -103,7 +106,9 @@ def kind_of(target: str, capability: str) -> StepKind:
 
 def identity_of(asked: StepRequest) -> Identity:
     kind, scope = asked.kind, asked.scope
-    content = asked.key.encode() if kind in ("effect", "update") else codec.identity(asked.payload)
+    content = (
+        asked.key.encode() if kind in ("effect", "update") else codec.identity(asked.written or asked.payload)
+    )
     if kind == "step":  # The name of a `ctx.step` already includes its scope and number.
         name, family = asked.name, step_family(asked.name)
         digest = asked.origin.fingerprint or short_digest(content)

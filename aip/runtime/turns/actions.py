@@ -38,6 +38,7 @@ from ...errors import (
     Upgraded,
     UsageError,
 )
+from ...redaction import with_redacted_results
 from .. import codec
 from ..agent_error import sendable
 from ..durable.arguments import digest_of
@@ -166,6 +167,7 @@ class Actions:
             await before_call(turn)
         is_tool = key and (key in turn.keys.model_calls or levels_below(target) is not None)
         is_counted = bool(is_tool) and await is_counted_by_callee(turn, target, capability, key)
+        arguments = with_redacted_results(capability, arguments)
         envelope = turn.new_envelope(Kind.CALL, target, capability, arguments, timeout_s, key)
         envelope = with_labels(turn, with_claims(turn, counted(envelope, is_counted)))
         follow = functools.partial(turn.cell.follow, listener=turn.hear)
@@ -385,6 +387,7 @@ class Actions:
             asked, key = acts.ask(id, f"call {capability}"), f"{turn.idempotency_key}:aip.stream.{id}"
         if not is_placed(target):
             target = await turn.find(target, capability, key)
+        arguments = with_redacted_results(capability, arguments)
         is_call, last_move, noted_as, listener = kind_of(target, capability) == "call", None, "", None
         if turn.may_record_call and is_call:
             await before_call(turn)

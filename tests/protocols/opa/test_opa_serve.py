@@ -103,7 +103,10 @@ def test_the_policy_in_force_answers_until_the_process_is_asked_to_end(tmp_path:
     [
         ((), "no secret OPA_TOKEN"),
         (("--token", "SHORT"), "at least 16 characters"),
-        (("--host", "192.0.2.1", "--token", "LONG"), "cannot listen on 192.0.2.1"),  # RFC 5737: nobody's.
+        (
+            ("--host", "192.0.2.1", "--token", "LONG"),
+            "refuses plain HTTP at 192.0.2.1",
+        ),  # RFC 5737: nobody's.
         (("--host", "localhost", "--token", "LONG"), "localhost is not an IP address"),
     ],
 )
