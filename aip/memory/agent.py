@@ -24,18 +24,13 @@ from typing_extensions import TypedDict
 
 from ..agent import Agent, Context, capability
 from ..agent.context import turn_of
+from ..agent.turn import chat_session
 from ..base.ids import as_written, name_of_key, owner_of_memory, person_name, project_of, type_of
 from ..base.system import release_free_memory, user_name
 from ..base.system.extras import require
 from ..errors import InvalidPayload, NotFound, UsageError
 from ..runtime.current_turn import current_turn
-from ..runtime.guard.conversations import (
-    chat_session,
-    conversation_owner,
-    is_of_another,
-    may_keep,
-    owner_name,
-)
+from ..runtime.guard.conversations import conversation_owner, is_of_another, may_keep, owner_name
 from ..runtime.journal.log import JournalFailed
 from ..storage.settings import Home
 from .consolidation import KNOWN_MAX, request_for

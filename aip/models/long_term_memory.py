@@ -8,11 +8,11 @@ from typing import Any
 
 from ..agent import Context
 from ..agent.context import turn_of
-from ..agent.turn import address_of_memory
+from ..agent.turn import address_of_memory, chat_session
 from ..base.ids import CALLER, name_in_plan, plain_type, type_of
 from ..errors import AIPError, UsageError
 from ..file import LINK
-from ..runtime.guard.conversations import chat_session, conversation_key, conversation_of, may_keep
+from ..runtime.guard.conversations import conversation_key, conversation_of, may_keep
 from ..runtime.guard.sessions import RELAYED
 from .input.chat_history import UNNAMED_USER
 from .input.model_tools import ENDS_THE_TURN, cut

@@ -22,7 +22,7 @@ from .settings import Home
 from .stores.formats import recorded
 
 if TYPE_CHECKING:
-    from .settings.backups import BACKUP_KEY, BackupSettings
+    from .settings.backups import BackupSettings
 
 T = TypeVar("T")
 
@@ -74,6 +74,8 @@ def backup_status(home: Home, settings: BackupSettings, now_s: float) -> BackupS
 
 def backup_key() -> str:
     """Return the key of backups. A secret in the data directory does not count, since it would be lost with that directory."""
+    from .settings.backups import BACKUP_KEY  # That module loads pydantic.
+
     return (os.environ.get(BACKUP_KEY) or from_keyring(BACKUP_KEY)).strip()
 
 

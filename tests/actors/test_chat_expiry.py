@@ -9,6 +9,7 @@ import pytest
 from retention_kit import Aging
 from test_chat import ADA, Model, Scene, scene  # noqa: F401
 
+from aip.actors.broker.expiry import erase_ended_chats
 from aip.messaging import Message, State
 from aip.messaging.chats import Chat, given_turns
 from aip.models.input.chat_history import Exchange
@@ -93,7 +94,9 @@ async def test_the_broker_is_no_larger_after_ten_times_as_many_expired_conversat
         for number in range(3):
             await scene.talk(f"{age:02} {number} {'x' * prompt_bytes}", "ok")
         await old.remover.remove_conversations(before_s, "user:ada")
-        messages = scene.sender.brokers[-1].store.project("").messages
+        broker = scene.sender.brokers[-1]
+        messages = broker.store.project("").messages
+        await erase_ended_chats(broker, broker.store, broker.store.project(""))
         files = [path.stat().st_size for path in folder.rglob("*") if path.is_file()]
         entries, pages = len(list(messages.chats.map.scan(b""))), len(messages.named_pages())
         assert pages <= entries  # Random ids decide how the entries share pages.

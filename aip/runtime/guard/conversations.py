@@ -21,7 +21,6 @@ from functools import lru_cache
 
 from ...base.ids import ANY, key_as_written, key_of, memory_address, name_in_plan, plain_type, type_of
 from ...errors import UsageError
-from ..new_message import CHAT
 
 HASH_CHARS = 32  # 128 bits.
 NAME_CHARS_MAX = 64  # The longest owner name in an agent key, which has at most 128 characters.
@@ -58,15 +57,6 @@ def own_memory(agent: str, person: str, temporary_chat: str) -> str:
 def may_keep(memory: str, labels: Mapping[str, str]) -> bool:
     """Return whether work with these labels may add to a memory. A temporary chat adds only to those that end with it."""
     return TEMPORARY not in labels or labels[TEMPORARY] == conversation_of(memory)
-
-
-def chat_session(memory: str, labels: Mapping[str, str]) -> str:
-    """Return the session of an item that a chat's work adds to the person's memory with an agent, or "" for any other item.
-
-    The session is the chat's key, by which the chat's deletion finds the item.
-    """
-    chat = conversation_of(labels.get(CHAT, "").partition(" ")[2])
-    return "" if conversation_of(memory) in ("", chat) else chat
 
 
 @lru_cache(PERSONS_MAX)
