@@ -121,9 +121,10 @@ async def erase_ended_chats(broker: Process, store: MessageStore, project: Proje
                         await cell.call(
                             memory, "erase", {"person": person}, MEMORY_TIMEOUT_S, person=owner, tenant=tenant
                         )
-            marks = list(filter(chats.is_expired, ended))
-            held = (await ShardClient(broker.peers).forget(conversations=marks))["held"]
-            for mark in ended.difference(held):
+            # Retention forgets the agents of the other chats.
+            marks = [mark for mark, is_temporary in ended.items() if is_temporary and chats.is_expired(mark)]
+            held = (await ShardClient(broker.peers).forget(conversations=marks))["held"] if marks else []
+            for mark in ended.keys() - held:
                 chats.unlist(mark)
             if held:
                 return

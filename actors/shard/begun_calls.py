@@ -21,8 +21,8 @@ from aip.runtime.envelope import Kind
 from aip.runtime.guard.authority import Authority
 from aip.runtime.guard.credential import person_of
 from aip.runtime.new_message import NewMessage
-from aip.runtime.ports import ANY_REQUEST
-from aip.runtime.state import effect_record, effect_table, twins
+from aip.runtime.ports import ANY_REQUEST, EffectGrant
+from aip.runtime.state import effect_table, twins
 from aip.runtime.state.act_log import log_key
 from aip.runtime.state.checkpoint import CheckpointTable
 from aip.runtime.state.repeat_table import id_of
@@ -66,14 +66,8 @@ class BegunCalls:
         marks = [log_key(name, work) for stored in records for name in stored.logging]
         if any(self._table.effect(agent, mark)[0] == "done" for mark in marks):
             return True
-        # Counters and marks have such keys too, but lack the tag of an effect's record.
-        keys = {f"{call.capability}:{call.work}"} | {
-            key
-            for stored in records
-            for key, (status, value) in stored.effects.items()
-            if f":{call.work}:" in f"{key}:"
-            and (status != "done" or (value or b"").startswith(effect_record.TAG))
-        }
+        own = (key for stored in records for key in stored.effects if not key.startswith("aip."))
+        keys = {f"{call.capability}:{call.work}", *(key for key in own if f":{call.work}:" in f"{key}:")}
         return any(self._is_of_caller(agent, key, call) for key in keys)
 
     def _is_of_caller(self, agent: str, key: str, call: NewMessage) -> bool:
@@ -81,7 +75,9 @@ class BegunCalls:
         status, stored = self._table.effect(agent, key)
         if status in ("", "failed"):
             return False
-        record = effect_record.of_ended(stored, False) if status == "done" else effect_record.opened(stored)
+        record = effect_table.read(EffectGrant("done" if status == "done" else "doubt", stored))
+        if record.state is effect_table.State.ENTERED and record.request == ANY_REQUEST:
+            return key == f"{call.capability}:{call.work}"  # Any other such entry is a counter.
         # The digest of the person includes the effect's own key, or else the key that the first attempt had.
         salts = key.partition(":")[2], call.work, ""
         people = (effect_table.asked_by(ANY_REQUEST, salt, call.credential, "").person for salt in salts)

@@ -17,7 +17,7 @@ the keys below, lower-case letters are literal. A time with a minus sign is nega
     p PERSON r -CHANGED_AT ID             the index for listing a person's conversations
     p PERSON t DIGEST -CREATED_AT ID      the index by prompt, answer or idempotency key
     e IS_TEMPORARY CHANGED_AT PERSON ID   the index for expiry; its value is the KEY of the agent's address, TYPE/KEY
-    x MARK                                an expired conversation whose memory and agents are still to be erased
+    x MARK                                an expired conversation whose memory is still to be erased; its value is IS_TEMPORARY
     m ID                                  a message that has moved to disk (`failures.py`)
 """
 
@@ -331,9 +331,10 @@ class Chats:
         """Return the record that deletes a conversation, and lists it among the `expired` ones."""
         return _record(_Deleted(chat.sender, chat.id, has_expired=True))
 
-    def expired(self) -> set[str]:
-        """Return the marks of a batch of expired conversations whose memories and agents may still exist."""
-        return {key[1:].decode() for key, _ in islice(self.map.scan(b"x"), REMOVED_AT_ONCE_MAX)}
+    def expired(self) -> dict[str, bool]:
+        """Return a batch of the expired conversations that have left something to erase, as whether each mark's was temporary."""
+        listed = islice(self.map.scan(b"x"), REMOVED_AT_ONCE_MAX)
+        return {key[1:].decode(): value == b"1" for key, value in listed}
 
     def is_expired(self, mark: str) -> bool:
         return self.map.get(b"x" + mark.encode()) is not None
@@ -369,7 +370,7 @@ class Chats:
         elif isinstance(change, _Deleted):
             self._remove(chat := self.get(change.sender, change.id))
             if change.has_expired:
-                self.map.put(b"x" + chat.key[-HASH_CHARS:].encode(), b"")
+                self.map.put(b"x" + chat.key[-HASH_CHARS:].encode(), b"%d" % chat.is_temporary)
         elif isinstance(change, _Rated):
             chat = self.get(change.sender, change.id)
             turn = chat.turns[change.place]

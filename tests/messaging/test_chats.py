@@ -182,10 +182,10 @@ def test_an_expired_conversation_stays_listed_across_a_restart_until_its_id_is_u
     talk(before.chats, "deleted")
     mark = before.chats.get("ada", "passing").key[-32:]
     before.chats.apply(before.chats.delete(before.chats.get("ada", "deleted"))[1])
-    assert before.chats.expired() == set()
+    assert before.chats.expired() == {}
     for _, payload in before.outdated(chats.TEMPORARY_S + 100):
         before.chats.apply(payload)
     after.restore(before.snapshot())
-    assert after.chats.expired() == {mark}
+    assert after.chats.expired() == {mark: True}
     talk(after.chats, "passing")
-    assert after.chats.expired() == set()
+    assert after.chats.expired() == {}
