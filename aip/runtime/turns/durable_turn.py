@@ -15,6 +15,7 @@ import msgspec
 
 from ...base.ids import ACROSS_RUNS, ONCE, is_standing, served_parts, type_of
 from ...errors import AIPError, ApprovalNeeded, Cancelled, EffectInDoubt, Killed, Sleeping
+from ...redaction import with_redacted_results
 from .. import codec
 from ..agent_error import agent_error
 from ..durable.branches import Branches
@@ -557,7 +558,9 @@ class DurableTurn:
         kind: StepKind | None = None,
     ) -> StepRequest:
         turn = self.turn
-        payload = codec.encode_exact(arguments, turn.cell.limits)
+        payload = written = codec.encode_exact(arguments, turn.cell.limits)
+        if (filtered := with_redacted_results(capability, arguments)) is not arguments:
+            payload = codec.encode_exact(filtered, turn.cell.limits)
         origin = self._code.origin(key)
         address = target
         if address is None or not (address == turn.agent or ("@" in address and "/" in address)):
@@ -573,7 +576,9 @@ class DurableTurn:
         # A short address names its step as it is written, whichever agent it resolves to.
         name = f"{self._party(target if '/' in target else address, capability) if target else 'any'}.{capability}"
         kind = kind or kind_of(address, capability)
-        return StepRequest(kind, scope, name, payload, address, capability, key, origin=origin)
+        return StepRequest(
+            kind, scope, name, payload, address, capability, key, origin=origin, written=written
+        )
 
     def _party(self, address: str, capability: str) -> str:
         """Return an agent's name in the names of steps. Work that has steps with the agent's twin goes on with that name."""

@@ -21,6 +21,7 @@ from ..durable.arguments import digest_of
 from ..envelope import Envelope
 from ..executor import ADMIT_EFFECT
 from ..guard import approval
+from ..guard.conversations import TEMPORARY
 from ..guard.credential import is_local
 from ..new_message import AFTER_TASKS, ANSWER, COMPENSATED, GIVEN_KEY
 from ..ports import ANY_REQUEST
@@ -71,7 +72,7 @@ if TYPE_CHECKING:
 
 OCCASIONS = "aip:occasion"  # The occasions of the calls that have led here, in JSON.
 TEAM = "aip:team"  # The turn of the outermost model, while only models have called each other.
-CARRIED = (OCCASIONS, FOLLOWS, AFTER_TASKS, ANSWER, RIVALS, COMPENSATED)
+CARRIED = (OCCASIONS, FOLLOWS, AFTER_TASKS, ANSWER, RIVALS, COMPENSATED, TEMPORARY)
 BEGUN = " begun"  # The end of the key of a mark that is left before acting.
 QUESTION = (
     "This repeats an act of the same turn, an earlier answer or a graph's node. Is it meant to happen again?"
@@ -238,12 +239,13 @@ def with_labels(turn: CellTurn, call: Envelope, is_tool: bool = False) -> Envelo
 
 
 def carried(turn: CellTurn, key: str, is_new_work: bool = True) -> tuple[tuple[str, str], ...]:
-    """Return the labels about repeats for a tell or a durable message that `turn` sends under `key`."""
+    """Return the labels about repeats, and that of a temporary chat, for a tell or a message that `turn` sends under `key`."""
     labels = {**turn.labels, **booking_labels(turn)} if is_new_work else {}
     labels[RIVALS], own = rivals_label(turn, key), turn.labels
     labels[COMPENSATED] = own.get("attempt", "").rpartition("/")[0] * (UNDOABLE in own) or own.get(
         COMPENSATED, ""
     )
+    labels[TEMPORARY] = own.get(TEMPORARY, "")
     return tuple((name, labels[name]) for name in CARRIED if labels.get(name))
 
 
