@@ -24,6 +24,7 @@ from typing_extensions import TypedDict
 
 from ..agent import Agent, Context, capability
 from ..agent.context import turn_of
+from ..agent.turn import chat_session
 from ..base.ids import as_written, name_of_key, owner_of_memory, person_name, project_of, type_of
 from ..base.system import release_free_memory, user_name
 from ..base.system.extras import require
@@ -215,6 +216,7 @@ class Memory(Agent):
         """
         self._check_writer(ctx)
         now_s, run, labels = time.time(), ctx.run, await ctx.data_labels()
+        session = session or chat_session(self._address, ctx.labels)
         like = Item(
             id=0,
             text="",
@@ -522,7 +524,9 @@ class Memory(Agent):
             raise InvalidPayload(f"`person` has {len(person)} characters; the limit is {NAME_CHARS_MAX}")
         name = name_of_key(self._address.partition("/")[2])
         user = f"user:{person.strip().removeprefix('user:')}"
-        if conversation_owner(self._address).casefold() == owner_name(user).casefold():
+        owner = conversation_owner(self._address).casefold()
+        # A long id is shortened in an address, and the end of a chat knows only that form.
+        if owner and owner in (owner_name(user).casefold(), user.casefold()):
             # This memory belongs to one of the person's conversations. Passing the person's id as its name erases all of it.
             name = user
         erasure = await self._noted(ctx, partial(self._store.erase, person, name, dry_run=dry_run))

@@ -8,7 +8,7 @@ from typing import Any
 
 from ..agent import Context
 from ..agent.context import turn_of
-from ..agent.turn import address_of_memory
+from ..agent.turn import address_of_memory, chat_session
 from ..base.ids import CALLER, name_in_plan, plain_type, type_of
 from ..errors import AIPError, UsageError
 from ..file import LINK
@@ -42,7 +42,9 @@ async def keep(memory: Memory, prompt: str, answer: str, ctx: Context) -> None:
         return
     # The deletion of a conversation finds its items by this session.
     is_linked = memory.per_person or memory.consolidate
-    session = (conversation_of(ctx.agent) if is_linked else "") or ctx.run
+    session = (
+        (conversation_of(ctx.agent) if is_linked else "") or chat_session(address, ctx.labels) or ctx.run
+    )
     ids: dict[str, int] = {}
     for part, text, speaker in (("id", prompt, ""), ("reply", answer, agent)):
         # A link would attach its file to each request that quotes the text, so only the file's name is kept.

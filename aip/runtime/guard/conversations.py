@@ -25,7 +25,7 @@ from ...errors import UsageError
 HASH_CHARS = 32  # 128 bits.
 NAME_CHARS_MAX = 64  # The longest owner name in an agent key, which has at most 128 characters.
 PERSONS_MAX = 10_000  # The size of the cache of owner names.
-# A label on the turns of a temporary chat, and on the calls that they cause. Its value is the chat's `conversation_key`.
+# A label on a temporary chat's turns, and on the calls and messages that they cause. Its value is the chat's `conversation_key`.
 TEMPORARY = "aip.temporary"
 
 _OWNED = re.compile(
