@@ -167,6 +167,8 @@ async def _end(process: asyncio.subprocess.Process) -> None:
     """Nothing of it runs when this returns; it is done whether or not somebody still waits for the answer."""
     _kill(process)
     async with asyncio.timeout(END_S_MAX):
+        # The snippet is a child of this process, and may die a moment later. Its end closes the pipes.
+        await asyncio.gather(*(stream.read() for stream in (process.stdout, process.stderr) if stream))
         await process.wait()
 
 
