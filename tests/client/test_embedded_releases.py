@@ -51,12 +51,12 @@ def test_a_worker_gets_a_new_rank_unless_it_may_replace_a_recycled_one(others, f
     [
         ([entry("two", 2, ASKS)], True),
         ([entry("two", 2, DEPLOYED)], True),
-        ([entry("two", 2, ASKS), entry("two", 2, FAILED, ticket=3)], False),
+        ([entry("two", 2, ASKS), entry("two", 2, FAILED, ticket=3)], True),
         ([entry("two", 2, DEPLOYED), entry("two", 2, FAILED)], True),
         ([entry("two", 2, ASKS, plan="job")], False),
     ],
 )
-def test_only_a_working_release_of_the_same_plan_outranks_a_worker(others, is_outranked):
+def test_a_later_release_of_the_same_plan_outranks_a_worker_even_if_it_has_failed(others, is_outranked):
     old = entry("one", 1)
     assert bool(newer_than(old, [old, *others])) == is_outranked
     assert not is_returning(old, [old, *others])
