@@ -34,7 +34,7 @@ from aip.runtime import codec
 from aip.runtime.envelope import Envelope
 from aip.runtime.guard import transitions
 from aip.runtime.guard.approval import denial_in
-from aip.runtime.guard.conversations import conversation_key, conversation_of, conversation_owner
+from aip.runtime.guard.conversations import conversation_key, conversation_mark
 from aip.runtime.guard.correction import corrections
 from aip.runtime.guard.question import decode_answers, encode_answers
 
@@ -43,7 +43,7 @@ from ..clients.broker import Answer, BrokerClient, ChatCaller, ChatNews
 from ..clients.broker_partition import PartitionClient
 from ..ipc.request import handles
 from .approvals import BrokerApprovals
-from .expiry import stored_memories
+from .deleted_chats import clear, erase_traces, follow, memories_of_chat
 from .files import no_file
 from .history import note_answers
 from .partitions import LISTED_MAX
@@ -454,18 +454,8 @@ class BrokerChat:
 
     @handles(BrokerClient.chat_memories)
     async def _memories(self, who: ChatCaller, conversation: str) -> list[str]:
-        project, chat = self._find(who, conversation)
-        stored = await asyncio.to_thread(stored_memories, self._broker.site.home, who.tenant)
-        others = {other.key for other in project.messages.chats.of(chat.sender)} - {chat.key}
-        return [
-            memory
-            for memory in stored
-            if (
-                conversation_owner(memory) == conversation_owner(chat.address)
-                and conversation_of(memory) not in others
-            )
-            or name_of_key(memory.partition("/")[2]) == who.person
-        ]
+        mark = conversation_mark(self._find(who, conversation)[1].address)
+        return await asyncio.to_thread(memories_of_chat, self._broker.site.home, who.tenant, mark)
 
     @handles(BrokerClient.chat_show)
     async def _show(self, who: ChatCaller, conversation: str, last: int) -> ConversationView:
@@ -507,13 +497,19 @@ class BrokerChat:
                 break
             await project.delivery.erase(turns)  # Loop again: these turns may have set a new timer.
         ids = _of_chat(project.messages, mark)
-        project.delivery.write(project.messages.chats.delete(chat))
+        project.delivery.write(project.messages.chats.delete(chat, is_followed=True))
         await project.delivery.erase(ids)
         await project.files.erase_released()
+        if not await clear(self._broker, self._store, project, mark):
+            self._broker.task(follow(self._broker, self._store, project, mark))
         await project.journal.compact()
         # Erase the timers again. A cancelled turn may have set a timer that reached partition 0 only after the loop above.
         if first:
             await first.erase_of_chat(who.tenant, mark)
+
+    @handles(PartitionClient.clear_after_chat)
+    async def _clear_after_chat(self, tenant: str, mark: str) -> bool:
+        return await erase_traces(self._broker, self._store, tenant, mark)
 
     @handles(PartitionClient.erase_of_chat)
     async def _erase_of_chat(self, tenant: str, mark: str) -> None:

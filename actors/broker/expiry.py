@@ -11,17 +11,13 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from itertools import islice
 
-from aip.base.ids import KEY, call_root, name_of_key, time_of_id, type_of, well_known
-from aip.base.system.listing import folders_in
+from aip.base.ids import call_root, name_of_key, time_of_id, type_of
 from aip.errors import AIPError
 from aip.messaging.chat_log import Chat
 from aip.messaging.messages import Messages
 from aip.messaging.states import Message, State
 from aip.runtime.guard.conversations import HASH_CHARS, conversation_mark, conversation_owner
-from aip.runtime.guard.credential import OWNER_ROLE, Claims
 from aip.runtime.settlement import Open
-from aip.storage import stores
-from aip.storage.settings import Home
 
 from ..base.process import Process, check_sender
 from ..clients.broker import BrokerClient
@@ -30,10 +26,9 @@ from ..clients.orchestrator import OrchestratorClient
 from ..clients.shard import ShardClient
 from ..ipc.request import handles
 from ..records.in_use import InUse, names_of, run_of_agent
+from .deleted_chats import clear, erase_memory, stored_memories
 from .project import ProjectMessages
 from .store import MessageStore
-
-MEMORY_TIMEOUT_S = 120.0  # The first call to a memory starts its process.
 
 
 class BrokerExpiry:
@@ -108,19 +103,20 @@ class BrokerExpiry:
 
 
 async def erase_ended_chats(broker: Process, store: MessageStore, project: ProjectMessages) -> None:
-    """Erase the memories and the agents of the chats that have expired. The next sweep repeats what fails."""
+    """Erase the memories and the agents of the chats that have expired, and what the work of deleted chats has left.
+
+    The next sweep repeats what fails.
+    """
     chats, tenant = project.messages.chats, project.tenant
+    for mark in chats.followed():
+        await clear(broker, store, project, mark)
     with suppress(AIPError):
         while ended := chats.expired():
             await project.journal.durable()
             for memory in await asyncio.to_thread(stored_memories, broker.site.home, tenant):
                 if (mark := conversation_mark(memory)) in ended and chats.is_expired(mark):
                     person = name_of_key(conversation_owner(memory))
-                    owner = Claims(person, (OWNER_ROLE,), project=tenant) if tenant else None
-                    async with store.joined() as cell:
-                        await cell.call(
-                            memory, "erase", {"person": person}, MEMORY_TIMEOUT_S, person=owner, tenant=tenant
-                        )
+                    await erase_memory(store, memory, person, tenant)
             # Retention forgets the agents of the other chats.
             marks = [mark for mark, is_temporary in ended.items() if is_temporary and chats.is_expired(mark)]
             held = (await ShardClient(broker.peers).forget(conversations=marks))["held"] if marks else []
@@ -128,12 +124,6 @@ async def erase_ended_chats(broker: Process, store: MessageStore, project: Proje
                 chats.unlist(mark)
             if held:
                 return
-
-
-def stored_memories(home: Home, tenant: str) -> list[str]:
-    """Return the addresses of a project's memories that have a folder."""
-    folders = folders_in(stores.MEMORY.at(home) / (tenant or "default"), KEY)
-    return [f"{well_known('memory', tenant)}/{folder.name}" for folder in folders]
 
 
 def _idle(messages: Messages, before_s: float, busy_elsewhere: set[str]) -> Iterator[Chat]:

@@ -60,6 +60,10 @@ class PartitionClient(Client):
         """Return the senders of the messages that are not done."""
 
     @idempotent
+    async def clear_after_chat(self, tenant: str, mark: str) -> bool:
+        """Erase what the messages of a deleted conversation have left. Return whether all of them have ended."""
+
+    @idempotent
     async def erase_of_chat(self, tenant: str, mark: str) -> None:
         """Cancel and erase from disk the messages and timers of one conversation.
 

@@ -412,7 +412,7 @@ class CheckpointShard(Process):
         messages: list[str] | None = None,
         unindexed: Sequence[str] = (),
     ) -> int:
-        _only("the transcripts of a person", VISITOR.name)
+        _only("the transcripts of a person", VISITOR.name, *([process_of(0)] if messages else ()))
         count = await self._steps.erase(
             person, tenant, None if messages is None else set(messages), unindexed
         )

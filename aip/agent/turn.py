@@ -9,8 +9,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from ..base.ids import memory_address
 from ..base.principals import APP, issuer_of, kind_of, subject_of
 from ..errors import Denied
-from ..runtime.guard.conversations import TEMPORARY, conversation_of, own_memory
-from ..runtime.new_message import CHAT
+from ..runtime.guard.conversations import TEMPORARY, own_memory
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -170,12 +169,3 @@ def address_of_memory(turn: Turn, name: str | None) -> str:
         return memory_address(turn.agent, name)
     person = turn.principal.id if turn.is_personal else ""
     return own_memory(turn.agent, person, turn.labels.get(TEMPORARY, ""))
-
-
-def chat_session(memory: str, labels: Mapping[str, str]) -> str:
-    """Return the session of an item that a chat's work adds to the person's memory with an agent, or "" for any other item.
-
-    The session is the chat's key, by which the chat's deletion finds the item.
-    """
-    chat = conversation_of(labels.get(CHAT, "").partition(" ")[2])
-    return "" if conversation_of(memory) in ("", chat) else chat

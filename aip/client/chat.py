@@ -112,7 +112,11 @@ class ChatAPI(Protocol):
         """
 
     def delete(self, conversation: str) -> None:
-        """Remove a conversation from the disk, with its transcripts, its agent's state and what the person's memory has of it."""
+        """Remove a conversation from the disk, with its transcripts, its agent's state and what it has added to any memory.
+
+        An item stays if other work has stored the same text. The conversation's timers are cancelled. Its messages to
+        other agents run on, and their traces are erased afterwards (docs/reference/limits.md).
+        """
 
     def memory(self, *, after: int = 0, limit: int = LISTED) -> list[MemoryItem]:
         """List the items of this person's memory (docs/guides/memory.md), the oldest first.

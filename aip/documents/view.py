@@ -94,7 +94,9 @@ def _with_text(reader: Reader, data: bytes, name: str, mime: str) -> View | None
             else View(Document(mime, ("",), (LeftOut("It has only pictures, which are not read."),)))
         )
     if view.size > TEXT_CHARS_MAX:
-        raise Unreadable(f"{name} has too much text: the limit is {TEXT_CHARS_MAX:,} characters")
+        raise Unreadable(
+            f"{name} has too much text: the limit is {TEXT_CHARS_MAX:,} characters", hint="split the file"
+        )
     return view
 
 

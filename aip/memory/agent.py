@@ -24,14 +24,20 @@ from typing_extensions import TypedDict
 
 from ..agent import Agent, Context, capability
 from ..agent.context import turn_of
-from ..agent.turn import chat_session
 from ..base.ids import as_written, name_of_key, owner_of_memory, person_name, project_of, type_of
 from ..base.system import release_free_memory, user_name
 from ..base.system.extras import require
 from ..errors import InvalidPayload, NotFound, UsageError
 from ..runtime.current_turn import current_turn
-from ..runtime.guard.conversations import conversation_owner, is_of_another, may_keep, owner_name
+from ..runtime.guard.conversations import (
+    conversation_mark,
+    conversation_owner,
+    is_of_another,
+    may_keep,
+    owner_name,
+)
 from ..runtime.journal.log import JournalFailed
+from ..runtime.new_message import CHAT
 from ..storage.settings import Home
 from .consolidation import KNOWN_MAX, request_for
 from .contents import NAME_CHARS_MAX, RELATIONS_MAX as RELATIONS_IN_ALL_MAX, Contents, Erasure, check_count
@@ -216,7 +222,6 @@ class Memory(Agent):
         """
         self._check_writer(ctx)
         now_s, run, labels = time.time(), ctx.run, await ctx.data_labels()
-        session = session or chat_session(self._address, ctx.labels)
         like = Item(
             id=0,
             text="",
@@ -230,6 +235,7 @@ class Memory(Agent):
             sources=tuple(sources or ()),
             labels=tuple(labels),
             calls=(_call_digest(ctx, session),) if at == "" else (),
+            chats=_chats(ctx),
         )
         old = [replaces] if isinstance(replaces, int) else replaces or ()
         texts: Sequence[Any] = [text] if isinstance(text, str) else text
@@ -251,7 +257,9 @@ class Memory(Agent):
                 cast(ItemRow, shared | ({"text": entry} if isinstance(entry, str) else entry))
                 for entry in texts
             ]
-            checked = await asyncio.to_thread(_checked, rows, lambda row: said_of(row, now_s, run, labels))
+            checked = await asyncio.to_thread(
+                _checked, rows, lambda row: said_of(row, now_s, run, labels, like.chats)
+            )
             ids = await asyncio.to_thread(self._store.remember_rows, checked)
         # The index may defer the embeddings of a batch, so start the background task that computes them. A single text is
         # deferred only behind a backlog, and the task is then already running.
@@ -388,9 +396,9 @@ class Memory(Agent):
         first = RelationRow(
             subject=subject, relation=relation, object=object, source=source, at=at, labels=labels or []
         )
-        stated = [relation_of(first, now_s, inherited)]
+        stated = [relation_of(first, now_s, inherited, _chats(ctx))]
         if more:
-            stated += _checked(more, lambda row: relation_of(row, now_s, inherited))
+            stated += _checked(more, lambda row: relation_of(row, now_s, inherited, _chats(ctx)))
         return (await asyncio.to_thread(self._store.relate_rows, stated))[0]
 
     @capability
@@ -638,6 +646,12 @@ def _checked(rows: Sequence[R], check: Callable[[R], T]) -> list[T]:
     return checked
 
 
+def _chats(ctx: Context) -> tuple[str, ...]:
+    """Return the `chats` of a new entry: the mark of the conversation whose work adds it, if there is one."""
+    mark = conversation_mark(ctx.labels.get(CHAT, "").partition(" ")[2])
+    return (mark,) if mark else ()
+
+
 def _call_digest(ctx: Context, session: str) -> int:
     return int.from_bytes(blake2b(f"{ctx.idempotency_key}\0{session}".encode(), digest_size=7).digest())
 
@@ -655,7 +669,7 @@ def _remembered(item: Item) -> Remembered:
     fields = msgspec.structs.asdict(item)
     fields["at"] = moment(fields.pop("at_s"))
     fields["earlier"] = [_known({"at": moment(at_s), "session": session}) for at_s, session in item.earlier]
-    del fields["calls"]
+    del fields["calls"], fields["chats"]
     view: Remembered = _known({**fields, "sources": list(item.sources), "labels": list(item.labels)})
     return view
 
@@ -682,5 +696,6 @@ def _hit(item: Item, found: Found) -> Hit:
 def _statement(relation: Relation) -> Statement:
     fields = msgspec.structs.asdict(relation)
     fields["at"] = moment(fields.pop("at_s"))
+    del fields["chats"]
     view: Statement = _known({**fields, "labels": list(relation.labels)})
     return view

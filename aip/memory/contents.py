@@ -229,13 +229,17 @@ class Contents:
     def decide_relations(self, relations: Sequence[Relation]) -> tuple[list[int], list[Record]]:
         ids = []
         added: dict[tuple[str, str, str], Relation] = {}
+        changed: dict[int, Relation] = {}
         degrees: Counter[str] = Counter()
         for relation in relations:
             check_relation(relation)
             if relation.source:
                 self._check_id(relation.source)
             statement = _statement(relation)
-            if statement not in self._statements and statement not in added:
+            if known := self.relations.get(self._statements.get(statement, 0)):
+                if (chats := _chats_of_both(known.chats, relation.chats)) != known.chats:
+                    changed[known.id] = replace(known, chats=chats)
+            elif statement not in added:
                 for thing in {relation.subject.casefold(), relation.object.casefold()}:
                     degrees[thing] += 1
                     if self._degrees[thing] + degrees[thing] > RELATIONS_OF_ONE_MAX:
@@ -247,7 +251,7 @@ class Contents:
                     raise MemoryFull(f"the memory has {RELATIONS_MAX} relations, which is the limit")
                 added[statement] = replace(relation, id=self.last_id + len(added) + 1)
             ids.append(self._statements.get(statement) or added[statement].id)
-        return ids, [RelationRecord(relation) for relation in added.values()]
+        return ids, [RelationRecord(relation) for relation in (*changed.values(), *added.values())]
 
     def decide_forget(self, ids: Collection[int]) -> list[Record]:
         """Return the records that remove items and relations, and everything derived from them.
@@ -336,10 +340,11 @@ class Contents:
             self._same[digest_of(item)] = item.id
 
     def _relate(self, relation: Relation) -> None:
+        if relation.id not in self.relations:
+            self._degrees.update({relation.subject.casefold(), relation.object.casefold()})
         self.relations[relation.id] = relation
         self.last_id = max(self.last_id, relation.id)
         self._statements[_statement(relation)] = relation.id
-        self._degrees.update({relation.subject.casefold(), relation.object.casefold()})
 
     def _drop(self, id: int) -> None:
         if (item := self.items.pop(id, None)) is not None:
@@ -462,6 +467,7 @@ def _said_again(known: Item, said: Said) -> Item:
         importance=max(known.importance, again.importance if said.has_importance else 0.0),
         pinned=known.pinned or again.pinned,
         labels=tuple(sorted({*known.labels, *again.labels})),
+        chats=_chats_of_both(known.chats, again.chats),
     )
     is_retry = any(call in known.calls for call in again.calls)
     if is_retry or (not said.has_time and is_among(said, known)):
@@ -469,6 +475,12 @@ def _said_again(known: Item, said: Said) -> Item:
     run = again.run if again.at_s > known.at_s else known.run
     item = replace(item, run=run, calls=(*known.calls, *again.calls)[-CALLS_MAX:])
     return _with_times(item, (*known.times, *again.times))
+
+
+def _chats_of_both(known: tuple[str, ...], again: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the `chats` of an entry that is stored again. An entry that very many conversations share belongs to none."""
+    chats = tuple(dict.fromkeys((*known, *again)))
+    return chats if known and again and len(chats) <= EARLIER_MAX else ()
 
 
 def _with_times(item: Item, times: Iterable[tuple[float, str]]) -> Item:

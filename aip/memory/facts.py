@@ -14,7 +14,8 @@ from typing import NotRequired
 from msgspec.structs import replace
 from typing_extensions import TypedDict
 
-from .contents import Contents, ItemsRecord, Record, check_item, digest_of
+from ..runtime.guard.conversations import conversation_mark
+from .contents import Contents, ItemsRecord, Record, RelationRecord, check_item, digest_of
 from .items import FACT, Found, Item
 
 IMPORTANCE = 0.85  # This is above every estimate, so a full memory evicts exchanges before facts.
@@ -106,15 +107,24 @@ def decide_facts(
 
 
 def decide_forget_session(contents: Contents, session: str) -> list[Record]:
-    """Return the records that remove all that was said in `session`. A text that was also said elsewhere loses only this time."""
-    gone, kept = [], []
-    for item in contents.items.values():
-        others = [time for time in item.times if time[1] != session]
-        if not others:
-            gone.append(item.id)
-        elif len(others) < len(item.times):
-            kept.append(replace(item, at_s=others[-1][0], session=others[-1][1], earlier=tuple(others[:-1])))
-    return [*([ItemsRecord(kept)] if kept else []), *contents.decide_forget(gone)]
+    """Return the records that remove all that was said in `session`. A text that was also said elsewhere loses only this time.
+
+    If `session` is the key of a conversation, this covers all that the conversation has added, in whichever session.
+    """
+    mark, gone, kept = conversation_mark(f"/{session}"), list[int](), list[Record]()
+    for entry in (*contents.items.values(), *contents.relations.values()):
+        left = entry
+        if mark in entry.chats:
+            left = replace(entry, chats=tuple(chat for chat in entry.chats if chat != mark))
+        others = [time for time in left.times if time[1] != session] if isinstance(left, Item) else None
+        if others == [] or (entry.chats and not left.chats):
+            gone.append(entry.id)
+            continue
+        if isinstance(left, Item) and others and len(others) < len(left.times):
+            left = replace(left, at_s=others[-1][0], session=others[-1][1], earlier=tuple(others[:-1]))
+        if left is not entry:
+            kept.append(ItemsRecord([left]) if isinstance(left, Item) else RelationRecord(left))
+    return [*kept, *contents.decide_forget(gone)]
 
 
 def with_grounds(contents: Contents, ids: Collection[int]) -> set[int]:

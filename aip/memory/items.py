@@ -30,6 +30,9 @@ class Item(msgspec.Struct, frozen=True, array_like=True):
     earlier: tuple[tuple[float, str], ...] = ()  # Earlier (time, session) pairs, oldest first.
     # Digests of the latest `remember` calls that stored this text. They identify a retried call, which is then ignored.
     calls: tuple[int, ...] = ()
+    # The marks of the conversations that have added the text. It goes when the last of them is deleted. This is empty if other
+    # work has added the text too.
+    chats: tuple[str, ...] = ()
 
     @property
     def times(self) -> tuple[tuple[float, str], ...]:
@@ -47,6 +50,7 @@ class Relation(msgspec.Struct, frozen=True, array_like=True):
     at_s: float
     source: int = 0  # The id of the item that states this relation.
     labels: tuple[str, ...] = ()
+    chats: tuple[str, ...] = ()  # See `Item.chats`.
 
 
 class Query(msgspec.Struct, frozen=True):

@@ -63,7 +63,9 @@ class RelationRow(TypedDict):
     labels: NotRequired[list[str]]
 
 
-def said_of(row: ItemRow, now_s: float, run: str = "", labels: Iterable[str] = ()) -> Said:
+def said_of(
+    row: ItemRow, now_s: float, run: str = "", labels: Iterable[str] = (), chats: tuple[str, ...] = ()
+) -> Said:
     """Validate a row and convert it to an item to be stored. Raises `InvalidPayload`.
 
     `run` and `labels` are the run id and the data labels of the calling agent.
@@ -85,16 +87,19 @@ def said_of(row: ItemRow, now_s: float, run: str = "", labels: Iterable[str] = (
         sources=tuple(row.get("sources", ())),
         labels=_labels(row.get("labels", ()), labels),
         earlier=tuple((said_at_s(entry["at"], now_s), entry.get("session", "")) for entry in earlier),
+        chats=chats,
     )
     check_item(item)
     return Said(item, "importance" in row, bool(row.get("at")), max(0, row.get("twins", 0)))
 
 
-def relation_of(row: RelationRow, now_s: float, labels: Iterable[str] = ()) -> Relation:
+def relation_of(
+    row: RelationRow, now_s: float, labels: Iterable[str] = (), chats: tuple[str, ...] = ()
+) -> Relation:
     """Validate a row and convert it to a relation. `labels` are the caller's. Raises `InvalidPayload`."""
     parts = row["subject"].strip(), row["relation"].strip(), row["object"].strip()
     at_s = said_at_s(row.get("at", ""), now_s)
-    relation = Relation(0, *parts, at_s, row.get("source", 0), _labels(row.get("labels", ()), labels))
+    relation = Relation(0, *parts, at_s, row.get("source", 0), _labels(row.get("labels", ()), labels), chats)
     check_relation(relation)
     return relation
 

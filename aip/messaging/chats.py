@@ -18,6 +18,7 @@ the keys below, lower-case letters are literal. A time with a minus sign is nega
     p PERSON t DIGEST -CREATED_AT ID      the index by prompt, answer or idempotency key
     e IS_TEMPORARY CHANGED_AT PERSON ID   the index for expiry; its value is the KEY of the agent's address, TYPE/KEY
     x MARK                                an expired conversation whose memory is still to be erased; its value is IS_TEMPORARY
+    y MARK                                a deleted conversation whose work may still leave something to erase
     m ID                                  a message that has moved to disk (`failures.py`)
 """
 
@@ -60,6 +61,7 @@ from .turn_log import Event, merged, text_of
 PROMPT_BYTES_MAX = 256 * 2**10  # About 60,000 tokens.
 GIVEN_BYTES_MAX = 2 * 2**20  # The maximum size of a history that a client supplies.
 TURNS_MAX = 1_000  # The maximum number of turns in one branch.
+GIVEN_TURNS_MAX = TURNS_MAX - 1  # A supplied history leaves room for the new turn.
 LOG_TURNS_MAX = 5_000  # The maximum number of turns in all branches of a conversation.
 OPEN_MAX = 20  # The maximum number of unfinished turns in one conversation.
 # The maximum number of conversations per person. A "person" may be a front end with many users.
@@ -128,6 +130,7 @@ class _Deleted(msgspec.Struct, array_like=True, tag="deleted"):
     sender: str
     id: str
     has_expired: bool = False
+    is_followed: bool = False
 
 
 _Change = Chat | _Sent | _Said | _Acted | _Renamed | _Rated | _Deleted
@@ -324,8 +327,18 @@ class Chats:
             raise UsageError(f"comment too long: {len(comment):,} characters, limit {COMMENT_CHARS_MAX:,}")
         return _record(_Rated(chat.sender, chat.id, chat.turns.index(turn), rating, comment))
 
-    def delete(self, chat: Chat) -> Written:
-        return _record(_Deleted(chat.sender, chat.id))
+    def delete(self, chat: Chat, *, is_followed: bool = False) -> Written:
+        """Return the record that deletes a conversation. `is_followed` lists it among the `followed` ones."""
+        return _record(_Deleted(chat.sender, chat.id, is_followed=is_followed))
+
+    def followed(self) -> list[str]:
+        """Return the marks of the deleted conversations whose work may still leave something to erase."""
+        return [key[1:].decode() for key, _ in self.map.scan(b"y")]
+
+    def unfollow(self, mark: str) -> None:
+        """Take a mark off the `followed` ones. Like `unlist`, this needs no record."""
+        if self.map.get(key := b"y" + mark.encode()) is not None:
+            self.map.put(key, None)
 
     def expire(self, chat: Chat) -> Written:
         """Return the record that deletes a conversation, and lists it among the `expired` ones."""
@@ -371,6 +384,8 @@ class Chats:
             self._remove(chat := self.get(change.sender, change.id))
             if change.has_expired:
                 self.map.put(b"x" + chat.key[-HASH_CHARS:].encode(), b"%d" % chat.is_temporary)
+            if change.is_followed:
+                self.map.put(b"y" + chat.key[-HASH_CHARS:].encode(), b"1")
         elif isinstance(change, _Rated):
             chat = self.get(change.sender, change.id)
             turn = chat.turns[change.place]
@@ -604,9 +619,9 @@ def check_prompt(prompt: str) -> None:
 def check_given(given: Sequence[Exchange]) -> None:
     """Raise `InvalidPayload` if the history that a client supplied is too long."""
     size_bytes = sum(len(turn.prompt.encode()) + len(turn.answer.encode()) for turn in given)
-    if size_bytes > GIVEN_BYTES_MAX or len(given) >= TURNS_MAX:
+    if size_bytes > GIVEN_BYTES_MAX or len(given) > GIVEN_TURNS_MAX:
         raise InvalidPayload(
-            f"history too long: {len(given)} turns of {size_bytes} bytes, limits {TURNS_MAX - 1} and {GIVEN_BYTES_MAX}",
+            f"history too long: {len(given)} turns of {size_bytes} bytes, limits {GIVEN_TURNS_MAX} and {GIVEN_BYTES_MAX}",
             hint="leave out its oldest messages, or begin a new conversation",
         )
 

@@ -8,7 +8,7 @@ from typing import Any
 
 from ..agent import Context
 from ..agent.context import turn_of
-from ..agent.turn import address_of_memory, chat_session
+from ..agent.turn import address_of_memory
 from ..base.ids import CALLER, name_in_plan, plain_type, type_of
 from ..errors import AIPError, UsageError
 from ..file import LINK
@@ -40,11 +40,8 @@ async def keep(memory: Memory, prompt: str, answer: str, ctx: Context) -> None:
     person, name = ctx.principal.id, _name(memory, ctx)
     if not may_keep(address := address_of_memory(turn_of(ctx), name), ctx.labels):
         return
-    # The deletion of a conversation finds its items by this session.
     is_linked = memory.per_person or memory.consolidate
-    session = (
-        (conversation_of(ctx.agent) if is_linked else "") or chat_session(address, ctx.labels) or ctx.run
-    )
+    session = (conversation_of(ctx.agent) if is_linked else "") or ctx.run
     ids: dict[str, int] = {}
     for part, text, speaker in (("id", prompt, ""), ("reply", answer, agent)):
         # A link would attach its file to each request that quotes the text, so only the file's name is kept.

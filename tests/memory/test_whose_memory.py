@@ -3,6 +3,7 @@
 import json
 import re
 import uuid
+from contextlib import suppress
 
 import pytest
 from address_kit import until
@@ -16,7 +17,9 @@ from aip.actors.broker import process as broker
 from aip.cli.framework.session import Session
 from aip.cli.main import aip as command_line
 from aip.client import Place, RemotePlatform
+from aip.documents import view
 from aip.gateway.app import application as gateway
+from aip.memory.store import MemoryStore
 from aip.messaging import chats
 from aip.runtime.guard.credential import Credentials
 from aip.runtime.state.checkpoint import CheckpointTable
@@ -50,6 +53,11 @@ class Noter(aip.Agent):
     async def later(self, text: str, ctx: aip.Context, after: float | None = None) -> str:
         return await ctx.send("noter", {"text": text}, "note", after=after)
 
+    @aip.capability(durable=True)
+    async def slow(self, text: str, ctx: aip.Context) -> None:
+        await ctx.sleep(1.5)
+        await ctx.memory().remember(text=text)
+
     @aip.capability
     async def hear(self, text: str, ctx: aip.Context) -> list[str]:
         return await ctx.update(Heard.add, text)
@@ -61,6 +69,22 @@ class Board(Noter):
     @aip.capability
     async def pin(self, text: str, ctx: aip.Context) -> list[str]:
         return await ctx.update(Heard.add, text)
+
+
+class Front(aip.Agent):
+    @aip.capability
+    async def ask_stream(self, prompt: str, ctx: aip.Context):
+        *_, how, text = prompt.split()
+        if how == "slow":
+            yield await ctx.send("noter", {"text": text}, "slow")
+            return
+        memory = ctx.memory(ctx.principal.id if how in ("mine", "session") else "wall")
+        if how == "relation":
+            await memory.relate(subject="Ada", relation="likes", object=text)
+        else:
+            rows = [{"text": text}] if how == "rows" else text
+            await memory.remember(text=rows, session="monday" * (how == "session"))
+        yield "Noted."
 
 
 class Thinker(aip.LLMAgent):
@@ -106,6 +130,7 @@ def write_plans(folder):
             "models": {"writer": model, "distiller": model},
             "agents": {
                 "noter": NOTER,
+                "front": {"use": "whose_agents:Front"},
                 "board": {"use": "whose_agents:Board"},
                 "thinker": {
                     "use": "whose_agents:Thinker",
@@ -223,8 +248,14 @@ class Shop:
         return self.web.post(f"/mcp/shop.{agent}", json=body, headers=headers).text
 
     def memories_with(self, word):
-        files = (self.platform.home.root / "memory").rglob("*.*")
-        return [path for path in files if path.is_file() and word.encode() in path.read_bytes()]
+        return self.files_with(word, "memory")
+
+    def files_with(self, word, folder=""):
+        found = []
+        for path in (self.platform.home.root / folder).rglob("*"):
+            with suppress(FileNotFoundError):
+                found += [path] if path.is_file() and word.encode() in path.read_bytes() else []
+        return found
 
 
 def words(count):
@@ -328,6 +359,50 @@ def test_a_deleted_chat_takes_along_what_it_has_added_with_a_helper(shop, road):
     assert shop.memories_with(gone)
     shop.platform.as_user(f"kim.{road}", app="shop").chat.delete(shop.conversation)
     assert (shop.memories_with(gone), bool(shop.memories_with(kept))) == ([], True)
+
+
+@pytest.mark.parametrize("how", ["mine", "session", "named", "rows", "relation"])
+def test_an_entry_goes_with_the_last_chat_that_has_added_it(shop, how):
+    (said,), added = words(1), []
+    for _ in range(2):
+        shop.chat("max", f"{how} {said}", "front")
+        added.append(shop.conversation)
+    for conversation in added:
+        assert shop.memories_with(said)
+        shop.platform.as_user("max", app="shop").chat.delete(conversation)
+    assert shop.files_with(said) == []
+
+
+def test_an_item_that_other_work_has_stored_too_outlasts_a_chat(shop):
+    before, after = words(2)
+    shop.platform.call("memory/wall", "remember", {"text": before})
+    for said in before, after:
+        shop.chat("ned", f"named {said}", "front")
+        shop.platform.call("memory/wall", "remember", {"text": after})
+        shop.platform.as_user("ned", app="shop").chat.delete(shop.conversation)
+    assert {before, after} <= {item["text"] for item in shop.platform.call("memory/wall", "history")}
+
+
+@pytest.mark.parametrize("temporary", [False, True])
+def test_a_message_that_outlasts_its_deleted_chat_finishes_and_leaves_nothing(shop, temporary, monkeypatch):
+    def noted(self, texts, *arguments, remember=MemoryStore.remember, **more):
+        stored.extend(texts)
+        return remember(self, texts, *arguments, **more)
+
+    (said,), stored = words(1), []
+    monkeypatch.setattr(MemoryStore, "remember", noted)
+    shop.chat("oda", f"slow {said}", "front", temporary=temporary)
+    shop.platform.as_user("oda", app="shop").chat.delete(shop.conversation)
+    until(lambda: said in stored)
+    until(lambda: not shop.files_with(said))
+    assert shop.platform.failed_messages() == []
+
+
+def test_a_file_with_too_much_text_is_the_clients_error(shop, monkeypatch):
+    monkeypatch.setattr(view, "TEXT_CHARS_MAX", 1_000)
+    headers = {"Authorization": f"Bearer {shop.key('pia')}", "Content-Type": "text/plain"}
+    refused = shop.web.post("/v1/chat/files?name=a.txt", content=b"a b\n" * 1_000, headers=headers)
+    assert (refused.status_code, "limit is 1,000 characters" in refused.json()["detail"]) == (422, True)
 
 
 @pytest.mark.parametrize("person", ["lou", "l" * 90])

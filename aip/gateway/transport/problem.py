@@ -38,6 +38,8 @@ STATUS = {
     "plan.invalid": 422,
     "payload.invalid": 422,
     "payload.too_large": 413,
+    "payload.unreadable": 422,
+    "payload.content": 422,
     "payload.malformed": 400,
     "payload.too_deep": 400,
     "payload.media_type": 415,
