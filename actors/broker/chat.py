@@ -455,7 +455,7 @@ class BrokerChat:
     @handles(BrokerClient.chat_memories)
     async def _memories(self, who: ChatCaller, conversation: str) -> list[str]:
         mark = conversation_mark(self._find(who, conversation)[1].address)
-        return await asyncio.to_thread(memories_of_chat, self._broker.site.home, who.tenant, mark)
+        return await asyncio.to_thread(memories_of_chat, self._broker.site.home, who.tenant, who.person, mark)
 
     @handles(BrokerClient.chat_show)
     async def _show(self, who: ChatCaller, conversation: str, last: int) -> ConversationView:

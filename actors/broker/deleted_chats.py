@@ -4,7 +4,7 @@ A conversation may have sent messages that outlast it. They are not cancelled, s
 the deletion lists the conversation's mark (`Chats.followed`) until all of them have ended.
 
     trace                        erased
-    an entry in a memory         at each look
+    an entry in an own memory    at each look
     a transcript, and a message  when no message of the conversation is open or a dead letter, since a retry needs them
 
 A message with a key of its sender's choice is left to retention. Without it, a repeat of that key would act again.
@@ -16,11 +16,11 @@ import asyncio
 from contextlib import suppress
 from pathlib import Path
 
-from aip.base.ids import KEY, well_known
+from aip.base.ids import KEY, name_of_key, well_known
 from aip.base.system.listing import folders_in
 from aip.errors import AIPError
 from aip.messaging.states import Message
-from aip.runtime.guard.conversations import conversation_mark, conversation_of
+from aip.runtime.guard.conversations import conversation_mark, conversation_of, is_of
 from aip.runtime.guard.credential import OWNER_ROLE, Claims, person_of
 from aip.runtime.journal.encryption import opened
 from aip.runtime.journal.log import journal_files
@@ -74,7 +74,7 @@ async def erase_traces(broker: Process, store: MessageStore, tenant: str, mark: 
     is_over, oldest = has_ended(), next(iter(sent.values()))
     person = person_of(oldest.credential) or store.guard.policy.credentials.owner
     key = conversation_of(oldest.chat.partition(" ")[2])
-    for memory in await asyncio.to_thread(memories_of_chat, broker.site.home, tenant, mark):
+    for memory in await asyncio.to_thread(memories_of_chat, broker.site.home, tenant, person, mark):
         await erase_memory(store, memory, person, tenant, "" if conversation_of(memory) == key else key)
     if not (is_over and has_ended()):
         return False
@@ -101,12 +101,18 @@ def stored_memories(home: Home, tenant: str) -> dict[str, Path]:
     return {f"{well_known('memory', tenant)}/{folder.name}": folder for folder in folders}
 
 
-def memories_of_chat(home: Home, tenant: str, mark: str) -> list[str]:
-    """Return the addresses of a conversation's own memories, and of those that may have an entry with its mark."""
+def memories_of_chat(home: Home, tenant: str, person: str, mark: str) -> list[str]:
+    """Return the addresses of a conversation's own memories, and of its person's that may have an entry with its mark.
+
+    A shared memory keeps its entries, since other people rely on them.
+    """
     return [
         memory
         for memory, folder in stored_memories(home, tenant).items()
-        if conversation_mark(memory) == mark or _may_hold(folder, mark.encode())
+        if conversation_mark(memory) == mark
+        or (
+            (is_of(memory, person) or name_of_key(folder.name) == person) and _may_hold(folder, mark.encode())
+        )
     ]
 
 

@@ -602,7 +602,7 @@ class BrokerClient(OnDemandClient):
 
     @idempotent
     async def chat_memories(self, who: ChatCaller, conversation: str) -> list[str]:
-        """Return the addresses of the conversation's own memories, and of those to which it has added."""
+        """Return the addresses of the conversation's own memories, and of its person's to which it has added."""
 
     @idempotent
     async def chat_events(

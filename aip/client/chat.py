@@ -112,10 +112,10 @@ class ChatAPI(Protocol):
         """
 
     def delete(self, conversation: str) -> None:
-        """Remove a conversation from the disk, with its transcripts, its agent's state and what it has added to any memory.
+        """Remove a conversation from the disk, with its transcripts, its agent's state and its items in the person's memories.
 
-        An item stays if other work has stored the same text. The conversation's timers are cancelled. Its messages to
-        other agents run on, and their traces are erased afterwards (docs/reference/limits.md).
+        An item stays in a shared memory, or if other work has stored the same text. The conversation's timers are cancelled.
+        Its messages to other agents run on, and their traces are erased afterwards (docs/reference/limits.md).
         """
 
     def memory(self, *, after: int = 0, limit: int = LISTED) -> list[MemoryItem]:

@@ -78,7 +78,7 @@ class Front(aip.Agent):
         if how == "slow":
             yield await ctx.send("noter", {"text": text}, "slow")
             return
-        memory = ctx.memory(ctx.principal.id if how in ("mine", "session") else "wall")
+        memory = ctx.memory("wall" if how == "named" else ctx.principal.id)
         if how == "relation":
             await memory.relate(subject="Ada", relation="likes", object=text)
         else:
@@ -361,7 +361,7 @@ def test_a_deleted_chat_takes_along_what_it_has_added_with_a_helper(shop, road):
     assert (shop.memories_with(gone), bool(shop.memories_with(kept))) == ([], True)
 
 
-@pytest.mark.parametrize("how", ["mine", "session", "named", "rows", "relation"])
+@pytest.mark.parametrize("how", ["mine", "session", "rows", "relation"])
 def test_an_entry_goes_with_the_last_chat_that_has_added_it(shop, how):
     (said,), added = words(1), []
     for _ in range(2):
@@ -373,14 +373,11 @@ def test_an_entry_goes_with_the_last_chat_that_has_added_it(shop, how):
     assert shop.files_with(said) == []
 
 
-def test_an_item_that_other_work_has_stored_too_outlasts_a_chat(shop):
-    before, after = words(2)
-    shop.platform.call("memory/wall", "remember", {"text": before})
-    for said in before, after:
-        shop.chat("ned", f"named {said}", "front")
-        shop.platform.call("memory/wall", "remember", {"text": after})
-        shop.platform.as_user("ned", app="shop").chat.delete(shop.conversation)
-    assert {before, after} <= {item["text"] for item in shop.platform.call("memory/wall", "history")}
+def test_an_item_in_a_shared_memory_outlasts_its_chat(shop):
+    (said,) = words(1)
+    shop.chat("ned", f"named {said}", "front")
+    shop.platform.as_user("ned", app="shop").chat.delete(shop.conversation)
+    assert said in {item["text"] for item in shop.platform.call("memory/wall", "history")}
 
 
 @pytest.mark.parametrize("temporary", [False, True])
