@@ -16,6 +16,7 @@ from aip.messaging.chats import REMOVED_AT_ONCE_MAX
 from aip.messaging.states import ENDED, Message
 from aip.runtime.guard.conversations import is_of
 from aip.runtime.guard.credential import person_of
+from aip.runtime.guard.owners import OwnedAgents
 
 from ..base.process import only_clients
 from ..clients.broker import BrokerClient, Naming
@@ -61,10 +62,11 @@ class BrokerErasure:
         return len(ids)
 
     @handles(BrokerClient.messages_naming)
-    async def _messages_naming(self, person: str, tenant: str, runs: list[str]) -> list[Naming]:
+    async def _messages_naming(self, owned: OwnedAgents, tenant: str, runs: list[str]) -> list[Naming]:
         from aip.memory.persons import Mentions  # Most brokers never need the package.
 
         only_clients("search the messages of others")
+        person = owned.person
         messages, mentions, of_runs = self._store.project(tenant).messages, Mentions(person), set(runs)
         matches = []
         for number, (message, progress) in enumerate(list(messages.listed())):
@@ -79,7 +81,7 @@ class BrokerErasure:
                 continue
             if progress.is_on_disk and message.id in messages:
                 message, progress = messages.get(message.id)
-            if mentions.are_in((message.said, progress), given=message.payload):
+            if message.recipient in owned or mentions.are_in((message.said, progress), given=message.payload):
                 matches.append(
                     Naming(message.id, _sent_for(message), message.recipient, progress.state not in ENDED)
                 )

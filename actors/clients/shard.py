@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypedDict
 import msgspec
 
 from aip.errors import ErrorRecord
+from aip.runtime.guard.owners import OwnedAgents
 from aip.runtime.ports import (
     Act,
     Activated,
@@ -261,12 +262,10 @@ class ShardClient(Client):
         """
 
     @idempotent
-    async def erase_person(
-        self, person: str, named: list[str], spared_runs: list[str], dry_run: bool
-    ) -> ErasedStates:
+    async def erase_person(self, owned: OwnedAgents, spared_runs: list[str], dry_run: bool) -> ErasedStates:
         """Erase a person's data at agents outside their conversations, in all projects (`actors/shard/erasure.py`).
 
-        The agents in `named` count as the person's. The agents of `spared_runs` are left out.
+        `owned` has the person, and the agents that are theirs as a whole. The agents of `spared_runs` are left out.
         """
 
     @idempotent

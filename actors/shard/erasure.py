@@ -26,6 +26,7 @@ from aip.base.principals import subject_of
 from aip.memory.persons import Mentions
 from aip.runtime.guard.conversations import conversation_owner, is_of
 from aip.runtime.guard.credential import owner_digest
+from aip.runtime.guard.owners import OwnedAgents
 from aip.runtime.ports import WRITERS_MAX
 from aip.runtime.state import act_log, effect_table
 from aip.runtime.state.agent_store import StoredAgent
@@ -42,14 +43,15 @@ class StateErasure:
     def __init__(
         self,
         table: CheckpointTable,
-        person: str,
-        named: Collection[str] = (),
+        owned: OwnedAgents,
         spared_runs: Collection[str] = (),
         *,
         dry_run: bool = False,
     ) -> None:
+        person, self._owned = owned.person, owned
         self._table, self._person, self._digest = table, person, owner_digest(person)
-        self._whole, self._spared_runs, self._dry_run = set(named), set(spared_runs), dry_run
+        self._spared_runs, self._dry_run = set(spared_runs), dry_run
+        self._saved_as_theirs = set[str]()  # The agents whose states carry the person as their owner.
         self._mentions, self._keys = Mentions(person), {person_name(person), subject_of(person).casefold()}
         self.found = ErasedStates()
 
@@ -70,6 +72,10 @@ class StateErasure:
                 if self._is_searched(agent) and (left := self._left_of(agent, key, result)) is not None:
                     archive.rewrite(place, left)
             yield
+        if (self._owned or self._saved_as_theirs) and not self._dry_run:
+            for count in self._table.business.erase_results(self._is_whole):
+                self.found.results += count
+                yield
         closed, theirs = self._table.closed_doubts, person_digest(self._person)
         for doubt in () if self._dry_run else list(closed.values()):
             if doubt.person == theirs and BUSINESS in doubt.key:
@@ -80,10 +86,13 @@ class StateErasure:
             not is_of(address, self._person) and lineage(address).partition("/")[2] not in self._spared_runs
         )
 
+    def _is_whole(self, address: str) -> bool:
+        return address in self._saved_as_theirs or address in self._owned
+
     def _is_meant(self, address: str, stored: StoredAgent) -> bool:
         """Return whether a copy of an agent has anything to erase or to report."""
         return self._is_searched(address) and (
-            address in self._whole
+            self._is_whole(address)
             or stored.owner == self._digest
             or self._note_state(address, stored, ErasedStates())
             or any(
@@ -94,8 +103,9 @@ class StateErasure:
 
     def _erase(self, address: str, stored: StoredAgent) -> None:
         if stored.owner == self._digest:
-            self._whole.add(address)
-        if address in self._whole or (stored.writers == (self._digest,) and not stored.owner):
+            self._saved_as_theirs.add(address)
+        is_declared = stored.owner or self._owned.owner_of(address)
+        if self._is_whole(address) or (stored.writers == (self._digest,) and not is_declared):
             if stored.state is not None or stored.before is not None:
                 self.found.states.append(address)
             if not self._dry_run:
@@ -130,7 +140,7 @@ class StateErasure:
         return left
 
     def _blanked(self, address: str, key: str, result: bytes) -> bytes:
-        is_whole = address in self._whole
+        is_whole = self._is_whole(address)
         if key.startswith(act_log.PREFIX):
             return act_log.erased(result, None if is_whole else self._digest)
         return effect_table.erased(key, result, None if is_whole else self._person)

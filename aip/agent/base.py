@@ -150,6 +150,7 @@ def manifest(kind: type[Agent]) -> dict[str, Any]:
         **({"api_version": stated} if (stated := getattr(kind, STATED, None)) else {}),
         **({"keeps_conversation": True} if kind.keeps_conversation else {}),
         **({"shared_by_all": True} if kind.shared_by_all else {}),
+        **({"belongs_to": kind.belongs_to} if kind.belongs_to and isinstance(kind.belongs_to, str) else {}),
         **({"own_ask": True} if ask and not _is_ours(ask.owner) else {}),
         **({"folders": folders} if (folders := folders_of(kind, {})) else {}),
         **({} if (workspace := workspace_of(kind, {})) is None else {"workspace": workspace}),

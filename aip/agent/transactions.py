@@ -37,7 +37,7 @@ import logging
 import re
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping
-from contextlib import AsyncExitStack, contextmanager
+from contextlib import AsyncExitStack, closing, contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
@@ -72,6 +72,18 @@ _READ = "SELECT arguments, result FROM aip_receipts WHERE id = :id"
 _STORE = "UPDATE aip_receipts SET result = :result WHERE id = :id"
 # Python's driver for SQLite sends BEGIN only before a write. Without that, releasing the savepoint below would commit.
 _FIRST_WRITE = "DELETE FROM aip_receipts WHERE 0"
+# With this setting, SQLite overwrites the space that it frees.
+_OVERWRITE = "PRAGMA secure_delete = ON"
+# When SQLite splits a page, copies of rows stay in its unused space. These statements free all pages of the table.
+_REBUILD = (
+    "CREATE TEMP TABLE aip_rebuilt AS SELECT * FROM aip_receipts",
+    "DELETE FROM aip_receipts",
+    "INSERT INTO aip_receipts SELECT * FROM aip_rebuilt",
+    "DROP TABLE aip_rebuilt",
+)
+_FILE_WITH_WAL = (
+    "SELECT file FROM pragma_database_list, pragma_journal_mode WHERE name = 'main' AND journal_mode = 'wal'"
+)
 _INNER_END = (
     "a function under aip.transaction must not commit or roll back, nor have a session in autocommit mode"
 )
@@ -220,7 +232,13 @@ def remove_receipts(source: Any, *, older_than_days: float = KEPT_DAYS) -> int:
     """
     before = datetime.now(UTC) - timedelta(days=older_than_days)
     statement = f"DELETE FROM aip_receipts WHERE created_at < '{before:%Y-%m-%d %H:%M:%S}+00'"  # noqa: S608 - it is a date
-    return int(_finished(_transact(source, False, lambda database: database.execute(statement))))
+
+    async def remove(database: _Database) -> Any:
+        if database.vendor == "sqlite":  # No erasure could find these bytes later.
+            await database.execute(_OVERWRITE)
+        return await database.execute(statement)
+
+    return int(_finished(_transact(source, False, remove)))
 
 
 def erasure_sql(ids: Iterable[str]) -> str:
@@ -242,28 +260,45 @@ async def erase_receipts(receipts: Mapping[str, str]) -> tuple[int, list[str]]:
     names, settled, failed, count = {name for name, _, _ in loaded}, set[str](), set[str](), 0
     is_each_known = names.issuperset(receipts.values())
 
-    async def blank(database: _Database) -> tuple[int, list[str]]:
-        if database.vendor == "sqlite":  # Otherwise the old bytes stay in the file's free space.
-            await database.execute("PRAGMA secure_delete = ON")
+    async def blank(database: _Database) -> tuple[int, list[str], Any]:
+        if is_sqlite := database.vendor == "sqlite":
+            await database.execute(_OVERWRITE)
         query = f"SELECT id, length(result) FROM aip_receipts WHERE id IN ({_listed(receipts)})"  # noqa: S608
         rows = await _awaited((await database.run(query, {})).fetchall())
         await database.execute(erasure_sql(receipts))
-        return sum(bool(size) for _, size in rows), [id for id, _ in rows]
+        with_wal = None
+        if is_sqlite and rows:
+            for statement in _REBUILD:
+                await database.execute(statement)
+            with_wal = await database.execute(_FILE_WITH_WAL)
+        return sum(bool(size) for _, size in rows), [id for id, _ in rows], with_wal
 
     for name, function, source in loaded:
         if is_each_known and name not in receipts.values():
             continue
         steps = _transact(source, is_async := inspect.iscoroutinefunction(function), blank)
         try:
-            blanked, found = await (steps if is_async else asyncio.to_thread(_finished, steps))
+            blanked, found, with_wal = await (steps if is_async else asyncio.to_thread(_finished, steps))
+            count += blanked
+            if with_wal:
+                await asyncio.to_thread(_empty_wal, with_wal[0])
         except Exception as error:  # noqa: BLE001 - each driver has errors of its own
             failed |= {name, ""}
             _log.warning("the receipts of %s cannot be erased: %s", name, type(error).__name__)
         else:
-            count += blanked
             settled.update(found)
     searched = ({*names, ""} if names else names) - failed
     return count, [id for id, name in receipts.items() if id in settled or name in searched]
+
+
+def _empty_wal(file: str) -> None:
+    """Empty SQLite's write-ahead log, which has old copies of pages. That cannot be done within a transaction."""
+    import sqlite3  # Imported late, since Python may be built without it.
+
+    with closing(sqlite3.connect(file)) as connection:
+        is_busy, *_ = connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
+    if is_busy:
+        raise TimeoutError("another connection still uses the write-ahead log")
 
 
 # The steps --------------------------------------------------------------------------------------------------------------

@@ -22,10 +22,10 @@ from typing import TYPE_CHECKING, Any
 
 from aip.actors.base.run_log import erase_lines
 from aip.actors.clients.shard import ErasedStates, ShardClient
-from aip.actors.records.run_spec import ownership
+from aip.actors.records.run_spec import ownership, read_spec
 from aip.actors.retention.artifacts import GRACE_S
 
-from ..base.ids import ANY, person_name, well_known
+from ..base.ids import ANY, name_of_key, person_name, project_of, well_known
 from ..base.principals import is_same
 from ..base.system.extras import lacks
 from ..errors import AIPError, UsageError
@@ -36,13 +36,15 @@ from ..governance.audit.feed import FLUSH_EVERY_S
 from ..governance.audit.segments import entries, lines, log_path
 from ..governance.projects import ProjectStore
 from ..governance.projects.names import names_file
-from ..memory.persons import Mentions
+from ..memory.persons import Mentions, Person
 from ..memory.store import folders
 from ..orchestration.artifact import ArtifactStore
 from ..orchestration.machine.run_lifecycle import ENDED
 from ..orchestration.platform_ledger import pseudonym
 from ..orchestration.stored_runs.transcript_reader import TranscriptReader
 from ..runtime.guard.conversations import is_of
+from ..runtime.guard.owners import OwnedAgents, declared_owner
+from ..runtime.state.shared_keys import KEYS_OF_PLANS
 from ..storage import stores
 from ..storage.settings import DATABASE_URL, Home
 from ..storage.stores.removal import remove_person
@@ -86,7 +88,8 @@ class Erasure:
     """
 
     def __init__(self, platform: Connection, person: str, by: str, states: Sequence[str] = ()) -> None:
-        self._named, self.states = [*states], list[str]()
+        self._owned, self.states = OwnedAgents(person, named=[*states]), list[str]()
+        self._declared = set[tuple[str, str]]()  # Each `belongs_to`, after the project that has it.
         self._platform, self._person, self._by = platform, person, by
         self._page = ProjectStore(platform.home).page()
         self._spellings = spellings_of(platform, person)
@@ -167,7 +170,11 @@ class Erasure:
                     f"aip project key {key.project} --revoke {key.id}",
                     places(stores.PROJECTS, stores.NAMES),
                 )
-        self.has_doubts = self._keep_doubts(lambda doubt: is_same(doubt.person, person))
+        with self._trying("the agents that are declared as theirs", _STATES):
+            self._read_declarations()
+        self.has_doubts = self._keep_doubts(
+            lambda doubt: is_same(doubt.person, person) or doubt.agent in self._owned
+        )
         names = set[str]()
         with self._trying("the search for namesakes", OF_WORK):
             names.update(known_people(platform.home, platform))
@@ -184,6 +191,27 @@ class Erasure:
                 _OF_RUN,
             )
 
+    def _read_declarations(self) -> None:
+        """Add the `belongs_to` of each scope to `_owned`."""
+        platform, patterns = self._platform, self._owned.patterns
+        predecessors = platform.get(platform.orchestrator.membership()).predecessors
+        for record in platform.get(platform.registry.manifests()):
+            if pattern := record.manifest.get("belongs_to"):
+                project = project_of(record.name)
+                keepers = (
+                    well_known(f"{KEYS_OF_PLANS}{plan}.{name}", project)
+                    for plan, names in record.plans.items()
+                    for name in names
+                )
+                patterns.update(
+                    dict.fromkeys((record.name, *predecessors.get(record.name, ()), *keepers), pattern)
+                )
+                self._declared.add((project, pattern))
+        for run in self._services if patterns else ():
+            with self._trying(f"the agents of {run} that are declared as theirs", _STATES):
+                for name, manifest in read_spec(platform.home, run).manifests().items():
+                    patterns[f"{run}.{name}"] = manifest.get("belongs_to", "")
+
     @property
     def shared(self) -> str:
         """The data of namesakes that would be erased too."""
@@ -193,7 +221,7 @@ class Erasure:
         """Erase the data, or with `dry_run` only search it, and return the outcome."""
         vault = Vault(PersonKeyFolder(self._platform.home), os.urandom)
         if dry_run:
-            self.look_for_mentions(vault)
+            self.look_for_mentions(vault, dry_run=True)
         else:
             self.perform(vault, reason, with_mentions=with_mentions)
         self._keep_data_folders()
@@ -207,15 +235,17 @@ class Erasure:
             "not_reached": [*NOT_REACHED],
         }
 
-    def look_for_mentions(self, vault: Vault) -> None:
+    def look_for_mentions(self, vault: Vault, *, dry_run: bool = False) -> None:
         """Add to `kept` the data that belongs to other people and mentions this person."""
         with self._trying("the inbox of transactions", _INBOX):
             self._search_inbox(erases=False)
         with self._trying("mentions in the work of others", OF_WORK):
             mentioned = self._mentioned()
-            for kept in mentioned.kept():
+            for kept in mentioned.kept(dry_run=dry_run):
                 self._keep(*kept)
             self._keep_states(mentioned)
+        with self._trying("the memories of their agents", places(stores.MEMORY)):
+            self._keep_memories()
         with self._trying("mentions in the audit log", _AUDIT):
             for kept in in_audit_log(self._platform, vault, self._person, self._submitters):
                 self._keep(*kept)
@@ -226,7 +256,7 @@ class Erasure:
             ShardClient(self._platform.peers, timeout_s=SEARCH_S_MAX),
             [*self._open_runs, *self.runs],
         )
-        return self._platform.get(shard.erase_person(self._person, self._named, spared, dry_run))
+        return self._platform.get(shard.erase_person(self._owned, spared, dry_run))
 
     def _erase_states(self) -> None:
         found = self._found = self._search_states(dry_run=False)
@@ -249,6 +279,31 @@ class Erasure:
                     "remove their part with the agent's own code; or if all of it is theirs: "
                     f"aip erase {shlex.quote(self._person)} --state {shlex.quote(agent)}",
                     _STATES,
+                )
+
+    def _keep_memories(self) -> None:
+        """Report the memory of each agent that is declared as the person's.
+
+        All agents with one key share a memory, such as `profile/4711` and `order/4711`, and an item does not name its writer.
+        """
+        home, person = self._platform.home, Person(self._person)
+        memories = {
+            (project, folder.name)
+            for project, pattern in self._declared
+            for folder in folders(home, project)
+            if is_same(declared_owner(pattern, name_of_key(folder.name)), self._person)
+        }
+        for project, key in sorted(memories):
+            if person.has_id(name := name_of_key(key)):
+                continue  # `_erase_memories` erases or reports a memory that has their whole id as its name.
+            about = self._platform.call(f"{well_known('memory', project)}/{key}", "about")
+            if count := about["items"] + about["relations"]:
+                quoted = shlex.quote(name)
+                self._keep(
+                    f"the memory {name}, which their agent shares with every agent of that key ({count})",
+                    f"in the project {project or 'default'}, list it with `aip memory export {quoted}`, remove their part "
+                    f"with `aip memory forget {quoted} ID…`, and repeat this command",
+                    [f"{stores.MEMORY.relative()}/{project or 'default'}/{key}"],
                 )
 
     def _keep_data_folders(self) -> None:
@@ -289,7 +344,7 @@ class Erasure:
             )
 
     def _mentioned(self) -> Mentioned:
-        return Mentioned(self._platform, self._person, self.runs, self._services)
+        return Mentioned(self._platform, self._owned, self.runs, self._services)
 
     def perform(self, vault: Vault, reason: str, *, with_mentions: bool = False) -> None:
         platform, person, by, home = self._platform, self._person, self._by, self._platform.home
@@ -339,11 +394,14 @@ class Erasure:
         if with_mentions:
             with self._trying("mentions in the work of others", OF_WORK):
                 self.erased.update(self._mentioned().erase(by))
+        elif self._owned:
+            with self._trying("the work of their agents", OF_WORK):
+                self.erased.update(self._mentioned().erase_owned(by))
         with self._trying("states and results of agents", _STATES):
             self._erase_states()
         handed_on = dict[str, Any]()
         with self._trying("receipts of transactions", [TABLE]):
-            receipts = Receipts(platform, person, [*self.runs, *self._open_runs])
+            receipts = Receipts(platform, self._owned, [*self.runs, *self._open_runs])
             self.erased["receipts"] += receipts.erase()
             handed_on = receipts.handed_on(
                 is_work_left=any(kept["places"] in (OF_WORK, _OF_RUN) for kept in self.kept)

@@ -4,6 +4,9 @@ A mention is the person's email address, telephone number, code (`cust-4711`) or
 `aip/memory/persons.py`. A record with a mention may concern other people and may still be needed, so `aip erase` only reports
 the record unless `--mentions` is given.
 
+The messages and transcripts of an agent that is the person's as a whole (`OwnedAgents`) are found in the same search. They need
+no mention, and are erased without `--mentions` once their work has ended.
+
 The search has no index: it reads all messages, conversations, transcripts, services' logs and the audit log.
 """
 
@@ -36,6 +39,7 @@ from ..memory.persons import Mentions
 from ..messaging.states import ENDED
 from ..orchestration.stored_runs.transcript_reader import TranscriptReader
 from ..runtime.guard.conversations import conversation_mark, owner_name
+from ..runtime.guard.owners import OwnedAgents
 from ..runtime.transcripts import lifetime
 from ..runtime.transcripts.step_log import Log
 from ..runtime.turns.audit_note import PERSONAL
@@ -74,14 +78,15 @@ OF_WORK = places(
 
 
 class Mentioned:
-    """Finds the mentions of `person` in other people's messages, conversations and transcripts, and in services' logs.
+    """Finds the mentions of a person in other people's messages, conversations and transcripts, and in services' logs.
 
     The result is a snapshot. The search skips `runs`, the person's own runs. It covers the logs of `services`.
     """
 
     def __init__(
-        self, platform: Connection, person: str, runs: Collection[str], services: Collection[str]
+        self, platform: Connection, owned: OwnedAgents, runs: Collection[str], services: Collection[str]
     ) -> None:
+        person, self._owned = owned.person, owned
         self._platform, self._person, self._mentions = platform, person, Mentions(person)
         self._services = services
         self._messages: list[tuple[str, Naming]] = []  # Pairs of a tenant and a message.
@@ -89,7 +94,7 @@ class Mentioned:
         broker = platform.broker
         for tenant in tenants_with_messages(platform.home):
             self._messages += [
-                (tenant, naming) for naming in platform.get(broker.messages_naming(person, tenant, [*runs]))
+                (tenant, naming) for naming in platform.get(broker.messages_naming(owned, tenant, [*runs]))
             ]
             for other in platform.get(broker.chat_people(tenant, math.inf)):
                 if not is_same(other, person):
@@ -101,7 +106,7 @@ class Mentioned:
             for log in TranscriptReader(platform.home.state).stored(self._damaged.append)
             if not lifetime.is_of_person(log.work, person, None)
             and log.work.run not in runs
-            and self._mentions.are_in(log.entries)
+            and (log.work.agent in owned or self._mentions.are_in(log.entries))
         ]
 
     def _is_open(self, log: Log) -> bool:
@@ -122,24 +127,24 @@ class Mentioned:
 
         return remove_lines(self._platform.home.runs, run, is_meant, dry_run=dry_run)
 
-    def kept(self) -> Iterator[Kept]:
+    def kept(self, *, dry_run: bool) -> Iterator[Kept]:
         erase = f"aip erase {shlex.quote(self._person)} --mentions"
-        groups: dict[tuple[str, bool], list[str]] = {}
+        groups: dict[tuple[str, bool, bool], list[str]] = {}
         for kind, naming in (
             *(("events" if _is_event(naming) else "messages", naming) for _, naming in self._messages),
             *(("conversations", naming) for _, naming in self._chats),
             *(("transcripts", naming) for naming in self._transcripts),
         ):
-            groups.setdefault((f"{kind} of {naming.sender or 'the platform'}", naming.is_open), []).append(
-                naming.id
-            )
-        for (what, is_open), ids in groups.items():
-            listed = _some(ids)
+            is_owned = kind != "conversations" and naming.recipient in self._owned
+            if naming.is_open or not (is_owned and dry_run):
+                what = f"{kind} of {naming.sender or 'the platform'}"
+                groups.setdefault((what, naming.is_open, is_owned), []).append(naming.id)
+        for (what, is_open, is_owned), ids in groups.items():
+            listed = f"{what} {'at their agents' if is_owned else 'that name them'}: {_some(ids)}"
+            remedy = "repeat this command" if is_owned else erase
             if is_open:
-                remedy = f"let that work end, or stop it (aip messages cancel, aip cancel); then {erase}"
-                yield f"unfinished {what} that name them: {listed}", remedy, OF_WORK
-            else:
-                yield f"{what} that name them: {listed}", erase, OF_WORK
+                remedy = f"let that work end, or stop it (aip messages cancel, aip cancel); then {remedy}"
+            yield "unfinished " * is_open + listed, remedy, OF_WORK
         if self._damaged:
             files = f"{stores.TRANSCRIPTS.at(self._platform.home)}/*/ID*"
             yield (
@@ -180,19 +185,33 @@ class Mentioned:
             if kind_of(item.sender) == "trigger" and (found := _EVENT_KEY.search(item.recipient))
         }
         records = {("event", "", key) for key in keys if key.removeprefix("event-") not in busy}
-        records |= {("transcript", "", item.id) for item in self._transcripts if not item.is_open}
-        records |= {("message", tenant, item.id) for tenant, item in self._messages if not item.is_open}
+        records |= self._ended().keys()
         lines = set[Record]()
         erased["log_lines"] += sum(self._lines(run, dry_run=False, found=lines) for run in self._services)
-        # A restore repeats the erasure by these entries. It could not search again, since the log must not name the person.
-        for rows in batched(sorted(records | lines), ROWS_MAX, strict=False):
-            entry = "mentions.erased", "all", {"rows": rows}
-            platform.get(platform.audit.enter(batch_by(by, [entry], time.time())))
+        self._note(records | lines, by)
         for tenant, chat in self._chats:
             if not chat.is_open:
                 erased += self._delete(ChatCaller(tenant, chat.sender, ""), chat, by)
         erased.update(erase_records(platform, records, by))
         return erased
+
+    def erase_owned(self, by: str) -> Counter[str]:
+        """Erase only the ended messages and transcripts of the person's own agents. Return their numbers by kind."""
+        records = {record for record, agent in self._ended().items() if agent in self._owned}
+        self._note(records, by)
+        return erase_records(self._platform, records, by)
+
+    def _ended(self) -> dict[Record, str]:
+        """Return the messages and transcripts whose work has ended, each with its agent."""
+        found = [(("transcript", "", item.id), item) for item in self._transcripts]
+        found += [(("message", tenant, item.id), item) for tenant, item in self._messages]
+        return {record: item.recipient for record, item in found if not item.is_open}
+
+    def _note(self, records: set[Record], by: str) -> None:
+        # A restore repeats the erasure by these entries. It could not search again, since the log must not name the person.
+        for rows in batched(sorted(records), ROWS_MAX, strict=False):
+            entry = "mentions.erased", "all", {"rows": rows}
+            self._platform.get(self._platform.audit.enter(batch_by(by, [entry], time.time())))
 
     def _delete(self, who: ChatCaller, chat: Naming, by: str) -> Counter[str]:
         """Delete an entire conversation, because a mention in one turn is repeated in the history of every later turn."""

@@ -28,6 +28,7 @@ from ..governance.audit.erasure import Disclosure
 from ..governance.audit.segments import entries
 from ..orchestration.platform_ledger import pseudonym
 from ..runtime.guard.conversations import is_of
+from ..runtime.guard.owners import OwnedAgents
 
 if TYPE_CHECKING:
     from .connection import Connection
@@ -45,24 +46,28 @@ class Receipt(NamedTuple):
 
 
 class Receipts:
-    """The receipts of a person, and of their `runs`, that no erasure has blanked yet. The constructor reads the audit log."""
+    """The receipts of a person, their `runs` and their agents that may have a result. The constructor reads the audit log."""
 
-    def __init__(self, platform: Connection, person: str, runs: Collection[str]) -> None:
-        self._platform, self._read_until = platform, -1
+    def __init__(self, platform: Connection, owned: OwnedAgents, runs: Collection[str]) -> None:
+        self._platform, self._read_until, person = platform, -1, owned.person
         disclosed: Callable[[dict[str, Any]], dict[str, Any]] = Disclosure.of(platform.home).disclosed
         found, subject = dict[Receipt, int](), pseudonym(person)
+        # Others have caused these. An earlier erasure may not have known that their agents are the person's.
+        at_their_agents = list[Receipt]()
         for entry in entries(platform.home.audit):
             self._read_until, facts = entry["index"], entry["detail"]
             if entry["kind"] == EFFECT_BEGUN and facts.get("is_transaction"):
                 agent, by = entry["subject"], facts.get("person")
                 if is_same(by, person) if by else is_of(agent, person) or facts.get("run") in runs:
                     found[_receipt_of(agent, disclosed(entry)["detail"])] = entry["index"]
+                elif agent in owned:
+                    at_their_agents.append(_receipt_of(agent, disclosed(entry)["detail"]))
             elif (entry["kind"], entry["subject"]) == ("person.erased", subject) and "receipts" in (
                 detail := disclosed(entry)["detail"]
             ):
                 found = {receipt: index for receipt, index in found.items() if index > detail["read_until"]}
                 found |= {Receipt(*row): entry["index"] for row in detail["receipts"]}
-        self._all, self._left = [*found], [*found]
+        self._all = self._left = [*dict.fromkeys((*found, *at_their_agents))]
 
     def erase(self) -> int:
         """Have the cells blank the receipts that they can reach, and return their number."""

@@ -8,6 +8,7 @@ from test_sleeping_agents import CLERK, RUNS, TYPES, Shard, content, new_disk, s
 from aip.actors.shard.erasure import StateErasure
 from aip.runtime import codec
 from aip.runtime.guard.credential import Claims, Credentials, owner_digest
+from aip.runtime.guard.owners import OwnedAgents
 from aip.runtime.ports import WRITERS_MAX, Act, Attempted, EffectGrant, EffectRequest, Logged
 from aip.runtime.state import effect_table
 from aip.runtime.state.act_log import log_key
@@ -35,10 +36,10 @@ def write(shard, agent, state, *people, owner=""):
     shard.keep(shard.table.decide_release(agent, incarnation))
 
 
-async def erased(shard, disk, **options):
+async def erased(shard, disk, *, named=(), patterns=(), **options):
     """Erase Ada while snapshots move the agents, and return the outcome and the shard after a restart."""
     await shard.fill(20)
-    erasure = StateErasure(shard.table, ADA, **options)
+    erasure = StateErasure(shard.table, OwnedAgents(ADA, dict(patterns), [*named]), **options)
     for number, _ in enumerate(erasure.steps()):
         if number < 3:
             await shard.fill(20)
@@ -93,6 +94,15 @@ async def test_a_state_that_names_her_is_listed_until_an_operator_has_it_erased(
     assert found.kept == {TILL: "named"}
     found, _ = await erased(shard, disk, named=[TILL])
     assert (found.states, found.kept) == ([TILL], {})
+
+
+@pytest.mark.parametrize(("key", "writer", "is_erased"), [("4711", BOB, True), ("bob", ADA, False)])
+async def test_a_declaration_counts_for_a_state_that_was_saved_before_it(key, writer, is_erased):
+    shard, agent = Shard(disk := new_disk()), f"{CLERK}/{key}"
+    write(shard, agent, "1 Elm Road", writer)
+    found, _ = await erased(shard, disk, patterns={CLERK: "user:app/shop/{key}"})
+    assert (found.states, found.kept) == (([agent], {}) if is_erased else ([], {agent: "written"}))
+    assert (b"Elm Road" in content(disk)) != is_erased
 
 
 def request_of(person, key):

@@ -83,12 +83,13 @@ def added(find: Find, to: Attempted, acts: list[Act], reader: str = "") -> list[
 
 
 def erased(stored: bytes, owner: str | None) -> bytes:
-    """Return a head or a page without its entries if it is that of `owner`, or of any person if that is None."""
+    """Return a head or a page without its entries if it is that of `owner`, or in any case if that is None."""
     try:
-        found = _head(stored).owner
+        head = _head(stored)
     except msgspec.ValidationError:  # Marks and counters have keys with `PREFIX` too (`turns/repeats.py`).
         return stored
-    return _encode(_Head(is_erased=True)) if found and owner in (None, found) else stored
+    is_meant = head.count if owner is None else head.owner == owner
+    return _encode(_Head(is_erased=True)) if is_meant else stored
 
 
 def _kept_head(find: Find, key: str) -> _Head:

@@ -39,6 +39,7 @@ from __future__ import annotations
 import hashlib
 from datetime import UTC, datetime
 from enum import Enum, auto
+from itertools import islice
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -53,14 +54,14 @@ from ..ports import ANY_REQUEST, Claim, ClaimChange, Details, KeyUse, LeaveClaim
 from ..transcripts.transcript import Superseded
 from . import effect_table
 from .checkpoint_records import ClaimRecord, EffectRecord, NamesRecord, Trace
-from .effect_archive import GENERATION_DAYS, KEPT_DAYS, EffectArchive, Span
+from .effect_archive import GENERATION_DAYS, KEPT_DAYS, READ_AT_ONCE, EffectArchive, Span
 from .effect_table import Outcome, Step
 from .key_names import OF_AGENT, KeyNames, Names, why_held
 from .key_traces import KeyTraces, left_by, sought_by
 from .shared_keys import business_parts
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Iterator, Sequence
 
     from ...results.approvals import BusinessKeyView
 
@@ -497,6 +498,22 @@ class BusinessKeys:
             for found, _ in list(self._map.scan(_OWNERS + _month(month) + owner)):
                 self._map.put(_DETAILS + _month(month) + found[-_ID_BYTES:], None)
                 self._map.put(found, None)
+
+    def erase_results(self, is_meant: Callable[[str], bool]) -> Iterator[int]:
+        """Remove the details that have a result of an agent whose address satisfies `is_meant`, whoever has asked for it.
+
+        Yield their number after each batch. The keys may change between two batches.
+        """
+        start = b""
+        while entries := list(islice(self._map.scan(_DETAILS, start), READ_AT_ONCE)):
+            start, count = entries[-1][0] + b"\0", 0
+            for place, stored in entries:
+                details = msgspec.msgpack.decode(stored, type=Details)
+                if details.record and is_meant(details.agent):
+                    month = int.from_bytes(place[len(_DETAILS) : -_ID_BYTES])
+                    project, count = project_of(details.agent), count + 1
+                    self._keep_details(project, place[-_ID_BYTES:], month, details, is_removed=True)
+            yield count
 
 
 def _is_taken(claim: Claim) -> bool:

@@ -17,7 +17,6 @@ import msgspec
 from ...agent import Context, Principal, turn_of
 from ...base.ids import (
     ACROSS_RUNS,
-    ANY,
     base_type,
     check_address,
     is_channel,
@@ -50,6 +49,7 @@ from ..envelope import WAITED_S_MAX, Envelope, Kind, ProgressUpdate, redirected,
 from ..guard import question
 from ..guard.approval import with_label
 from ..guard.credential import MAY, condition, end_after, owner_digest, writers_of
+from ..guard.owners import declared_owner
 from ..new_message import CHAT, NewMessage, Timer
 from ..outages import note_callee
 from ..ports import Act, Logged
@@ -842,4 +842,4 @@ def _declared_owner(turn: CellTurn) -> str:
     """Return the `owner_digest` of the person whom the agent's `belongs_to` names, or ""."""
     pattern = getattr(turn.activation.instance, "belongs_to", "")
     key = key_as_written(turn.agent) if pattern and isinstance(pattern, str) else ""
-    return owner_digest(pattern.replace("{key}", key)) if key not in ("", ANY) else ""
+    return owner_digest(declared_owner(pattern, key))

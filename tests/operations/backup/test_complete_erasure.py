@@ -1,8 +1,10 @@
 """U5: an erasure is complete, or says what it has kept, and no key loses its protection. The host is embedded."""
 
+import importlib
 import json
 import os
 import sqlite3
+import time
 from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
@@ -11,7 +13,8 @@ import pytest
 from test_restored_work import typed
 
 import aip
-from aip.agent.transactions import receipts_sql
+from aip.agent.effects import TRANSACTIONS
+from aip.agent.transactions import erase_receipts, receipt_id, receipts_sql
 from aip.errors import AlreadyDone, UsageError
 
 SHOP = Path(__file__).parent / "erased_shop"
@@ -122,6 +125,54 @@ def test_what_may_be_hers_is_listed_with_its_place_until_its_remedy_is_applied()
         assert (report["kept"], report["erased"]["receipts"]) == ([order, folder], 1)
         assert platform.call("shop.order/4711", "read") == "Oak Lane"
     assert files_with_her_street() == []
+
+
+def test_her_declared_agent_loses_what_others_have_caused_there():
+    hers, his, oak = "shop.account/4711", "shop.account/8", {"street": "Oak Lane"}
+    with opened() as platform:
+        for agent, number, move in ((hers, 1, MOVE), (his, 2, oak)):
+            platform.call(agent, "bill", move | {"number": number})
+            for capability in ("ship", "fee", "sample", "note"):
+                platform.call(agent, capability, move)
+        platform.call("shop.profile/4711", "move", MOVE, idempotency_key="1")
+        done, later = platform.send(hers, MOVE, "charge"), platform.call(hers, "defer", MOVE)
+        while platform.message(done)["state"] != "done":
+            time.sleep(0.05)
+        dry = platform.erase(4711, app="shop", dry_run=True)["kept"]
+
+        report = platform.erase(4711, app="shop")
+        waiting, memory = report["kept"]
+        assert (report["kept"], report["erased"]["receipts"]) == (dry, 2)
+        assert later in waiting["what"]
+        assert memory["places"] == ["memory/default/4711"]
+        platform.cancel_message(later)
+        platform.call("memory/4711", "forget", {"ids": [1]})
+        assert platform.erase(4711, app="shop")["kept"] == []
+        assert files_with_her_street() == []
+
+        assert [platform.call(hers, capability, MOVE) for capability in ("ship", "fee")] == [None, None]
+        for capability, arguments in (("bill", MOVE | {"number": 1}), ("sample", MOVE)):
+            with pytest.raises(AlreadyDone):
+                platform.call(hers, capability, arguments)
+        for capability, arguments in (("bill", oak | {"number": 2}), ("ship", oak), ("sample", oak)):
+            assert "Oak Lane" in platform.call(his, capability, arguments)
+    assert len(sql("SELECT name FROM acts")) == 9
+
+
+@pytest.mark.parametrize("journal_mode", ["delete", "wal"])
+async def test_no_byte_of_a_blanked_receipt_stays_in_the_files_of_sqlite(journal_mode, monkeypatch):
+    ship = importlib.import_module("erased_shop").ship
+    monkeypatch.setattr("aip.agent.transactions.TRANSACTIONS", {ship: TRANSACTIONS[ship]})
+    ids = [receipt_id(TILL, str(number)) for number in range(300)]
+    # An open connection keeps the write-ahead log, and so many rows split pages.
+    with closing(sqlite3.connect("shop.db")) as db:
+        db.executescript(f"PRAGMA journal_mode = {journal_mode}; PRAGMA secure_delete = OFF")
+        rows = [(id, ("Oak Lane" if number % 2 else STREET).encode()) for number, id in enumerate(ids)]
+        db.executemany("INSERT INTO aip_receipts VALUES (?, '', ?, CURRENT_TIMESTAMP)", rows)
+        db.commit()
+        assert await erase_receipts(dict.fromkeys(ids[::2], "")) == (150, ids[::2])
+        assert files_with_her_street() == []
+    assert sql("SELECT count(*), sum(length(result) > 0) FROM aip_receipts") == [(300, 150)]
 
 
 @pytest.mark.parametrize("pattern", ["{key}", "user:ada"])

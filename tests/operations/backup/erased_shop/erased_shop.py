@@ -53,6 +53,12 @@ class Order(aip.Agent):
 class Profile(Order):
     belongs_to = "user:app/shop/{key}"
 
+    @aip.capability
+    async def move(self, street: str, ctx: aip.Context) -> str:
+        """Leave the result in a log of acts."""
+        await ctx.update(Address.set, street)
+        return street
+
 
 class Notes(aip.Agent):
     async def on_start(self, ctx: aip.Context) -> None:
@@ -97,3 +103,21 @@ class Till(aip.Agent):
     @aip.capability(durable=True)
     async def sample(self, street: str, ctx: aip.Context) -> str | None:
         return await ctx.effect("sample", ship, street, key=ctx.once(street))
+
+
+class Account(Till):
+    """An agent of one customer, which saves no state."""
+
+    belongs_to = "user:app/shop/{key}"
+
+    @aip.capability(effect=True, once_per="number")
+    def bill(self, number: int, street: str) -> str:
+        return charge(street)
+
+    @aip.capability
+    async def note(self, street: str, ctx: aip.Context) -> None:
+        await ctx.memory().remember(text=f"lives in {street}")
+
+    @aip.capability
+    async def defer(self, street: str, ctx: aip.Context) -> str:
+        return await ctx.send(ctx.agent, {"street": street}, "charge", after="1d")

@@ -6,4 +6,5 @@ agents:
   profile: {use: "erased_shop:Profile"}
   notes: {use: "erased_shop:Notes"}
   till: {use: "erased_shop:Till"}
+  account: {use: "erased_shop:Account"}
   desk: {use: "erased_shop:Desk"}
