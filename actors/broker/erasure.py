@@ -16,7 +16,7 @@ from aip.messaging.chats import REMOVED_AT_ONCE_MAX
 from aip.messaging.states import ENDED, Message
 from aip.runtime.guard.conversations import is_of
 from aip.runtime.guard.credential import person_of
-from aip.runtime.guard.owners import OwnedAgents
+from aip.runtime.state.owners import OwnedAgents
 
 from ..base.process import only_clients
 from ..clients.broker import BrokerClient, Naming

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any, Literal, TypedDict
 import msgspec
 
 from aip.errors import ErrorRecord
-from aip.runtime.guard.owners import OwnedAgents
 from aip.runtime.ports import (
     Act,
     Activated,
@@ -19,6 +18,7 @@ from aip.runtime.ports import (
     EffectRequest,
     Logged,
 )
+from aip.runtime.state.owners import OwnedAgents
 
 from ..ipc.request import Client, at_most_once, idempotent
 

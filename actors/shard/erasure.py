@@ -26,12 +26,12 @@ from aip.base.principals import subject_of
 from aip.memory.persons import Mentions
 from aip.runtime.guard.conversations import conversation_owner, is_of
 from aip.runtime.guard.credential import owner_digest
-from aip.runtime.guard.owners import OwnedAgents
 from aip.runtime.ports import WRITERS_MAX
 from aip.runtime.state import act_log, effect_table
 from aip.runtime.state.agent_store import StoredAgent
 from aip.runtime.state.checkpoint import CheckpointTable
 from aip.runtime.state.doubt import person_digest
+from aip.runtime.state.owners import OwnedAgents
 from aip.runtime.state.shared_keys import BUSINESS, own_key
 
 from ..clients.shard import ErasedStates

@@ -43,7 +43,7 @@ from ..orchestration.machine.run_lifecycle import ENDED
 from ..orchestration.platform_ledger import pseudonym
 from ..orchestration.stored_runs.transcript_reader import TranscriptReader
 from ..runtime.guard.conversations import is_of
-from ..runtime.guard.owners import OwnedAgents, declared_owner
+from ..runtime.state.owners import OwnedAgents, declared_owner
 from ..runtime.state.shared_keys import KEYS_OF_PLANS
 from ..storage import stores
 from ..storage.settings import DATABASE_URL, Home

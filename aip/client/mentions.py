@@ -39,7 +39,7 @@ from ..memory.persons import Mentions
 from ..messaging.states import ENDED
 from ..orchestration.stored_runs.transcript_reader import TranscriptReader
 from ..runtime.guard.conversations import conversation_mark, owner_name
-from ..runtime.guard.owners import OwnedAgents
+from ..runtime.state.owners import OwnedAgents
 from ..runtime.transcripts import lifetime
 from ..runtime.transcripts.step_log import Log
 from ..runtime.turns.audit_note import PERSONAL

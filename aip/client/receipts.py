@@ -28,7 +28,7 @@ from ..governance.audit.erasure import Disclosure
 from ..governance.audit.segments import entries
 from ..orchestration.platform_ledger import pseudonym
 from ..runtime.guard.conversations import is_of
-from ..runtime.guard.owners import OwnedAgents
+from ..runtime.state.owners import OwnedAgents
 
 if TYPE_CHECKING:
     from .connection import Connection

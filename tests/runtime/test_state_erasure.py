@@ -8,12 +8,12 @@ from test_sleeping_agents import CLERK, RUNS, TYPES, Shard, content, new_disk, s
 from aip.actors.shard.erasure import StateErasure
 from aip.runtime import codec
 from aip.runtime.guard.credential import Claims, Credentials, owner_digest
-from aip.runtime.guard.owners import OwnedAgents
 from aip.runtime.ports import WRITERS_MAX, Act, Attempted, EffectGrant, EffectRequest, Logged
 from aip.runtime.state import effect_table
 from aip.runtime.state.act_log import log_key
 from aip.runtime.state.checkpoint_records import EffectRecord
 from aip.runtime.state.effect_table import Outcome, State, Step
+from aip.runtime.state.owners import OwnedAgents
 from aip.runtime.transcripts.step_log import StepsErased
 
 ADA, BOB = "user:app/shop/4711", "user:app/shop/8"

@@ -49,10 +49,10 @@ from ..envelope import WAITED_S_MAX, Envelope, Kind, ProgressUpdate, redirected,
 from ..guard import question
 from ..guard.approval import with_label
 from ..guard.credential import MAY, condition, end_after, owner_digest, writers_of
-from ..guard.owners import declared_owner
 from ..new_message import CHAT, NewMessage, Timer
 from ..outages import note_callee
 from ..ports import Act, Logged
+from ..state.owners import declared_owner
 from ..state.repeat_table import Fact, id_of, is_shared
 from ..state.version_routing import MOVES_MAX
 from ..terms import Approval, Function

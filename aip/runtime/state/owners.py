@@ -5,7 +5,7 @@ within a *scope*, and so covers the records that older code has left at the same
 
     the scope    is that of
     RUN.NAME     an agent of a service, in every version of its code
-    a type       any other agent, and the keeper of the keys that hold across a plan's runs (`state/shared_keys.py`)
+    a type       any other agent, and the keeper of the keys that hold across a plan's runs (`shared_keys.py`)
 
 A saved state also carries its declared owner, which outlasts the removal of its code.
 """
@@ -16,7 +16,7 @@ import msgspec
 
 from ...base.ids import ANY, key_as_written, served_parts, type_of, unversioned
 from ...base.principals import is_same
-from ..state.shared_keys import KEYS_OF_PLANS
+from .shared_keys import KEYS_OF_PLANS
 
 
 def declared_owner(pattern: str, key: str) -> str:
