@@ -24,6 +24,7 @@ from aip.runtime.guard.restore_record import Action
 from aip.runtime.guard.waiting import Reader, WaitQuery
 from aip.runtime.new_message import NewMessage
 from aip.runtime.partitions import BROKER, OtherPartition, partition_of, process_of
+from aip.runtime.state.owners import OwnedAgents
 
 from ..ipc.request import Encoded, Request, at_most_once, idempotent
 from .orchestrator import OnDemandClient, OrchestratorClient
@@ -383,10 +384,10 @@ class BrokerClient(OnDemandClient):
         """Cancel and delete the messages that were sent for a person or by these runs. Effects that are still due are kept."""
 
     @idempotent
-    async def messages_naming(self, person: str, tenant: str, runs: list[str]) -> list[Naming]:
-        """Return the messages that mention `person`.
+    async def messages_naming(self, owned: OwnedAgents, tenant: str, runs: list[str]) -> list[Naming]:
+        """Return the messages that mention the person of `owned`, or are sent to one of its agents.
 
-        Omit chat turns, messages sent on behalf of `person`, and messages sent by the runs in `runs`.
+        Omit chat turns, messages sent on behalf of that person, and messages sent by the runs in `runs`.
         """
 
     @idempotent

@@ -41,6 +41,7 @@ from aip.runtime.ports import Activated, CellLost, KeyName, LeaveClaim, NoteAct,
 from aip.runtime.settlement import Open
 from aip.runtime.state.checkpoint import ShardState
 from aip.runtime.state.checkpoint_records import FORM, RECORD_KIND, DoubtRecord, Record, encode_record
+from aip.runtime.state.owners import OwnedAgents
 from aip.runtime.state.twins import decide_heir, decide_respelling, may_have_twins
 from aip.runtime.state.version_routing import ALL, Upgrade
 from aip.storage import stores
@@ -380,13 +381,11 @@ class CheckpointShard(Process):
         return len(erased), await self._stop_erased(erased)
 
     @handles(ShardClient.erase_person)
-    async def _erase_person(
-        self, person: str, named: list[str], spared_runs: list[str], dry_run: bool
-    ) -> ErasedStates:
-        _only(person, VISITOR.name)
+    async def _erase_person(self, owned: OwnedAgents, spared_runs: list[str], dry_run: bool) -> ErasedStates:
+        _only(owned.person, VISITOR.name)
         from .erasure import StateErasure
 
-        erasure = StateErasure(self._table, person, named, spared_runs, dry_run=dry_run)
+        erasure = StateErasure(self._table, owned, spared_runs, dry_run=dry_run)
         for _ in erasure.steps():
             await asyncio.sleep(0)
         if not dry_run:
