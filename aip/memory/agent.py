@@ -36,6 +36,7 @@ from ..runtime.guard.conversations import (
     may_keep,
     owner_name,
 )
+from ..runtime.guard.credential import owner_digest
 from ..runtime.journal.log import JournalFailed
 from ..runtime.new_message import CHAT
 from ..storage.settings import Home
@@ -236,6 +237,7 @@ class Memory(Agent):
             labels=tuple(labels),
             calls=(_call_digest(ctx, session),) if at == "" else (),
             chats=_chats(ctx),
+            writer="" if person else _writer(ctx),
         )
         old = [replaces] if isinstance(replaces, int) else replaces or ()
         texts: Sequence[Any] = [text] if isinstance(text, str) else text
@@ -258,7 +260,7 @@ class Memory(Agent):
                 for entry in texts
             ]
             checked = await asyncio.to_thread(
-                _checked, rows, lambda row: said_of(row, now_s, run, labels, like.chats)
+                _checked, rows, lambda row: said_of(row, now_s, run, labels, like.chats, like.writer)
             )
             ids = await asyncio.to_thread(self._store.remember_rows, checked)
         # The index may defer the embeddings of a batch, so start the background task that computes them. A single text is
@@ -396,9 +398,10 @@ class Memory(Agent):
         first = RelationRow(
             subject=subject, relation=relation, object=object, source=source, at=at, labels=labels or []
         )
-        stated = [relation_of(first, now_s, inherited, _chats(ctx))]
+        chats, writer = _chats(ctx), _writer(ctx)
+        stated = [relation_of(first, now_s, inherited, chats, writer)]
         if more:
-            stated += _checked(more, lambda row: relation_of(row, now_s, inherited, _chats(ctx)))
+            stated += _checked(more, lambda row: relation_of(row, now_s, inherited, chats, writer))
         return (await asyncio.to_thread(self._store.relate_rows, stated))[0]
 
     @capability
@@ -652,6 +655,10 @@ def _chats(ctx: Context) -> tuple[str, ...]:
     return (mark,) if mark else ()
 
 
+def _writer(ctx: Context) -> str:
+    return owner_digest(ctx.principal.id) if turn_of(ctx).is_personal else ""
+
+
 def _call_digest(ctx: Context, session: str) -> int:
     return int.from_bytes(blake2b(f"{ctx.idempotency_key}\0{session}".encode(), digest_size=7).digest())
 
@@ -669,7 +676,7 @@ def _remembered(item: Item) -> Remembered:
     fields = msgspec.structs.asdict(item)
     fields["at"] = moment(fields.pop("at_s"))
     fields["earlier"] = [_known({"at": moment(at_s), "session": session}) for at_s, session in item.earlier]
-    del fields["calls"], fields["chats"]
+    del fields["calls"], fields["chats"], fields["writer"]
     view: Remembered = _known({**fields, "sources": list(item.sources), "labels": list(item.labels)})
     return view
 
@@ -696,6 +703,6 @@ def _hit(item: Item, found: Found) -> Hit:
 def _statement(relation: Relation) -> Statement:
     fields = msgspec.structs.asdict(relation)
     fields["at"] = moment(fields.pop("at_s"))
-    del fields["chats"]
+    del fields["chats"], fields["writer"]
     view: Statement = _known({**fields, "labels": list(relation.labels)})
     return view

@@ -33,6 +33,7 @@ import msgspec
 from msgspec.structs import replace
 
 from ..errors import AIPError, Corrupt, InvalidPayload, NotFound
+from ..runtime.guard.credential import owner_digest
 from ..runtime.journal.records import FIRST, Record as JournalRecord
 from .items import UNKNOWN, Item, Relation
 from .persons import KIND, Match, Person
@@ -277,7 +278,12 @@ class Contents:
         matches = {item.id: person.in_item(item) for item in self.items.values()}
         matches |= {relation.id: person.in_relation(relation) for relation in self.relations.values()}
         gone = self._with_derived({key for key, match in matches.items() if match is Match.CERTAIN})
-        doubtful = [key for key, match in matches.items() if (match or is_namesake) and key not in gone]
+        writer = owner_digest(KIND + id.strip().removeprefix(KIND))
+        doubtful = [
+            key
+            for key, match in matches.items()
+            if (match or is_namesake or every[key].writer == writer) and key not in gone
+        ]
         return Erasure([every[key] for key in sorted(gone)], [every[key] for key in sorted(doubtful)])
 
     def _is_own(self, person: Person, id: str, name: str) -> bool:

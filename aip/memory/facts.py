@@ -16,7 +16,7 @@ from typing_extensions import TypedDict
 
 from ..runtime.guard.conversations import conversation_mark
 from .contents import Contents, ItemsRecord, Record, RelationRecord, check_item, digest_of
-from .items import FACT, Found, Item
+from .items import FACT, Found, Item, Relation
 
 IMPORTANCE = 0.85  # This is above every estimate, so a full memory evicts exchanges before facts.
 FACTS_SHARE = 0.6  # Facts take at most this share of the places in a recall, so that details are found too.
@@ -112,7 +112,8 @@ def decide_forget_session(contents: Contents, session: str) -> list[Record]:
     If `session` is the key of a conversation, this covers all that the conversation has added, in whichever session.
     """
     mark, gone, kept = conversation_mark(f"/{session}"), list[int](), list[Record]()
-    for entry in (*contents.items.values(), *contents.relations.values()):
+    entries: list[Item | Relation] = [*contents.items.values(), *contents.relations.values()]
+    for entry in entries:
         left = entry
         if mark in entry.chats:
             left = replace(entry, chats=tuple(chat for chat in entry.chats if chat != mark))

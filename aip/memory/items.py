@@ -33,6 +33,8 @@ class Item(msgspec.Struct, frozen=True, array_like=True):
     # The marks of the conversations that have added the text. It goes when the last of them is deleted. This is empty if other
     # work has added the text too.
     chats: tuple[str, ...] = ()
+    # If the item names no person: the `owner_digest` of the person whose work has first stored it. Their erasure lists it.
+    writer: str = ""
 
     @property
     def times(self) -> tuple[tuple[float, str], ...]:
@@ -51,6 +53,7 @@ class Relation(msgspec.Struct, frozen=True, array_like=True):
     source: int = 0  # The id of the item that states this relation.
     labels: tuple[str, ...] = ()
     chats: tuple[str, ...] = ()  # See `Item.chats`.
+    writer: str = ""  # See `Item.writer`.
 
 
 class Query(msgspec.Struct, frozen=True):

@@ -64,7 +64,12 @@ class RelationRow(TypedDict):
 
 
 def said_of(
-    row: ItemRow, now_s: float, run: str = "", labels: Iterable[str] = (), chats: tuple[str, ...] = ()
+    row: ItemRow,
+    now_s: float,
+    run: str = "",
+    labels: Iterable[str] = (),
+    chats: tuple[str, ...] = (),
+    writer: str = "",
 ) -> Said:
     """Validate a row and convert it to an item to be stored. Raises `InvalidPayload`.
 
@@ -88,18 +93,21 @@ def said_of(
         labels=_labels(row.get("labels", ()), labels),
         earlier=tuple((said_at_s(entry["at"], now_s), entry.get("session", "")) for entry in earlier),
         chats=chats,
+        writer="" if row.get("person") else writer,
     )
     check_item(item)
     return Said(item, "importance" in row, bool(row.get("at")), max(0, row.get("twins", 0)))
 
 
 def relation_of(
-    row: RelationRow, now_s: float, labels: Iterable[str] = (), chats: tuple[str, ...] = ()
+    row: RelationRow, now_s: float, labels: Iterable[str] = (), chats: tuple[str, ...] = (), writer: str = ""
 ) -> Relation:
     """Validate a row and convert it to a relation. `labels` are the caller's. Raises `InvalidPayload`."""
     parts = row["subject"].strip(), row["relation"].strip(), row["object"].strip()
     at_s = said_at_s(row.get("at", ""), now_s)
-    relation = Relation(0, *parts, at_s, row.get("source", 0), _labels(row.get("labels", ()), labels), chats)
+    relation = Relation(
+        0, *parts, at_s, row.get("source", 0), _labels(row.get("labels", ()), labels), chats, writer
+    )
     check_relation(relation)
     return relation
 

@@ -373,6 +373,14 @@ def test_an_entry_goes_with_the_last_chat_that_has_added_it(shop, how):
     assert shop.files_with(said) == []
 
 
+def test_an_erasure_lists_what_a_persons_work_has_stored_in_a_shared_memory(shop):
+    (said,) = words(1)
+    shop.chat("uma", f"named {said}", "front")
+    for person, expected in ("user:app/shop/uma", [said]), ("user:app/shop/vic", []):
+        report = shop.platform.call("memory/wall", "erase", {"person": person, "report": True})
+        assert [item["text"] for item in report["doubtful_items"]] == expected
+
+
 def test_an_item_in_a_shared_memory_outlasts_its_chat(shop):
     (said,) = words(1)
     shop.chat("ned", f"named {said}", "front")
