@@ -12,6 +12,7 @@ EXAMPLES = "current_user_id my_agents order_id send_email"
 # These are right only in the file that has them.
 IN_FILE = {
     ("aip/agent/context.py", "timeout_s"),  # It is a parameter of `ctx.effect`.
+    ("aip/agent/transactions.py", "aip_rebuilt"),  # It is a temporary table.
     ("aip/runtime/delivery/calls.py", "timeout_s"),  # It is a parameter of a call.
     ("aip/runtime/durable/step_request.py", "aip.question"),  # It is the name of a step.
     ("aip/client/deployment/model_settings.py", "model_calls"),  # It is a unit of a budget.
