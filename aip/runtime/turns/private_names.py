@@ -63,6 +63,7 @@ PRIVATE_NAMES = {
         ":ToolNode._wrap_tool_call",
     ),
     "langgraph.store.memory": (":InMemoryStore._data",),
+    "opentelemetry.sdk.trace": (":ReadableSpan._status", ":Event._attributes", ":EventBase._name"),
 }
 # These names exist only in some versions. Their absence lets no request bypass the guard.
 OPTIONAL_NAMES = (
