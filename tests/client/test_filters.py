@@ -25,6 +25,7 @@ from aip.governance.audit import kinds
 from aip.messaging import causes
 
 FILTERS = {"state", "states", "kind", "kinds", "rating", "cause"}
+ERASE = "erase"  # Its `states` are agents' addresses, and no filter.
 # Each list of states or kinds has one of these, and no other part of an error has.
 KNOWN = ("outage", "failed", "abandoned", "good", "effect", "tools", "before", "24h", "true", "csv", "answer")
 UNKNOWN = ["nonsense", "FAILED"]
@@ -55,7 +56,7 @@ def names_the_known_ones(text):
 
 def filters_of(client):
     for name, method in inspect.getmembers(type(client), inspect.isfunction):
-        if not name.startswith("_"):
+        if not name.startswith("_") and name != ERASE:
             parameters = inspect.signature(method, annotation_format=Format.STRING).parameters
             yield from ((name, word) for word in FILTERS.intersection(parameters))
 
@@ -106,7 +107,7 @@ def test_each_command_refuses_it(shop, home, unknown):
     for words, command in commands(command_line):
         for option in command.params:
             # Click refuses a value that is not among an option's choices.
-            if option.name in FILTERS and not isinstance(option.type, click.Choice):
+            if option.name in FILTERS and words != (ERASE,) and not isinstance(option.type, click.Choice):
                 needed = ["--out", str(home.parent / "export.jsonl")] if words == ("audit", "export") else []
                 done, tried = typed(home, *words, *needed, option.opts[0], unknown), tried + 1
                 assert done.exit_code == 2, (words, done.output)
