@@ -28,7 +28,7 @@ from .framework.output import Column, show_rows, show_value
 from .framework.session import Format, Session, person
 
 if TYPE_CHECKING:
-    from ..client.interface import PlatformAPI
+    from ..client.api.platform import PlatformAPI
     from ..runtime.guard.question import Question
 
 CALL_TIMEOUT_S = 60.0

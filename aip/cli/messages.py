@@ -26,7 +26,7 @@ from .framework.session import Json, Session
 from .framework.work_lists import message_rows, noting_more
 
 if TYPE_CHECKING:
-    from ..client.interface import PlatformAPI
+    from ..client.api.platform import PlatformAPI
 
 STATES = (
     "accepted",

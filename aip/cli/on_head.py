@@ -36,7 +36,7 @@ from .run.view import last_moved_by, read
 if TYPE_CHECKING:
     from rich.text import Text
 
-    from ..client.interface import PlatformAPI
+    from ..client.api.platform import PlatformAPI
 
 COMMAND = 'exec "${AIP_INTERPRETER:-python}" -m aip.cli.on_head'
 VIEWS_EVERY_S = 1.0  # Ray forwards the output of a job about once a second.

@@ -38,7 +38,7 @@ from .framework.output import show_value
 from .framework.session import Session
 
 if TYPE_CHECKING:
-    from ..client.interface import PlatformAPI
+    from ..client.api.platform import PlatformAPI
     from ..results.rehearsal_report import RehearsalReport
 
 Pairs = tuple[tuple[str, str], ...]

@@ -36,7 +36,7 @@ from .run.show import save_files
 if TYPE_CHECKING:
     from aip.actors.launch.ray_job import Job
 
-    from ..client.interface import PlatformAPI
+    from ..client.api.platform import PlatformAPI
     from ..results.runs import LogLine, RunEvent, RunView
 
 # How many of a job's last plain output lines are kept, since they may explain a crash.

@@ -5,7 +5,7 @@
         for view in platform.watch(run):
             print(view["state"])
 
-Begin with `interface.py`, which defines the methods of every client. `local.py` is the client for the platform's own machine,
+Begin with the package `api`, which declares the methods of every client. `local.py` is the client for the platform's own machine,
 and `remote.py` is the HTTP client. The `deployment` package checks and packs a plan, and starts its pools.
 
 Every `aip` command imports this package for `Place`, a platform's address. Only some commands connect to a platform, so the

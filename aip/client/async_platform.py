@@ -1,6 +1,6 @@
 """The asyncio client for a platform on this machine or behind a gateway.
 
-Each method takes its signature and docstring from `interface.py`. Short requests run the synchronous client in this client's
+Each method takes its signature and docstring from the package `api`. Short requests run the synchronous client in this client's
 thread pool. Waiting for an agent or a run uses no thread and can be cancelled.
 """
 
@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator
+from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import aclosing
 from functools import wraps
@@ -21,11 +21,16 @@ from ..base.shield import shield
 from ..errors import InputNeeded, PlatformUnavailable, UsageError
 from ..storage.settings import Home
 from . import remote, retrying_http
+from .api import Operations
+from .api.operation import Awaiting, Operation, operation_of
+from .api.platform import PlatformAPI
+from .api.wire import request_of
 from .chat import ChatAPI
-from .interface import CallRequest, Json, P, Place, PlatformAPI, TranscriptSource, questions_for, whoami
+from .interface import CallRequest, Json, P, Place, questions_for, whoami
 from .lifetime import GRACE_S, survive_forks, within
 from .local import Platform, connect
 from .local_connection import close_parts, next_part
+from .local_session import LocalSession
 from .transactions import AsyncTransaction
 from .typed_results import converter, outputs_of
 from .users import NamedUser, UserClient, UserId, UserRole
@@ -67,7 +72,7 @@ def _iterated(
     return wraps(method)(body or items)
 
 
-class AsyncPlatform:
+class AsyncPlatform(Operations, Awaiting):
     """An asyncio client for a platform on this machine or behind a gateway. Use it with `async with`.
 
     Read `stream`, `watch`, `events`, `logs` and `chat.events` with `async for`, and await the other methods. Cancelling `call` or
@@ -200,74 +205,44 @@ class AsyncPlatform:
             last = view
         return convert(outputs_of(run_id, last))
 
+    async def _perform(self, method: Any, /, *args: Any, **named: Any) -> Any:
+        if (operation := operation_of(method)).waits:
+            return await self._client.await_operation(self, operation, args, named)
+        return await self._in_thread(lambda client: method(client, *args, **named))
+
     call = _awaited(PlatformAPI.call, _call)
     stream = _iterated(PlatformAPI.stream, _stream)
     result = _awaited(PlatformAPI.result, _result)
     console_link = _awaited(Platform.console_link)
-    run = _awaited(PlatformAPI.run)
     events = _iterated(PlatformAPI.events)
     logs = _iterated(PlatformAPI.logs)
-    files = _awaited(PlatformAPI.files)
-    runs = _awaited(PlatformAPI.runs)
-    task = _awaited(PlatformAPI.task)
     watch = _iterated(PlatformAPI.watch)
-    cancel = _awaited(PlatformAPI.cancel)
     answers = _awaited(PlatformAPI.answers)
-    status = _awaited(PlatformAPI.status)
     submit = _awaited(PlatformAPI.submit)
     rehearse = _awaited(PlatformAPI.rehearse)
-    rehearsal_cases = _awaited(PlatformAPI.rehearsal_cases)
-    pause = _awaited(PlatformAPI.pause)
-    resume = _awaited(PlatformAPI.resume)
-    decide = _awaited(PlatformAPI.decide)
-    approvals = _awaited(PlatformAPI.approvals)
-    decide_restored = _awaited(PlatformAPI.decide_restored)
-    resolve_effect = _awaited(PlatformAPI.resolve_effect)
-    stranded_work = _awaited(PlatformAPI.stranded_work)
-    continue_work = _awaited(PlatformAPI.continue_work)
-    dismiss_work = _awaited(PlatformAPI.dismiss_work)
-    roll_back_update = _awaited(PlatformAPI.roll_back_update)
-    forget_service = _awaited(PlatformAPI.forget_service)
-    decide_approval = _awaited(PlatformAPI.decide_approval)
-    retry = _awaited(PlatformAPI.retry)
-    retry_effects = _awaited(PlatformAPI.retry_effects)
-    types = _awaited(PlatformAPI.types)
-    reputations = _awaited(PlatformAPI.reputations)
-    reputation = _awaited(PlatformAPI.reputation)
-    find_agents = _awaited(PlatformAPI.find_agents)
     announce = _awaited(PlatformAPI.announce)
-    heartbeat = _awaited(PlatformAPI.heartbeat)
-    withdraw = _awaited(PlatformAPI.withdraw)
-    outside_card = _awaited(PlatformAPI.outside_card)
-    agents = _awaited(PlatformAPI.agents)
-    agent = _awaited(PlatformAPI.agent)
-    card = _awaited(PlatformAPI.card)
-    send = _awaited(PlatformAPI.send)
-    send_event = _awaited(PlatformAPI.send_event)
     send_all = _awaited(PlatformAPI.send_all)
-    messages = _awaited(PlatformAPI.messages)
-    message = _awaited(PlatformAPI.message)
-    cancel_message = _awaited(PlatformAPI.cancel_message)
-    retry_message = _awaited(PlatformAPI.retry_message)
-    failed_messages = _awaited(PlatformAPI.failed_messages)
-    retry_messages = _awaited(PlatformAPI.retry_messages)
-    dismiss_messages = _awaited(PlatformAPI.dismiss_messages)
-    answer_message = _awaited(PlatformAPI.answer_message)
-    take_messages = _awaited(PlatformAPI.take_messages)
-    settle_message = _awaited(PlatformAPI.settle_message)
-    subscribe = _awaited(PlatformAPI.subscribe)
-    unsubscribe = _awaited(PlatformAPI.unsubscribe)
-    subscriptions = _awaited(PlatformAPI.subscriptions)
-    councils = _awaited(PlatformAPI.councils)
-    council = _awaited(PlatformAPI.council)
-    council_vote = _awaited(PlatformAPI.council_vote)
-    council_decision = _awaited(PlatformAPI.council_decision)
-    statement = _awaited(PlatformAPI.statement)
     erase = _awaited(Platform.erase)
     metrics = _awaited(Platform.metrics)
     prometheus_text = _awaited(Platform.prometheus_text)
-    transcripts = _awaited(TranscriptSource.transcripts)
-    transcript = _awaited(TranscriptSource.transcript)
+
+
+class _Requester:
+    def __init__(self, platform: AsyncPlatform) -> None:
+        self.perform, self.pause = platform._perform, asyncio.sleep
+
+
+def _awaited_operation(method: Any) -> Any:
+    async def request(self: AsyncPlatform, /, *args: Any, **named: Any) -> Any:
+        if hasattr(method, "procedure"):
+            return await method.procedure(_Requester(self), *args, **named)
+        return await self._perform(method, *args, **named)
+
+    return wraps(method)(request)
+
+
+for _name, _method in inspect.getmembers(Operations, inspect.isfunction):
+    setattr(AsyncPlatform, _name, _awaited_operation(_method))
 
 
 class AsyncUserClient:
@@ -351,8 +326,21 @@ async def finished(future: Future[T]) -> T:
         raise PlatformUnavailable("the client was closed during this request") from None
 
 
+class _LoopSession(LocalSession):
+    """The session of an operation that runs on the local client's own loop."""
+
+    async def get[V](self, request: Coroutine[Any, Any, V]) -> V:
+        return await request
+
+
 class Local(Platform):
     _blocks = False
+
+    async def await_operation(
+        self, of: AsyncPlatform, operation: Operation, args: Sequence[Any], named: Json
+    ) -> Any:
+        await of._in_thread(lambda _: self._await_takeover())
+        return await finished(self._begin(operation.body(_LoopSession(self), *args, **named)))
 
     async def answer(self, call: CallRequest) -> Any:
         return await finished(self._begin(self._calls.call(call)))
@@ -370,6 +358,12 @@ class Remote(remote.RemotePlatform):
     @property
     def http(self) -> retrying_http.AsyncClient:
         return self._pools.of_this_loop()
+
+    async def await_operation(
+        self, of: AsyncPlatform, operation: Operation, args: Sequence[Any], named: Json
+    ) -> Any:
+        with self._reaching():
+            return self._result(operation, await self.http.request(**request_of(operation, args, named)))
 
     async def answer(self, call: CallRequest) -> Any:
         with self._reaching():

@@ -1,7 +1,7 @@
 """The client on the platform's own machine: `connect()` starts or finds the platform, `Platform` talks to it.
 
 The methods are synchronous. An event loop in a separate thread sends the requests over the platform's Unix sockets, so a client
-does not import Ray. Most methods are a single request, and `PlatformAPI` documents them. The rest delegate to these modules:
+does not import Ray. Most methods are operations, which the package `api` declares. The rest delegate to these modules:
 
     local_connection  sends the requests, and follows the platform across restarts
     local_runs        reads, follows and controls runs
@@ -27,25 +27,26 @@ from aip.actors.ipc.request import TIMEOUT_S
 from aip.actors.records.platform import PlatformRecord, check_client_version
 from aip.actors.records.running import find
 
-from ..base.ids import escaped, is_channel, stored_key
+from ..base.ids import escaped, stored_key
 from ..base.system.database_health import problem_of, refuse_if_stalled
 from ..errors import AIPError, PlatformUnavailable, UsageError
 from ..runtime.failure_selection import Selection
 from ..runtime.new_message import MADE_UP
 from ..storage import stores
 from ..storage.settings import DatabaseSettings, Home
+from .api.operation import Operation
+from .api.platform import PlatformAPI
 from .interface import (
     CallRequest,
     Json,
-    KillSwitch,
-    PlatformAPI,
     Sent,
-    TranscriptSource,
     forwarded,
+    warn,
     whoami as whoami,
 )
 from .lifetime import GRACE_S, is_repeating_script, time_limit
 from .local_connection import LocalConnection, per_start
+from .local_session import LocalSession, LocalUser
 from .typed_results import check_sent
 
 if TYPE_CHECKING:
@@ -56,53 +57,39 @@ if TYPE_CHECKING:
     from aip.actors.clients.registry import RegistryClient
     from aip.actors.clients.rule_memory import RuleMemoryClient
     from aip.actors.clients.shard import ShardClient
-    from aip.actors.kill.service import KillService
     from aip.actors.launch.ray_head import LaunchOptions
     from aip.actors.records.run_spec import RunSpec
 
+    from ..governance.kill.reset import SignedReset
     from ..governance.projects import ProjectStore
     from ..orchestration.plan import Isolation
     from ..orchestration.schedules import Schedule
     from ..orchestration.stored_runs.listing import RunList
-    from ..results.agents import AgentView, BreakerView
+    from ..results.agents import BreakerView
     from ..results.approvals import (
-        ApprovalRow,
         BudgetStatus,
-        BusinessKeyView,
-        Decided,
-        HoldsEnded,
-        Resolved,
-        StrandedEnded,
         WaitPage,
     )
-    from ..results.bank import Receipt, Statement
+    from ..results.bank import Receipt
     from ..results.deployment import PublishedRow, UpgradeRow
-    from ..results.identity import CouncilRow, SignedCard
     from ..results.kill import OrderView
     from ..results.messages import (
         FailureRow,
         MessageDecision,
-        MessageRow,
         MessageView,
-        Retried,
-        SubscriptionView,
-        TakenMessage,
         WaitingMessage,
     )
     from ..results.nodes import ProcessRow
-    from ..results.platform import CouncilView, DecisionView, ErasureReport, QuestionRow, ScheduleView
-    from ..results.registry import Announced, FoundAgent, ReputationRow, ReputationView, TrialView, TypeRow
-    from ..results.rehearsals import RehearsalCase
-    from ..results.runs import RetryEffects, RunRow, RunView
+    from ..results.platform import ErasureReport, ScheduleView
+    from ..results.registry import Announced, TrialView, TypeRow
+    from ..results.runs import RunView
     from ..runtime.batcher import Batcher
-    from ..runtime.guard.transitions import Decision
     from ..runtime.guard.waiting import Reader, WaitQuery
     from ..runtime.state.doubt import Doubt
     from ..telemetry.metrics import Measure
     from .chat import ChatAPI
     from .local_calls import Caller
     from .local_runs import LiveRuns
-    from .local_user import LocalUser
     from .monitoring import Monitor
     from .users import NamedUser, StaffRole, UserId
 
@@ -299,6 +286,12 @@ class Platform(LocalConnection, PlatformAPI):
 
         return RuleMemoryClient(self.peers)
 
+    def _perform(self, operation: Operation, args: Sequence[Any], named: Mapping[str, Any]) -> Any:
+        return LocalSession(self).run(operation, args, named)
+
+    def _requests_of(self, user: NamedUser) -> LocalUser:
+        return LocalUser(self, user)
+
     def ask(self, name: str, method: str, timeout_s: float = TIMEOUT_S, /, **arguments: Any) -> Any:
         """Call a method of a platform actor by name, without type checks. It serves tests and scripts; AIP itself uses `get`."""
         payload = msgspec.msgpack.encode(arguments)
@@ -319,12 +312,6 @@ class Platform(LocalConnection, PlatformAPI):
         from .monitoring import Monitor
 
         return Monitor(self)
-
-    status = forwarded(PlatformAPI.status, "_monitor")
-    agent = forwarded(PlatformAPI.agent, "_monitor")
-
-    def agents(self, run: str | None = None) -> list[AgentView]:
-        return self._monitor.agents(run or "")
 
     def breakers(self) -> list[BreakerView]:
         """List every circuit breaker that is not closed, with its cell."""
@@ -414,43 +401,12 @@ class Platform(LocalConnection, PlatformAPI):
 
     # The registry ---------------------------------------------------------------------------------------------------
 
-    def card(self, address: str) -> SignedCard:
-        from aip.actors.serving.issuer import issuer_of
-
-        return cast("SignedCard", issuer_of(self.home).card(address))  # The issuer returns plain JSON.
-
-    def types(self, *, schemas: bool = False) -> list[TypeRow]:
-        return self.get(self.registry.types(schemas=schemas))
-
-    # A gateway passes the `project` and `person` on whose behalf it makes the request. The default is the platform's owner.
-
-    def reputations(self, project: str = "", person: str = "") -> list[ReputationRow]:
-        return self.get(self.registry.reputations(project=project, person=person))
-
-    def reputation(self, name: str, person: str = "") -> ReputationView:
-        return self.get(self.registry.reputation(agent=self._newest(name), person=person))
-
     def rebuild_reputations(self) -> int:
         """Rebuild reputations from the journals of all finished runs. Returns the number of runs."""
         return self.get(self.registry.rebuild())
 
-    def find_agents(
-        self, words: str = "", capability: str = "", limit: int = 10, project: str = "", person: str = ""
-    ) -> list[FoundAgent]:
-        return self.get(self.registry.search(words, capability, limit, project=project, person=person))
-
     def announce(self, card: Mapping[str, Any]) -> Announced:
         return self.get(self.registry.announce(card=msgspec.json.encode(card), by=whoami()))
-
-    def heartbeat(self, agent: str) -> Announced:
-        return self.get(self.registry.heartbeat(agent))
-
-    def withdraw(self, agent: str) -> None:
-        self.get(self.registry.withdraw(agent, by=whoami()))
-
-    def outside_card(self, agent: str) -> SignedCard:
-        card: SignedCard = msgspec.json.decode(self.get(self.registry.outside_card(agent)))
-        return card
 
     def _newest(self, name: str) -> str:
         """Qualify a type or an address with the code digest of its newest version, unless it already has a digest."""
@@ -504,11 +460,6 @@ class Platform(LocalConnection, PlatformAPI):
         spec = self._spec_of(plan_path, inputs, is_confined=not options.get("allow_side_effects"))
         return self.submit_spec(rehearsal_of(self.home, spec, options))
 
-    def rehearsal_cases(self, run_id: str) -> list[RehearsalCase]:
-        from .deployment.rehearsal import cases_of
-
-        return list(cases_of(self.home, run_id))
-
     def _submit(
         self, plan_path: Path, inputs: Json, key: str, by: str, rank_by: str, update: bool, force: bool
     ) -> str:
@@ -519,7 +470,7 @@ class Platform(LocalConnection, PlatformAPI):
         from .deployment.unreplicated_data import data_warnings
 
         spec = for_named_person(self._spec_of(plan_path, inputs, by, idempotency_key=key, rank_by=rank_by))
-        self._warn(data_warnings(self.home, spec))
+        warn(*data_warnings(self.home, spec))
         with removed_if_refused(self.home, spec.bundle):
             if update:
                 return self.submit_spec(spec, update=True, force=force)
@@ -542,7 +493,7 @@ class Platform(LocalConnection, PlatformAPI):
             from .deployment.update_check import check_release
 
             subject = "the submission is refused, since it"
-            self._warn(check_release(self.home, spec, (), subject, force=force).warnings)
+            warn(*check_release(self.home, spec, (), subject, force=force).warnings)
         if not spec.rehearsal:
             from .deployment.keyed_agents import continue_keyed_agents
 
@@ -551,7 +502,7 @@ class Platform(LocalConnection, PlatformAPI):
             from ..orchestration.stored_runs import admission_warnings
 
             run = self.get(self.orchestrator.submit(spec, self.is_bound, not spec.rehearsal))
-            self._warn(admission_warnings(self.home, run))
+            warn(*admission_warnings(self.home, run))
             return run
         return self.get(
             self.orchestrator.update(spec, self.is_bound, of_others, is_watched=self.watches_updates)
@@ -561,7 +512,7 @@ class Platform(LocalConnection, PlatformAPI):
         from .deployment.update_check import check_release, runs_of
 
         subject = "the update is refused, since it"
-        self._warn(check_release(self.home, spec, runs_of(self.home, spec), subject, force=force).warnings)
+        warn(*check_release(self.home, spec, runs_of(self.home, spec), subject, force=force).warnings)
 
     @per_start
     def _runs(self) -> LiveRuns:
@@ -574,18 +525,9 @@ class Platform(LocalConnection, PlatformAPI):
         """The index that lists runs by page and counts them. Other modules get it through `stored_runs.listing.run_list`."""
         return self._runs._run_list
 
-    run = forwarded(PlatformAPI.run, "_runs")
     watch = forwarded(PlatformAPI.watch, "_runs")
     events = forwarded(PlatformAPI.events, "_runs")
     logs = forwarded(PlatformAPI.logs, "_runs")
-    files = forwarded(PlatformAPI.files, "_runs")
-    task = forwarded(PlatformAPI.task, "_runs")
-    transcripts = forwarded(TranscriptSource.transcripts, "_runs")
-    transcript = forwarded(TranscriptSource.transcript, "_runs")
-
-    def runs(self, only: Callable[[str], bool] = lambda run: True) -> list[RunRow]:
-        """Return a summary of each run whose id passes `only`, newest first. Active runs are queried through their processes."""
-        return self._runs.runs(only)
 
     def views(self, run_id: str) -> Iterator[RunView | None]:
         """Yield views of a run like `watch`, but never stop, since the run may wait for a person, or finish and be retried.
@@ -594,51 +536,8 @@ class Platform(LocalConnection, PlatformAPI):
         """
         return self._runs.views(run_id)
 
-    def retry_effects(
-        self, run_id: str, task: str, *, all: bool = False, fresh: bool = False
-    ) -> RetryEffects:
-        from .retry_effects import retry_effects
-
-        return retry_effects(self.home, run_id, task, all=all, fresh=fresh)
-
     def _act(self, run_id: str, verb: str, by: str, **details: Any) -> None:
         self._runs.act(run_id, verb, by or whoami(), **details)
-
-    def decide(
-        self,
-        run_id: str,
-        task: str,
-        approve: bool,
-        by: str = "",
-        comment: str = "",
-        role: str = "",
-        *,
-        answer: Any = None,
-    ) -> None:
-        """Approve or deny a run's approval gate, or answer an agent's question.
-
-        Args:
-            task: The name of the waiting task, as listed in the run's `gates`.
-            role: The project role of `by`, the person who decides. By default the role is looked up.
-        """
-        self._act(run_id, "decide", by, task=task, approve=approve, comment=comment, role=role, answer=answer)
-
-    def approvals(
-        self,
-        *,
-        all: bool = False,
-        failed: bool = False,
-        kinds: Sequence[str] = (),
-        agent: str = "",
-        id: str = "",
-        limit: int | None = None,
-    ) -> list[ApprovalRow]:
-        from ..runtime.guard.waiting import Reader
-        from . import approvals
-
-        return approvals.listed(
-            self, Reader(whoami()), limit, kinds=kinds, failed=failed, all=all, agent=agent, id=id
-        )
 
     def _waits(self, reader: Reader, query: WaitQuery) -> WaitPage:
         if not stores.has_messages(self.home):
@@ -652,101 +551,6 @@ class Platform(LocalConnection, PlatformAPI):
         from aip.actors.clients.shard import all_doubts
 
         return self.get(all_doubts(self.shard, project, with_closed))
-
-    def decide_restored(
-        self, action: str, ids: Sequence[str] = (), *, all: bool = False, comment: str = ""
-    ) -> HoldsEnded:
-        from . import restored
-
-        decided, rows = restored.checked(action, ids, all), self.approvals(all=True, kinds=["restored"])
-        return restored.end_holds(self, restored.chosen(rows, ids), decided, whoami(), comment)
-
-    def continue_work(self, id: str) -> StrandedEnded:
-        return self._end_stranded(id, "continue")
-
-    def dismiss_work(self, id: str) -> StrandedEnded:
-        return self._end_stranded(id, "dismiss")
-
-    def roll_back_update(self, id: str) -> StrandedEnded:
-        return self._end_stranded(id, "rollback")
-
-    def forget_service(self, service: str, *, project: str = "", dry_run: bool = False) -> int:
-        return self.get(
-            self.shard.forget_service("" if project == "default" else project, service, whoami(), dry_run)
-        )
-
-    def _end_stranded(self, id: str, action: Literal["continue", "dismiss", "rollback"]) -> StrandedEnded:
-        from ..runtime.guard.waiting import Reader
-        from . import stranded_work
-
-        self._await_takeover(of_draining=True)  # A decision cannot be sent again.
-        return stranded_work.decide(self, Reader(whoami()), id, action)
-
-    def resolve_effect(self, id: str, happened: bool, result: Any = None, *, comment: str = "") -> Resolved:
-        from . import approvals
-
-        return approvals.resolve(self, id, happened, result, comment=comment, by=whoami())
-
-    def business_key(self, name: str, *values: Any, project: str = "") -> BusinessKeyView:
-        """Return who holds a business key (`once_per`, `ctx.once`). The audit log records the question.
-
-        Args:
-            name: The key's name, which is by default `CLASS.CAPABILITY`, as in `account.collect`.
-            values: Its values, in the order in which the code names them.
-
-        Raises:
-            NotFound: The key is free.
-        """
-        return self._business_key(name, values, project, False, "")
-
-    def release_business_key(
-        self, name: str, *values: Any, project: str = "", comment: str = ""
-    ) -> BusinessKeyView:
-        """Free a business key, so that the next request acts again, and return who has held it. This is audited.
-
-        Raises:
-            NotFound: The key is free.
-            UsageError: Its holder is at work or waits, or its effect is listed as in doubt.
-        """
-        return self._business_key(name, values, project, True, comment)
-
-    def retire_business_key(
-        self, name: str, *, successor: str = "", project: str = "", comment: str = ""
-    ) -> None:
-        """Say what has become of a business key that the code no longer has, so that held work goes on. This is audited.
-
-        Args:
-            name: The key's earlier name, as in `account.collect`.
-            successor: Its new name, which then finds its values. Without one, these values no longer hold any work.
-            comment: The reason, for the audit log.
-
-        Raises:
-            NotFound: No key has that name.
-            UsageError: The name has a successor already.
-        """
-        from ..runtime.terms import check_once_name
-
-        self._await_takeover(of_draining=True)
-        tenant = "" if project == "default" else project
-        self.get(
-            self.shard.retire_key(tenant, name, successor and check_once_name(successor), whoami(), comment)
-        )
-
-    def _business_key(
-        self, name: str, values: Sequence[Any], project: str, release: bool, comment: str
-    ) -> BusinessKeyView:
-        from ..runtime.durable.key_spellings import spellings
-
-        self._await_takeover(of_draining=True)  # A release cannot be sent again.
-        tenant = "" if project == "default" else project
-        return self.get(
-            self.shard.business_key(tenant, name, spellings(values)[0], whoami(), release, comment)
-        )
-
-    def _decide(self, id: str, decision: Decision) -> Decided:
-        from . import approvals
-
-        return approvals.decide(self, id, decision, whoami())
 
     # Schedules ------------------------------------------------------------------------------------------------------
 
@@ -769,10 +573,6 @@ class Platform(LocalConnection, PlatformAPI):
         )
         continue_keyed_agents(self, spec)
         return self.get(self.orchestrator.schedule_create(declared, for_named_person(spec)))
-
-    def schedules(self) -> list[ScheduleView]:
-        """List all schedules with their next run times (docs/reference/plans.md)."""
-        return self.get(self.orchestrator.schedules())
 
     def schedule(self, name: str) -> ScheduleView:
         """Return one schedule, with its next run times and its runs."""
@@ -857,11 +657,6 @@ class Platform(LocalConnection, PlatformAPI):
 
         return LocalChat(self, lambda: self._calls.owners_chat())  # noqa: PLW0108 - `_calls` changes with a restart
 
-    def _requests_of(self, user: NamedUser) -> LocalUser:
-        from .local_user import LocalUser
-
-        return LocalUser(self, user)
-
     def console_link(
         self, id: UserId, *, app: str, role: StaffRole, reads_conversations: bool = False, mount: str = "/aip"
     ) -> str:
@@ -910,50 +705,10 @@ class Platform(LocalConnection, PlatformAPI):
             refuse_if_stalled(self.home.root)
         return self._calls.send(messages)
 
-    def _messages(self, limit: int, filters: Mapping[str, Any]) -> list[MessageRow]:
-        return self.get(self.broker.messages(limit=limit, **filters))
-
-    def message(self, id: str) -> MessageView:
-        return self.get(self.broker.message(id))
-
-    def cancel_message(self, id: str) -> MessageView:
-        return self.get(self.broker.cancel(id))
-
-    def retry_message(self, id: str, *, fresh: bool = False) -> MessageView:
-        return self.get(self.broker.retry(id, fresh=fresh))
-
-    def failed_messages(
-        self, *, cause: str = "", agent: str = "", since_s: float = 0.0, until_s: float = 0.0
-    ) -> list[FailureRow]:
-        return self._failures(self._selection(cause, agent, since_s, until_s))
-
-    def _selection(self, cause: str, agent: str, since_s: float, until_s: float) -> Selection:
-        from ..messaging import causes
-
-        if not (causes.is_known(cause) or self._failures(Selection(cause))):
-            raise causes.unknown(cause)
-        return Selection(cause, agent, since_s, until_s)
-
     def _failures(self, chosen: Selection, project: str | None = None) -> list[FailureRow]:
         if not stores.has_messages(self.home):
             return []
         return self.get(self.broker.failures(chosen, project))
-
-    def retry_messages(
-        self, *, cause: str = "", agent: str = "", since_s: float = 0.0, until_s: float = 0.0
-    ) -> Retried:
-        return self.get(self.broker.retry_failed(self._selection(cause, agent, since_s, until_s), whoami()))
-
-    def dismiss_messages(
-        self, id: str = "", *, cause: str = "", agent: str = "", since_s: float = 0.0, until_s: float = 0.0
-    ) -> int:
-        return self.get(
-            self.broker.dismiss_failed(self._selection(cause, agent, since_s, until_s), whoami(), id=id)
-        )
-
-    def answer_message(self, id: str, answers: Mapping[str, Any]) -> MessageView:
-        check_sent(answers)
-        return self._answer_as(whoami(), id, answers)
 
     def _answer_as(self, by: str, id: str, answers: Mapping[str, Any]) -> MessageView:
         return self.get(self.broker.answer(id, answers, by=by))
@@ -990,29 +745,7 @@ class Platform(LocalConnection, PlatformAPI):
             )
         )
 
-    def take_messages(self, queue: str, count: int = 1, lease_s: float = 60.0) -> list[TakenMessage]:
-        return self.get(self.broker.take(queue, count, lease_s))
-
-    def settle_message(self, id: str, lease: str, error: str = "") -> MessageView:
-        return self.get(self.broker.settle(id, lease, error))
-
-    def subscribe(self, topic: str, to: str, capability: str = "") -> SubscriptionView:
-        return self._subscribed(
-            self.get(self.broker.subscribe(topic, self._subscriber(to), capability, by=whoami()))
-        )
-
-    def unsubscribe(self, topic: str, to: str) -> None:
-        self.get(self.broker.unsubscribe(topic, self._subscriber(to)))
-
-    def subscriptions(self, topic: str = "") -> list[SubscriptionView]:
-        return self.get(self.broker.subscriptions(topic))
-
-    def _subscriber(self, to: str) -> str:
-        from ..messaging.addresses import is_url
-
-        return to if is_channel(to) or is_url(to) else self._full(to)
-
-    # Money and councils ---------------------------------------------------------------------------------------------
+    # Money ----------------------------------------------------------------------------------------------------------
 
     def transfer(self, source: str, target: str, usd_micro: int, purpose: str = "", id: str = "") -> Receipt:
         """Durably move money between two projects' accounts in the platform's ledger, and return the payer's balance.
@@ -1029,28 +762,6 @@ class Platform(LocalConnection, PlatformAPI):
             return await self.bank.pay(source, target, usd_micro, by=whoami(), purpose=purpose, id=id)
 
         return self.get(pay())
-
-    def statement(self, project: str = "", since: float = 0.0, until: float = 0.0) -> Statement:
-        return self.get(self.bank.statement(project or "default", since, until))
-
-    def councils(self) -> list[CouncilRow]:
-        from ..consensus.council.store import CouncilStore
-
-        return [msgspec.to_builtins(council) for council in CouncilStore(self.home).all()]
-
-    def council(self, name: str) -> CouncilView:
-        return self.get(self.orchestrator.council_show(name))
-
-    def council_vote(
-        self, name: str, number: int, approve: bool, *, comment: str = "", member: str = "", by: str = ""
-    ) -> QuestionRow:
-        from ..consensus.council.agenda import Vote
-
-        vote = Vote(approve=approve, by=by or whoami(), comment=comment)
-        return self.get(self.orchestrator.council_vote(name, number, member or "default", vote))
-
-    def council_decision(self, name: str, number: int) -> DecisionView:
-        return self.get(self.orchestrator.council_decision(name, number))
 
     # Deployment -----------------------------------------------------------------------------------------------------
 
@@ -1167,13 +878,6 @@ class Platform(LocalConnection, PlatformAPI):
         operator = (by or whoami()).removeprefix("user:")
         return kill_switch(self._unloaded_home, f"user:{operator}").lift(target, "lifted", operator)
 
-    orders = forwarded(KillSwitch.orders, "_kill_switch")
-    kill_status = forwarded(KillSwitch.kill_status, "_kill_switch")
-    reset_of = forwarded(KillSwitch.reset_of, "_kill_switch")
-    submit_reset = forwarded(KillSwitch.submit_reset, "_kill_switch")
-
-    @property
-    def _kill_switch(self) -> KillService:
-        from .kill_switch import kill_switch
-
-        return kill_switch(self._unloaded_home, whoami())
+    def submit_reset(self, signed: SignedReset) -> OrderView:
+        """Lower or revoke a kill order by submitting a signed reset document."""
+        return LocalSession(self).kill_switch().submit_reset(signed)

@@ -39,41 +39,28 @@ from ..errors import (
     from_record,
 )
 from ..file import File, links_in
-from ..governance.kill.reset import LIFE_DEFAULT_S, SignedReset
+from ..governance.kill.reset import SignedReset
 from ..runtime import codec
 from ..runtime.batcher import REQUESTS_MAX
 from ..runtime.new_message import MADE_UP
 from . import retrying_http
+from .api.operation import Operation, Page
+from .api.platform import PlatformAPI
+from .api.wire import request_of, works_locally
 from .chat import ChatAPI
 from .deployment.build import read_plan
 from .deployment.copy_warnings import warn_of_upload
 from .http_values import EVENT, JSON, MSGPACK, encode_body
-from .interface import CallRequest, Json, Place, PlatformAPI, Sent
+from .interface import CallRequest, Json, Place, Sent, warn
 from .lifetime import GRACE_S, HEARTBEAT_S, remaining_s, timed_out
 from .remote_chat import RemoteChat
-from .typed_results import check_sent
 
 if TYPE_CHECKING:
-    from ..results.agents import AgentView
-    from ..results.approvals import ApprovalRow, Decided, HoldsEnded, Resolved, StrandedEnded, WaitPage
-    from ..results.bank import Statement
-    from ..results.identity import CouncilRow, IssuedKey, SignedCard
-    from ..results.kill import KillReport, KillStatus, OrderView, ResetView
-    from ..results.messages import (
-        FailureRow,
-        MessageRow,
-        MessageView,
-        Retried,
-        SubscriptionView,
-        TakenMessage,
-    )
-    from ..results.platform import CouncilView, DecisionView, QuestionRow, ScheduleView
-    from ..results.registry import Announced, FoundAgent, ReputationRow, ReputationView, TypeRow
-    from ..results.rehearsals import RehearsalCase
-    from ..results.runs import LogLine, RetryEffects, RunEvent, RunRow, RunView, TaskDetail
-    from ..results.status import About, ProjectStatus
-    from ..results.transcripts import TranscriptPage, TranscriptView
-    from ..runtime.guard.transitions import Decision
+    from ..results.identity import IssuedKey
+    from ..results.kill import KillReport, OrderView
+    from ..results.registry import Announced
+    from ..results.runs import LogLine, RunEvent, RunView
+    from ..results.status import About
     from .users import NamedUser
 
 CONNECT_S = 10.0
@@ -116,6 +103,13 @@ class Outage:
         return lasted_s > self._limit_s or isinstance(error, httpx2.TimeoutException)
 
 
+def _only_local(what: str) -> Callable[..., NoReturn]:
+    def refuse(*_: object, **__: object) -> NoReturn:
+        raise works_locally(what)
+
+    return refuse
+
+
 class RemotePlatform(PlatformAPI):
     """A client of a platform behind a gateway. Methods that work only on the platform's own machine raise `Unavailable`."""
 
@@ -152,8 +146,27 @@ class RemotePlatform(PlatformAPI):
 
     # Requests -------------------------------------------------------------------------------------------------------
 
-    def _request(self, method: str, path: str, *, again: bool | None = None, **sent: Any) -> Any:
-        """Send a request and return the decoded response. `again` allows retries; by default only a GET is retried."""
+    def _perform(self, operation: Operation, args: Sequence[Any], named: Mapping[str, Any]) -> Any:
+        again = operation.is_repeatable or None
+        return self._result(operation, self._response(again=again, **request_of(operation, args, named)))
+
+    def _result(self, operation: Operation, answer: httpx2.Response) -> Any:
+        value = value_of(answer, codec.decode_exact if operation.is_exact else codec.decode)
+        if "AIP-Total" in answer.headers:
+            return Page(value, int(answer.headers["AIP-Total"]), answer.headers.get("AIP-Next", ""))
+        if (
+            operation.path == "/status"
+        ):  # Only this client knows the address by which it reaches the platform.
+            return {**value, "address": self.place.url}
+        if operation.body.__annotations__["return"] == "None":
+            return None
+        return value[operation.under] if operation.under else value
+
+    def _request(self, method: str, path: str, **sent: Any) -> Any:
+        return value_of(self._response(method, path, **sent))
+
+    def _response(self, method: str, url: str, *, again: bool | None = None, **sent: Any) -> httpx2.Response:
+        """Send a request. `again` allows retries; by default only a GET is retried."""
         sent = _with_body(**sent) if "body" in sent else sent
         sent["headers"] = {**sent.get("headers", {}), **self._user_headers}
         again_s = AGAIN_S if (method == "GET" if again is None else again) else 0.0
@@ -166,9 +179,9 @@ class RemotePlatform(PlatformAPI):
                     raise timed_out()
                 sent |= {"timeout": limit_s, "extensions": {retrying_http.WITHIN_S: limit_s}}
             try:
-                answer = self._http.request(method, path, **sent)
+                answer = self._http.request(method, url, **sent)
                 if answer.status_code != 503 or time.monotonic() > deadline:
-                    return value_of(answer)
+                    return answer
             except httpx2.TransportError as error:
                 if limit_s is not None and isinstance(error, httpx2.TimeoutException):
                     raise timed_out() from error
@@ -241,67 +254,14 @@ class RemotePlatform(PlatformAPI):
         """Return the platform's versions, and the person, role and project of this client's key."""
         return self._get("/about")
 
-    def status(self) -> ProjectStatus:
-        status: ProjectStatus = self._get("/status")
-        return {**status, "address": self.place.url}
-
     def answers(self) -> bool:
         try:
             return bool(self._get("/ready")["ok"])
         except AIPError:
             return False
 
-    def types(self, *, schemas: bool = False) -> list[TypeRow]:
-        return self._get("/types", schemas=schemas)
-
-    def councils(self) -> list[CouncilRow]:
-        return self._get("/councils")
-
-    def council(self, name: str) -> CouncilView:
-        return self._get(f"/councils/{_part(name)}")
-
-    def council_vote(
-        self, name: str, number: int, approve: bool, *, comment: str = "", member: str = "", by: str = ""
-    ) -> QuestionRow:
-        vote = {"approve": approve, "comment": comment, "member": member}
-        path = f"/councils/{_part(name)}/questions/{number}/vote"
-        return self._post(path, vote, again=True)
-
-    def council_decision(self, name: str, number: int) -> DecisionView:
-        return self._get(f"/councils/{_part(name)}/questions/{number}/decision")
-
-    def statement(self, project: str = "", since: float = 0.0, until: float = 0.0) -> Statement:
-        return self._get("/bank/statement", project=project, since=since, until=until)
-
-    def reputations(self) -> list[ReputationRow]:
-        return self._get("/reputation")
-
-    def reputation(self, name: str) -> ReputationView:
-        return self._get("/reputation", agent=name)
-
-    def find_agents(self, words: str = "", capability: str = "", limit: int = 10) -> list[FoundAgent]:
-        return self._get("/registry", words=words, capability=capability, limit=limit)
-
     def announce(self, card: Mapping[str, Any]) -> Announced:
         return self._post("/registry", card, again=True)
-
-    def heartbeat(self, agent: str) -> Announced:
-        return self._request("POST", f"/registry/{_part(agent)}/heartbeat", again=True)
-
-    def withdraw(self, agent: str) -> None:
-        self._request("POST", f"/registry/{_part(agent)}/withdraw")
-
-    def outside_card(self, agent: str) -> SignedCard:
-        return self._get(f"/registry/{_part(agent)}")
-
-    def agents(self, run: str | None = None) -> list[AgentView]:
-        return self._get("/agents", run=run)
-
-    def agent(self, address: str) -> AgentView:
-        return self._get(f"/agents/{url_path(address)}")
-
-    def card(self, address: str) -> SignedCard:
-        return self._get(f"/agents/{url_path(address)}/card")
 
     def exchange(self, presentation: Mapping[str, Any]) -> IssuedKey:
         """Exchange a `presentation` (a verifiable credential signed by its holder) for a short-lived access key.
@@ -319,12 +279,6 @@ class RemotePlatform(PlatformAPI):
 
     def secret_names(self) -> list[str]:
         return self._get("/secrets")
-
-    def schedules(self) -> list[ScheduleView]:
-        return self._get("/schedules")
-
-    def console_link(self, id: object, **options: Any) -> NoReturn:
-        raise _works_locally("a link to an application's console")
 
     def console_code(self) -> str:
         """Return a one-time code with which a browser opens the console as this key's person."""
@@ -371,11 +325,6 @@ class RemotePlatform(PlatformAPI):
 
     # Messages -------------------------------------------------------------------------------------------------------
 
-    def _send(self, sent: Sent) -> str:
-        body = {"target": sent.target, "message": sent.message, "capability": sent.capability}
-        headers = {"Idempotency-Key": sent.idempotency_key or MADE_UP + secrets.token_hex(16)}
-        return str(self._post("/messages", body, again=True, headers=headers)["message"])
-
     def send_all(self, messages: Iterable[Mapping[str, Any]]) -> list[str | AIPError]:
         answers: list[str | AIPError] = []
         encoded = [_encoded(Sent(**fields)) for fields in messages]
@@ -389,84 +338,13 @@ class RemotePlatform(PlatformAPI):
         sent = iter(answers)
         return [next(sent) if isinstance(item, bytes) else item for item in encoded]
 
-    def _messages(self, limit: int, filters: Mapping[str, Any]) -> list[MessageRow]:
-        return self._get("/messages", limit=str(limit), **filters)
-
-    def message(self, id: str) -> MessageView:
-        return self._get(f"/messages/{_part(id)}")
-
-    def cancel_message(self, id: str) -> MessageView:
-        return self._post(f"/messages/{_part(id)}/cancel", {})
-
-    def retry_message(self, id: str, *, fresh: bool = False) -> MessageView:
-        return self._post(f"/messages/{_part(id)}/retry", {"fresh": True} if fresh else {})
-
-    def failed_messages(
-        self, *, cause: str = "", agent: str = "", since_s: float = 0.0, until_s: float = 0.0
-    ) -> list[FailureRow]:
-        return self._get(
-            "/messages/failed", **_given(cause=cause, agent=agent, since_s=since_s, until_s=until_s)
-        )
-
-    def retry_messages(
-        self, *, cause: str = "", agent: str = "", since_s: float = 0.0, until_s: float = 0.0
-    ) -> Retried:
-        return self._post(
-            "/messages/retry", _given(cause=cause, agent=agent, since_s=since_s, until_s=until_s)
-        )
-
-    def dismiss_messages(
-        self, id: str = "", *, cause: str = "", agent: str = "", since_s: float = 0.0, until_s: float = 0.0
-    ) -> int:
-        body = _given(message=id, cause=cause, agent=agent, since_s=since_s, until_s=until_s)
-        return int(self._post("/messages/dismiss", body)["dismissed"])
-
-    def answer_message(self, id: str, answers: Mapping[str, Any]) -> MessageView:
-        check_sent(answers)
-        return self._post(f"/messages/{_part(id)}/answers", {"answers": answers})
-
-    def take_messages(self, queue: str, count: int = 1, lease_s: float = 60.0) -> list[TakenMessage]:
-        return self._post("/messages/take", {"queue": queue, "count": count, "lease_s": lease_s})
-
-    def settle_message(self, id: str, lease: str, error: str = "") -> MessageView:
-        return self._post(f"/messages/{_part(id)}/settle", {"lease": lease, "error": error})
-
-    def subscribe(self, topic: str, to: str, capability: str = "") -> SubscriptionView:
-        return self._subscribed(
-            self._post("/subscriptions", {"topic": topic, "to": to, "capability": capability})
-        )
-
-    def unsubscribe(self, topic: str, to: str) -> None:
-        self._request("DELETE", "/subscriptions", params={"topic": topic, "to": to})
-
-    def subscriptions(self, topic: str = "") -> list[SubscriptionView]:
-        return self._get("/subscriptions", topic=topic)
-
-    def upgrade(
-        self, folder: Path | str, entry: str = "", *, drain: bool = False, **options: Any
-    ) -> NoReturn:
-        raise _works_locally("an upgrade")
-
-    def trial(self, version: str) -> NoReturn:
-        raise _works_locally("an upgrade")
-
-    def ask(self, name: str, method: str, timeout_s: float = 0.0, /, **arguments: Any) -> NoReturn:
-        raise _works_locally(f"{name}.{method}")
-
-    def metrics(self) -> NoReturn:
-        raise _works_locally("metrics")
-
-    def prometheus_text(self) -> NoReturn:
-        raise _works_locally("metrics")
-
-    def erase(self, id: object, **options: Any) -> NoReturn:
-        raise _works_locally("an erasure in all projects")
-
-    def processes(self) -> NoReturn:
-        raise _works_locally("the list of processes")
-
-    def exporters(self) -> NoReturn:
-        raise _works_locally("the list of exporters")
+    console_link = _only_local("a link to an application's console")
+    upgrade = trial = _only_local("an upgrade")
+    ask = _only_local("a request to a process")
+    metrics = prometheus_text = _only_local("metrics")
+    erase = _only_local("an erasure in all projects")
+    processes = _only_local("the list of processes")
+    exporters = _only_local("the list of exporters")
 
     # Runs -----------------------------------------------------------------------------------------------------------
 
@@ -478,22 +356,13 @@ class RemotePlatform(PlatformAPI):
         key = key or ("" if update else secrets.token_hex(16))  # An update needs no idempotency key.
         headers = {"Idempotency-Key": key} if key else {}
         answer = self._post("/runs", body, again=True, timeout=SUBMIT, headers=headers)
-        self._warn(answer.get("warnings", ()))
+        warn(*answer.get("warnings", ()))
         return str(answer["run"])
 
     def _rehearse(self, plan_path: Path, inputs: Json | None, options: Json) -> str:
         return str(
             self._post("/rehearsals", _with_folder(plan_path, inputs) | options, timeout=SUBMIT)["run"]
         )
-
-    def rehearsal_cases(self, run_id: str) -> list[RehearsalCase]:
-        return self._get(f"/runs/{_part(run_id)}/rehearsal")
-
-    def run(self, run_id: str) -> RunView:
-        return self._get(f"/runs/{run_id}")
-
-    def runs(self) -> list[RunRow]:
-        return self._get("/runs")
 
     def watch(self, run_id: str) -> Iterator[RunView]:
         return self._stream(f"/runs/{run_id}/watch")
@@ -513,130 +382,10 @@ class RemotePlatform(PlatformAPI):
             return self._stream(f"/runs/{run_id}/logs", task=task or "", follow="true")
         return iter(self._get(f"/runs/{run_id}/logs", task=task))
 
-    def files(self, run_id: str) -> dict[str, str]:
-        return self._get(f"/runs/{run_id}/files")
-
-    def task(self, run_id: str, task: str, unit: int | None = None) -> TaskDetail:
-        return self._get(f"/runs/{run_id}/tasks/{_part(task)}", unit=unit)
-
-    def retry_effects(
-        self, run_id: str, task: str, *, all: bool = False, fresh: bool = False
-    ) -> RetryEffects:
-        return self._get(f"/runs/{run_id}/tasks/{_part(task)}/effects", all=all, fresh=fresh)
-
-    def transcripts(
-        self,
-        *,
-        run: str = "",
-        task: str = "",
-        agent: str = "",
-        limit: int = 50,
-        before: str = "",
-        search: str = "",
-        rating: str = "",
-        state: str = "",
-        person: str = "",
-        since_s: float = 0.0,
-        until_s: float = 0.0,
-    ) -> TranscriptPage:
-        wanted = {
-            "run": run,
-            "task": task,
-            "agent": agent,
-            "search": search,
-            "rating": rating,
-            "state": state,
-            "person": person,
-            **_given(since_s=since_s, until_s=until_s),
-        }
-        return self._get("/transcripts", **wanted, limit=str(limit), before=before)
-
-    def transcript(self, id: str, *, whole: bool = False) -> TranscriptView:
-        return self._get(f"/transcripts/{_part(id)}", whole=whole)
-
-    def decide(
-        self, run_id: str, task: str, approve: bool, by: str = "", comment: str = "", *, answer: Any = None
-    ) -> None:
-        # Send `answer` only if it is set, because an older gateway refuses the field.
-        extra = {} if answer is None else {"answer": answer}
-        self._act(run_id, "approve", by, task=task, approve=approve, comment=comment, **extra)
-
-    def approvals(
-        self,
-        *,
-        all: bool = False,
-        failed: bool = False,
-        kinds: Sequence[str] = (),
-        agent: str = "",
-        id: str = "",
-        limit: int | None = None,
-    ) -> list[ApprovalRow]:
-        from ..runtime.guard.waiting import PAGE_MAX, WaitQuery, cursor
-        from .approvals import all_pages
-
-        query = WaitQuery.of(kinds, failed=failed, limit=PAGE_MAX if limit is None else min(limit, PAGE_MAX))
-        wanted = {
-            "all": all,
-            "failed": str(failed).lower(),
-            "agent": agent,
-            "id": id,
-            "limit": str(query.limit),
-        }
-
-        def read(after: str) -> WaitPage:
-            rows = self._get("/approvals", **wanted, kind=",".join(query.kinds) if kinds else "", after=after)
-            is_full = rows and len(rows) == query.limit
-            return {"rows": rows, "total": 0, "next": cursor(rows[-1]) if is_full else ""}
-
-        return all_pages(read, limit)
-
     def _approval_file(self, id: str, link: str) -> File:
         for file in links_in(link):
             return File(file.name, self._get(f"/inbox/files/{file.sha256}", id=id))
         raise NotFound(f"{link[:80]!r} is not a valid file link (aip-file:…)")
-
-    def decide_restored(
-        self, action: str, ids: Sequence[str] = (), *, all: bool = False, comment: str = ""
-    ) -> HoldsEnded:
-        return self._post("/restored", {"action": action, "ids": ids, "all": all, "comment": comment})
-
-    def continue_work(self, id: str) -> StrandedEnded:
-        return self._post(f"/stranded/{_part(id)}", {"action": "continue"})
-
-    def dismiss_work(self, id: str) -> StrandedEnded:
-        return self._post(f"/stranded/{_part(id)}", {"action": "dismiss"})
-
-    def roll_back_update(self, id: str) -> StrandedEnded:
-        return self._post(f"/stranded/{_part(id)}", {"action": "rollback"})
-
-    def forget_service(self, service: str, *, project: str = "", dry_run: bool = False) -> int:
-        wanted = {"dry_run": dry_run} | ({"project": project} if project else {})
-        return self._request("DELETE", f"/services/{_part(service)}/states", params=wanted)["states"]
-
-    def resolve_effect(self, id: str, happened: bool, result: Any = None, *, comment: str = "") -> Resolved:
-        return self._post(
-            f"/effects/{_part(id)}/resolve", {"happened": happened, "result": result, "comment": comment}
-        )
-
-    def _decide(self, id: str, decision: Decision) -> Decided:
-        from ..runtime.guard.totals import MILLIONTHS
-
-        work, _, name = id.partition("/")
-        totals = [{"rule": rule, "total": total / MILLIONTHS} for rule, total in decision.totals.items()]
-        body = decision.fields() | ({"totals": totals} if totals else {})
-        return self._post(f"/approvals/{_part(work)}/{_part(name)}", body)
-
-    def _act(self, run_id: str, verb: str, by: str, *, current_code: bool = False, **details: Any) -> None:
-        if current_code:
-            raise Unavailable(
-                "cannot switch to the current code: a run that came over a gateway keeps the code that it was submitted with",
-                hint="submit the plan again",
-            )
-        # These flags are sent only if they are set: an older gateway refuses them.
-        body = {
-            name: value for name, value in details.items() if value or name not in ("all", "fresh", "keep")
-        }
-        self._post(f"/runs/{run_id}/{verb}", body)
 
     # Kill orders ----------------------------------------------------------------------------------------------------
 
@@ -652,25 +401,12 @@ class RemotePlatform(PlatformAPI):
     ) -> KillReport:
         """Issue a kill order, as an admin of the project `default`. The request is idempotent, so it is retried if unanswered."""
         if local:
-            raise _works_locally("--local")
-        body = {"target": target, "reason": reason, "level": str(level), "rate": rate}
-        return self._post("/kill", body, again=True)
+            raise works_locally("--local")
+        return self._kill(target, reason, str(level), rate)
 
     def lift(self, target: str, reason: str = "lifted", operator: str = "", *, by: str = "") -> OrderView:
         """Revoke a kill order for which one signature is enough. The gateway provides the signature."""
-        return self._post("/kill/lift", {"target": target, "reason": reason})
-
-    def kill_status(self) -> KillStatus:
-        return self._get("/kill")
-
-    def orders(self) -> list[OrderView]:
-        return self.kill_status()["orders"]
-
-    def reset_of(
-        self, target: str, reason: str, life_s: int = LIFE_DEFAULT_S, level: str | None = None, rate: int = 0
-    ) -> ResetView:
-        body = {"target": target, "reason": reason, "life_s": life_s, "level": level, "rate": rate}
-        return self._post("/kill/reset", body)
+        return self._lift(target, reason)
 
     def submit_reset(self, signed: SignedReset) -> OrderView:
         return self._request("POST", "/kill/reset/submit", content=signed.encode())
@@ -686,12 +422,6 @@ def _with_folder(plan_path: Path, inputs: Json | None) -> Json:
     }
 
 
-def _works_locally(what: str) -> Unavailable:
-    return Unavailable(
-        f"{what} works only on the platform's own machine", hint="run it there, with --context local"
-    )
-
-
 def _with_body(body: Any, headers: Mapping[str, str] | None = None, **sent: Any) -> Json:
     content, media_type = encode_body(body)
     return {**sent, "content": content, "headers": {**(headers or {}), "Content-Type": media_type}}
@@ -699,10 +429,6 @@ def _with_body(body: Any, headers: Mapping[str, str] | None = None, **sent: Any)
 
 def has_events(answer: httpx2.Response) -> bool:
     return answer.headers.get("content-type", "").startswith(EVENTS)
-
-
-def _given(**values: Any) -> dict[str, Any]:
-    return {name: value for name, value in values.items() if value}
 
 
 def _part(name: str) -> str:

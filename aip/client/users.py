@@ -4,7 +4,7 @@
     manager = platform.as_user(user.id, app="shop", role="approver")
 
 Both clients act as the person `user:app/shop/ID`, locally and through a gateway. They have only the rights of their role, and
-none of the platform client's other methods. `local_user.py` and `remote.py` send their requests.
+none of the platform client's other methods. `local_session.py` and `remote.py` send their requests.
 """
 
 from __future__ import annotations

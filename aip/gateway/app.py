@@ -34,7 +34,6 @@ from .mounts.mount import Mount, Mounted
 from .mounts.resource_metadata import ResourceMetadata
 from .mounts.signatures import SignatureMiddleware, fetch_document
 from .rest import hooks
-from .rest.kill_routes import KILL_ROUTES
 from .rest.login_routes import LOGIN_ROUTES
 from .rest.paid_calls import is_for_sale
 from .rest.routes import IDENTITY_PATHS, ROUTES, identity_routes
@@ -51,7 +50,6 @@ from .transport.stall import StallMiddleware
 
 V1_ROUTES = [
     *ROUTES,
-    *KILL_ROUTES,
     *SECRET_ROUTES,
     *SERVICE_ROUTES,
     *SPENDING_ROUTES,

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from aip.actors.records.deployed_types import TypeRecord
 
+from ..client.api.caller import Caller
 from ..client.chat import LISTED, TURNS, Maps
 from ..client.chat_client import ChatClient, ChatSendOptions, chat_agents
 from ..errors import NotFound, Undelivered, from_record, to_record
@@ -21,7 +22,6 @@ from ..file import File
 from ..governance.projects import Role
 from ..messaging.chats import is_for_chat, parameters
 from ..results.chat import ChatAgent, ConversationRow, ConversationView, MemoryItem, TurnEvent, TurnView
-from .access.auth import Caller
 from .access.end_users import is_offered, shown
 
 if TYPE_CHECKING:

@@ -7,9 +7,9 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from ..client.api.caller import Caller
 from ..errors import BulkheadFull
 from ..governance.projects import Role
-from .access.auth import Caller
 from .settings import Limits
 
 RETRY_AFTER_S = 1.0

@@ -21,14 +21,16 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response, StreamingResponse
 from starlette.types import Receive, Scope, Send
 
+from ..client.api.caller import Caller
+from ..client.api.operation import Right
 from ..client.http_values import EVENT, JSON, MSGPACK, carried
 from ..errors import AIPError, InvalidPayload, UsageError, plain
 from ..governance.projects import Role
 from ..protocols.bodies import CONTAINERS_MAX, ValueCount, body_of, check_json
 from ..protocols.message_bodies import RequestBody as RequestBody
 from ..runtime import codec
-from .access.auth import Caller
 from .service import Service
+from .session import CallersSession
 from .transport.body import read_bytes
 from .transport.disconnect import while_connected
 from .transport.event_stream import HEADERS, escape_separators
@@ -50,10 +52,6 @@ _WEIGHT = re.compile(r";\s*q=([01](?:\.[0-9]{0,3})?)")
 _encode = msgspec.json.Encoder(enc_hook=plain).encode
 
 
-class NoDetails(RequestBody):
-    """A request body that is an empty object, or absent."""
-
-
 def service_of(request: Request) -> Service:
     service: Service = request.app.state.service
     return service
@@ -64,6 +62,13 @@ def caller_of(request: Request, scope: str, role: Role) -> Caller:
     caller: Caller = request.state.caller
     caller.may(scope, role)
     return caller
+
+
+def session_of(request: Request, right: Right) -> CallersSession:
+    """Return the session of the request's caller. Raises `NotAllowed` unless the caller has this right."""
+    session = CallersSession(service_of(request), request.state.caller, is_for_kills=right.scope == "kill")
+    session.may(right)
+    return session
 
 
 async def read_body(request: Request, kind: type[M], most: int = 0) -> M:
@@ -167,12 +172,6 @@ def float_parameter(request: Request, name: str) -> float | None:
         return float(text) if text else None
     except ValueError:
         raise UsageError(f"the query parameter {name} is not a number: {text[:50]!r}") from None
-
-
-def work_parameters(request: Request) -> dict[str, Any]:
-    """Return the filters and the cursor that the lists of messages and transcripts share (`WORK_PARAMETERS`)."""
-    words = {name: request.query_params.get(name, "") for name in ("agent", "person", "state", "before")}
-    return words | {name: float_parameter(request, name) or 0.0 for name in ("since_s", "until_s")}
 
 
 def choice_parameter(request: Request, name: str, choices: Sequence[str]) -> str:
@@ -300,15 +299,6 @@ async def read_arguments(request: Request) -> dict[str, Any]:
     return arguments
 
 
-WORK_PARAMETERS = (
-    Parameter(
-        "agent", "Only those of SERVICE.AGENT, AGENT or SERVICE; with /KEY, only those of that one agent"
-    ),
-    Parameter("person", "Only those for this person"),
-    Parameter("since_s", "Only those that were under way at this Unix time, or later", "number"),
-    Parameter("until_s", "Only those that began up to this Unix time", "number"),
-    Parameter("before", "`next` of the page before"),
-)
 LIMIT = Parameter("limit", f"The most entries to return; {LISTED_MAX} without it", "integer")
 
 IDEMPOTENCY_KEY = Parameter(

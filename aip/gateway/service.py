@@ -1,8 +1,7 @@
-"""The platform's operations for the gateway's routes, each restricted to the caller's project.
+"""A gateway's connection to the platform: its calls, submissions and streams, each restricted to the caller's project.
 
-This process sends calls to agents as a client cell, under the project's tenant. Everything else runs `aip.client.Platform` in
-threads. Another project's run or agent gets the same response as a name that does not exist, and so does another person's
-conversation (`privacy.py`).
+This process sends calls to agents as a client cell, under the project's tenant. What reads files runs `aip.client.Platform` in
+threads. The other operations are those of `aip.client.api`, which `session.py` runs for a caller.
 """
 
 from __future__ import annotations
@@ -26,9 +25,11 @@ import msgspec
 
 from aip.actors.clients.audit import AuditClient
 from aip.actors.clients.bank import BankClient, Order, PaidOrder
+from aip.actors.clients.broker import BrokerClient
 from aip.actors.clients.client_cell import ASK_TIMEOUT_S, ClientCell, Rights
+from aip.actors.clients.orchestrator import OrchestratorClient
 from aip.actors.clients.proxy_ledger import ProxyLedger
-from aip.actors.clients.registry import Updates
+from aip.actors.clients.registry import RegistryClient, Updates
 from aip.actors.clients.shard import ShardClient
 from aip.actors.clients.waiting_calls import message_key
 from aip.actors.guard.principal import names_of
@@ -36,14 +37,16 @@ from aip.actors.ipc.platform_keys import credentials_of
 from aip.actors.records.deployed_types import TypeRecord, current_types
 from aip.actors.records.name_resolution import resolve_type, unknown
 from aip.actors.records.pool import INSTALL_S
-from aip.actors.records.run_spec import RunSpec, ownership
+from aip.actors.records.run_spec import RunSpec
 from aip.actors.records.running import sockets_of
 from aip.actors.serving.issuer import Issuer
 
 from ..base.ids import ANY, check_address, escaped, project_of, sender_of, type_of
 from ..base.system import forwarding, user_name
 from ..base.system.extras import version_of
-from ..client import Platform, approvals, connect
+from ..client import Platform, connect
+from ..client.api import privacy
+from ..client.api.caller import Caller
 from ..client.chat_client import ChatClient
 from ..client.conversations import erase_conversations
 from ..client.deployment.build import prepare
@@ -55,30 +58,23 @@ from ..compute.bundle import removed_if_refused
 from ..errors import AIPError, BulkheadFull, NotFound, PlatformUnavailable
 from ..governance.audit.entry import batch_by
 from ..governance.kill import Fence
-from ..governance.projects import DEFAULT, Project, ProjectStore, QuotaExceeded, Role
+from ..governance.projects import Project, ProjectStore, QuotaExceeded, Role
 from ..governance.projects.project import AccessKey
 from ..governance.projects.quota import check_stored
 from ..orchestration.stored_runs import last_logs
-from ..orchestration.stored_runs.index import RunFilter
 from ..orchestration.stored_runs.listing import run_list
 from ..protocols.x402.payment import Payment
-from ..results.agents import AgentView
-from ..results.approvals import ApprovalRow, WaitPage
-from ..results.bank import Sold, Statement
-from ..results.registry import Announced, ReputationRow, ReputationView, TypeRow
+from ..results.bank import Sold
 from ..results.runs import LogLine, RunRow
 from ..runtime import codec
 from ..runtime.delivery.calls import Listener
 from ..runtime.guard.conversations import conversation_key
 from ..runtime.guard.credential import Claims, Credential, attributes_of
-from ..runtime.guard.transitions import Decision
-from ..runtime.guard.waiting import Reader, WaitQuery
 from ..runtime.new_message import NewMessage
 from ..runtime.turns.caller_log import LogReader
 from ..storage import stores
 from ..storage.settings import VERSION, Home
-from .access import privacy
-from .access.auth import TELL_EVERY_S, Caller, NotAllowed, Refusals
+from .access.auth import TELL_EVERY_S, Refusals
 from .access.credentials import CredentialExchange, give_once
 from .access.untrusted_plan import missing_secrets, violations
 from .chat_load import ChatLoad
@@ -93,7 +89,6 @@ Json = dict[str, Any]
 
 THREADS = 16  # Threads for short, non-streaming requests. Most of them wait for another process.
 KNOWN_FOR_S = 1.0
-OWNERS_MAX = 100_000  # The maximum number of runs whose project is cached (about 10 MB).
 # The maximum number of cached lookups of agent types, keyed by project and type name. Each result takes little memory.
 OFFERED_MAX = 1_000
 PING_S = 2.0
@@ -118,7 +113,6 @@ class Service:
         self._urgent_threads = ThreadPoolExecutor(THREADS, thread_name_prefix="urgent")
         self._followers = ThreadPoolExecutor(limits.streams, thread_name_prefix="follow")
         self._following = 0
-        self._owners: dict[str, str] = {}
         self._stored = StoredBytes(home)
         self._resolved_until = 0.0
         # A cache from (project, short name) to an agent type's full name. It expires together with `_types`.
@@ -141,10 +135,23 @@ class Service:
         fence, credentials = Fence(stores.KILL.at(self.home)), credentials_of(self.home)
         self.sockets = sockets_of(record)
         self.cell = ClientCell(self.sockets, name, fence, record.in_force, credentials)
-        self._bank = BankClient(self.cell.peers, timeout_s=ASK_TIMEOUT_S)
+        self.bank = BankClient(self.cell.peers, timeout_s=ASK_TIMEOUT_S)
+        self.shard = ShardClient(self.cell.peers)
         self._ledger = ProxyLedger(lambda: self.cell.peers, name)
         await self.cell.join()
         self._reporting = asyncio.ensure_future(self._report_refusals())
+
+    @property
+    def broker(self) -> BrokerClient:
+        return self.cell.broker
+
+    @property
+    def orchestrator(self) -> OrchestratorClient:
+        return self.cell.orchestrator
+
+    @property
+    def registry(self) -> RegistryClient:
+        return self.cell.registry
 
     async def _report_refusals(self) -> None:
         while True:
@@ -177,7 +184,7 @@ class Service:
             self._ready = (time.monotonic(), code)
         return code
 
-    async def _in_thread(self, work: Callable[[*Ts], T], *arguments: *Ts) -> T:
+    async def in_thread(self, work: Callable[[*Ts], T], *arguments: *Ts) -> T:
         threads = self._urgent_threads if IS_URGENT.get() else self._threads
         return await asyncio.get_running_loop().run_in_executor(threads, work, *arguments)
 
@@ -283,7 +290,7 @@ class Service:
         order["credential"] = self.cell.credential(person, caller.capabilities, timeout_s)
         price = self.projects.page().offer(offer, buyer)[1].usd_micro
         spender = person.paid_by or person.person
-        return await accounted_purchase(self._bank, self._ledger, caller.project, spender, order, price)
+        return await accounted_purchase(self.bank, self._ledger, caller.project, spender, order, price)
 
     async def sell(self, offer: str, payment: Payment, arguments: Json, timeout_s: float) -> Sold:
         """Call a public offer for a paying client. Cancelling this cancels the call, unless the payment is being settled."""
@@ -297,23 +304,13 @@ class Service:
             payment=msgspec.structs.asdict(payment),
             facilitator=self.payments.facilitator,
         )
-        return await self._bank.purchase(order)
+        return await self.bank.purchase(order)
 
     async def sent(self, sale: str) -> None:
         """Notify the bank that an anonymous client has received the answer to its paid call. `sale` is the id of that call."""
         # Ignore a failure. Without this notice, the bank just lets the client fetch the answer again for longer.
         with suppress(AIPError):
-            await self._bank.sent(sale)
-
-    async def statement(self, caller: Caller, since: float, until: float) -> Statement:
-        return await self._bank.statement(caller.project.name, since, until)
-
-    async def address(self, caller: Caller, target: str) -> str:
-        """Return the full address of an agent in the caller's project. Raises `NotFound` if the caller may not see it."""
-        address = await self.resolved(caller.project.tenant, target)
-        if not privacy.sees_agent(caller, address):
-            raise NotFound(f"there is no agent {target}", hint="see `aip agents list`")
-        return address
+            await self.bank.sent(sale)
 
     async def resolved(self, tenant: str, target: str) -> str:
         kind, _, key = check_address(target := escaped(target)).partition("/")
@@ -330,7 +327,7 @@ class Service:
             self._resolved.clear()
         full_name = self._resolved.get((tenant, name))
         if full_name is None:
-            types = await self._in_thread(self.platform.types)
+            types = await self.in_thread(self.platform.types)
             full_name = self._resolved[tenant, name] = resolve_type(name, types, tenant)
         return full_name
 
@@ -405,63 +402,23 @@ class Service:
             )
         return self._offered[tenant, name]
 
-    async def types(self, caller: Caller, *, schemas: bool = False) -> list[TypeRow]:
-        rows = await self.cell.registry.types(schemas)
-        return [row for row in rows if project_of(row["type"]) == caller.project.tenant]
-
-    async def reputations(self, caller: Caller) -> list[ReputationRow]:
-        rows = await self._in_thread(self.platform.reputations, caller.project.tenant, caller.person)
-        return [row for row in rows if privacy.sees_agent(caller, row["agent"])]
-
-    async def reputation(self, caller: Caller, agent: str) -> ReputationView:
-        tenant = caller.project.tenant
-        full_name = await (self.address(caller, agent) if "/" in agent else self._resolve(tenant, agent))
-        return await self._in_thread(self.platform.reputation, full_name, caller.person)
-
-    async def agents(self, caller: Caller, run: str | None) -> list[AgentView]:
-        if run:
-            await self.owned(caller, run)
-        views = await self._in_thread(self.platform.agents, run)
-        of_project = [view for view in views if project_of(view["address"]) == caller.project.tenant]
-        return [view for view in of_project if privacy.sees_agent(caller, view["address"])]
-
-    async def with_agent(self, caller: Caller, target: str, work: Callable[[str], T]) -> T:
-        """Run `work` in a thread on the address of an agent that the caller may see. Raises `NotFound`."""
-        return await self._in_thread(work, await self.address(caller, target))
-
     async def erase_conversations(self, caller: Caller, person: str) -> Mapping[str, Any]:
-        return await self._in_thread(
+        return await self.in_thread(
             erase_conversations, self.platform, person, caller.project.tenant, caller.person
         )
-
-    async def change_registry(self, caller: Caller, method: str, agent: str) -> Announced | None:
-        """Send a heartbeat for an external agent to the registry, or remove the agent from it, depending on `method`.
-
-        A caller that authenticated with a DID (decentralized identifier) may act only for itself.
-        """
-        name = caller.person.removeprefix("user:")
-        if name.startswith("did:") and name != agent:
-            raise NotAllowed(
-                f"{name[:200]} may not act for {agent[:200]}",
-                hint="pass your own DID (decentralized identifier) as the agent",
-            )
-        if method == "heartbeat":
-            return await self.cell.registry.heartbeat(agent, caller.project.tenant)
-        await self.cell.registry.withdraw(agent, caller.project.tenant, caller.person)
-        return None
 
     # Identity -------------------------------------------------------------------------------------------------------
 
     async def revoked(self) -> Json:
         """Return the list of credentials that this platform has revoked."""
-        return await self._in_thread(self.issuer.status_list)
+        return await self.in_thread(self.issuer.status_list)
 
     async def exchange(self, presentation: bytes) -> Json:
         """Issue an access key to an agent of another platform. Raises `ProofRefused`.
 
         `presentation` is the agent's proof of identity: a verifiable credential that the agent has signed.
         """
-        return await self._in_thread(self._exchange.exchange, presentation, self.record)
+        return await self.in_thread(self._exchange.exchange, presentation, self.record)
 
     async def once(self, name: str, created_s: float) -> None:
         """Record that a request signature was used, to prevent replay. Raises `ProofRefused` if it was used before.
@@ -472,7 +429,7 @@ class Service:
 
     async def give(self, key: AccessKey) -> None:
         """Store `key`, a new access key for an outside agent that has authenticated with a signed request."""
-        await self._in_thread(give_once, self.projects, key, self.record, time.time())
+        await self.in_thread(give_once, self.projects, key, self.record, time.time())
 
     def record(self, changes: Sequence[tuple[str, str, Json]], by: str = "aip:gateway") -> None:
         """Write permission changes or readings to the audit log. They are on disk when this returns."""
@@ -481,68 +438,8 @@ class Service:
 
     # Runs -----------------------------------------------------------------------------------------------------------
 
-    async def owned(self, caller: Caller, run: str) -> str:
-        """Return `run` if it belongs to the caller's project. Raises `NotFound` otherwise."""
-        if await self._in_thread(self._owner, run) != caller.project.tenant:
-            raise NotFound(f"there is no run {run!r}", hint="see `aip run list`")
-        return run
-
-    def _owner(self, run: str) -> str:
-        owner = self._owners.get(run)
-        if owner is None:
-            if len(self._owners) >= OWNERS_MAX:
-                self._owners.clear()
-            owner = self._owners[run] = ownership(self.home, run).project
-        return owner
-
-    async def page_of_runs(
-        self, caller: Caller, wanted: RunFilter, limit: int, before: str
-    ) -> tuple[list[RunRow], int]:
-        return await self._in_thread(
-            run_list(self.platform).page, wanted, limit, before, caller.project.tenant
-        )
-
     async def unfinished_runs(self, caller: Caller) -> list[RunRow]:
-        return await self._in_thread(run_list(self.platform).unfinished, caller.project.tenant)
-
-    async def with_run(self, caller: Caller, run: str, work: Callable[[str, *Ts], T], *arguments: *Ts) -> T:
-        """Run `work` in a thread on a run of the caller's project. Raises `NotFound`."""
-        return await self._in_thread(work, await self.owned(caller, run), *arguments)
-
-    async def act(
-        self, run: str, action: Callable[[Platform], Mapping[str, Any] | None]
-    ) -> Mapping[str, Any]:
-        """Perform an action on a run. Return the updated run, together with any fields that the action returned."""
-        outcome = await self._in_thread(action, self.platform)
-        return {**await self._in_thread(self.platform.run, run), **(outcome or {})}
-
-    async def waits(self, caller: Caller, query: WaitQuery) -> WaitPage:
-        """Return a page of the project's pending approvals, questions and similar requests, as far as the caller may see them."""
-        return await self._in_thread(approvals.waiting, self.platform, self.reader(caller), query)
-
-    def reader(self, caller: Caller) -> Reader:
-        sees: Any = {Role.USER: "conversations", Role.APPROVER: "none"}.get(caller.role, "shared")
-        scopes, may_decide = tuple(caller.scopes or ("runs", "agents")), caller.role is not Role.VIEWER
-        return Reader(caller.person, str(caller.role), caller.project.tenant, sees, may_decide, scopes)
-
-    async def approvals(self, caller: Caller, **wanted: Any) -> Sequence[ApprovalRow]:
-        """Return the pending approvals and questions, including other people's. `wanted` holds filters for `WaitQuery.of`."""
-        return (await self.waits(caller, WaitQuery.of(all=True, **wanted)))["rows"]
-
-    async def decide(self, caller: Caller, id: str, decision: Decision) -> Mapping[str, Any]:
-        if not approvals.is_of_message(id):
-            await self.owned(caller, id.partition("/")[0])
-        return await self._in_thread(
-            partial(
-                approvals.decide,
-                self.platform,
-                id,
-                decision,
-                caller.person,
-                str(caller.role),
-                caller.project.tenant,
-            )
-        )
+        return await self.in_thread(run_list(self.platform).unfinished, caller.project.tenant)
 
     async def prepared(
         self,
@@ -592,19 +489,19 @@ class Service:
                     density=self.platform.record.in_force.density,
                 )
 
-        return await self._in_thread(work)
+        return await self.in_thread(work)
 
     async def submit(self, caller: Caller, spec: RunSpec, *, update: bool, force: bool = False) -> str:
         """Submit a run or update a service, and return the run's id. Raises `KeyReused`."""
         # This update may install packages, which outlasts the platform client's timeout. So call the orchestrator directly.
         if update and caller.deploys:
             await self.check_stored(caller)
-            await self._in_thread(self.platform._check_update, spec, force)
-            await self._in_thread(
+            await self.in_thread(self.platform._check_update, spec, force)
+            await self.in_thread(
                 partial(continue_keyed_agents, self.platform, spec, force=force, is_update=True)
             )
             return await self.cell.orchestrator.update.within(INSTALL_S)(spec, True, preflight=True)
-        return await self._in_thread(self._update if update else self._submit, caller, spec, force)
+        return await self.in_thread(self._update if update else self._submit, caller, spec, force)
 
     def _update(self, caller: Caller, spec: RunSpec, force: bool) -> str:
         """Update a service. Only an admin may update another person's service, because the new code can read the old state."""
@@ -624,7 +521,7 @@ class Service:
     async def check_stored(self, caller: Caller) -> None:
         """Raise `QuotaExceeded` if the project exceeds its storage quota."""
         if caller.project.quota.stored_bytes is not None:
-            await self._in_thread(self._check_stored, caller)
+            await self.in_thread(self._check_stored, caller)
 
     def _check_stored(self, caller: Caller) -> None:
         if caller.project.quota.stored_bytes is not None:
@@ -637,13 +534,13 @@ class Service:
 
     async def last_lines(self, caller: Caller, run: str, task: str | None, most: int) -> list[LogLine]:
         """Return the last `most` lines of a run's log, omitting any that the caller may not read."""
-        lines = await self._in_thread(last_logs, self.home, run, task, most)
+        lines = await self.in_thread(last_logs, self.home, run, task, most)
         return [line for line in lines if privacy.reads_line(caller, line)]
 
     # Streams ------------------------------------------------------------------------------------------------------
 
     async def all(self, found: Iterator[T], most: int) -> list[T]:
-        return await self._in_thread(lambda: list(itertools.islice(found, most)))
+        return await self.in_thread(lambda: list(itertools.islice(found, most)))
 
     async def follow(self, found: Iterator[T | None], beat_s: float) -> AsyncIterator[T | None]:
         """Yield the items of the blocking iterator `found`. After `beat_s` seconds without an item, yield None as a keep-alive.
@@ -695,32 +592,9 @@ class Service:
             "scopes": list(caller.scopes),
         }
 
-    async def status(self, caller: Caller) -> Json:
-        """Return the platform's status, limited to the caller's project. Admins of the default project see all of it."""
-        full = await self._in_thread(self.platform.status)
-        tenant = caller.project.tenant
-        counts = await self._in_thread(run_list(self.platform).counts, tenant)
-        visible = {
-            "platform_id": full["platform_id"],
-            "since_s": full["since_s"],
-            "idle_stop_s": full["idle_stop_s"],
-            "checks": full["checks"],
-            "project": caller.project.name,
-            "runs": counts,
-            "backlog": full["backlog"]
-            and [row for row in full["backlog"] if row["project"] == caller.project.name],
-            "agents": len(await self.agents(caller, None)),
-            "kill_orders": [order for order in full["kill_orders"] if concerns(order["target"], tenant)],
-        }
-        if caller.project.name == DEFAULT and caller.role is Role.ADMIN:
-            return {**full, **visible} | {
-                key: dict(full)[key] for key in ("agents", "kill_orders", "backlog")
-            }
-        return visible
-
     async def project(self, caller: Caller, *, with_stored: bool = True) -> Json:
         """Return the caller's project with its current resource use."""
-        return await self._in_thread(self._shown, caller.project, with_stored)
+        return await self.in_thread(self._shown, caller.project, with_stored)
 
     def _shown(self, project: Project, with_stored: bool) -> Json:
         plain: Json = msgspec.to_builtins(project)
@@ -763,9 +637,3 @@ def allowed(caller: Caller, found: TypeRecord) -> Mapping[str, Any]:
     declared = found.manifest["capabilities"]
     permitted = {name: spec for name, spec in declared.items() if key.allows(names, name, by_agent=False)}
     return {**found.manifest, "capabilities": permitted}
-
-
-def concerns(target: str, tenant: str) -> bool:
-    """Return whether the project `tenant` may see a kill order on `target`. The default project is ""."""
-    project = f"tenant:{tenant or DEFAULT}"
-    return target in ("platform", project) or not (tenant or target.startswith("tenant:"))

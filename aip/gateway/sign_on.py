@@ -27,13 +27,14 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from ..base.principals import is_same
+from ..client.api.caller import NotAllowed
 from ..errors import NotFound, PlatformUnavailable, Refused
 from ..governance.projects import DEFAULT, KeyRefused, Role
 from ..governance.projects.project import check_member
 from ..governance.projects.project_store import Page
 from ..governance.projects.sign_in import exchange, new_code
 from ..secret import resolve
-from .access.auth import KeySet, NotAllowed, Refusal, fetch_json
+from .access.auth import KeySet, Refusal, fetch_json
 from .access.claims import OF_EMAIL, attributes_in, claim_in, is_verified
 from .console import CALLBACK_BYTES_MAX, Callback, callback_url, guarded
 from .requests import RequestBody, json_response, read_body, service_of

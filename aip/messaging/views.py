@@ -33,7 +33,7 @@ from .approvals import waits_of
 from .failures import STALLED_AFTER_S, is_chosen
 from .message_limits import KEPT_S
 from .messages import Messages
-from .states import ENDED, Message, MessageProgress, State, Wait, age_from, unheld
+from .states import AGAIN, ENDED, FRESH, Message, MessageProgress, State, Wait, age_from, unheld
 from .topics import Subscription
 from .wait_index import asks, open_waits
 from .webhooks import Webhook
@@ -90,6 +90,8 @@ def shown(messages: Messages, id: str) -> MessageView:
         message, progress = clean_up
         code = progress.error.code if progress.error and progress.state is not State.DONE else ""
         view["clean_up"] = {"message": message.id, "state": str(progress.state), "code": code}
+    if retries := [retry for how in (AGAIN, FRESH) if (retry := messages.with_key(f"{id}/{how}"))]:
+        view["retried_as"] = max(retries, key=lambda retry: messages.get(retry)[0].accepted_at)
     return view
 
 

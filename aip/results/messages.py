@@ -82,6 +82,7 @@ class MessageView(MessageRow):
     # All approvals and questions that the message waits for. `approval` is the first one that blocks it.
     waits: list[WaitingMessage]
     clean_up: NotRequired[CleanUpView]
+    retried_as: NotRequired[str]  # The id of the message that retries this one.
     # Sentences that describe the parts of the message's files that the model did not get.
     left_out: NotRequired[list[str]]
 

@@ -3,7 +3,7 @@
 from typing import Any, NotRequired, TypedDict
 
 from . import ErrorView
-from .approvals import ApprovalDetails
+from .approvals import ApprovalDetails, TotalRow  # noqa: F401 - the OpenAPI document resolves inherited fields here
 
 RunEvent = dict[str, Any]  # Has the keys `index`, `event` and `at_s`, plus the fields of that kind of event.
 

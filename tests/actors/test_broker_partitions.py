@@ -22,8 +22,9 @@ from aip.actors.clients.broker import BrokerClient
 from aip.actors.clients.broker_partition import PartitionClient
 from aip.actors.ipc.request import Client, Request
 from aip.base.ids import event_queue, sender_of
+from aip.client.api import Operations
+from aip.client.api.caller import Caller
 from aip.errors import Denied, NotFound, PlatformUnavailable
-from aip.gateway.access.auth import Caller
 from aip.gateway.chat import CallersChat
 from aip.gateway.messages import CallersMessages
 from aip.governance.projects import Project, Role
@@ -160,7 +161,7 @@ async def test_messages_are_found_in_all_partitions_and_a_member_finds_only_thei
 
     async def found(role: Role, tenant: str = "", **filters: Any) -> list[tuple[str, bool]]:
         caller = Caller("user:ada", Project(tenant) if tenant else ADA.project, role)
-        rows = await CallersMessages(scene.service, caller).listed(1, **filters)
+        rows = await CallersMessages(scene.service, caller).perform(Operations.messages, limit=1, **filters)
         return [(row["message"], "next" in row) for row in rows]
 
     assert await found(Role.OPERATOR) == [(turns["user:ada"], False)]

@@ -17,9 +17,9 @@ from processes_kit import POOL
 
 import aip
 from aip.base.ids import unversioned
+from aip.client.api.caller import Caller
 from aip.client.chat import error_of
 from aip.errors import BudgetExceeded, BulkheadFull, Denied, InvalidPayload, NotFound, UsageError
-from aip.gateway.access.auth import Caller
 from aip.gateway.chat import CallersChat
 from aip.governance.projects import DEFAULT, Project, ProjectStore, Role
 from aip.governance.projects.project import mint

@@ -12,6 +12,7 @@ from typing import Any
 
 import httpx2
 import pytest
+from aip.gateway.access.privacy import reads_line
 from hypothesis import given, strategies as st
 from processes_kit import POOL, Processes, processes
 
@@ -22,8 +23,7 @@ from aip.actors.guard.principal import OtherPerson, PrincipalCheck
 from aip.actors.records.deployed_types import TypeRecord
 from aip.base.ids import KEY, key_of, memory_address, name_of_key, served_key
 from aip.base.system import user_name
-from aip.gateway.access.auth import Caller
-from aip.gateway.access.privacy import reads_line
+from aip.client.api.caller import Caller
 from aip.gateway.service import unnamed_agent
 from aip.governance.audit.feed import AuditFeed
 from aip.governance.projects import DEFAULT, Project, ProjectStore, Role

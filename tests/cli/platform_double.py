@@ -17,7 +17,8 @@ from aip.actors.clients.broker import BrokerClient
 from aip.actors.clients.effects import EffectsClient
 from aip.actors.clients.orchestrator import OrchestratorClient
 from aip.actors.clients.shard import ShardClient
-from aip.client.interface import OnQuestion, PlatformAPI
+from aip.client.api.platform import PlatformAPI
+from aip.client.interface import OnQuestion
 from aip.errors import AIPError, NotFound, PlatformUnavailable, UsageError
 from aip.runtime.guard.question import Question
 from aip.runtime.stranded import not_stranded

@@ -10,14 +10,14 @@ from typing import Any
 import pytest
 from platform_double import Double
 
-from aip.actors.kill.service import KillService
 from aip.cli.framework.platforms import GatewayClient, LocalClient
 from aip.cli.framework.session import Client
 from aip.cli.submit import JobPlatform
 from aip.client import AsyncUserClient, Platform, RemotePlatform, UserClient, connect
+from aip.client.api.platform import PlatformAPI, Transport
 from aip.client.async_platform import AsyncChat, AsyncPlatform
 from aip.client.chat import ChatAPI
-from aip.client.interface import KillSwitch, PlatformAPI, RunWatcher, TaskReader
+from aip.client.interface import RunWatcher, TaskReader
 from aip.client.local_runs import StoredRuns
 
 SHARED = {
@@ -26,26 +26,14 @@ SHARED = {
     "call",
     "stream",
     "result",
-    "send",
-    "send_event",
     "submit",
-    "decide_approval",
     "rehearse",
-    "cancel",
-    "pause",
-    "resume",
-    "retry",
-    "messages",
-    "stranded_work",
 }  # The interface implements them.
 IMPLEMENTED = [
     (TaskReader, StoredRuns),
     (RunWatcher, JobPlatform),
-    (PlatformAPI, Platform),
-    (PlatformAPI, RemotePlatform),
-    (PlatformAPI, Double),
-    (KillSwitch, KillService),
-    (KillSwitch, RemotePlatform),
+    (Transport, Platform),
+    (Transport, RemotePlatform),
     (Client, LocalClient),
     (Client, GatewayClient),
     (Client, Double),
@@ -84,6 +72,12 @@ def test_the_async_client_has_every_method(interface: type, kind: type) -> None:
         )
 
 
+def test_the_double_takes_no_argument_that_a_platform_lacks() -> None:
+    for name in offered(PlatformAPI).keys() & vars(Double).keys():
+        if inspect.isfunction(method := getattr(Double, name)):
+            assert parameters(method).keys() - {"options"} <= parameters(getattr(Platform, name)).keys(), name
+
+
 def test_a_platform_can_be_started_with_what_aip_up_asks_for() -> None:
     assert {"options", "idle_stop_s"} <= parameters(connect).keys()
 
@@ -96,20 +90,12 @@ ONLY_LOCAL = {
     "code on this machine": "deploy upgrade trial submit_spec publish_plan unpublish_plan published_plans",
     "schedules": "create_schedule schedule pause_schedule resume_schedule remove_schedule run_schedule",
     "monitoring": "metrics prometheus_text processes exporters breakers",
-    "the owner's": "erase transfer rebuild_reputations business_key release_business_key retire_business_key",
+    "the owner's": "erase transfer rebuild_reputations",
     "parts of the gateway's routes": "views waiting_messages decide_message",
 }
 # They are about access keys, or need one.
 ONLY_REMOTE = {"about", "exchange", "console_code", "set_secret", "remove_secret", "secret_names"}
-# With these the gateway says for whom it asks. Over HTTP the key says that.
-FOR_THE_GATEWAY = {
-    "decide": {"role"},
-    "find_agents": {"project", "person"},
-    "reputation": {"person"},
-    "reputations": {"project", "person"},
-    "runs": {"only"},
-}
-# Remotely these also take the arguments of `KillSwitch`, in its order.
+# Remotely these also take the arguments of `KillService`, in its order.
 OF_THE_KILL_SWITCH = {"kill", "lift"}
 
 
@@ -136,13 +122,11 @@ def test_local_and_remote_platforms_offer_the_same() -> None:
                 one: it.default for one, it in there.items()
             }.items(), name
             continue
-        assert [it for one, it in here.items() if one not in FOR_THE_GATEWAY.get(name, ())] == [
-            *there.values()
-        ], name
-        assert returned(local[name]) == returned(remote[name]).replace("ProjectStatus", "Status"), name
+        assert here == there, name
+        assert returned(local[name]) == returned(remote[name]), name
 
 
-@pytest.mark.parametrize("kind", [PlatformAPI, KillSwitch, Platform, RemotePlatform])
+@pytest.mark.parametrize("kind", [PlatformAPI, Platform, RemotePlatform])
 def test_no_method_returns_an_untyped_dict(kind: type) -> None:
     untyped = re.compile(r"\bJson\b|\[str, Any\]")
     assert [name for name, one in offered(kind).items() if untyped.search(returned(one))] == []

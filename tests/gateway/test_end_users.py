@@ -19,8 +19,8 @@ from fastapi import FastAPI
 from starlette.routing import Mount
 
 from aip.actors.runs.people import roles_of
+from aip.client.api.caller import Caller
 from aip.gateway.access import end_users
-from aip.gateway.access.auth import Caller
 from aip.gateway.app import application
 from aip.governance.projects import DEFAULT, AccessKey, Project, ProjectStore, Role
 from aip.governance.projects.project import check_use, mint

@@ -19,7 +19,6 @@ import aip
 from aip.actors.launch.ray_head import free_port
 from aip.gateway.app import application
 from aip.gateway.requests import PartStream, event_stream, not_json
-from aip.gateway.rest.kill_routes import KILL_ROUTES
 from aip.gateway.rest.routes import ROUTES
 from aip.gateway.settings import Limits
 from aip.gateway.transport.listen import Endpoint, listening
@@ -78,7 +77,7 @@ async def test_unsupported_method_is_405_with_an_allow_header(
 
 
 async def test_options_lists_the_methods_of_every_route(http: httpx2.AsyncClient) -> None:
-    for route in (*ROUTES, *KILL_ROUTES):
+    for route in ROUTES:
         path = route.path.replace("{", "").replace("}", "")
         allow = (await http.options(f"/v1{path}")).headers["allow"].split(", ")
         assert set(route.methods or ()) < set(allow)

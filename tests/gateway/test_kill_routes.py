@@ -20,12 +20,13 @@ from starlette.routing import Mount
 from aip.cli.framework.session import Session
 from aip.cli.main import aip
 from aip.client import remote
+from aip.client.api.caller import NotAllowed
 from aip.client.interface import Place
 from aip.client.remote import RemotePlatform
 from aip.errors import AIPError
-from aip.gateway.access.auth import AuthMiddleware, NotAllowed, Refusals, Tokens
+from aip.gateway.access.auth import AuthMiddleware, Refusals, Tokens
 from aip.gateway.app import error_response
-from aip.gateway.rest.kill_routes import KILL_ROUTES
+from aip.gateway.rest.routes import ROUTES
 from aip.gateway.settings import Limits
 from aip.governance.kill import Fence, operations
 from aip.governance.projects import DEFAULT, ProjectStore, Role
@@ -44,7 +45,7 @@ class Served(httpx2.BaseTransport):
             AuthMiddleware, projects=ProjectStore(home), tokens=Tokens(()), limits=Limits(), refusals=refusals
         )
         app = Starlette(
-            routes=[Mount("/v1", routes=KILL_ROUTES)],
+            routes=[Mount("/v1", routes=ROUTES)],
             middleware=[auth],
             exception_handlers={AIPError: error_response},
         )

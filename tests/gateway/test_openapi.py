@@ -10,7 +10,6 @@ import pytest
 from fastapi.openapi.models import OpenAPI
 
 from aip.gateway.app import application
-from aip.gateway.rest.kill_routes import KILL_ROUTES
 from aip.gateway.rest.routes import ROUTES
 from aip.storage.settings import Home
 
@@ -24,7 +23,7 @@ def http(tmp_path: Path) -> httpx2.AsyncClient:
 async def test_every_route_is_described(http: httpx2.AsyncClient) -> None:
     document = (await http.get("/openapi.json")).json()
     OpenAPI.model_validate(document)
-    for route in (*ROUTES, *KILL_ROUTES):
+    for route in ROUTES:
         (method,) = (route.methods or set()) - {"HEAD"}
         entry = document["paths"][f"/v1{route.path}"][method.lower()]
         assert entry["summary"]
@@ -42,5 +41,5 @@ async def test_the_page_loads_nothing_and_names_every_path(http: httpx2.AsyncCli
     answer = await http.get("/docs")
     assert answer.headers["content-security-policy"].startswith("default-src 'none'")
     assert not re.search(r"<script|<link|<img|src=|https?://", answer.text)
-    for route in (*ROUTES, *KILL_ROUTES):
+    for route in ROUTES:
         assert f"/v1{route.path}" in answer.text

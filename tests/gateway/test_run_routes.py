@@ -33,7 +33,7 @@ async def http(home: Home) -> AsyncIterator[httpx2.AsyncClient]:
     app = application(home)
     stored = StoredRuns(home)
     app.state.service.platform = SimpleNamespace(
-        runs=stored.runs, run=stored.run, task=stored.task, views=lambda run: iter([None, stored.run(run)])
+        runs=stored.runs, _runs=stored, views=lambda run: iter([None, stored.run(run)])
     )
     async with httpx2.AsyncClient(
         transport=httpx2.ASGITransport(app=app),

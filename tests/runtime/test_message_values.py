@@ -11,7 +11,8 @@ import pytest
 from pydantic import AfterValidator, BaseModel, Field
 
 import aip
-from aip.client.interface import CallRequest, PlatformAPI, Sent
+from aip.client.api.platform import PlatformAPI
+from aip.client.interface import CallRequest, Sent
 from aip.client.typed_results import converter
 from aip.errors import InputNeeded, InvalidPayload
 from aip.models.structured_output import Output

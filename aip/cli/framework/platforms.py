@@ -16,11 +16,12 @@ import msgspec
 
 from ...base.ids import OWN_CODE
 from ...base.system.private_file import write_private
-from ...client.interface import Json, Place, PlatformAPI, TaskReader
+from ...client.interface import Json, Place, TaskReader
 from ...errors import Corrupt, Denied, NotFound, UsageError
 from ...storage.settings import Home
 
 if TYPE_CHECKING:
+    from ...client.api.platform import PlatformAPI
     from ...compute.inspection import Setup
 
 LOCAL = "local"

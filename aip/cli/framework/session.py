@@ -29,8 +29,11 @@ if TYPE_CHECKING:
     from rich.console import Console
     from rich.text import Text
 
-    from ...client import Place, Platform
-    from ...client.interface import KillSwitch, PlatformAPI, TaskReader
+    from aip.actors.kill.service import KillService
+
+    from ...client import Place, Platform, RemotePlatform
+    from ...client.api.platform import PlatformAPI
+    from ...client.interface import TaskReader
     from ...compute.inspection import Setup
 
 Json = Mapping[str, Any]
@@ -264,7 +267,7 @@ class Session:
             yield platform or self.client.stored_runs(self.home)
 
     @contextmanager
-    def kill_switch(self) -> Iterator[KillSwitch]:
+    def kill_switch(self) -> Iterator[KillService | RemotePlatform]:
         """Yield the kill switch, which works on local files, or through the gateway in a remote context."""
         _, place = self.place
         if place is None:

@@ -11,7 +11,7 @@ from ...base.ids import key_as_written, name_in_plan, plain_type
 from .session import Json, Session
 
 if TYPE_CHECKING:
-    from ...client.interface import PlatformAPI
+    from ...client.api.platform import PlatformAPI
 
 
 def message_rows(platform: PlatformAPI, most: int, before: str = "", **filters: Any) -> Iterator[Json]:

@@ -22,7 +22,7 @@ from ..framework.session import Format, Json, Session, person
 from .view import check_task
 
 if TYPE_CHECKING:
-    from ...client.interface import PlatformAPI
+    from ...client.api.platform import PlatformAPI
 
 
 ROWS_SHOWN = 100

@@ -16,7 +16,7 @@ from ..framework.session import Session, current_session, person
 from .view import check_task
 
 if TYPE_CHECKING:
-    from ...client.interface import PlatformAPI
+    from ...client.api.platform import PlatformAPI
     from ...results.runs import RetryEffects
 
 CURRENT = "current"

@@ -16,7 +16,7 @@ from ..framework.output import progress_bar, show_value
 from ..framework.session import Session
 
 if TYPE_CHECKING:
-    from ...client.interface import PlatformAPI
+    from ...client.api.platform import PlatformAPI
 
 BEGIN_S_MAX = 5.0  # How long to wait for a run to start; it may be queued for free slots.
 BEGIN_WITH_FOLDERS_S_MAX = 30.0

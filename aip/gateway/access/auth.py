@@ -43,7 +43,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence, Set
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from types import MappingProxyType
 from typing import Annotated, Any, NamedTuple
 
@@ -54,14 +54,13 @@ from starlette.datastructures import Headers
 from starlette.responses import Response
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from aip.actors.records.run_spec import Submitter
-
-from ...base.principals import AS_SENT, is_same, person_of_issuer
+from ...base.principals import AS_SENT, person_of_issuer
 from ...base.system.tls import trusting
-from ...errors import AIPError, Denied, PlatformUnavailable, UsageError
+from ...client.api.caller import Caller, NotAllowed
+from ...errors import AIPError, PlatformUnavailable, UsageError
 from ...governance.projects import DEFAULT, KeyRefused, Project, ProjectStore, QuotaExceeded, Role
 from ...governance.projects.bindings import Account
-from ...governance.projects.project import MEMBER, id_of, is_key, proven, user_of
+from ...governance.projects.project import MEMBER, id_of, is_key, proven
 from ...governance.projects.sign_in import STAFF_SCOPE
 from ..settings import SECURE_URL, Issuer, Limits
 from ..transport.http_server import CLIENT_CERTIFICATE
@@ -103,73 +102,6 @@ PERSONS_MAX = 100
 SIGNED_IN = "aip.signed_in"  # The key of a `SignedIn` in the ASGI scope.
 
 Note = Callable[[str, str, Mapping[str, Any]], None]
-
-
-class NotAllowed(Denied):
-    """The caller's role, or the scope of their key, does not allow the request."""
-
-    code = "refused.role"
-
-
-@dataclass(frozen=True, slots=True)
-class Caller:
-    person: str
-    project: Project
-    role: Role
-    scopes: tuple[str, ...] = ()
-    key: str = ""
-    attributes: Mapping[str, Any] = field(default_factory=dict)  # The person's attributes, for policies.
-    capabilities: tuple[str, ...] = ()  # The capabilities that the key is limited to; empty for no limit.
-    deploys: bool = False  # Whether the caller has a deploy key.
-    names_users: bool = False  # Whether the caller is an application that may act for its users (`as_user`).
-    names_approvers: bool = False
-
-    @property
-    def name(self) -> str:
-        """The caller's name in rate limits and the audit log: their access key's id or, without a key, their user name."""
-        return self.key or self.person
-
-    @property
-    def submitter(self) -> Submitter:
-        """The caller's identity to store with a run. Only a key's role is stored; a person's role is looked up when needed."""
-        role = str(self.role) if self.key else ""
-        return Submitter(self.person, role, dict(self.attributes), self.capabilities)
-
-    def as_user(self, name: object, role: str = "", app: str = "") -> Caller:
-        """Return a `Caller` for the user `name` of the calling application. Raises `NotAllowed` or `UsageError`.
-
-        `role` defaults to the role of the application's key. If `app` is given, the key must belong to that application.
-        """
-        if not self.names_users:
-            raise NotAllowed(
-                "this key or token may not name users",
-                hint="leave out AIP-User, or ask the platform's owner for `aip project key --role user --names-users`",
-                person=self.person,
-            )
-        if app and not is_same(f"user:{app}", self.person):
-            raise NotAllowed(
-                f"this key acts for the users of {self.person}, and not for those of the application {app[:80]!r}",
-                hint=f'write app="{self.person.removeprefix("user:")}", or use the key of that application',
-            )
-        wanted = Role.named(role[:80]) if role else self.role
-        if wanted is not self.role and not (wanted is Role.APPROVER and self.names_approvers):
-            raise NotAllowed(
-                f"this key may not give a user the role {wanted}",
-                hint="for users and approvers, create a key with `aip project key --role user --names-users --names-approvers`",
-            )
-        person = user_of(self.person, name)
-        return replace(self, person=person, role=wanted, names_users=False, names_approvers=False)
-
-    def may(self, scope: str, role: Role) -> None:
-        """Raise `NotAllowed` unless the caller has this scope and at least this role."""
-        if self.scopes and scope not in self.scopes:
-            raise NotAllowed(f"this key is limited to {', '.join(self.scopes)}, and does not cover {scope}")
-        if not self.role.covers(role):
-            needed = f"{role} or operator" if role < Role.VIEWER else role
-            raise NotAllowed(
-                f"this needs the role {needed} in the project {self.project.name}; yours is {self.role}",
-                hint="ask the platform's owner: `aip project grant` or `aip project key`",
-            )
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,29 +17,35 @@ from typing import Protocol
 from starlette.routing import compile_path
 
 from ...base.ids import base_type, plain_type
+from ...client.api import Operations
+from ...client.api.operation import operations_of
 from ...client.end_user_view import Shown, for_end_user
 from ...governance.projects import Project, Role
+
+
+def _declared_for(role: str) -> list[tuple[str, str]]:
+    declared = operations_of(Operations).values()
+    return [
+        (operation.method, f"/v1{operation.path}") for operation in declared if role in operation.right.also
+    ]
+
 
 _INBOX = tuple(
     ("GET", f"/v1/inbox/{path}") for path in ("files/{sha256}", "context", "history", "decision", "receipt")
 )
 ALLOWED_TO_APPROVERS = (
+    *_declared_for("approver"),
     *_INBOX,
     ("GET", "/v1/about"),
-    ("GET", "/v1/approvals"),
-    ("POST", "/v1/approvals/{work}/{approval}"),
-    ("POST", "/v1/effects/{doubt}/resolve"),
-    ("POST", "/v1/stranded/{work}"),
     ("GET", "/v1/inbox/conversation"),
     ("POST", "/v1/console/names"),
     ("POST", "/v1/console/codes"),
     ("DELETE", "/v1/console/session"),
 )
 ALLOWED = (
+    *_declared_for("user"),
     *_INBOX,
     ("GET", "/v1/about"),
-    ("GET", "/v1/approvals"),
-    ("POST", "/v1/approvals/{work}/{approval}"),
     ("POST", "/v1/console/codes"),
     ("DELETE", "/v1/console/session"),
     ("GET", "/v1/logins"),

@@ -45,6 +45,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from aip.actors.records.name_resolution import unknown
 
 from ...base.ids import base_type
+from ...client.api.caller import Caller
 from ...errors import NotFound
 from ...governance.projects import Role
 from ...protocols.a2a.card import LEGACY, PATH, SCOPE, VERSION, WELL_KNOWN, Json, agent_card, sign_card
@@ -53,7 +54,6 @@ from ...protocols.bodies import check_envelope
 from ...protocols.message_bodies import Draft
 from ...results.messages import MessagePage, MessageView, WebhookView
 from ...runtime.guard.conversations import conversation_key
-from ..access.auth import Caller
 from ..messages import CallersMessages
 from ..service import Service, allowed
 from ..transport.disconnect import while_connected
@@ -114,7 +114,7 @@ class CallersTasks(CallersMessages):
     ) -> MessagePage:
         kind = base_type((await self._type()).name)
         return await self._broker.sent(
-            self._sender, self._tenant, kind, conversation, states, since, before, limit
+            self.sender, self.tenant, kind, conversation, states, since, before, limit
         )
 
     async def card(self) -> Json:

@@ -14,6 +14,7 @@ from starlette.responses import Response
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from ...base.ids import new_id
+from ...client.api.caller import Caller
 from ...errors import (
     AIPError,
     ApprovalNeeded,
@@ -31,7 +32,6 @@ from ...governance.projects import Role
 from ...messaging import addressed, joined
 from ...protocols.message_bodies import Draft
 from ...runtime.guard.conversations import conversation_key
-from ..access.auth import Caller
 from ..messages import CallersMessages
 from ..service import Service, allowed
 from ..transport.disconnect import while_connected

@@ -29,6 +29,8 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from ...base.formats.validation import validated
 from ...base.ids import ANY
+from ...client.api import Operations
+from ...client.api.caller import Caller, NotAllowed
 from ...errors import AIPError, Denied, NotFound, UnknownCapability, UsageError, plain
 from ...governance.projects import QuotaExceeded, Role
 from ...governance.projects.project import KeyRefused
@@ -45,8 +47,8 @@ from ...protocols.anp.description import (
     collection_page,
     place_of,
 )
-from ..access.auth import Caller, NotAllowed
 from ..service import Service, allowed, unnamed_agent
+from ..session import CallersSession
 from ..settings import load
 from ..transport.disconnect import while_connected
 from ..transport.problem import WrongMethod
@@ -219,7 +221,8 @@ class AgentNetwork:
         if isinstance(params, Announce):
             card = msgspec.json.encode(card_of(params.description, did))
             return await registry.announce(card, tenant, caller.person, proven=did)
-        return await self._service.change_registry(caller, called.method, did)
+        change = Operations.heartbeat if called.method == "heartbeat" else Operations.withdraw
+        return await CallersSession(self._service, caller).perform(change, did)
 
 
 @asynccontextmanager

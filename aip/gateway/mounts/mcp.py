@@ -36,12 +36,12 @@ from aip.actors.ipc.platform_keys import request_state_key
 from aip.actors.records.name_resolution import unknown
 
 from ...base.ids import ANY, escaped
+from ...client.api.caller import Caller
 from ...errors import UsageError, to_record
 from ...governance.projects import Role
 from ...protocols.bodies import check_envelope
 from ...runtime.turns.caller_log import LogReader
 from ...storage.settings import DEFAULT_LIMITS, VERSION
-from ..access.auth import Caller
 from ..service import Service, allowed
 from ..transport.disconnect import while_connected
 from ..transport.event_stream import LateAnswer

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 from starlette.requests import Request
 from starlette.types import ASGIApp, Receive, Scope, Send
 
+from ...client.api.caller import Caller, NotAllowed
 from ...governance.projects.project import PROXY_SCOPE
-from ..access.auth import Caller, NotAllowed
 from .mount import Mount
 from .proxy_http import pass_on, vendor_error
 

@@ -35,10 +35,11 @@ from starlette.responses import Response
 from starlette.routing import Route
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
+from ...client.api.caller import Caller, NotAllowed
 from ...errors import AIPError, PlatformUnavailable
 from ...protocols.bodies import check_json
 from ...storage.settings import DEFAULT_LIMITS
-from ..access.auth import SIGNED_IN, Caller, NotAllowed, refusal_of
+from ..access.auth import SIGNED_IN, refusal_of
 from ..transport.body import BODY_S, check_nesting, read_bytes
 from ..transport.event_stream import escape_separators, is_event_stream
 from ..transport.problem import ForeignHost, problem_response, shown_error

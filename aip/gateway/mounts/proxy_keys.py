@@ -16,6 +16,7 @@ from aip.actors.serving.proxy_transcript import ProxyTranscript
 
 from ... import secret
 from ...base.ids import GUARDED
+from ...client.api.caller import Caller
 from ...errors import NotFound, Unavailable
 from ...governance.projects.project import AccessKey
 from ...models.api_key import ApiKey, Token
@@ -27,7 +28,6 @@ from ...models.proxy.upstream import Upstream
 from ...runtime.spending import DAY_S, DAYS_MAX
 from ...runtime.transcripts.transcript import Work
 from ...storage.settings import Home
-from ..access.auth import Caller
 from ..service import rights_of
 from ..settings import Proxy, Vendor
 

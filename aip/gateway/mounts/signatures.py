@@ -33,6 +33,7 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
+from ...client.api.caller import NotAllowed
 from ...errors import AIPError
 from ...governance.effects.connector import EffectFailed, NotAllowed as AddressRefused
 from ...governance.projects import Role
@@ -42,7 +43,7 @@ from ...identity.did_wba import authentication_keys, document_url
 from ...identity.http_signature import INPUT, SignedRequest, read
 from ...identity.proof import DOCUMENT_BYTES_MAX, Json, read_document
 from ...storage.settings import DEFAULT_LIMITS, Home
-from ..access.auth import NotAllowed, Refusal, Refusals, bearer_of
+from ..access.auth import Refusal, Refusals, bearer_of
 from ..access.credentials import KEY_S
 from ..settings import DidRule, Limits
 from ..transport.body import read_bytes

@@ -19,6 +19,7 @@ from aip.actors.records.run_spec import ownership
 
 from ...base.ids import name_in_plan, plain_type
 from ...base.principals import is_same
+from ...client.api.caller import Caller
 from ...client.approvals import is_of_message
 from ...errors import NotFound, UsageError
 from ...governance.audit.content import CONTENT
@@ -35,7 +36,6 @@ from ...orchestration.machine.run_tasks import QUESTION_SUFFIX
 from ...runtime import codec
 from ...runtime.guard.waiting import row_of, shown
 from ...storage.settings import Home
-from ..access.auth import Caller
 
 LISTED = 50
 LISTED_MAX = 500

@@ -1,6 +1,6 @@
 """Routes for an approver's inbox: a pending approval's files, steps and conversation, past decisions, and their receipts.
 
-`approval_routes.py` lists and decides the approvals.
+`aip/client/api` lists and decides the approvals.
 
 The arguments of a pending approval can link to files. A caller who may decide the approval can read those files, until it is
 decided. Any other request for a file gets the same response as a request for an unknown approval.
@@ -21,6 +21,9 @@ from aip.actors.clients.broker import ChatCaller
 
 from ...base.principals import issuer_of
 from ...client import approval_files
+from ...client.api import Operations, privacy
+from ...client.api.caller import Caller, NotAllowed
+from ...client.api.waiting_work import READ
 from ...client.approvals import is_of_message, not_waiting
 from ...errors import NotFound, UsageError
 from ...file import File
@@ -28,10 +31,7 @@ from ...governance.audit.entry_fields import text_of
 from ...governance.audit_export.receipt import Entry
 from ...messaging.states import Decided
 from ...results.approvals import ApprovalRow
-from ...runtime.guard.waiting import WaitQuery
-from ..access import privacy
-from ..access.auth import Caller, NotAllowed
-from ..requests import bool_parameter, caller_of, int_parameter, json_response, service_of
+from ..requests import bool_parameter, int_parameter, json_response, service_of, session_of
 from ..transport.openapi import Operation, Parameter
 from . import approval_context, decided_requests
 from .decisions import LISTED, LISTED_MAX, DecisionRow, Decisions, DecisionView
@@ -56,8 +56,9 @@ def attachment(name: str, data: bytes) -> Response:
 
 def _caller(request: Request) -> Caller:
     """Return the caller. Every role has an inbox, but a scoped key needs the scope `agents` or `runs`."""
+    session_of(request, READ)
     caller: Caller = request.state.caller
-    return caller_of(request, "agents" if "agents" in caller.scopes else "runs", caller.role)
+    return caller
 
 
 def _id(request: Request) -> str:
@@ -67,8 +68,8 @@ def _id(request: Request) -> str:
 
 
 async def _own_wait(request: Request) -> ApprovalRow:
-    page = await service_of(request).waits(_caller(request), WaitQuery(id=(id := _id(request))))
-    if (wait := next((row for row in page["rows"] if row["id"] == id), None)) is None:
+    rows = await session_of(request, READ).perform(Operations.approvals, id=(id := _id(request)))
+    if (wait := next((row for row in rows if row["id"] == id), None)) is None:
         raise not_waiting(id)
     return wait
 
@@ -93,8 +94,8 @@ async def file_of_any_wait(request: Request, sha256: str) -> Response | None:
 
     Otherwise return None. Only the oldest `SEARCHED_MAX` approvals are searched.
     """
-    query = WaitQuery(kinds=("approval",), limit=SEARCHED_MAX)
-    for wait in (await service_of(request).waits(_caller(request), query))["rows"]:
+    session = session_of(request, READ)
+    for wait in await session.perform(Operations.approvals, kinds=["approval"], limit=SEARCHED_MAX):
         if link := approval_files.by_digest(wait).get(sha256):
             return attachment(link.name, (await _open(request, wait, link, as_text=False))[0])
     return None

@@ -10,11 +10,12 @@ from starlette.responses import Response
 
 from ...base.shield import shield
 from ...base.system.extras import lacks
+from ...client.api import Operations
 from ...errors import NotFound, UsageError
 from ...runtime.guard.question import LOGIN_FIELD
-from ...runtime.guard.transitions import Decision
 from ..console import CALLBACK_BYTES_MAX, Callback, callback_url, guarded
 from ..requests import caller_of, json_response, read_body, service_of
+from ..session import CallersSession
 from ..transport.openapi import Operation
 
 if TYPE_CHECKING:
@@ -60,16 +61,16 @@ async def _resume(request: Request, storage: PersonalStorage) -> bool:
     """Resume the agents that wait for the caller to log in at the MCP server of `storage`. Return whether there were any."""
     from ...protocols.mcp.personal_login import DONE
 
-    service, caller = service_of(request), request.state.caller
+    session = CallersSession(service_of(request), caller := request.state.caller)
     pending = [
         row["id"]
-        for row in await service.approvals(caller, kinds=["login"])
+        for row in await session.perform(Operations.approvals, all=True, kinds=["login"])
         if (row["kind"], row["requested_by"]) == ("question", caller.person)
         and row["schema"].get(LOGIN_FIELD) == storage.id
     ]
     for id in pending:
         with suppress(NotFound, UsageError):  # The question was answered or cancelled meanwhile.
-            await service.decide(caller, id, Decision(True, answer=DONE))
+            await session.perform(Operations.decide_approval, id, answer=DONE)
     return bool(pending)
 
 

@@ -1,12 +1,13 @@
 """The gateway's routes: the REST API under `/v1`, and the public key that verifies agents' identity tokens.
 
-The OpenAPI document (`openapi.py`) describes the requests of each path. Each handler checks the role and scope that it needs.
+The OpenAPI document (`openapi.py`) describes the requests of each path. Most routes follow from the declared operations
+(`declared_routes.py`). Each other handler checks the role and scope that it needs.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-from typing import Any, Final
+import asyncio
+from typing import Any
 from urllib.parse import unquote
 
 from pydantic import Field
@@ -18,11 +19,12 @@ from aip.actors.ipc.platform_keys import identity_key
 from aip.actors.keys.issuing import issuing_key
 from aip.actors.serving.issuer import LIST_PATH
 
-from ...base.formats.spreadsheet import csv_row, formula_safe
 from ...base.principals import is_same
+from ...client.api.kill import ADMINISTER, kill_switch_of
 from ...errors import NotFound, UsageError
 from ...governance.effects.configuration import FILE_NAME, parse_yaml
 from ...governance.effects.identity import discovery, key_set
+from ...governance.kill.reset import DOCUMENT_BYTES_MAX as RESET_BYTES_MAX, decode_reset
 from ...governance.projects import Role
 from ...governance.projects.project import check_member
 from ...identity.did import DOCUMENT_PATH, ProofRefused, did_document, web_did
@@ -33,38 +35,32 @@ from ..access.auth import DISCOVERY, KEY_SET, Refusal
 from ..requests import (
     EVENTS,
     IDEMPOTENCY_KEY,
-    NoDetails,
     PartStream,
     RequestBody,
     accepts,
     bool_parameter,
     caller_of,
-    choice_parameter,
-    float_parameter,
     idempotency_key,
     int_parameter,
     json_response,
     read_arguments,
     read_body,
     service_of,
+    session_of,
 )
 from ..transport.body import read_bytes
 from ..transport.disconnect import while_connected
 from ..transport.openapi import ANY_OBJECT, Operation, Parameter
 from ..transport.rate_limits import client_address
 from . import paid_calls
-from .approval_routes import APPROVAL_ROUTES
 from .chat_routes import CHAT_ROUTES
-from .council_routes import COUNCIL_ROUTES
+from .declared_routes import DECLARED_ROUTES
 from .inbox_routes import INBOX_ROUTES
-from .message_routes import MESSAGE_ROUTES
 from .run_routes import RUN_ROUTES
 from .transcript_routes import TRANSCRIPT_ROUTES
+from .webhook_routes import WEBHOOK_ROUTES
 
 IDENTITY_PATHS = ("/v1/keys", LIST_PATH, DOCUMENT_PATH)  # These paths need no key.
-
-# The maximum length of a search query, which should be a brief description of the work.
-WORDS_CHARS_MAX = 1_000
 
 
 class AnswersBody(RequestBody):
@@ -85,26 +81,10 @@ async def about(request: Request) -> Response:
     return json_response(service_of(request).about(request.state.caller))
 
 
-async def status(request: Request) -> Response:
-    return json_response(await service_of(request).status(caller_of(request, "status", Role.VIEWER)))
-
-
 async def project(request: Request) -> Response:
     caller = caller_of(request, "status", Role.VIEWER)
     with_stored = bool_parameter(request, "stored", True)
     return json_response(await service_of(request).project(caller, with_stored=with_stored))
-
-
-async def types(request: Request) -> Response:
-    caller = caller_of(request, "agents", Role.VIEWER)
-    return json_response(await service_of(request).types(caller, schemas=bool_parameter(request, "schemas")))
-
-
-async def reputation(request: Request) -> Response:
-    caller = caller_of(request, "agents", Role.VIEWER)
-    service, agent = service_of(request), request.query_params.get("agent")
-    result = await (service.reputation(caller, agent) if agent else service.reputations(caller))
-    return json_response(result)
 
 
 async def buy(request: Request) -> Response:
@@ -118,45 +98,9 @@ async def buy(request: Request) -> Response:
     return json_response(await while_connected(request, purchase))
 
 
-async def statement(request: Request) -> Response:
-    caller, query = caller_of(request, "agents", Role.VIEWER), request.query_params
-    if query.get("project", caller.project.name) != caller.project.name:
-        raise NotFound("this key cannot read the bank statement of another project")
-    since, until = float_parameter(request, "since") or 0.0, float_parameter(request, "until") or 0.0
-    report = await service_of(request).statement(caller, since, until)
-    if choice_parameter(request, "format", ("json", "csv")) != "csv":
-        return json_response(report)
-    columns: Final = ("day", "account", "purpose", "count", "usd_micro")
-    rows = [columns, *([line[name] for name in columns] for line in report["lines"])]
-    return Response(
-        b"".join(
-            csv_row(formula_safe(cell) if isinstance(cell, str) else cell for cell in row) for row in rows
-        ),
-        media_type="text/csv",
-    )
-
-
-async def agents(request: Request) -> Response:
-    caller = caller_of(request, "agents", Role.VIEWER)
-    return json_response(await service_of(request).agents(caller, request.query_params.get("run")))
-
-
 def _target(request: Request) -> str:
     """Return the address in the path. `GatewayApp` has left its key percent-encoded."""
     return f"{request.path_params['type']}/{unquote(request.path_params['key'], errors='surrogateescape')}"
-
-
-async def _of_agent(request: Request, read: Callable[[str], object]) -> Response:
-    caller, target = caller_of(request, "agents", Role.VIEWER), _target(request)
-    return json_response(await service_of(request).with_agent(caller, target, read))
-
-
-async def agent(request: Request) -> Response:
-    return await _of_agent(request, service_of(request).platform.agent)
-
-
-async def card(request: Request) -> Response:
-    return await _of_agent(request, service_of(request).platform.card)
 
 
 async def erase_conversations(request: Request) -> Response:
@@ -167,18 +111,6 @@ async def erase_conversations(request: Request) -> Response:
     return json_response(await service_of(request).erase_conversations(caller, person))
 
 
-async def find_agents(request: Request) -> Response:
-    caller, wanted = caller_of(request, "agents", Role.VIEWER), request.query_params
-    matches = await service_of(request).cell.registry.search(
-        words=wanted.get("words", "")[:WORDS_CHARS_MAX],
-        capability=wanted.get("capability", ""),
-        limit=int_parameter(request, "limit", 10),
-        project=caller.project.tenant,
-        person=caller.person,
-    )
-    return json_response(matches)
-
-
 async def announce(request: Request) -> Response:
     caller, service = caller_of(request, "agents", Role.OPERATOR), service_of(request)
     card = await read_bytes(request, CARD_BYTES_MAX)
@@ -187,22 +119,9 @@ async def announce(request: Request) -> Response:
     )
 
 
-async def outside_card(request: Request) -> Response:
-    caller, agent = caller_of(request, "agents", Role.VIEWER), request.path_params["agent"]
-    card = await service_of(request).cell.registry.outside_card(agent, caller.project.tenant)
-    return Response(card, media_type="application/json")
-
-
-def registry_handler(method: str) -> Callable[[Request], Awaitable[Response]]:
-    """Return the handler with which an external agent sends a heartbeat to the registry, or leaves it, depending on `method`."""
-
-    async def handler(request: Request) -> Response:
-        service, caller = service_of(request), caller_of(request, "agents", Role.OPERATOR)
-        await read_body(request, NoDetails)
-        agent = request.path_params["agent"]
-        return json_response(await service.change_registry(caller, method, agent))
-
-    return handler
+async def submit_reset(request: Request) -> Response:
+    switch, data = kill_switch_of(session_of(request, ADMINISTER)), await read_bytes(request, RESET_BYTES_MAX)
+    return json_response(await asyncio.to_thread(switch.submit_reset, decode_reset(data)))
 
 
 async def revoked(request: Request) -> Response:
@@ -312,7 +231,6 @@ ROUTES = [
         problems=["platform.unavailable"],
     ),
     Operation("/about", about, "Versions, and your identity"),
-    Operation("/status", status, "The platform as your project sees it"),
     Operation(
         "/project",
         project,
@@ -332,38 +250,6 @@ ROUTES = [
         problems=[*CALL_PROBLEMS, "refused.funds", *paid_calls.PROBLEMS],
     ),
     Operation(
-        "/bank/statement",
-        statement,
-        "What the project has paid to others and received, by day",
-        parameters=[
-            Parameter("since", "Seconds since 1970: the first day"),
-            Parameter("until", "Seconds since 1970: the last day"),
-            Parameter("format", "csv: as a table"),
-        ],
-    ),
-    Operation(
-        "/types",
-        types,
-        "Types of agents, with their capabilities",
-        parameters=[Parameter("schemas", "`true`: with what each capability takes and gives", "boolean")],
-    ),
-    Operation(
-        "/reputation",
-        reputation,
-        "The reputation of agents with you",
-        parameters=[Parameter("agent", "Only that of this agent, with the runs that count against it")],
-    ),
-    Operation(
-        "/registry",
-        find_agents,
-        "Find agents, also of other platforms, by capability and words",
-        parameters=[
-            Parameter("words", "Ranks the agents; without it their reputation and liveness do"),
-            Parameter("capability", "Only agents with this capability"),
-            Parameter("limit", "The most agents to return; 10 without it, 100 at most", "integer"),
-        ],
-    ),
-    Operation(
         "/registry",
         announce,
         "Announce an agent of another platform by its signed card",
@@ -371,17 +257,7 @@ ROUTES = [
         problems=["refused.proof", "refused.registry_full"],
         status=201,
     ),
-    Operation("/registry/{agent}", outside_card, "The card of an announced agent"),
-    *(
-        Operation(f"/registry/{{agent}}/{method}", registry_handler(method), summary, body=NoDetails)
-        for method, summary in (
-            ("heartbeat", "Keep an announced agent alive"),
-            ("withdraw", "Remove an announced agent"),
-        )
-    ),
-    Operation("/agents", agents, "Agents in memory", parameters=[Parameter("run", "Only those of this run")]),
-    Operation("/agents/{type}/{key}", agent, "One agent"),
-    Operation("/agents/{type}/{key}/card", card, "The signed card of an agent"),
+    Operation("/kill/reset/submit", submit_reset, "Submit a signed reset", body=ANY_OBJECT),
     Operation(
         "/conversations/{person:path}",
         erase_conversations,
@@ -399,10 +275,9 @@ ROUTES = [
     ),
     Operation("/credentials/status", revoked, "Credentials that this platform has revoked", needs_key=False),
     *RUN_ROUTES,
-    *MESSAGE_ROUTES,
+    *WEBHOOK_ROUTES,
     *CHAT_ROUTES,
-    *APPROVAL_ROUTES,
     *INBOX_ROUTES,
     *TRANSCRIPT_ROUTES,
-    *COUNCIL_ROUTES,
+    *DECLARED_ROUTES,
 ]

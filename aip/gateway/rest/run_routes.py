@@ -1,30 +1,26 @@
-"""Runs over HTTP: submit, watch, inspect and steer them."""
+"""Runs over HTTP: submit them, follow their streams, and download their values."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
-from functools import partial
-from typing import Annotated, Any, Literal, TypeVar
+from typing import Annotated, Any, Literal
 
 import msgspec
 from pydantic import Base64Bytes, Field
 from starlette.requests import Request
 from starlette.responses import Response
 
-from ...client import Platform
+from ...client.api.operation import VIEW_RUNS
 from ...client.deployment.unreplicated_data import data_warnings
 from ...client.stored_task import stored_drawing, stored_values
 from ...client.view_patches import Patch, ViewPatches
 from ...compute.bundle import removed_if_refused
 from ...errors import AIPError
 from ...governance.projects import Role
-from ...governance.projects.quota import USD
 from ...orchestration.stored_runs import admission_warnings
-from ...orchestration.stored_runs.index import RunFilter
 from ...results.runs import RunView
 from ...storage.settings import DEFAULT_LIMITS
-from ..access.auth import Caller, NotAllowed
 from ..requests import (
     IDEMPOTENCY_KEY,
     LIMIT,
@@ -33,18 +29,16 @@ from ..requests import (
     bool_parameter,
     caller_of,
     event_stream,
-    float_parameter,
     idempotency_key,
     int_parameter,
     json_response,
     read_body,
     service_of,
+    session_of,
 )
 from ..transport.openapi import Operation, Parameter
 
 SUBMISSION_BYTES_MAX = DEFAULT_LIMITS.plan_bytes_max + DEFAULT_LIMITS.bundle_bytes_max * 4 // 3 + 2**20
-
-T = TypeVar("T")
 
 
 class PlanBody(RequestBody):
@@ -61,74 +55,9 @@ class RunBody(PlanBody):
     force: bool = False  # Whether to go on although stored work, states, keys or sums do not fit this code.
 
 
-class RunAction(RequestBody):
-    """The body of a request that changes a run."""
-
-    def perform(self, platform: Platform, run: str, caller: Caller) -> dict[str, Any] | None:
-        """Apply the action to the run. Return any extra fields for the response."""
-        raise NotImplementedError
-
-
-class Cancel(RunAction):
-    reason: Annotated[str, Field(max_length=1_000)] = ""
-
-    def perform(self, platform: Platform, run: str, caller: Caller) -> None:
-        platform.cancel(run, self.reason, by=caller.person)
-
-
-class Pause(RunAction):
-    def perform(self, platform: Platform, run: str, caller: Caller) -> None:
-        platform.pause(run, by=caller.person)
-
-
-class Resume(RunAction):
-    budget: dict[str, Annotated[int, Field(ge=0)]] = Field(default_factory=dict)
-
-    def perform(self, platform: Platform, run: str, caller: Caller) -> None:
-        if (
-            any(limit.endswith(USD) for limit in self.budget)
-            and caller.project.quota.usd_a_day is not None
-            and caller.role < Role.ADMIN
-        ):
-            raise NotAllowed("raising a run's budget needs the role admin in a project with a daily quota")
-        platform.resume(run, self.budget, by=caller.person)
-
-
-class Retry(RunAction):
-    task: str
-    all: bool = False  # For a `for_each` task, also retry the finished items.
-    fresh: bool = False  # Discard the task's recorded steps and start over, which repeats its effects.
-    keep: bool = False  # Resume from the task's recorded steps, so that no effect runs twice.
-
-    def perform(self, platform: Platform, run: str, caller: Caller) -> dict[str, Any]:
-        effects = platform.retry(
-            run, self.task, by=caller.person, all=self.all, fresh=self.fresh, keep=self.keep
-        )
-        return {"kept" if self.keep else "repeated": effects}
-
-
-class Approve(RunAction):
-    task: str
-    approve: bool = True
-    comment: Annotated[str, Field(max_length=10_000)] = ""
-    answer: Any = None  # The answer to an agent's question.
-
-    def perform(self, platform: Platform, run: str, caller: Caller) -> None:
-        platform.decide(
-            run,
-            self.task,
-            self.approve,
-            by=caller.person,
-            comment=self.comment,
-            role=str(caller.role),
-            answer=self.answer,
-        )
-
-
-async def _read(request: Request, read: Callable[[str], T]) -> T:
-    """Call `read` on the run that the path names. The caller needs the role viewer."""
-    caller = caller_of(request, "runs", Role.VIEWER)
-    return await service_of(request).with_run(caller, request.path_params["run"], read)
+async def run_of(request: Request) -> str:
+    """Return the run that the path names. Raises unless it is of the caller's project, and the caller may view it."""
+    return await session_of(request, VIEW_RUNS).own_run(request.path_params["run"])
 
 
 async def check_plan(request: Request) -> Response:
@@ -155,32 +84,8 @@ async def submit(request: Request) -> Response:
     return json_response({"run": run, **({"warnings": warnings} if warnings else {})}, 201)
 
 
-async def runs(request: Request) -> Response:
-    """List the newest matching runs. The header `AIP-Total` counts all matches."""
-    caller = caller_of(request, "runs", Role.VIEWER)
-    query = request.query_params
-    wanted = RunFilter(
-        states=frozenset(filter(None, query.get("state", "").split(","))),
-        search=query.get("search", ""),
-        by=query.get("by", ""),
-        since_s=float_parameter(request, "since_s"),
-        until_s=float_parameter(request, "until_s"),
-        waits=bool_parameter(request, "waits"),
-    )
-    limit, before = int_parameter(request, "limit", LISTED_MAX), query.get("before", "")
-    page, total = await service_of(request).page_of_runs(caller, wanted, limit, before)
-    response = json_response(page)
-    response.headers["AIP-Total"] = str(total)
-    return response
-
-
-async def run(request: Request) -> Response:
-    return json_response(await _read(request, service_of(request).platform.run))
-
-
 async def watch(request: Request) -> Response:
-    service = service_of(request)
-    name = await service.owned(caller_of(request, "runs", Role.VIEWER), request.path_params["run"])
+    service, name = service_of(request), await run_of(request)
     if bool_parameter(request, "changes"):
         return event_stream(request, patched(service.platform.views(name)))
     return event_stream(request, service.platform.watch(name))
@@ -192,32 +97,12 @@ def patched(views: Iterator[RunView | None]) -> Iterator[Patch | None]:
     return (None if view is None else patches.patch(view) for view in views)
 
 
-async def task(request: Request) -> Response:
-    caller, path = caller_of(request, "runs", Role.VIEWER), request.path_params
-    unit = int_parameter(request, "unit", 0) if "unit" in request.query_params else None
-    service = service_of(request)
-    return json_response(
-        await service.with_run(caller, path["run"], service.platform.task, path["task"], unit)
-    )
-
-
-async def retry_effects(request: Request) -> Response:
-    caller, path = caller_of(request, "runs", Role.OPERATOR), request.path_params
-    service = service_of(request)
-    is_all, is_fresh = bool_parameter(request, "all"), bool_parameter(request, "fresh")
-    read = partial(service.platform.retry_effects, all=is_all, fresh=is_fresh)
-    return json_response(await service.with_run(caller, path["run"], read, path["task"]))
-
-
 def value_handler(name: Literal["input", "output"]) -> Callable[[Request], Awaitable[Response]]:
     """Return the handler that serves a task's complete input or output as a download, since it may be megabytes long."""
 
     async def handler(request: Request) -> Response:
-        caller, path = caller_of(request, "runs", Role.VIEWER), request.path_params
-        service, unit = service_of(request), int_parameter(request, "unit", 0)
-        values = await service.with_run(
-            caller, path["run"], partial(stored_values, service.home), path["task"], unit
-        )
+        service, run, unit = service_of(request), await run_of(request), int_parameter(request, "unit", 0)
+        values = await service.in_thread(stored_values, service.home, run, request.path_params["task"], unit)
         value = getattr(values, name)
         if isinstance(value, AIPError):
             raise value
@@ -229,12 +114,12 @@ def value_handler(name: Literal["input", "output"]) -> Callable[[Request], Await
 
 
 async def graph(request: Request) -> Response:
-    return json_response(await _read(request, partial(stored_drawing, service_of(request).home)))
+    service = service_of(request)
+    return json_response(await service.in_thread(stored_drawing, service.home, await run_of(request)))
 
 
 async def events(request: Request) -> Response:
-    service = service_of(request)
-    name = await service.owned(caller_of(request, "runs", Role.VIEWER), request.path_params["run"])
+    service, name = service_of(request), await run_of(request)
     last = request.headers.get("last-event-id", "")
     after = int(last) if last.isdecimal() else int_parameter(request, "after", 0)
     if bool_parameter(request, "follow"):
@@ -244,8 +129,7 @@ async def events(request: Request) -> Response:
 
 
 async def logs(request: Request) -> Response:
-    service, caller = service_of(request), caller_of(request, "runs", Role.VIEWER)
-    name = await service.owned(caller, request.path_params["run"])
+    service, caller, name = service_of(request), request.state.caller, await run_of(request)
     task = request.query_params.get("task") or None
     if bool_parameter(request, "follow"):
         return event_stream(request, service.lines(caller, name, task, True))
@@ -253,25 +137,6 @@ async def logs(request: Request) -> Response:
         return json_response(await service.last_lines(caller, name, task, min(last, LISTED_MAX)))
     lines = service.lines(caller, name, task, False)
     return json_response(await service.all(lines, int_parameter(request, "limit", LISTED_MAX)))
-
-
-async def files(request: Request) -> Response:
-    return json_response(await _read(request, service_of(request).platform.files))
-
-
-def action_handler(kind: type[RunAction]) -> Callable[[Request], Awaitable[Response]]:
-    """Return the handler for an action on a run. It responds with the updated run."""
-
-    async def handler(request: Request) -> Response:
-        service = service_of(request)
-        caller = caller_of(request, "runs", Role.OPERATOR)
-        run = await service.owned(caller, request.path_params["run"])
-        action = await read_body(request, kind)
-        if isinstance(action, Retry):
-            await service.check_stored(caller)
-        return json_response(await service.act(run, lambda platform: action.perform(platform, run, caller)))
-
-    return handler
 
 
 FOLLOW = Parameter("follow", "`true`: go on as Server-Sent Events until the run ends", "boolean")
@@ -299,22 +164,6 @@ RUN_ROUTES = [
         status=201,
     ),
     Operation(
-        "/runs",
-        runs,
-        "Runs of the project",
-        parameters=[
-            Parameter("state", "Only runs in this state, or in one of several: `failed,killed`"),
-            Parameter("search", "Only runs with this text in their id, plan, person or error"),
-            Parameter("by", "Only runs of this person"),
-            Parameter("since_s", "Only runs accepted at this time or later, in seconds since 1970", "number"),
-            Parameter("until_s", "Only runs accepted before this time", "number"),
-            Parameter("waits", "`true`: only runs that wait for a person", "boolean"),
-            Parameter("before", "The last run of the page before"),
-            LIMIT,
-        ],
-    ),
-    Operation("/runs/{run}", run, "One run"),
-    Operation(
         "/runs/{run}/watch",
         watch,
         "A view of the run after each change",
@@ -328,21 +177,6 @@ RUN_ROUTES = [
         ],
     ),
     Operation("/runs/{run}/graph", graph, "The run's tasks as boxes and lines, with their places"),
-    Operation(
-        "/runs/{run}/tasks/{task}",
-        task,
-        "One task: attempts, source of its error, and the beginning of an input and output",
-        parameters=[UNIT],
-    ),
-    Operation(
-        "/runs/{run}/tasks/{task}/effects",
-        retry_effects,
-        "The effects that a retry of a task may repeat",
-        parameters=[
-            Parameter("all", "`true`: for a retry of finished items too", "boolean"),
-            Parameter("fresh", "`true`: for a retry that starts diverged work anew too", "boolean"),
-        ],
-    ),
     *(
         Operation(
             f"/runs/{{run}}/tasks/{{task}}/{name}",
@@ -373,26 +207,5 @@ RUN_ROUTES = [
             Parameter("last", "Only so many lines, from the end", "integer"),
             FOLLOW,
         ],
-    ),
-    Operation("/runs/{run}/files", files, "Files that the run's tasks returned"),
-    *(
-        Operation(
-            f"/runs/{{run}}/{kind.__name__.lower()}",
-            action_handler(kind),
-            summary,
-            body=kind,
-            problems=problems,
-        )
-        for kind, summary, problems in (
-            (Cancel, "Cancel a run", []),
-            (Pause, "Start no more tasks of a run", []),
-            (Resume, "Resume a run, also with more budget", ["refused.turn"]),
-            (
-                Retry,
-                "Do a task again: anew, which repeats its effects, or with `keep` from its records",
-                ["refused.turn", "refused.quota"],
-            ),
-            (Approve, "Answer a gate of a run, or a question of its agents", ["refused.turn"]),
-        )
     ),
 ]

@@ -11,9 +11,9 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from ... import secret
+from ...client.api.caller import Caller, NotAllowed
 from ...errors import NotFound
 from ...governance.projects import Role
-from ..access.auth import Caller, NotAllowed
 from ..requests import RequestBody, caller_of, json_response, read_body, service_of
 from ..service import Service
 from ..transport.openapi import Operation

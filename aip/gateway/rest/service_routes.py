@@ -20,6 +20,7 @@ from ...results.runs import RunRow
 from ...storage.settings import Home
 from ..requests import bool_parameter, caller_of, json_response, service_of
 from ..transport.openapi import Operation, Parameter
+from .run_routes import run_of
 
 # The maximum number of services in a listing that get a health report, since one report reads up to 200 files.
 HEALTHS_MAX = 50
@@ -49,23 +50,7 @@ async def service_activity(request: Request) -> Response:
         now = time.time()
         return {**activity(service.home, run, now, period), "health": health(service.home, run, now)}
 
-    caller = caller_of(request, "runs", Role.VIEWER)
-    return json_response(await service.with_run(caller, request.path_params["run"], figures))
-
-
-async def forget_service(request: Request) -> Response:
-    caller, platform = caller_of(request, "runs", Role.ADMIN), service_of(request).platform
-    if request.query_params.get("project", caller.project.name) != caller.project.name:
-        raise NotFound("this key cannot delete the states of another project")
-    wanted = (
-        caller.project.tenant,
-        request.path_params["service"],
-        caller.person,
-        bool_parameter(request, "dry_run"),
-    )
-    return json_response(
-        {"states": await asyncio.to_thread(lambda: platform.get(platform.shard.forget_service(*wanted)))}
-    )
+    return json_response(await service.in_thread(figures, await run_of(request)))
 
 
 def _services(home: Home, runs: list[RunRow]) -> Iterator[Json]:
@@ -93,11 +78,6 @@ def _agents(spec: RunSpec) -> list[Json]:
     ]
 
 
-async def schedules(request: Request) -> Response:
-    tenant = caller_of(request, "runs", Role.VIEWER).project.tenant
-    return json_response(await service_of(request).cell.orchestrator.schedules(tenant))
-
-
 SERVICE_ROUTES = [
     Operation(
         "/services",
@@ -115,20 +95,9 @@ SERVICE_ROUTES = [
         ],
     ),
     Operation(
-        "/services/{service}/states",
-        forget_service,
-        "Delete the states and the records of effects that an ended service has left",
-        methods=["DELETE"],
-        parameters=[
-            Parameter("dry_run", "Only count the states", "boolean"),
-            Parameter("project", "The key's own project; any other is not found"),
-        ],
-    ),
-    Operation(
         "/runs/{run}/activity",
         service_activity,
         "Turns, failures, latency and cost of a service over time",
         parameters=[Parameter("period", f"One of {', '.join(PERIODS)}; {PERIOD} without it")],
     ),
-    Operation("/schedules", schedules, "Schedules of the project"),
 ]

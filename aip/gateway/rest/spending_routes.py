@@ -10,9 +10,9 @@ from starlette.responses import Response
 
 from aip.actors.records.stored_ledger import stored_ledger
 
+from ...client.api.caller import NotAllowed
 from ...governance.projects import Role
 from ...runtime.spending import DAYS, DAYS_MAX
-from ..access.auth import NotAllowed
 from ..requests import caller_of, int_parameter, json_response, service_of
 from ..transport.openapi import Operation, Parameter
 

@@ -9,7 +9,7 @@
 
 The address alone shows who owns the agent, so no table of owners is stored. The guard refuses messages that are sent to the
 agent on behalf of anybody else (`actors/guard/principal.py`). The gateway shows the agent only to its owner
-(`aip/gateway/access/privacy.py`).
+(`aip/client/api/privacy.py`).
 """
 
 from __future__ import annotations

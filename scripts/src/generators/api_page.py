@@ -117,6 +117,12 @@ def declaration(value: Any) -> str:
     if not inspect.isclass(value):
         first = node.body[0]
         head = [*lines[: first.lineno - 1], lines[first.lineno - 1][: first.col_offset]]
+        if hasattr(value, "operation") or hasattr(
+            value, "procedure"
+        ):  # Its coroutine is shown as the client's method.
+            head = re.sub(
+                r"self: \w+", "self", "\n".join(head[node.lineno - 1 :]).removeprefix("async ")
+            ).splitlines()
         return "\n".join(one for one in head if not one.lstrip().startswith("#")).rstrip() + " ..."
     bases = [one for one in value.__mro__[:0:-1] if one.__module__ == value.__module__]
     body = [line for kind in (*bases, value) for line in fields(kind)]

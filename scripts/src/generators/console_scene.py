@@ -74,6 +74,7 @@ class Scene:
         )
         self._index = RunIndex(home)
         self._stored = StoredRuns(home)
+        self._runs = self
         home.make()
         if code is not None:
             shutil.copytree(code, home.code / CODE)

@@ -25,8 +25,10 @@ from test_tool_server_web import bound, listening
 import aip
 from aip.cli.framework.session import Session
 from aip.cli.main import aip as command
+from aip.client.api import Operations
 from aip.errors import AIPError, Denied, InputDeclined, InputNeeded, UnknownCapability
 from aip.gateway.app import application
+from aip.gateway.session import CallersSession
 from aip.governance.projects import ProjectStore, Role
 from aip.governance.projects.project import mint
 from aip.protocols.mcp import personal_login, tool_server
@@ -284,7 +286,7 @@ async def test_a_login_outlives_sealing_and_a_damaged_one_is_replaced(
         await notes.log_in(ADA)
 
 
-async def test_the_gateway_has_only_the_caller_s_logins_and_answers_only_their_questions() -> None:
+async def test_the_gateway_has_only_the_caller_s_logins_and_answers_only_their_questions(monkeypatch) -> None:
     app, decided = application(Home.find(), mounts=()), list[str]()
 
     async def request(person: str, method: str, path: str = "", **body: Any) -> Any:
@@ -308,8 +310,11 @@ async def test_the_gateway_has_only_the_caller_s_logins_and_answers_only_their_q
             for one in ({"kind": "approval"}, {"requested_by": BOB}, {"schema": {}})
         ]
         app.state.service.record = notes.audited.extend
-        app.state.service.approvals = lambda caller, kinds: asyncio.sleep(0, [*others, own])
-        app.state.service.decide = lambda caller, id, *_: asyncio.sleep(0, decided.append(id))
+
+        async def perform(session, method, *args, **named):
+            return decided.append(args[0]) if method is Operations.decide_approval else [*others, own]
+
+        monkeypatch.setattr(CallersSession, "perform", perform)
         (code, state, *_), path = await notes.consent(ADA), f"/{login_of(ADA).id}"
         assert (await request(BOB, "POST", f"{path}/code", code=code, state=state))["status"] == 404
         row = await request(ADA, "POST", f"{path}/code", code=code, state=state)

@@ -5,32 +5,36 @@
     an admin                   Sees that the agent and its messages exist, and can cancel the messages. Sees no content.
     any other member           Sees nothing, and gets the same response as for an unknown name.
 
-The guard refuses calls to other people's conversations, and this module filters reads. `Service` and `CallersMessages` apply
-these filters to everything that they read for a caller.
+The guard refuses calls to other people's conversations, and this module filters reads. The operations apply these filters to
+everything that they read for a caller. The platform's owner sees everything.
 
 Reading the conversations of others is a permission of its own, which no role includes. An application gives it to a member of its
-staff, for its own users. It opens transcripts, and the conversation behind a wait. Each route writes `reading` or `search` to
+staff, for its own users. It opens transcripts, and the conversation behind a wait. Each operation writes `reading` or `search` to
 the audit log before it answers.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from ...base.principals import issuer_of
-from ...governance.projects import Role
-from ...governance.projects.sign_in import CONVERSATIONS_SCOPE
-from ...results.messages import MessageView
-from ...runtime.failure_selection import Selection
 from ...runtime.guard.conversations import conversation_owner, is_of_another, owner_name
-from .auth import Caller
+
+if TYPE_CHECKING:
+    from ...orchestration.stored_runs.transcript_reader import Viewer
+    from ...results.messages import MessageView
+    from ...runtime.failure_selection import Selection
+    from .caller import Caller
+    from .session import Session
 
 
 def reads_users_of(caller: Caller) -> str:
     """Return the issuer, such as `app/shop`, whose users' conversations the caller may read, or "" if there is none."""
+    from ...governance.projects.sign_in import CONVERSATIONS_SCOPE
+
     return issuer_of(caller.person) if CONVERSATIONS_SCOPE in caller.scopes else ""
 
 
@@ -48,26 +52,38 @@ def search(caller: Caller, found: int) -> tuple[str, str, dict[str, Any]]:
     )
 
 
-def sees_agent(caller: Caller, address: str) -> bool:
-    return caller.role is Role.ADMIN or not is_of_another(address, caller.person)
+def viewer_of(session: Session, *, with_users: bool = False) -> Viewer | None:
+    """Return the reader of transcripts. Only a reading that is audited may be `with_users`, the conversations of others."""
+    from ...orchestration.stored_runs.transcript_reader import Viewer
+
+    if (caller := session.caller) is None:
+        return None
+    scopes, issuer = session.reader.scopes, reads_users_of(caller) if with_users else ""
+    return Viewer(
+        session.tenant, caller.person, session.role == "admin", "runs" in scopes, "agents" in scopes, issuer
+    )
 
 
-def sees_message(caller: Caller, message: Mapping[str, Any]) -> bool:
-    return caller.role is Role.ADMIN or reads_message(caller, message)
+def confined_to(session: Session) -> str:
+    """Return the person whose conversations alone the session finds in lists, or "" for an admin and the owner."""
+    return "" if session.role in ("", "admin") else session.person
 
 
-def reads_message(caller: Caller, message: Mapping[str, Any]) -> bool:
-    return not any(is_of_another(message[end], caller.person) for end in ("sender", "recipient"))
+def sees_agent(session: Session, address: str) -> bool:
+    return not confined_to(session) or not is_of_another(address, session.person)
 
 
-def confined_to(caller: Caller) -> str:
-    """Return the person whose conversations alone the caller may find in a list of messages, or "" for an admin."""
-    return "" if caller.role is Role.ADMIN else caller.person
+def reads_message(session: Session, message: Mapping[str, Any]) -> bool:
+    return not (
+        session.caller and any(is_of_another(message[end], session.person) for end in ("sender", "recipient"))
+    )
 
 
-def own_failures(caller: Caller, chosen: Selection) -> Selection:
-    """Narrow `chosen`, a filter for failed messages, so that it selects only what the caller may list and retry."""
-    return msgspec.structs.replace(chosen, person=caller.person, is_admin=caller.role is Role.ADMIN)
+def own_failures(session: Session, chosen: Selection) -> Selection:
+    """Narrow `chosen`, a filter for failed messages, so that it selects only what the session may list and retry."""
+    if session.caller is None:
+        return chosen
+    return msgspec.structs.replace(chosen, person=session.person, is_admin=session.role == "admin")
 
 
 def without_content(message: MessageView) -> MessageView:
