@@ -1,4 +1,4 @@
-"""The interface of a run (`run.py`) for its attempts and for its requests to parent and child runs."""
+"""The interface of a run (`run.py`) for its attempts, queries and replicas, and for its requests to parent and child runs."""
 
 from __future__ import annotations
 
@@ -25,9 +25,9 @@ from .values import RunValues
 
 
 class AttemptedRun(Protocol):
-    """The part of `ActiveRun` that attempts use.
+    """The part of `ActiveRun` that its neighbours use.
 
-    Attempts must not cache `plan` or `agents`, because a service update replaces both.
+    They must not cache `plan` or `agents`, because a service update replaces both.
     """
 
     run: str

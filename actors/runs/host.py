@@ -75,7 +75,7 @@ class _WithRuns(Process):
             with contextlib.suppress(AIPError):
                 waiting = await self.shared.orchestrator.waiting()
                 for run in runs:
-                    run.show_waiting(waiting.get(run.run, []))
+                    run.queries.show_waiting(waiting.get(run.run, []))
 
     def _add(self, run: ActiveRun) -> None:
         self.runs[run.run], run.cell.ticker = run, self._ticker

@@ -1,7 +1,7 @@
 """Executes one run inside its process (`host.py`).
 
 `RunMachine` decides what happens next, and `ActiveRun` does it: it calls agents (`attempts.py`), stores values,
-keeps the budget, and answers people's requests.
+keeps the budget, and obeys people's commands. `queries.py` answers the requests that only read.
 
     input ──► machine.handle ──► events ──► journal (one write) ──► commands ──► messages, timers, artifacts ──► inputs …
 
@@ -14,24 +14,21 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
 import time
 from collections.abc import Callable, Coroutine, Mapping
 from math import inf
-from pathlib import Path
 from typing import Any
 
 import msgspec
 
 from aip.base.formats.amounts import unit_name
-from aip.base.ids import PLAN_RULES, record_name
+from aip.base.ids import record_name
 from aip.base.shield import shield
 from aip.errors import AIPError, BudgetExceeded, UsageError, from_record
 from aip.governance.kill import ENDING, KillOrder
 from aip.governance.kill.check import refusal
 from aip.governance.kill.orders import OWNER, PLAN
 from aip.migrations.stored_code import has_v1_code, hold_new_run, refusal_of
-from aip.models.profiles.serving import served
 from aip.orchestration.artifact import ArtifactRef
 from aip.orchestration.budget import account_of
 from aip.orchestration.machine import run_messages as msg
@@ -39,29 +36,23 @@ from aip.orchestration.machine.decision import approval_record, awaited, check_d
 from aip.orchestration.machine.run_driver import RunDriver
 from aip.orchestration.machine.run_events import SHARES_KEPT_MAX
 from aip.orchestration.machine.run_lifecycle import BY_KILL_ORDER, RunState, by_release
-from aip.orchestration.machine.run_tasks import DONE, FAILED
-from aip.orchestration.parse.agents import REMOTE_AGENT
+from aip.orchestration.machine.run_waits import wakes_at_s
 from aip.orchestration.plan import Plan, Role
-from aip.orchestration.stored_runs import VIEW_FILE, stored_run
-from aip.orchestration.views.run_view import short_view
-from aip.results.runs import RunView, Waiting
+from aip.results.runs import RunView
 from aip.runtime import codec
-from aip.runtime.delivery.mailbox import PASSED_ON
 from aip.runtime.envelope import Envelope, Kind
-from aip.runtime.guard.authority import Authority
 from aip.runtime.guard.credential import person_of
 from aip.runtime.guard.restore_record import hold_of_run, last_restore
-from aip.runtime.guard.sessions import PLAN_SETTING, served_session
+from aip.runtime.guard.sessions import served_session
 from aip.runtime.guard.transitions import Decider, Decision
 from aip.runtime.hosting.cell import Cell
 from aip.runtime.hosting.drain import CellDrain, Step, Work
 from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.disk_space import is_no_room, with_room
 from aip.runtime.journal.log import DiskFull
-from aip.runtime.ports import CellLost, NotSent, PlanKeys, PlannedTools
-from aip.runtime.turns.planned_tools import OUTSIDE_AGENT, TOOL_SERVER
+from aip.runtime.ports import CellLost, NotSent
 from aip.runtime.waits import ApprovalWait, DoubtWait, ExternalEventWait
-from aip.storage.at_rest import remove_file, write_file
+from aip.storage.at_rest import remove_file
 
 from ..base.run_log import begin_new_log, log_path
 from ..clients.broker import BrokerClient
@@ -74,7 +65,6 @@ from ..clients.shard import ShardClient
 from ..guard.plan_rules import current_label
 from ..ipc.peers import NotOpen, Peers
 from ..ipc.request import handlers_of, handles
-from ..records.declared_keys import plan_keys
 from ..records.deployed_types import may_be_durable
 from ..records.run_spec import Addresses, RunSpec, folder, plans_of, read_spec, spec_version
 from ..records.services import rests_ended
@@ -84,6 +74,7 @@ from .council_gates import CouncilGates
 from .evidence import report_evidence, weighs_reputation
 from .family import Family
 from .people import RunPeople
+from .queries import RESTING, RunQueries
 from .service import (
     NoCheckpoints,
     check_served,
@@ -98,19 +89,14 @@ from .service_update import successions
 from .shared import Shared
 from .spending import SpendReporter
 from .sub_run import plan_of
-from .values import RunValues, failure_of, held_by, whole_view
+from .values import RunValues, failure_of, held_by
+from .warm_replicas import start_replicas
 
 LINGER_S = 1.0  # How long an ended run stays in its process, so that clients can read its final status.
 COMMAND_S = 30.0  # How long an ended run that was brought back waits for the command that has asked for it.
-START_AGAIN_S = 0.5
 PARENT_S = 10.0  # How long a person's retry of a child run waits for the parent to follow.
-# Building a run's status view is slow for a large run, since the view lists all tasks. So after each view, watching clients
-# wait this multiple of the time that it took to build.
-VIEW_PAUSE_TIMES = 20
-VIEW_PAUSE_S_MIN = 0.1  # The shortest pause between views. The end of a run is shown at once.
 # A passivated run rechecks an effect in doubt after this multiple of the time already waited.
 LOOK_AGAIN_FACTOR = 4
-RESTING = frozenset({RunState.HELD, RunState.PAUSED, RunState.SERVING})
 
 
 class ActiveRun:
@@ -143,17 +129,10 @@ class ActiveRun:
         self._family = Family(self, shared, self._obey, self._has_had_command.set)
         self._busy_at_s = time.monotonic()  # When the run last did anything but wait.
         self._sequence = generation << 32
-        self._changed = asyncio.Event()
-        self._stopped = asyncio.Event()  # Set while the run has ended, or waits for people or calls.
         self._has_cells = asyncio.Event()
         self._is_leaving = False
         self._answering_retry = asyncio.Lock()
-        self._version = 0
-        # Caches the run's status as read from the journal, with the index of the journal's last record.
-        self._journaled: tuple[int, RunView] | None = None
-        self._last_view: RunView | None = None  # An ended run's view, cached for watchers and its file.
-        self._next_view_s = 0.0
-        self._waiting: list[Waiting] = []
+        self.queries = RunQueries(self, shared, self._at_work)
         self._reputation: dict[str, int] = {}  # Weights of the plan's agents in votes and auctions.
 
     async def open(self) -> None:
@@ -178,7 +157,9 @@ class ActiveRun:
         await self._succeed(self.spec, has_ended=self._had_ended)
         if weighs_reputation(self.plan):
             await self._read_reputation()
-        self.methods = handlers_of(self, self._attempts, self._family, self.accounts, self._council_gates)
+        self.methods = handlers_of(
+            self, self.queries, self._attempts, self._family, self.accounts, self._council_gates
+        )
         self.methods |= CellClient.deliver.by(self.cell.receive)
 
     def _open_files(self) -> Mapping[str, str]:
@@ -302,9 +283,9 @@ class ActiveRun:
             at_s = submitted_at_s if restore.holds(submitted_at_s) else time.time()
             step = self.machine.accept(self.run, source, inputs, self.spec.submitted_by, at_s)
         # An ended run with a saved view is brought back either for a command, or to let a result expire.
-        if step.events or not (self.machine.run.has_ended and self._view_path().exists()):
+        if step.events or not (self.machine.run.has_ended and self.queries.view_path.exists()):
             self._has_had_command.set()
-        remove_file(self._view_path())  # A run that had ended is resuming, so its final view is stale.
+        remove_file(self.queries.view_path)  # A run that had ended is resuming, so its final view is stale.
         self.ledger = self.accounts.open(self.generation)
         self.driver.apply(step)
         self._follow_restore()
@@ -349,42 +330,7 @@ class ActiveRun:
             with contextlib.suppress(AIPError):  # If this fails, the pool still adds cells as they fill up.
                 await self._orchestrator.start_cells(self.run)
         self._has_cells.set()
-        warm = [address for pool in self.spec.pools for address in pool.warm]
-        # With many replicas, first let the run send the task attempts that are due. Then start only the replicas that got no
-        # attempt. A start request would wait behind a replica's attempt, and time out.
-        if len(warm) > self.site.limits.density:
-            while self.driver.due_s <= time.time() and not self.driver.over:  # noqa: ASYNC110 - a long step is in progress
-                await asyncio.sleep(START_AGAIN_S)
-            busy = {
-                self.agents.of(attempt.agent, attempt.replica)
-                for attempt in self.machine.run.in_flight.values()
-                if attempt.agent
-            }
-            warm = [address for address in warm if address not in busy]
-        await asyncio.gather(*(self._start_replica(address) for address in warm))
-
-    async def _start_replica(self, address: str) -> None:
-        """Start one replica. Temporary errors are retried, since its cell may still be starting."""
-        while self.machine.run.state in (RunState.RUNNING, RunState.HELD):
-            credential = self.people.credential(time.time() + self.site.limits.call_timeout_s)
-            labels = (label for label in self.plan.labels.items() if label[0] in (PLAN_SETTING, PLAN_RULES))
-            start = self.cell.request(
-                f"run/{self.run}",
-                # `PASSED_ON` sends this request without a sequence number. With a number, it could arrive before an earlier
-                # call of the run. The agent's cell would then refuse that call as out of order.
-                PASSED_ON,
-                address,
-                "aip.start",
-                {},
-                **Authority(self.spec.project, credential, self.run, session=self.run).fields(*labels),
-            )
-            try:
-                await self.cell.dispatch(start)
-                return
-            except AIPError as error:
-                if not error.retryable:
-                    return  # The first call to this replica reports the error.
-            await asyncio.sleep(START_AGAIN_S)
+        await start_replicas(self)
 
     # Upkeep, called by the run's process
 
@@ -400,7 +346,7 @@ class ActiveRun:
 
     @property
     def may_wait(self) -> bool:
-        return self.calls_vendors or bool(self._waiting or self.ledger.queue)
+        return self.calls_vendors or bool(self.queries.waiting or self.ledger.queue)
 
     @property
     def waiting_holds(self) -> int:
@@ -409,13 +355,6 @@ class ActiveRun:
     @property
     def calls_vendors(self) -> bool:
         return any(name.startswith(("models.", "tools.")) for name in self.spec.types)
-
-    def show_waiting(self, waiting: list[Waiting]) -> None:
-        if calls := len(self.ledger.queue):
-            waiting = [*waiting, Waiting(name=self.plan.name, reason="budget", calls=calls)]
-        if waiting != self._waiting and not self.driver.over:
-            self._waiting = waiting
-            self._wake_watchers()
 
     def sweep(self) -> None:
         """Apply any kill order to the run, even if its agents are unresponsive, and passivate the run if it is only waiting."""
@@ -480,16 +419,7 @@ class ActiveRun:
             task = self.machine.run.tasks.get(account.partition("/")[2])
             if task is None or task.state.terminal:
                 self.ledger.end(account)
-        if self.machine.run.has_ended or self.machine.run.state in RESTING:
-            self._stopped.set()
-        else:
-            self._stopped.clear()
-        self._wake_watchers()
-
-    def _wake_watchers(self) -> None:
-        self._version += 1
-        changed, self._changed = self._changed, asyncio.Event()
-        changed.set()
+        self.queries.after_step()
 
     def check_kill_order(self) -> None:
         """Apply any kill order on this run to its state machine.
@@ -552,9 +482,9 @@ class ActiveRun:
         await self.driver.durable()
         await self._withdraw_backlog()
         await with_room(self._keep_labels)
-        await with_room(lambda: asyncio.to_thread(self._write_view))
+        await with_room(lambda: asyncio.to_thread(self.queries.write_view))
         if not self.driver.over:
-            remove_file(self._view_path())
+            remove_file(self.queries.view_path)
         self.feed.note("run.ended", self.run, {"state": str(command.state)})
         await self.feed.flush()
         with contextlib.suppress(TimeoutError):
@@ -606,7 +536,7 @@ class ActiveRun:
         # A run that a release holds is listed only then.
         if self.kill_order() is not None or self.machine.is_restored or held_by(run):
             idle_s = min(idle_s, LINGER_S)
-        waits = run.wakes_at_s is not None or (run.verdict is not None and run.waiting_count)
+        waits = wakes_at_s(run) is not None or (run.verdict is not None and run.waiting_count)
         at_work = driver.attempts or driver.inbox or self.cell.host.turns or self.ledger.holds
         if (
             at_work
@@ -627,12 +557,12 @@ class ActiveRun:
         # Stop accepting calls. Their senders keep them until the run has been started again.
         await self.cell.host.stop_all()
         await self.driver.durable()
-        await with_room(lambda: asyncio.to_thread(self._write_view))
+        await with_room(lambda: asyncio.to_thread(self.queries.write_view))
         await self.feed.flush()
         if not self.driver.over or self.cell.host.turns or self.cell.router.stalls.any:
             # A person has acted meanwhile, or a call has arrived, so the run stays active.
             self.driver.over = self.cell.host.closing = False
-            remove_file(self._view_path())
+            remove_file(self.queries.view_path)
             return
         run, due_s, now_s = self.machine.run, self.driver.due_s, time.time()
         # The run is not always notified when an effect in doubt is resolved or an awaited event arrives. So wake it up to
@@ -643,38 +573,6 @@ class ActiveRun:
             await self._report_end(str(RunState.HELD), 0.0)
         else:
             await self._report_end(str(run.state), 0.0 if due_s == inf else due_s)
-
-    def _view_path(self) -> Path:
-        return folder(self.site.home, self.run) / VIEW_FILE
-
-    def _write_view(self) -> None:
-        write_file(self._view_path(), json.dumps(self._current_view()).encode(), sync=False)
-
-    @handles(RunClient.addresses)
-    async def _addresses(self) -> dict[str, tuple[str, int]]:
-        replicas = {name: agent.replicas_max for name, agent in self.plan.agents.items() if agent.key is None}
-        return {name: (self.agents.of(name), replicas.get(name, 1)) for name in self.spec.types}
-
-    @handles(RunClient.planned_tools)
-    async def _planned_tools(self) -> PlannedTools:
-        marks = {REMOTE_AGENT: OUTSIDE_AGENT}
-        servers = (
-            agent
-            for agent in self.plan.agents.values()
-            if agent.safe or agent.may_repeat or (agent.use == TOOL_SERVER and agent.config.get("once_per"))
-        )
-        return {
-            marks.get(agent.use, "") + agent.config["name"]: (agent.safe, agent.may_repeat)
-            for agent in servers
-        }
-
-    @handles(RunClient.plan_keys)
-    async def _plan_keys(self) -> PlanKeys:
-        return plan_keys(self.spec, self._shared.process.host.release)
-
-    @handles(RunClient.models)
-    async def _models(self) -> list[Any]:
-        return served((name, agent.config) for name, agent in self.plan.agents.items())
 
     # Calls from outside (`service.py`)
 
@@ -761,7 +659,7 @@ class ActiveRun:
             if self._reporting.done():  # Restart the spending reports, which end if a plan has no budget.
                 self._reporting = self.task(self._report_spending())
             self._busy_at_s, self.driver.over = time.monotonic(), False
-            remove_file(self._view_path())
+            remove_file(self.queries.view_path)
             await self.driver.durable()
 
     def _journal_update(self, spec: RunSpec, plan: Plan) -> None:
@@ -782,59 +680,10 @@ class ActiveRun:
 
     # Requests of people and programs
 
-    def _current_view(self) -> RunView:
-        if self.driver.is_ahead:
-            return self._journaled_view()
-        result, version = self._last_view, self._version
-        if result is None or result["version"] != version:
-            result = whole_view(self.machine, self.spec, version)
-            if self._waiting and not self.driver.over:
-                result["waiting"] = self._waiting
-            self._last_view = result if self.machine.run.has_ended else None
-        return {**result, "fsyncs": self.driver.journal.syncs}
-
-    def _journaled_view(self) -> RunView:
-        index = self.driver.journal.journal.last_index
-        if self._journaled is None or self._journaled[0] != index:
-            self._journaled = index, stored_run(self.site.home, self.run)
-        return {**self._journaled[1], "plan_file": self.spec.plan_file, "version": self._version}
-
-    @handles(RunClient.view)
-    async def _view(self, after: int = -1, wait_s: float = 0.0) -> RunView:
-        if wait_s > 0 and after >= 0:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(min(wait_s, 30.0)):
-                    # Wait for a change only if `after` is the current version. A higher `after` dates from before the run
-                    # restarted.
-                    if self._version == after:
-                        await self._changed.wait()
-                    async with asyncio.timeout(self._next_view_s - time.monotonic()):
-                        await self._stopped.wait()
-        if self._shared.process.replicas is not None and self.machine.run.state is RunState.SUCCEEDED:
-            # Wait until the run's outputs are replicated before telling the caller that it has succeeded.
-            await self.driver.journal.durable()
-        began_s = time.thread_time()
-        with self._at_work:
-            result = self._current_view()
-        self._next_view_s = time.monotonic() + max(
-            VIEW_PAUSE_S_MIN, VIEW_PAUSE_TIMES * (time.thread_time() - began_s)
-        )
-        return result
-
-    @handles(RunClient.short)
-    async def _short_view(self) -> RunView:
-        return self._journaled_view() if self.driver.is_ahead else short_view(self.machine.run)
-
     @handles(RunClient.recount)
     async def _recount(self) -> RunView:
         self._follow_restore()
-        return await self._short_view()
-
-    @handles(RunClient.is_open)
-    async def _is_open(self, task: str, unit: int) -> bool:
-        found = self.machine.run.tasks.get(task)
-        phases = found.units.phases[unit : unit + 1] if found and found.units else b""
-        return found is not None and not found.state.terminal and DONE not in phases and FAILED not in phases
+        return await self.queries.short_view()
 
     @handles(RunClient.act)
     async def _act(
@@ -944,7 +793,7 @@ class ActiveRun:
         if verb == "retry":
             async with self._answering_retry:
                 await asyncio.wait([self.task(self._family.tell_parent())], timeout=PARENT_S)
-        return self._current_view()
+        return self.queries.current_view()
 
     def _refuse_if_away(self) -> None:
         if self._is_leaving:  # The orchestrator considers the run ended, and would never resume it for this.
@@ -957,7 +806,7 @@ class ActiveRun:
     def _apply_command(self, step: msg.Step) -> None:
         if step.events or not self.machine.run.has_ended:
             self.driver.over = False
-            remove_file(self._view_path())
+            remove_file(self.queries.view_path)
         self.driver.apply(step)
 
     async def _obey(self, input: msg.Input) -> None:

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from aip.errors import AIPError, PlatformUnavailable, Refused
 from aip.governance.session_labels import SessionLabels
+from aip.orchestration.machine.run_end import outcome
 from aip.orchestration.machine.run_lifecycle import RunState
 from aip.orchestration.machine.run_state import Run
 from aip.orchestration.machine.run_tasks import COMPENSATION_SUFFIX
@@ -68,7 +69,7 @@ async def withdraw_backlog(peers: Peers, home: Home, spec: RunSpec, run: Run) ->
     """
     if not (run.has_ended or run.ending or run.verdict) or not stores.has_messages(home, spec.project):
         return
-    state = run.state if run.has_ended else run.outcome()[0]
+    state = run.state if run.has_ended else outcome(run)[0]
     ending = Ending.CANCELLATION if state is RunState.CANCELLED or spec.serves else Ending.FAILURE
     if fate(ending, Open.MESSAGE) is not Fate.WITHDRAW:
         return

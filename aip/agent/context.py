@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import logging
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Mapping, Sequence
@@ -23,13 +22,14 @@ from typing import (
 )
 
 from ..base import ids
-from ..errors import AIPError, EventTimeout, InvalidPayload, UsageError
+from ..errors import AIPError, EventTimeout, UsageError
 from ..redaction import redacted
-from ..runtime.codec import has_objects, unmarked
+from ..runtime.codec import unmarked
 from ..runtime.new_message import SCHEDULED_AT
 from ..runtime.terms import check_once_name, seconds_of, timer_of
 from .answers import answer_reader, each_read
-from .effects import EffectOptions, bound_function, check_name, check_undoable, is_transaction, perform
+from .calls import call_agent, call_own, check_takes_key, sent
+from .effects import EffectOptions, check_name, check_undoable, run_effect, run_step, unbroken
 from .references import (
     AgentRef as AgentRef,
     CapabilityRef as CapabilityRef,
@@ -201,23 +201,8 @@ class Context:
             Undelivered: No answer came, as with `DeadlineExceeded` and `AgentLost`. The work may have happened.
         """
         read = answer_reader(self._turn, result_type, capability)
-        return await read(await self._call(target, capability, arguments, timeout_s, idempotency_key))
-
-    async def _call(
-        self,
-        target: str | None,
-        capability: str,
-        arguments: Mapping[str, Any] | None,
-        timeout_s: float | None,
-        idempotency_key: str,
-    ) -> Any:
-        """Make a call, and return its answer with its marks."""
-        turn, given, target = _unbroken(self._turn), sent(arguments or {}), target and ids.escaped(target)
-        check_undoable(turn, idempotency_key)
-        if idempotency_key or _has_no_effects(target, capability):
-            return await turn.call(target, capability, given, timeout_s, idempotency_key)
-        return await turn.keys.keyless.call(
-            target, capability, given, lambda key: turn.call(target, capability, given, timeout_s, key)
+        return await read(
+            await call_agent(self._turn, target, capability, arguments, timeout_s, idempotency_key)
         )
 
     async def call_own(
@@ -233,27 +218,16 @@ class Context:
         The call is checked by the guard, charged, limited in time and traced. Its time limit is the rest of this turn, or the
         capability's `timeout_s`. `idempotency_key` and `result_type` are as for `call`.
         """
-        turn, given, read = (
-            _unbroken(self._turn),
-            sent(arguments or {}),
-            answer_reader(self._turn, result_type, capability),
-        )
-        check_undoable(turn, idempotency_key)
-        call = functools.partial(turn.call_own, capability, given)
-        return await read(
-            await (
-                call(idempotency_key)
-                if idempotency_key
-                else turn.keys.keyless.call("", capability, given, call)
-            )
-        )
+        turn, given = unbroken(self._turn), sent(arguments or {})
+        read = answer_reader(turn, result_type, capability)
+        return await read(await call_own(turn, capability, given, idempotency_key))
 
     async def tell(self, target: str, capability: str, arguments: Mapping[str, Any] | None = None) -> None:
         """Send a message without waiting for an answer. It is delivered at most once (docs/reference/semantics.md, D2).
 
         If its receiver demands an approval, it is listed as stranded work. `send` waits for one instead.
         """
-        await _unbroken(self._turn).tell(ids.escaped(target), capability, sent(arguments or {}))
+        await unbroken(self._turn).tell(ids.escaped(target), capability, sent(arguments or {}))
 
     async def send(
         self,
@@ -305,11 +279,8 @@ class Context:
                 `idempotency_key` is given for a queue, a topic or a repeating timer.
             QueueFull: Too many messages or timers are waiting. Nothing was accepted.
         """
-        if idempotency_key and (ids.is_channel(target) or every is not None or cron):
-            raise UsageError(
-                "send: a queue, a topic and a repeating timer take no idempotency_key",
-                hint="put an id into the message, and let its receiver pass that as the key of its effect",
-            )
+        if idempotency_key:
+            check_takes_key(target, every is not None or bool(cron))
         is_now = (
             at is None
             and after is None
@@ -317,7 +288,7 @@ class Context:
             and not (key or cron or timezone or overlap or catch_up)
         )
         timer = None if is_now else timer_of(at, after, every, key, cron, timezone, overlap, catch_up)
-        check_undoable(turn := _unbroken(self._turn), idempotency_key)
+        check_undoable(turn := unbroken(self._turn), idempotency_key)
         return await turn.send(ids.escaped(target), sent(message), capability, timer, idempotency_key)
 
     async def cancel_timer(self, key: str) -> None:
@@ -341,7 +312,7 @@ class Context:
         """Like `call`, but iterate over the parts of the answer as they arrive. Close the iterator to cancel the call."""
         target, read = target and ids.escaped(target), answer_reader(self._turn, result_type, capability)
         given = sent(arguments or {})
-        return each_read(_unbroken(self._turn).stream(target, capability, given, timeout_s), read)
+        return each_read(unbroken(self._turn).stream(target, capability, given, timeout_s), read)
 
     @overload
     async def step(
@@ -368,19 +339,7 @@ class Context:
             InvalidPayload: An argument cannot be recorded.
             UsageError: The capability is not durable, or `name` is not 1 to 100 letters, digits and `_.:-`.
         """
-        from ..runtime.durable.turn_keys import Scope
-
-        check_name("step", name)
-        if not callable(function):
-            raise UsageError(
-                f"step({name!r}) takes a function, not its result",
-                hint="write `step(name, function, *arguments)`",
-            )
-        keys = self._turn.keys
-        function = bound_function(keys, f"step({name!r})", function, args, kwargs)
-        numbered = keys.numbered(name)
-        with keys.within(Scope(numbered, around=keys.scope().of_effects)):
-            return await self._turn.step(numbered, function)
+        return await run_step(self._turn, name, function, args, kwargs)
 
     async def update(
         self, function: Callable[Concatenate[Any, P], T], /, *args: P.args, **kwargs: P.kwargs
@@ -403,7 +362,7 @@ class Context:
         """
         from .state import update
 
-        return cast(T, await update(_unbroken(self._turn), function, args, kwargs))
+        return cast(T, await update(unbroken(self._turn), function, args, kwargs))
 
     async def state(self) -> Any:
         """Return a copy of the agent's `State`. In durable work this is a recorded step, so a replay gets the same value."""
@@ -588,24 +547,15 @@ class Context:
             tokens_max: The maximum length of the answer in tokens, which the caller is asked to respect.
             name: The name under which callers can answer in advance.
         """
-        from ..runtime.guard.question import Question
+        from .questions import ask_model
 
-        question = Question(kind="sample", text=prompt, system=system, tokens_max=tokens_max, name=name)
-        answer = unmarked(await self._turn.ask_caller(question))
-        if not isinstance(answer, str):
-            raise InvalidPayload(f"the caller's model answered with a {type(answer).__name__}, not a text")
-        return answer
+        return await ask_model(self._turn, prompt, system, tokens_max, name)
 
     async def roots(self) -> list[dict[str, Any]]:
         """Ask an MCP client for its folders (`uri`, perhaps `name`), as `question` asks a person. Other callers decline."""
-        from ..runtime.guard.question import Question
+        from .questions import ask_roots
 
-        answer = unmarked(await self._turn.ask_caller(Question(kind="roots")))
-        if not isinstance(answer, list) or not all(
-            isinstance(root, dict) and "uri" in root for root in answer
-        ):
-            raise InvalidPayload("the caller's folders must be a list of objects with a `uri`")
-        return answer
+        return await ask_roots(self._turn)
 
     async def spawn(self, kind: type | str, key: str | None = None) -> str:
         """Start an agent of a type that is deployed with the same code as this one, and return its address.
@@ -755,23 +705,9 @@ class Context:
             Refused: A kill order or the policy forbids the effect, or the plan does not grant the connector.
             InvalidPayload: An argument cannot be recorded.
         """
-        from ..runtime.transcripts.typed_values import unpack
-
-        keys = _unbroken(self._turn).keys
-        check_undoable(self._turn, key)
-        if callable(action):
-            action = bound_function(keys, f"effect({name!r})", action, args, kwargs)
-        elif args or kwargs:
-            raise UsageError(
-                f"effect({name!r}): a request to a connector takes no further arguments",
-                hint="put them into the request; the options are key, idempotent and timeout_s",
-            )
-        under = functools.partial(
-            perform, self._turn, name, action, idempotent or is_transaction(action), timeout_s
+        return await run_effect(
+            self._turn, name, action, args, kwargs, key=key, idempotent=idempotent, timeout_s=timeout_s
         )
-        result = await (under(key) if key else keys.keyless.effect(name, action, under))
-        # An earlier, durable turn may have performed this same effect. Its stored result is then packed with its types.
-        return unpack(result) if callable(action) and not self._turn.is_durable else result
 
     async def spend(self, **amounts: int) -> None:
         """Charge this turn's budget: `await ctx.spend(tokens=120)`.
@@ -930,33 +866,6 @@ class Context:
         `await ctx.tool("notes").resources.read(uri="notes://ada")` reads one of its resources.
         """
         return AgentRef(self, f"tools.{name}")
-
-
-def sent(value: T) -> T:
-    """Return the value of a message. Raises `InvalidPayload` for an object in it that plain data cannot carry."""
-    if has_objects(value):
-        from ..runtime.transcripts.message_values import check_sent
-
-        check_sent(value)
-    return value
-
-
-def _unbroken(turn: Turn) -> Turn:
-    """Return `turn`. If the turn has already broken a rule of durable code, raise the error for that violation again.
-
-    User code may have caught the error the first time. Durable turns are not checked here, since they get the same check when
-    their steps are recorded.
-    """
-    if not turn.is_durable and turn.keys.misuse is not None:
-        raise turn.keys.misuse
-    return turn
-
-
-def _has_no_effects(target: str | None, capability: str) -> bool:
-    """Return whether a call cannot have side effects: it goes to a model, or to a built-in `aip.*` capability."""
-    from ..runtime.durable.step_request import kind_of
-
-    return capability.startswith("aip.") or kind_of(target or "", capability) == "model"
 
 
 async def _random_hex() -> str:

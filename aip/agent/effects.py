@@ -1,4 +1,4 @@
-"""Checks the names and functions that `ctx.step` and `ctx.effect` are given, and performs an effect."""
+"""Checks the names and functions that `ctx.step` and `ctx.effect` are given, and runs those steps and effects."""
 
 from __future__ import annotations
 
@@ -93,3 +93,62 @@ def bound_function(
 
     refuse_hidden_values(keys, what, function)
     return with_arguments(what, function, args, kwargs) if args or kwargs else function
+
+
+async def run_step(
+    turn: Turn, name: str, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> Any:
+    """Run or replay the step of a `ctx.step`."""
+    from ..runtime.durable.turn_keys import Scope
+
+    check_name("step", name)
+    if not callable(function):
+        raise UsageError(
+            f"step({name!r}) takes a function, not its result",
+            hint="write `step(name, function, *arguments)`",
+        )
+    keys = turn.keys
+    function = bound_function(keys, f"step({name!r})", function, args, kwargs)
+    numbered = keys.numbered(name)
+    with keys.within(Scope(numbered, around=keys.scope().of_effects)):
+        return await turn.step(numbered, function)
+
+
+async def run_effect(
+    turn: Turn,
+    name: str,
+    action: Any,
+    args: Sequence[Any],
+    kwargs: Mapping[str, Any],
+    *,
+    key: str | None,
+    idempotent: bool,
+    timeout_s: float | None,
+) -> Any:
+    """Perform or replay the effect of a `ctx.effect`."""
+    from ..runtime.transcripts.typed_values import unpack
+
+    keys = unbroken(turn).keys
+    check_undoable(turn, key)
+    if callable(action):
+        action = bound_function(keys, f"effect({name!r})", action, args, kwargs)
+    elif args or kwargs:
+        raise UsageError(
+            f"effect({name!r}): a request to a connector takes no further arguments",
+            hint="put them into the request; the options are key, idempotent and timeout_s",
+        )
+    under = functools.partial(perform, turn, name, action, idempotent or is_transaction(action), timeout_s)
+    result = await (under(key) if key else keys.keyless.effect(name, action, under))
+    # An earlier, durable turn may have performed this same effect. Its stored result is then packed with its types.
+    return unpack(result) if callable(action) and not turn.is_durable else result
+
+
+def unbroken(turn: Turn) -> Turn:
+    """Return `turn`. If the turn has already broken a rule of durable code, raise the error for that violation again.
+
+    User code may have caught the error the first time. Durable turns are not checked here, since they get the same check when
+    their steps are recorded.
+    """
+    if not turn.is_durable and turn.keys.misuse is not None:
+        raise turn.keys.misuse
+    return turn

@@ -1,4 +1,4 @@
-"""Asks a person the question of `ctx.question`, and checks the answer against its schema."""
+"""Asks the caller the questions of `ctx.question`, `ctx.sample` and `ctx.roots`, and checks the answers."""
 
 from __future__ import annotations
 
@@ -49,3 +49,18 @@ async def ask_until_valid(turn: Turn, text: str, schema: Any, name: str) -> Any:
                 problems = wrong.message
         # Ask again with a new text and no name: otherwise the stored invalid answer would match the question again.
         prompt, name = f"{text} ({problems})", ""
+
+
+async def ask_model(turn: Turn, prompt: str, system: str, tokens_max: int, name: str) -> str:
+    question = Question(kind="sample", text=prompt, system=system, tokens_max=tokens_max, name=name)
+    answer = unmarked(await turn.ask_caller(question))
+    if not isinstance(answer, str):
+        raise InvalidPayload(f"the caller's model answered with a {type(answer).__name__}, not a text")
+    return answer
+
+
+async def ask_roots(turn: Turn) -> list[dict[str, Any]]:
+    answer = unmarked(await turn.ask_caller(Question(kind="roots")))
+    if not isinstance(answer, list) or not all(isinstance(root, dict) and "uri" in root for root in answer):
+        raise InvalidPayload("the caller's folders must be a list of objects with a `uri`")
+    return answer

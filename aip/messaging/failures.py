@@ -14,13 +14,14 @@ number of groups, but not on the number of messages.
 
 from __future__ import annotations
 
+import random
 from collections.abc import Iterator
 from typing import NamedTuple
 
 import msgspec
 
-from ..base.ids import is_channel, plain_type
-from ..errors import ApprovalDenied, ErrorRecord
+from ..base.ids import is_channel, new_id, plain_type
+from ..errors import ApprovalDenied, ErrorRecord, UsageError
 from ..runtime.failure_selection import Selection
 from ..runtime.guard.conversations import conversation_owner, owner_name
 from ..runtime.guard.credential import person_of
@@ -28,7 +29,7 @@ from ..runtime.journal.paged_map import PagedMap
 from .addresses import is_url
 from .event_ids import is_trigger
 from .retries import person_waits
-from .states import Message, MessageProgress
+from .states import AGAIN, ENDED, Message, MessageProgress, State
 
 STALLED_AFTER_S = 600.0  # A shorter outage does not need a person's attention.
 
@@ -119,3 +120,27 @@ class Groups:
             del self.members[group][id]
             if not self.members[group]:
                 del self.members[group]
+
+
+def copy_for_retry(
+    message: Message, progress: MessageProgress, now: float, rng: random.Random, budget: str
+) -> Message:
+    """Return the new message that retries an ended one. Raises `UsageError` if that one is open or has an answer."""
+    if progress.state not in ENDED - {State.DONE}:
+        raise UsageError(
+            f"cannot retry: message {message.id} is {progress.state}",
+            hint="only messages that ended without an answer can be sent again",
+        )
+    return msgspec.structs.replace(
+        message,
+        id=new_id("m", now, rng),
+        accepted_at=now,
+        key=f"{message.id}/{AGAIN}",
+        event=message.event_key,
+        work=message.work or message.id,
+        budget=budget,
+        timer=None,
+        scheduled_at=message.planned,
+        causes=message.as_cause,
+        held_s=0.0,
+    )

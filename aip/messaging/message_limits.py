@@ -1,10 +1,14 @@
-"""The limits on a project's messages, and how a message or a batch counts towards them. `messages.py` enforces them."""
+"""The limits on a project's messages, how a message counts towards them, and the batch that enforces them."""
 
 from __future__ import annotations
+
+from collections.abc import Iterator
+from operator import attrgetter
 
 import msgspec
 
 from ..errors import Refused
+from ..runtime.new_message import KEY_CHARS_MAX, key_too_long
 from .states import UNANSWERED, Message, MessageProgress, State
 
 # The maximum number of queued messages per recipient. A longer queue means that the recipient is too slow.
@@ -19,6 +23,7 @@ ANSWERED_BYTES_MAX = 16 * 2**20
 RETRY_AFTER_S = 5.0  # The retry delay that `QueueFull` suggests to the sender.
 
 Written = tuple[int, bytes]
+_key = attrgetter("key")
 
 
 class QueueFull(Refused):
@@ -42,6 +47,52 @@ class Ahead:
         self.by_key: dict[str, Message] = {}
         self.forgotten: dict[str, None] = {}  # Ended messages that are evicted to make room for the batch.
         self.size_bytes = 0  # The bytes that the batch adds, minus those freed by evicting old messages.
+
+    def add(
+        self,
+        alike: list[Message],
+        queued: int,
+        used_bytes: int,
+        ended: Iterator[tuple[str, int]],
+        *,
+        frees_space: bool,
+        has_failed: bool,
+    ) -> list[str]:
+        """Count new messages for one recipient, and return the ids to evict for them. If they do not fit, raise and count none.
+
+        Args:
+            queued: The number of stored messages that wait for the recipient.
+            used_bytes: The size of the stored messages that count towards `SIZE_BYTES_MAX`.
+            ended: The id and size of each message that may be evicted, oldest first.
+            frees_space: Whether the messages are accepted even above the size limit.
+            has_failed: Whether the project has dead letters.
+        """
+        for message in alike:
+            if len(message.given_key) > KEY_CHARS_MAX and not message.retry_of:
+                raise key_too_long(message.given_key)
+        recipient = alike[0].recipient
+        waiting = self.waiting.get(recipient, 0) + len(alike)
+        waiting_max = KEPT_EFFECTS_MAX if alike[0].keep_s else WAITING_MAX
+        if queued + waiting > waiting_max:
+            raise QueueFull(
+                f"queue full: {waiting_max} messages wait for {recipient}, the limit",
+                retry_after_s=RETRY_AFTER_S,
+            )
+        size_bytes, evicted = self.size_bytes + sum(map(size_of, alike)), []
+        while used_bytes + size_bytes > SIZE_BYTES_MAX and (oldest := next(ended, None)):
+            evicted.append(oldest[0])
+            size_bytes -= oldest[1]
+        if used_bytes + size_bytes > SIZE_BYTES_MAX and not frees_space:
+            raise QueueFull(
+                f"the open and failed messages of this project take {SIZE_BYTES_MAX >> 20} MiB, the limit",
+                hint="retry or dismiss the messages listed by `aip messages failed`" if has_failed else "",
+                retry_after_s=RETRY_AFTER_S,
+            )
+        self.forgotten.update(dict.fromkeys(evicted))
+        self.size_bytes, self.waiting[recipient] = size_bytes, waiting
+        self.by_key.update(zip(map(_key, alike), alike, strict=True))
+        self.accepted.append(alike)
+        return evicted
 
 
 def size_of(message: Message, progress: MessageProgress | None = None) -> int:

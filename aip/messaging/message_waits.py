@@ -1,19 +1,21 @@
-"""Reads from the waits of a message whether its work is durable, when it is due, and what people have decided."""
+"""Reads from the waits of a message whether its work is durable, when it is due, and what people have decided or answered."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import suppress
+from typing import Any
 
 import msgspec
 
-from ..errors import ApprovalDenied, ErrorRecord, Sleeping
+from ..errors import ApprovalDenied, ErrorRecord, Sleeping, UsageError
 from ..runtime.guard.approval import denial_in
 from ..runtime.guard.correction import corrections
 from ..runtime.guard.question import decode_answers
+from ..runtime.guard.transitions import check_in_time
 from ..runtime.waits import OF_DURABLE_WORK, approval_in
 from .chat_log import Decision, Turn, call_of
-from .states import WAITING, MessageProgress, State, unheld
+from .states import WAITING, MessageProgress, State, answered, unanswered, unheld, with_decided
 
 
 def is_of_durable_work(wait: ErrorRecord) -> bool:
@@ -53,3 +55,21 @@ def is_timed(progress: MessageProgress) -> bool:
     if progress.before:
         return False
     return progress.state in WAITING and (progress.state is not State.ASKING or bool(progress.waits))
+
+
+def after_answers(id: str, progress: MessageProgress, answers: bytes, now: float) -> dict[str, Any]:
+    """Return the changes that a person's answers make to the progress of the message `id`, or raise why they cannot."""
+    if progress.state is not State.ASKING and all(wait.kind != "question" for wait in progress.waits):
+        raise UsageError(
+            f"message {id} has no open question", hint=f"check its state with `aip messages show {id}`"
+        )
+    for wait in progress.waits:
+        if wait.kind == "question":
+            check_in_time(id, wait.due_at, now)
+    decoded = decode_answers(answers)
+    waits = tuple(filter(None, (unanswered(wait, decoded) for wait in progress.waits)))
+    return {
+        "answers": answers,
+        "waits": waits,
+        "decided": with_decided(progress, *answered(progress, decoded)),
+    }

@@ -11,12 +11,7 @@ rejoins at the end. But a message keeps its position if an outage delays it (`re
 code share a queue, because an upgrade hands queued messages from one version to another. The turns of a chat wait for each
 other even outside their queue (`chat_order.py`).
 
-**Clean-ups.** A message is stopped when it is cancelled, when it expires, or when its recipient's service ends. Its durable
-work may already have begun, and the work's `finally` blocks must then still run. So the journal record that stops the message
-also creates a *clean-up*. That is another message for the same work, labelled `aip.cancel`. A clean-up waits, fails and is
-retried like any message. It is done when the work ends in `Cancelled`. It takes the stopped message's position in the queue, or
-joins at the end if that message was not queued. The clean-up of a chat turn goes to the front, and leaves the queue during
-backoff.
+A message that is stopped after its durable work has begun gets a clean-up (`clean_ups.py`).
 """
 
 from __future__ import annotations
@@ -35,15 +30,12 @@ from typing import Any
 import msgspec
 
 from ..base.ids import ACROSS_RUNS, EVENTS, call_root, new_id
-from ..errors import AIPError, ApprovalNeeded, InputNeeded, Refused, UsageError, to_record
+from ..errors import AIPError, UsageError
 from ..runtime.addresses import AddressBook
 from ..runtime.guard.conversations import conversation_mark
 from ..runtime.guard.credential import is_outsider
-from ..runtime.guard.question import decode_answers
-from ..runtime.guard.transitions import check_in_time
 from ..runtime.journal.pages import Pages
 from ..runtime.journal.records import Form, Lift, Record
-from ..runtime.new_message import KEY_CHARS_MAX, key_too_long
 from ..runtime.outages import outside_cause
 from ..runtime.planned_times import Dropped, with_dropped
 from ..runtime.settlement import OVERDUE_S, Ending, Open, obstacle
@@ -54,23 +46,13 @@ from .audit_trail import AuditTrail
 from .backlog import BacklogIndex
 from .chat_log import Chat
 from .chats import CHAT, REMOVED_AT_ONCE_MAX, Chats, Stored
+from .clean_ups import clean_up_for, may_have_begun
 from .event_ids import EventIds
-from .failures import Groups, from_disk, group_of, key_on_disk, needs_person, to_disk
+from .failures import Groups, copy_for_retry, from_disk, group_of, key_on_disk, needs_person, to_disk
 from .local_keys import LocalKeys
-from .message_limits import (
-    ANSWERED_BYTES_MAX,
-    KEPT_EFFECTS_MAX,
-    KEPT_S,
-    RETRY_AFTER_S,
-    SIZE_BYTES_MAX,
-    WAITING_MAX,
-    Ahead,
-    QueueFull,
-    Written,
-    size_of,
-)
-from .message_waits import decisions_between, is_of_durable_work, is_timed
-from .retries import FAILURES_MAX, Stalls, cause_of, counted, keeps_place, retry_after
+from .message_limits import ANSWERED_BYTES_MAX, KEPT_S, Ahead, QueueFull, Written, size_of
+from .message_waits import after_answers, decisions_between, is_timed
+from .retries import Stalls, after_failure, keeps_place
 from .states import (
     AGAIN,
     ENDED,
@@ -78,19 +60,15 @@ from .states import (
     NEXT,
     UNANSWERED,
     WAITING,
-    Cancels,
     Line,
     Message,
     MessageProgress,
     State,
     age_from,
-    answered,
     kind_of,
     series,
     setter,
-    unanswered,
     unheld,
-    with_decided,
     without_answer,
 )
 from .webhooks import Webhooks
@@ -113,7 +91,7 @@ _progress = msgspec.msgpack.Decoder(tuple[str, MessageProgress])
 _stop = msgspec.msgpack.Decoder(tuple[str, MessageProgress, str])
 _released = msgspec.msgpack.Decoder(tuple[str, MessageProgress, float])
 _said = msgspec.msgpack.Decoder(tuple[str, tuple[bytes, ...]])
-_id, _key = attrgetter("id"), attrgetter("key")
+_id, _key, _retry_of = attrgetter("id"), attrgetter("key"), attrgetter("retry_of")
 
 
 class Snapshot(msgspec.Struct, frozen=True, array_like=True):
@@ -265,19 +243,9 @@ class Messages:
 
     def needs_clean_up(self, id: str) -> bool:
         """Return whether the unfinished message `id` may have started durable work, which must be cleaned up if it stops."""
-        message, progress = self._messages[id], unheld(self._progress[id])
-        if self.may_be_durable is None or message.cancels or message.keep_s or not message.line[0]:
-            return False
-        errors = [wait.error for wait in progress.waits] or list(filter(None, [progress.error]))
-        if progress.state in WAITING and any(map(is_of_durable_work, errors)):
-            return True
-        has_waited = progress.since is not None or bool(progress.answers)
-        if progress.state is State.HELD:
-            has_begun = has_waited or any(error.code != ApprovalNeeded.code for error in errors)
-        else:
-            was_tried = progress.failures > 0 or progress.stalls > 0
-            has_begun = has_waited or was_tried or progress.state in (State.WORKING, State.ASKING)
-        return has_begun and self.may_be_durable(message)
+        return self.may_be_durable is not None and may_have_begun(
+            self._messages[id], unheld(self._progress[id]), self.may_be_durable
+        )
 
     def waiting(self) -> Mapping[str, int]:
         """Return the number of queued and running messages, by recipient."""
@@ -414,46 +382,22 @@ class Messages:
 
         The messages have the same recipient. Ended messages are evicted if space is short.
         """
-        for message in alike:
-            if len(message.given_key) > KEY_CHARS_MAX and not message.retry_of:
-                raise key_too_long(message.given_key)
-        recipient = alike[0].recipient
-        waiting = ahead.waiting.get(recipient, 0) + len(alike)
-        waiting_max = KEPT_EFFECTS_MAX if alike[0].keep_s else WAITING_MAX
-        if self._waiting.get(recipient, 0) + waiting > waiting_max:
-            raise QueueFull(
-                f"queue full: {waiting_max} messages wait for {recipient}, the limit",
-                retry_after_s=RETRY_AFTER_S,
-            )
-        room_bytes = SIZE_BYTES_MAX + self.pending_bytes - self.events.size_bytes
-        excess = self.size_bytes + ahead.size_bytes + sum(map(size_of, alike)) - room_bytes
-        if excess > 0:
-            forgotten = []
-            # Skip the messages that this batch already evicts.
-            for id in islice(self._ended, len(ahead.forgotten), None):
-                if excess <= 0:
-                    break
-                excess -= size_of(self._messages[id], self._progress[id])
-                forgotten.append(id)
-            # A failed message (dead letter) cannot be evicted until it is retried. So accept such retries even above the size
-            # limit, since they free space.
-            retried = (message.retry_of for message in alike)
-            if excess > 0 and not all(
-                id in self.dead_letters and not self._progress[id].is_on_disk for id in retried
-            ):
-                raise QueueFull(
-                    f"the open and failed messages of this project take {SIZE_BYTES_MAX >> 20} MiB, the limit",
-                    hint="retry or dismiss the messages listed by `aip messages failed`"
-                    if self.dead_letters
-                    else "",
-                    retry_after_s=RETRY_AFTER_S,
-                )
-            ahead.forgotten.update(dict.fromkeys(forgotten))
-            ahead.written += [(_FORGOTTEN, id.encode()) for id in forgotten]
-        ahead.size_bytes = room_bytes + excess - self.size_bytes
-        ahead.waiting[recipient] = waiting
-        ahead.by_key.update(zip(map(_key, alike), alike, strict=True))
-        ahead.accepted.append(alike)
+        # Skip the messages that this batch already evicts.
+        ended = (
+            (id, size_of(self._messages[id], self._progress[id]))
+            for id in islice(self._ended, len(ahead.forgotten), None)
+        )
+        # A failed message (dead letter) cannot be evicted until it is retried. So accept such retries even above the size
+        # limit, since they free space.
+        frees_space = all(
+            id in self.dead_letters and not self._progress[id].is_on_disk for id in map(_retry_of, alike)
+        )
+        queued = self._waiting.get(alike[0].recipient, 0)
+        used_bytes = self.size_bytes + self.events.size_bytes - self.pending_bytes
+        evicted = ahead.add(
+            alike, queued, used_bytes, ended, frees_space=frees_space, has_failed=bool(self.dead_letters)
+        )
+        ahead.written += map(self.forget, evicted)
         ahead.written += zip(repeat(_MESSAGE), map(_encode, alike))
 
     def take_over(self, ahead: Ahead) -> None:
@@ -473,52 +417,16 @@ class Messages:
 
     def failed(self, id: str, error: AIPError, now: float, rng: random.Random) -> Written:
         """Return the record for an attempt that raised: the message is retried later, asks a question, or ends."""
-        message, progress = self.get(id)
-        record = to_record(error)
-        if isinstance(error, InputNeeded):
-            return self.move(id, State.ASKING, now, error=record)
-        age_s, stalled = now - age_from(message, progress), self.stalled.crowd(cause_of(message, record))
-        retry = retry_after(
-            message, progress, record, rng, age_s=age_s, crowd=stalled, is_turn=id in self.chats
-        )
-        is_stall = retry is not None and retry.is_stall
-        counts = counted(message, progress, record, is_stall, now)
-        if retry is None:
-            is_refusal = isinstance(error, Refused) and not error.retryable
-            return self.move(id, State.REFUSED if is_refusal else State.FAILED, now, error=record, **counts)
-        if age_s >= (message.keep_s or KEPT_S) or now >= message.deadline:
-            return self.stop(id, State.EXPIRED, now, error=record, **counts)
-        # A message with a long delay before its retry goes to the state `scheduled`. Clients that watch a message expect the
-        # state `accepted` to last only seconds.
-        is_long = is_stall and (not error.retryable or counts["stalls"] >= FAILURES_MAX)
-        state = (
-            State.SCHEDULED if is_long or (message.cancels and message.cancels.is_turn) else State.ACCEPTED
-        )
-        return self.move(
-            id, state, now, error=record, due_at=now + retry.pause_s, is_stalled=is_stall, **counts
-        )
+        state, changes = after_failure(*self.get(id), error, now, rng, self.stalled, is_turn=id in self.chats)
+        return (self.stop if state is State.EXPIRED else self.move)(id, state, now, **changes)
 
     def answer(self, id: str, answers: bytes, now: float) -> Written:
         """Return the journal record that resumes the message `id` with a person's answers to the agent's questions.
 
         Raises `UsageError` if no question is open.
         """
-        progress = self._progress[id]
-        if progress.state is not State.ASKING and all(wait.kind != "question" for wait in progress.waits):
-            raise UsageError(
-                f"message {id} has no open question", hint=f"check its state with `aip messages show {id}`"
-            )
-        for wait in progress.waits:
-            if wait.kind == "question":
-                check_in_time(id, wait.due_at, now)
-        decoded = decode_answers(answers)
-        waits = tuple(filter(None, (unanswered(wait, decoded) for wait in progress.waits)))
-        changes = {
-            "answers": answers,
-            "waits": waits,
-            "decided": with_decided(progress, *answered(progress, decoded)),
-        }
-        if progress.state is State.ASKING:
+        changes = after_answers(id, self._progress[id], answers, now)
+        if self._progress[id].state is State.ASKING:
             return self.move(id, State.ACCEPTED, now, error=None, due_at=now, **changes)
         return self.resume(id, now, **changes)
 
@@ -576,25 +484,7 @@ class Messages:
 
         The copy keeps the idempotency key of the original's attempts (`Message.work`), so completed effects are not repeated.
         """
-        message, progress = self.get(id)
-        if progress.state not in ENDED - {State.DONE}:
-            raise UsageError(
-                f"cannot retry: message {id} is {progress.state}",
-                hint="only messages that ended without an answer can be sent again",
-            )
-        return msgspec.structs.replace(
-            message,
-            id=new_id("m", now, rng),
-            accepted_at=now,
-            key=f"{id}/{AGAIN}",
-            event=message.event_key,
-            work=message.work or id,
-            budget=budget,
-            timer=None,
-            scheduled_at=message.planned,
-            causes=message.as_cause,
-            held_s=0.0,
-        )
+        return copy_for_retry(*self.get(id), now, rng, budget)
 
     def release_event(self, id: str, now: float) -> Written:
         """Return a claimed outside event to its queue (`outside_events.py`)."""
@@ -799,21 +689,8 @@ class Messages:
                 self._clean_ups[message.cancels.id] = id
 
     def _begin_clean_up(self, id: str, ended: MessageProgress, own_id: str) -> None:
-        message, now = self._messages[id], ended.at
-        cancels = Cancels(id, message.first_due_at, id in self.chats)
-        work = message.work or id
-        clean_up = msgspec.structs.replace(
-            message, id=own_id, accepted_at=now, key="", work=work, said=(), timer=None, cancels=cancels
-        )
-        clean_up = msgspec.structs.replace(
-            clean_up,
-            attempts=0,
-            within_s=0.0,
-            event="",
-            causes=message.as_cause,
-            held_s=0.0,
-            scheduled_at=message.planned,
-        )
+        message, now, is_turn = self._messages[id], ended.at, id in self.chats
+        clean_up = clean_up_for(message, own_id, now, is_turn=is_turn)
         progress = MessageProgress(
             State.ACCEPTED, now, answers=ended.answers, approved=ended.approved, since=now
         )
@@ -821,9 +698,9 @@ class Messages:
         self._join([clean_up])
         self.size_bytes += size_of(clean_up, progress)
         line = self._lines[message.line]
-        if cancels.is_turn or id in line:
+        if is_turn or id in line:
             *others, _ = line
-            if cancels.is_turn:
+            if is_turn:
                 place = sum(self._progress[other].state is State.WORKING for other in others)
             else:
                 place = others.index(id)

@@ -30,13 +30,14 @@ from itertools import islice
 from typing import Any, NamedTuple
 
 from ..base.ids import base_type
-from ..errors import MAY_HAVE_ACTED, ErrorRecord
+from ..errors import MAY_HAVE_ACTED, AIPError, ErrorRecord, InputNeeded, Refused, to_record
 from ..runtime import notifications
 from ..runtime.backoff import Backoff, asked_in, ends_chat_turn
 from ..runtime.guard.conversations import conversation_owner
 from ..runtime.outages import CALLEE, COSTLY, PROBE, PROBED, RESTARTS, outside_cause
 from .addresses import is_url
-from .states import Message, MessageProgress
+from .message_limits import KEPT_S
+from .states import Message, MessageProgress, State, age_from
 
 FAILURES_MAX = 5  # The number of failed attempts after which a message becomes a dead letter.
 BACKOFF = Backoff(initial_s=1.0, factor=4.0)  # Pauses of 1, 4, 16 and 60 s outlast a process restart.
@@ -221,3 +222,32 @@ def is_repeated_bug(before: ErrorRecord | None, now: ErrorRecord, person_waits: 
         and (kind in _BUGS or (person_waits and kind in _BAD_VALUES))
         and all(before.details.get(name) == now.details.get(name) for name in ("type", "location"))
     )
+
+
+def after_failure(
+    message: Message,
+    progress: MessageProgress,
+    error: AIPError,
+    now: float,
+    rng: random.Random,
+    stalls: Stalls,
+    *,
+    is_turn: bool,
+) -> tuple[State, dict[str, Any]]:
+    """Return the state of a message whose attempt has raised `error`, and the changes to its progress."""
+    record = to_record(error)
+    if isinstance(error, InputNeeded):
+        return State.ASKING, {"error": record}
+    age_s, crowd = now - age_from(message, progress), stalls.crowd(cause_of(message, record))
+    retry = retry_after(message, progress, record, rng, age_s=age_s, crowd=crowd, is_turn=is_turn)
+    is_stall = retry is not None and retry.is_stall
+    changes: dict[str, Any] = {"error": record, **counted(message, progress, record, is_stall, now)}
+    if retry is None:
+        return State.REFUSED if isinstance(error, Refused) and not error.retryable else State.FAILED, changes
+    if age_s >= (message.keep_s or KEPT_S) or now >= message.deadline:
+        return State.EXPIRED, changes
+    # A message with a long delay before its retry goes to the state `scheduled`. Clients that watch a message expect the
+    # state `accepted` to last only seconds.
+    is_long = is_stall and (not error.retryable or changes["stalls"] >= FAILURES_MAX)
+    state = State.SCHEDULED if is_long or (message.cancels and message.cancels.is_turn) else State.ACCEPTED
+    return state, {**changes, "due_at": now + retry.pause_s, "is_stalled": is_stall}

@@ -14,7 +14,7 @@ import msgspec
 
 from aip.actors.guard.principal import PrincipalCheck
 
-from ..agent.context import sent
+from ..agent.calls import sent
 from ..base.ids import escaped, project_of
 from ..errors import AIPError, ApprovalDenied, Cancelled, NotFound, Sleeping, UsageError
 from ..file import File

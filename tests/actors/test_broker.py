@@ -21,7 +21,6 @@ from aip.cli.main import aip as command
 from aip.client.deployment.project_use import stored_by
 from aip.client.interface import Place
 from aip.errors import NotFound, UnknownCapability, UsageError
-from aip.messaging import messages
 from aip.orchestration.stored_runs import stored_run
 
 ECHO, WAITER = f"echo@{POOL}/live.1", f"waiter@{POOL}/live.1"
@@ -149,7 +148,7 @@ async def test_aip_messages_works_through_a_gateway(
 async def test_the_gateway_takes_messages_and_says_when_a_full_queue_has_room(
     sender: Sender, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(messages, "WAITING_MAX", 1)
+    monkeypatch.setattr("aip.messaging.message_limits.WAITING_MAX", 1)
     async with sender.made.gateway_app(monkeypatch) as (app, headers):
         transport = httpx2.ASGITransport(app=app)
         async with httpx2.AsyncClient(transport=transport, base_url="http://aip", headers=headers) as http:

@@ -84,7 +84,7 @@ async def test_cost_of_a_thousand_empty_tasks_is_bounded(
 async def test_view_updates_are_throttled_but_the_final_view_is_immediate(
     one_cell: Processes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("aip.actors.runs.run.VIEW_PAUSE_TIMES", 1e9)
+    monkeypatch.setattr("aip.actors.runs.queries.VIEW_PAUSE_TIMES", 1e9)
     await one_cell.run(chain(), watch=True)
     assert 2 <= one_cell.costs["view"] <= 3, "the first, perhaps one while it closes, and the last"
 

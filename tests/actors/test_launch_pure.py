@@ -39,7 +39,7 @@ from aip.actors.records.platform import (
     write_record,
 )
 from aip.base.system import lasting_disk
-from aip.cli import doctor
+from aip.cli import doctor, doctor_facts
 from aip.compute.sandbox import HostFeature, HostFeatures, Podman
 from aip.errors import Corrupt, PlatformUnavailable, UsageError
 from aip.governance.audit import Batch, Note
@@ -504,7 +504,7 @@ def test_process_costs_report_memory_and_cpu(home: Home, tree: Tree) -> None:
 
 # The doctor
 
-HEALTHY = doctor.Facts(
+HEALTHY = doctor_facts.Facts(
     python=(3, 14),
     ray_version="2.61.0",
     ray_import_s=0.5,
@@ -550,7 +550,7 @@ def test_file_system_detection_follows_symlinks_to_the_nearest_mount(
     (tmp_path / "link").symlink_to(share)
     table = [("/", "ext4"), (str(share), "autofs"), (str(share), "nfs4")]
     mounts = [SimpleNamespace(mountpoint=place, fstype=kind) for place, kind in table]
-    monkeypatch.setattr(doctor.psutil, "disk_partitions", lambda all: mounts)
+    monkeypatch.setattr(doctor_facts.psutil, "disk_partitions", lambda all: mounts)
     assert lasting_disk.mount_of(tmp_path / "link" / "home").kind == "nfs4"
     assert lasting_disk.mount_of(tmp_path / "shared").kind == "ext4"
 
@@ -653,7 +653,7 @@ def test_other_ray_nodes_are_reported_as_ok() -> None:
 
 
 def test_the_doctor_reads_this_machine_and_changes_nothing(home: Home) -> None:
-    facts = doctor.gather(home)
+    facts = doctor_facts.gather(home)
     assert facts.python == sys.version_info[:2]
     assert facts.ray_import_s is not None
     assert facts.record_state == "absent"
@@ -662,13 +662,13 @@ def test_the_doctor_reads_this_machine_and_changes_nothing(home: Home) -> None:
 
 
 def test_the_doctor_asks_the_opa_server_that_is_named(home: Home) -> None:
-    assert doctor._opa_server(home) == ("", "")
+    assert doctor_facts._opa_server(home) == ("", "")
     home.make()
     with socket.socket() as taken:  # Nobody listens there.
         taken.bind(("127.0.0.1", 0))
         url = f"http://127.0.0.1:{taken.getsockname()[1]}"
         (home.root / "aip.yaml").write_text(f"opa: {{url: '{url}'}}")
-        said, problem = doctor._opa_server(home)
+        said, problem = doctor_facts._opa_server(home)
     assert said == ""
     assert "OPA server failed" in problem
 
@@ -677,8 +677,8 @@ def test_the_doctor_sees_an_open_token_and_a_record_without_a_platform(home: Hom
     record = a_platform(home, pid=os.getpid())
     Path(record.token_path).write_text("secret")
     Path(record.token_path).chmod(0o644)
-    facts = doctor.gather(home)
+    facts = doctor_facts.gather(home)
     assert facts.token_mode == 0o644
     assert facts.record_state == "stale"
     record_path(home).write_text(json.dumps({"half": "a record"}))
-    assert doctor.gather(home).record_state == "corrupt"
+    assert doctor_facts.gather(home).record_state == "corrupt"

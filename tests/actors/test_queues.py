@@ -58,8 +58,8 @@ async def test_copies_that_do_not_fit_into_the_project_together_are_each_made_on
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Q9. Later copies take the room of those that have ended, whose idempotency keys are then forgotten."""
-    monkeypatch.setattr("aip.messaging.messages.SIZE_BYTES_MAX", 45_000)
-    monkeypatch.setattr("aip.messaging.messages.RETRY_AFTER_S", 0.01)
+    monkeypatch.setattr("aip.messaging.message_limits.SIZE_BYTES_MAX", 45_000)
+    monkeypatch.setattr("aip.messaging.message_limits.RETRY_AFTER_S", 0.01)
     monkeypatch.setattr("aip.messaging.retries.BACKOFF", Backoff(initial_s=0.2, max_s=0.2))
     queues, got = [f"queue/{number}" for number in range(9)], Counter[str]()
     async with sending(tmp_path, monkeypatch) as sender:
@@ -76,8 +76,8 @@ async def test_copies_that_do_not_fit_into_the_project_together_are_each_made_on
 
 
 async def test_a_restart_stops_a_publication_whose_copies_are_forgotten(tmp_path, monkeypatch):
-    monkeypatch.setattr("aip.messaging.messages.SIZE_BYTES_MAX", 45_000)
-    monkeypatch.setattr("aip.messaging.messages.RETRY_AFTER_S", 0.01)
+    monkeypatch.setattr("aip.messaging.message_limits.SIZE_BYTES_MAX", 45_000)
+    monkeypatch.setattr("aip.messaging.message_limits.RETRY_AFTER_S", 0.01)
     monkeypatch.setattr("aip.messaging.retries.BACKOFF", Backoff(initial_s=0.2, max_s=0.2))
     queues, got = [f"queue/{number}" for number in range(20)], Counter[str]()
     async with sending(tmp_path, monkeypatch) as sender:

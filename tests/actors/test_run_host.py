@@ -75,7 +75,7 @@ async def hosting(tmp_path, monkeypatch):
 @pytest.mark.parametrize("count", [3, 30])
 async def test_a_further_small_run_needs_no_decision_no_history_and_two_views(hosting, monkeypatch, count):
     monkeypatch.setattr(history, "FRESH_TIMES", 1e9)
-    monkeypatch.setattr("aip.actors.runs.run.VIEW_PAUSE_S_MIN", 60.0)
+    monkeypatch.setattr("aip.actors.runs.queries.VIEW_PAUSE_S_MIN", 60.0)
     await hosting.complete("r-first")
     await hosting.complete("r-second")
     costs = hosting.costs

@@ -12,7 +12,7 @@ from aip.actors.ipc.platform_keys import identity_key, platform_key
 from aip.actors.keys.issuing import issuing_key
 from aip.actors.launch.keys import before_ray
 from aip.actors.launch.volume import IN_POD
-from aip.cli import doctor
+from aip.cli import doctor_facts
 from aip.errors import Denied
 from aip.governance.audit.signed_note import signer_of
 from aip.storage.settings import Home
@@ -62,6 +62,6 @@ def test_doctor_accepts_a_volume_that_belongs_to_root_in_a_pod_only(monkeypatch:
     volume = Path("/tmp")  # Like the root of a volume, it belongs to root and can be written to.
     monkeypatch.setattr(os, "getuid", lambda: 1000)
     monkeypatch.delenv(IN_POD, raising=False)
-    assert "belongs to another user" in doctor._home_problem(volume)
+    assert "belongs to another user" in doctor_facts._home_problem(volume)
     monkeypatch.setenv(IN_POD, "10.96.0.1")
-    assert doctor._home_problem(volume) == ""
+    assert doctor_facts._home_problem(volume) == ""

@@ -9,7 +9,7 @@ from click.testing import Result
 
 from aip import secret
 from aip.actors.launch import launcher
-from aip.cli import doctor
+from aip.cli import doctor_facts
 from aip.storage import at_rest
 from aip.storage.settings import Home
 
@@ -30,16 +30,16 @@ def test_a_home_is_sealed_and_opened(typed: Type, home: Home, monkeypatch: pytes
 
     (home.root / "aip.yaml").write_text("at_rest: {key: secret:HOME_KEY}")
     assert "export HOME_KEY" in typed("keys seal").stderr
-    assert doctor._sealing(home) == (
+    assert doctor_facts._sealing(home) == (
         "",
         "aip.yaml has a key, HOME_KEY, but this data directory is not encrypted yet",
     )
     monkeypatch.setenv("HOME_KEY", "5e" * 32)
     assert '"sealed": 1' in typed("keys seal -o json").stdout
     assert b"known" not in (home.root / "secrets" / "A").read_bytes()
-    assert doctor._sealing(home) == ("HOME_KEY", "")
+    assert doctor_facts._sealing(home) == ("HOME_KEY", "")
     (home.root / "secrets" / "B").write_text("by hand")
-    assert doctor._sealing(home) == (
+    assert doctor_facts._sealing(home) == (
         "HOME_KEY",
         "this data directory is encrypted, but secrets/B is unencrypted on disk",
     )
@@ -48,7 +48,7 @@ def test_a_home_is_sealed_and_opened(typed: Type, home: Home, monkeypatch: pytes
     (home.root / "aip.yaml").unlink()
     assert typed("keys open").exit_code == 0
     assert (home.root / "secrets" / "A").read_text() == "known"
-    assert doctor._sealing(home) == ("", "")
+    assert doctor_facts._sealing(home) == ("", "")
 
 
 def test_no_platform_starts_without_the_key_of_its_home(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:

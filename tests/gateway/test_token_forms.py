@@ -13,7 +13,7 @@ import pytest
 from click.testing import CliRunner
 from test_people import SIGNER, Gateway, grant
 
-from aip.cli.doctor import _issuer_questions
+from aip.cli.doctor_facts import _issuer_questions
 from aip.cli.framework.session import Session
 from aip.cli.main import aip
 from aip.gateway.access.claims import attributes_in

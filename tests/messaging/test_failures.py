@@ -10,7 +10,7 @@ from test_message_states import RNG, accepted, fail, message, put
 
 from aip.base.ids import key_of
 from aip.errors import ApprovalDenied, BudgetExceeded, Denied, InvalidPayload
-from aip.messaging import Message, Messages, QueueFull, messages, timers, views
+from aip.messaging import Message, Messages, QueueFull, timers, views
 from aip.messaging.event_ids import EventIds
 from aip.messaging.failures import STALLED_AFTER_S
 from aip.messaging.message_limits import KEPT_S
@@ -137,7 +137,7 @@ def test_the_dropped_times_of_an_ended_timer_stay_until_a_person_acts() -> None:
 def test_dead_letters_refuse_new_work_until_a_person_acts(
     monkeypatch: pytest.MonkeyPatch, way_out: str
 ) -> None:
-    monkeypatch.setattr(messages, "SIZE_BYTES_MAX", 2_500)
+    monkeypatch.setattr("aip.messaging.message_limits.SIZE_BYTES_MAX", 2_500)
     box = accepted(event(1), event(2))
     for id in ("m-1", "m-2"):
         fail(box, id, BAD)
@@ -154,7 +154,7 @@ def test_dead_letters_refuse_new_work_until_a_person_acts(
 
 
 def test_the_id_of_an_event_outlasts_its_message_for_seven_days(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(messages, "SIZE_BYTES_MAX", 5_000)
+    monkeypatch.setattr("aip.messaging.message_limits.SIZE_BYTES_MAX", 5_000)
     box, count = Messages(), 0
     with pytest.raises(QueueFull):  # When the ids alone fill the room.
         for count in range(1_000):

@@ -70,15 +70,15 @@ def next_of(box: Messages, sender: str = "a/1") -> str:
 
 
 def test_kept_effects_have_a_limit_of_their_own(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(messages, "WAITING_MAX", 2)
-    monkeypatch.setattr(messages, "KEPT_EFFECTS_MAX", 5)
+    monkeypatch.setattr("aip.messaging.message_limits.WAITING_MAX", 2)
+    monkeypatch.setattr("aip.messaging.message_limits.KEPT_EFFECTS_MAX", 5)
     box = accepted(*(message(f"e-{n}", recipient="effects/hq", keep_s=60.0) for n in range(5)))
     with pytest.raises(QueueFull, match="5 messages wait for effects/hq"):
         box.accept(message("e-5", recipient="effects/hq", keep_s=60.0))
 
 
 def test_full_queue_refuses_with_retry_after(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(messages, "WAITING_MAX", 2)
+    monkeypatch.setattr("aip.messaging.message_limits.WAITING_MAX", 2)
     box = accepted(message("m-1"), message("m-2", sender="c/1"))
     with pytest.raises(QueueFull) as refused:
         box.accept(message("m-3"))
@@ -89,7 +89,7 @@ def test_full_queue_refuses_with_retry_after(monkeypatch: pytest.MonkeyPatch) ->
 
 
 def test_ended_messages_make_room_and_waiting_ones_do_not(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(messages, "SIZE_BYTES_MAX", 2_500)
+    monkeypatch.setattr("aip.messaging.message_limits.SIZE_BYTES_MAX", 2_500)
     box = accepted(message("m-1"), message("m-2"))
     with pytest.raises(QueueFull):
         box.accept(message("m-3"))
@@ -146,8 +146,8 @@ def test_messages_that_are_journaled_together_are_accepted_as_one_by_one(
             return refusal.code
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(messages, "WAITING_MAX", 4)
-        patch.setattr(messages, "SIZE_BYTES_MAX", 9_000)
+        patch.setattr("aip.messaging.message_limits.WAITING_MAX", 4)
+        patch.setattr("aip.messaging.message_limits.SIZE_BYTES_MAX", 9_000)
         apart, together, replayed = (
             accepted(*(message(f"m-{n}", key=f"k{n + 1}") for n in range(4))) for _ in range(3)
         )

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, strategies as st
 
 from aip.errors import UsageError
-from aip.messaging import Message, Messages, State, messages as store, timers
+from aip.messaging import Message, Messages, State, timers
 from aip.orchestration import schedules
 from aip.orchestration.schedules import CatchUp, Overlap, Schedule, ScheduleState
 from aip.runtime.journal.records import Record
@@ -179,7 +179,7 @@ def test_a_crash_between_a_message_and_its_timer_sends_no_second_one():
 
 def test_a_time_that_a_full_queue_refuses_is_listed(monkeypatch):
     timer = OfTimer(overlap="skip", catch_up="none")
-    monkeypatch.setattr(store, "WAITING_MAX", 0)
+    monkeypatch.setattr("aip.messaging.message_limits.WAITING_MAX", 0)
     timer.look(hour(1))
     assert (listed(timer), timer.progress.dropped.cause) == ([1], "refused.queue_full")
 

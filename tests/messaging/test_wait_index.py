@@ -10,7 +10,7 @@ import pytest
 from counted_steps import steps_of
 
 from aip.errors import ApprovalNeeded, InputNeeded, Sleeping, UsageError, to_record
-from aip.messaging import Message, Messages, approvals, messages as module, timers, views
+from aip.messaging import Message, Messages, approvals, timers, views
 from aip.messaging.wait_index import Audience, WaitIndex
 from aip.runtime.guard.conversations import conversation_key, is_of, is_of_another
 from aip.runtime.guard.waiting import KINDS, Reader, WaitQuery, agent_of, cursor, kind_of, place_of
@@ -153,7 +153,7 @@ def test_a_page_costs_the_same_with_ten_times_as_many(person: str, sees: Any) ->
 
 
 def test_waits_take_no_room_from_other_messages(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "SIZE_BYTES_MAX", 5_000)
+    monkeypatch.setattr("aip.messaging.message_limits.SIZE_BYTES_MAX", 5_000)
     monkeypatch.setattr(approvals, "HELD_BYTES_MAX", 50_000)
     inbox = Inbox()
     with pytest.raises(approvals.TooManyApprovals, match="MiB of pending"):

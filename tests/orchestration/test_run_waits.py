@@ -14,6 +14,7 @@ from aip.identity.evidence import marks_of
 from aip.orchestration.breaker import BreakerConfig, Judgement
 from aip.orchestration.expressions.expression import Template
 from aip.orchestration.machine import decision, run_events as ev, run_messages as msg, unit_queue
+from aip.orchestration.machine.run_waits import wakes_at_s
 from aip.orchestration.plan import Gate
 from aip.orchestration.views.run_view import short_view, view
 from aip.orchestration.views.task_detail import task_detail
@@ -226,7 +227,7 @@ def test_a_sleep_ends_with_its_run_and_with_its_task_s_deadline() -> None:
     cancelled.tell(msg.Cancel("user:ada"))
     late.wait(5)
     assert (cancelled.state, late.error("nap").code) == ("cancelled", "undelivered.deadline")
-    assert cancelled.machine.run.wakes_at_s is late.machine.run.wakes_at_s is None
+    assert wakes_at_s(cancelled.machine.run) is wakes_at_s(late.machine.run) is None
 
 
 def test_a_task_of_finally_may_sleep() -> None:

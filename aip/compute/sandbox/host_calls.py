@@ -54,6 +54,7 @@ import msgspec
 from msgspec import Meta
 
 from ...agent import Context, Reservation, turn_of
+from ...agent.calls import call_agent
 from ...base.ids import as_written, base_type, escaped
 from ...errors import (
     TEXT_CHARS_MAX,
@@ -404,7 +405,9 @@ class HostCalls:
         args = _read(call, _CallArguments)
         with _as_called(ctx, args):
             target = args.target and as_written(args.target)
-            return await ctx._call(target, args.capability, args.arguments, args.timeout_s, args.key)
+            return await call_agent(
+                turn_of(ctx), target, args.capability, args.arguments, args.timeout_s, args.key
+            )
 
     async def _call_own(self, ctx: Context, call: wire.HostCall) -> Any:
         args = _read(call, _CallOwn)

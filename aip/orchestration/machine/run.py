@@ -125,6 +125,7 @@ from .run_state import Run
 from .run_step import IsDurable as IsDurable, RunStep, located, located_item
 from .run_tasks import Attempt, TaskRun
 from .run_values import Load, Scopes, check_result
+from .run_waits import awaits_approval, unapproved_count
 
 PROGRESS_CHARS_MAX = 500  # The maximum length of a progress text, which is meant as one line on a screen.
 # The minimum and maximum seconds between tries to clean up cancelled work while a kill order on its agent is in force.
@@ -373,7 +374,7 @@ class RunMachine:
             self._step.changed.append(task)
             if task.units is not None and run.ending is None:
                 for unit, until_s in sorted(task.units.delays.items()):
-                    if not run.awaits_approval(task, unit):
+                    if not awaits_approval(run, task, unit):
                         self._step.delay(task, unit, until_s)
             if task.state is TaskState.WAITING and task.gate is not None and task.gate.decision is None:
                 run_gates.ask(self._step, task)
@@ -649,7 +650,7 @@ class RunMachine:
         now_s, gate = self._step.now_s, task.gate
         if unit != NO_UNIT:
             is_due = task.units is not None and task.units.delays.get(unit, inf) <= now_s
-            if is_due and not self.run.awaits_approval(task, unit):
+            if is_due and not awaits_approval(self.run, task, unit):
                 self._step.delay(task, unit, now_s)
         elif gate is not None:
             assert task.spec.gate is not None
@@ -835,7 +836,7 @@ class RunMachine:
         elif (
             run.state is RunState.RUNNING
             and not run.in_flight
-            and run.delayed_count == run.unapproved_count
+            and run.delayed_count == unapproved_count(run)
             and not self.is_draining
         ):
             # No attempt is running or scheduled, so the run must be waiting for a person's decision.

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+import msgspec
+
 from ...errors import AIPError, BudgetExceeded, ErrorRecord, to_record
 from ...runtime import codec
 from ...runtime.settlement import Ending, Fate, Open, settle
@@ -11,9 +13,10 @@ from ..artifact import ArtifactRef
 from ..budget import task_of
 from ..plan import OnExceeded, Role
 from . import run_events as ev, run_messages as msg
-from .run_lifecycle import RunState
+from .run_lifecycle import RunState, TaskState
 from .run_state import Run
 from .run_step import RunStep
+from .run_tasks import COMPENSATION_SUFFIX
 
 CANCEL_GRACE_S = 10.0  # Long enough for agents to clean up, short enough for a person to wait.
 
@@ -66,7 +69,7 @@ def end_phase(step: RunStep) -> None:
     ):
         if run.state is RunState.PAUSED and run.ending is None:
             return  # A paused run starts nothing, not even compensations, until a person resumes it.
-        state, error = run.outcome()
+        state, error = outcome(run)
         if state is RunState.SUCCEEDED:
             try:
                 encoded_outputs(step)
@@ -128,7 +131,7 @@ def _begin_closing(step: RunStep, state: RunState, error: ErrorRecord | None) ->
 
 
 def _finish(step: RunStep) -> None:
-    state, error = step.run.outcome()
+    state, error = outcome(step.run)
     outputs, value, data = None, None, b""
     if state is RunState.SUCCEEDED:
         try:
@@ -146,3 +149,36 @@ def encoded_outputs(step: RunStep) -> tuple[dict[str, Any], ev.Value, bytes]:
     data = codec.encode(outputs, step.limits)
     inline = len(data) <= step.limits.inline_bytes_max
     return outputs, data if inline else ArtifactRef.of(data), data
+
+
+def outcome(run: Run) -> tuple[RunState, ErrorRecord | None]:
+    """Return the state and error that the run would end with if it ended now."""
+    if run.ending is not None:
+        return run.ending.state, run.ending.error
+    if run.verdict is not None and run.verdict[0] is not RunState.SUCCEEDED:
+        return run.verdict[0], _with_failed_compensations(run, run.verdict[1])
+    # Ignore the tasks that represent approvals. A denial already fails the attempt that needed the approval, and
+    # `allow_failures` may tolerate that failure.
+    order = [task for task in run.order if task.spec.role is not Role.APPROVAL]
+    failed = [task for task in order if task.state is TaskState.FAILED]
+    if failed:
+        first = min(failed, key=lambda task: (task.finished_at_s, task.number))
+        return RunState.FAILED, first.error
+    if any(task.state is TaskState.CANCELLED for task in order):
+        # The run was cancelled and then retried, but the retry left some cancelled tasks out.
+        return RunState.CANCELLED, None
+    return RunState.SUCCEEDED, None
+
+
+def _with_failed_compensations(run: Run, error: ErrorRecord | None) -> ErrorRecord | None:
+    """Return the error, with the tasks that could not be undone added to its details as `not_undone`."""
+    left = [
+        # A compensation is named after the task that it undoes, plus this suffix. Clean-up tasks lack the suffix, so they
+        # are listed under their own names.
+        task.name.removesuffix(COMPENSATION_SUFFIX)
+        for task in run.order
+        if task.spec.role is Role.UNDO and task.state is not TaskState.SUCCEEDED
+    ]
+    if error is None or not left:
+        return error
+    return msgspec.structs.replace(error, details={**error.details, "not_undone": left})

@@ -25,13 +25,10 @@ import json
 from collections import Counter, defaultdict
 from collections.abc import Mapping
 from dataclasses import replace
-from math import inf
-from typing import Any, NamedTuple, NoReturn
-
-import msgspec
+from typing import Any, NoReturn
 
 from ...errors import BudgetExceeded, Cancelled, Corrupt, ErrorRecord, Sleeping
-from ...runtime.waits import AnyWait, ApprovalWait, QuestionWait
+from ...runtime.waits import AnyWait, ApprovalWait
 from ..artifact import ArtifactRef
 from ..budget import AMOUNT_MAX, UNITS_MAX, Ledger, account_of, add, positive, task_of
 from ..parse.plan_file import added_entries
@@ -44,11 +41,12 @@ from .run_children import Children
 from .run_lifecycle import RUN_TRANSITIONS, TASK_TRANSITIONS, RunState, TaskState
 from .run_tasks import (
     BIDS_SUFFIX,
-    COMPENSATION_SUFFIX,
     DELAYED,
     IDLE,
+    Approval,
     Attempt,
     GateState,
+    Repeat,
     TaskRun,
     Unfinished,
     Units,
@@ -62,27 +60,6 @@ from .run_tasks import (
 
 # The key in `Run.unit_gates` for approvals that cover the whole run, instead of one task or item.
 RUN_WIDE = -1, -1
-
-
-class Repeat(NamedTuple):
-    """The properties that a repeated attempt inherits from the previous attempt, after a crash, a sleep or an approval."""
-
-    arguments_sha256: bytes
-    replica: int
-    # The names of the gates whose decisions the next attempt waits for. It is empty for a repeat after a crash.
-    gates: tuple[str, ...] = ()
-    is_asleep: bool = False
-    # The agent's address, if the registry chose the agent. The next attempt must go to the same agent, which has the record of
-    # the steps completed so far.
-    found: str = ""
-
-
-class Approval(NamedTuple):
-    """A request for approval, with the numbers of the task and of its unit of work (such as an item) that made it."""
-
-    asked: AnyWait
-    task: int
-    unit: int
 
 
 class Run:
@@ -179,37 +156,6 @@ class Run:
         deadline_s = self.plan.limits.deadline_s
         return None if deadline_s is None or self.phase is not Role.WORK else self.counted_from_s + deadline_s
 
-    def outcome(self) -> tuple[RunState, ErrorRecord | None]:
-        """Return the state and error that the run would end with if it ended now."""
-        if self.ending is not None:
-            return self.ending.state, self.ending.error
-        if self.verdict is not None and self.verdict[0] is not RunState.SUCCEEDED:
-            return self.verdict[0], self._with_failed_compensations(self.verdict[1])
-        # Ignore the tasks that represent approvals. A denial already fails the attempt that needed the approval, and
-        # `allow_failures` may tolerate that failure.
-        order = [task for task in self.order if task.spec.role is not Role.APPROVAL]
-        failed = [task for task in order if task.state is TaskState.FAILED]
-        if failed:
-            first = min(failed, key=lambda task: (task.finished_at_s, task.number))
-            return RunState.FAILED, first.error
-        if any(task.state is TaskState.CANCELLED for task in order):
-            # The run was cancelled and then retried, but the retry left some cancelled tasks out.
-            return RunState.CANCELLED, None
-        return RunState.SUCCEEDED, None
-
-    def _with_failed_compensations(self, error: ErrorRecord | None) -> ErrorRecord | None:
-        """Return the error, with the tasks that could not be undone added to its details as `not_undone`."""
-        left = [
-            # A compensation is named after the task that it undoes, plus this suffix. Clean-up tasks lack the suffix, so they
-            # are listed under their own names.
-            task.name.removesuffix(COMPENSATION_SUFFIX)
-            for task in self.order
-            if task.spec.role is Role.UNDO and task.state is not TaskState.SUCCEEDED
-        ]
-        if error is None or not left:
-            return error
-        return msgspec.structs.replace(error, details={**error.details, "not_undone": left})
-
     def open_clean_ups(self) -> list[TaskRun]:
         if self.phase is not Role.UNDO:
             return []
@@ -236,52 +182,12 @@ class Run:
         approval = None if task is None else self.approvals.get(task.number)
         return None if approval is None else approval.asked
 
-    def sleepers(self) -> dict[int, float]:
-        """Return the earliest wake-up time of each task that has sleeping work, by task number."""
-        wake_times: dict[int, float] = {}
-        for (number, unit), repeat in self.repeats.items():
-            if repeat.is_asleep and (units := self.order[number].units) is not None:
-                wake_times[number] = min(units.delays[unit], wake_times.get(number, inf))
-        return wake_times
-
-    @property
-    def wakes_at_s(self) -> float | None:
-        """The time at which a sleeping run continues by itself; None if it is paused, working or not asleep."""
-        if self.in_flight or self.state is RunState.PAUSED:
-            return None
-        return min(self.sleepers().values(), default=None)
-
-    @property
-    def is_waiting(self) -> bool:
-        """Whether the run is idle while it waits for approvals or for agents' sleeps to end.
-
-        If another run's task started this run, idle time does not count against that task's timeout.
-        """
-        if self.in_flight:
-            return all(attempt.waits_since_s is not None for attempt in self.in_flight.values())
-        return any(
-            repeat.is_asleep
-            or any(not isinstance(asked, QuestionWait | None) for asked in map(self.asked_by, repeat.gates))
-            for repeat in self.repeats.values()
-        )
-
     def expiry_s(self, task: TaskRun, counted_from_s: float | None) -> float | None:
         """Return an attempt's earliest deadline. Its timeout counts from `counted_from_s`, or is suspended if that is None."""
         timeout_s = task.spec.timeout_s
         late_at_s = None if timeout_s is None or counted_from_s is None else counted_from_s + timeout_s
         ends = (late_at_s, task.deadline_at_s, self.deadline_at_s)
         return min((at_s for at_s in ends if at_s is not None), default=None)
-
-    def awaits_approval(self, task: TaskRun, unit: int) -> bool:
-        """Return whether the task's delayed unit of work `unit` waits for a person's approval rather than for a time."""
-        repeat = self.repeats.get((task.number, unit))
-        return repeat is not None and bool(repeat.gates) and not repeat.is_asleep
-
-    @property
-    def unapproved_count(self) -> int:
-        """The number of tasks or `for_each` items that can continue only after a person's decision."""
-        waiting = (repeat.gates for repeat in self.repeats.values() if repeat.gates and not repeat.is_asleep)
-        return sum(not any(self.tasks[name].state.terminal for name in gates) for gates in waiting)
 
     def _close_gate(self, gate: TaskRun) -> None:
         if (approval := self.approvals.get(gate.number)) and (numbers := self.open_gates.get(approval.task)):

@@ -30,7 +30,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
 from ...errors import ErrorRecord
-from ...runtime.waits import WaitRequest
+from ...runtime.waits import AnyWait, WaitRequest
 from ..expressions.expression import Template
 from ..plan import (
     BID,
@@ -238,6 +238,27 @@ class GateState:
     decided_at_s: float = 0.0
     # The lease number of the newest attempt when the gate was decided. Attempts up to this number did not see the decision.
     lease_last: int = 0
+
+
+class Repeat(NamedTuple):
+    """The properties that a repeated attempt inherits from the previous attempt, after a crash, a sleep or an approval."""
+
+    arguments_sha256: bytes
+    replica: int
+    # The names of the gates whose decisions the next attempt waits for. It is empty for a repeat after a crash.
+    gates: tuple[str, ...] = ()
+    is_asleep: bool = False
+    # The agent's address, if the registry chose the agent. The next attempt must go to the same agent, which has the record of
+    # the steps completed so far.
+    found: str = ""
+
+
+class Approval(NamedTuple):
+    """A request for approval, with the numbers of the task and of its unit of work (such as an item) that made it."""
+
+    asked: AnyWait
+    task: int
+    unit: int
 
 
 class Unfinished(NamedTuple):

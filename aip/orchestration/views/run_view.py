@@ -22,6 +22,7 @@ from ..machine.run import RunMachine
 from ..machine.run_lifecycle import RunState, TaskState
 from ..machine.run_state import Run
 from ..machine.run_tasks import TaskRun, Units, Votes
+from ..machine.run_waits import is_waiting, sleepers, wakes_at_s
 from ..plan import Role, TaskSpec, Vote
 
 # The maximum number of distinct decisions listed for a vote. Rarer ones are only counted.
@@ -32,10 +33,10 @@ def view(machine: RunMachine) -> RunView:
     """Return the view of a run: its complete state, without payloads."""
     run = machine.run
     tasks = {task.name: _task(task, machine) for task in run.order}
-    for number, until_s in run.sleepers().items():
+    for number, until_s in sleepers(run).items():
         tasks[run.order[number].name]["sleeps_until_s"] = until_s
     result = _overview(run, tasks)
-    if run.is_waiting:
+    if is_waiting(run):
         result["is_waiting"] = True
     result |= {"critical_path": critical_path(run), "efficiency": efficiency(run)}
     if run.plan.serves:
@@ -82,8 +83,8 @@ def _overview(run: Run, tasks: dict[str, Any]) -> RunView:
     }
     if run.released_at_s:
         result["released_at_s"] = run.released_at_s
-    if (at_s := run.wakes_at_s) is not None:  # This time is set only while the whole run sleeps.
-        first = next(number for number, until_s in run.sleepers().items() if until_s == at_s)
+    if (at_s := wakes_at_s(run)) is not None:  # This time is set only while the whole run sleeps.
+        first = next(number for number, until_s in sleepers(run).items() if until_s == at_s)
         until = datetime.fromtimestamp(at_s, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
         gates = (run.approvals[number].asked for number in run.open_gates.get(first, ()))
         activity = next(

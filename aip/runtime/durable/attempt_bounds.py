@@ -1,12 +1,14 @@
-"""Describes the work that an attempt belongs to, and decides which errors end the attempt and in which state."""
+"""Describes an attempt's work and whether it is a retry, and decides which errors end the attempt and in which state."""
 
 from __future__ import annotations
 
 from ...errors import AIPError, BudgetExceeded, DeadlineExceeded, Killed, Undelivered
+from ..envelope import Envelope
 from ..guard.conversations import conversation_owner
 from ..guard.credential import Claims
+from ..outages import outside_cause
 from ..transcripts import trace_context
-from ..transcripts.transcript import ENDS_THE_ATTEMPT, Origin, State, StepsLost, Work
+from ..transcripts.transcript import ENDS_THE_ATTEMPT, Origin, State, StepsLost, Transcript, Work
 from ..waits import WAITS
 from .entry_writer import EntryWriter
 from .sequencer import RecordedTurn
@@ -60,3 +62,14 @@ def work_of(id: str, turn: RecordedTurn, claims: Claims) -> Work:
         is_private=any(map(conversation_owner, (turn.agent, envelope.sender, *envelope.chain))),
         is_nested=bool(turn.run) and any(f"/{turn.run}." in caller for caller in envelope.chain),
     )
+
+
+def retry_of(before: Transcript, envelope: Envelope, name: str) -> tuple[bool, bool]:
+    """Return whether the attempt `name` is a retry, and whether it discards the outcomes that have led to the failure."""
+    if (last := before.outcome) is None:
+        return False, False
+    # A run that starts a new attempt after one that has succeeded has rejected that attempt's answer (R9).
+    is_rejected = last.state == "succeeded" and not envelope.chain and before.attempts[-1].name != name
+    is_retry = is_rejected or last.state == "failed"
+    # After an outage the recorded model answers are still valid, and already paid for.
+    return is_retry, is_retry and not (last.error and outside_cause(last.error))

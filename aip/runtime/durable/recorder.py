@@ -32,7 +32,6 @@ import msgspec
 from ... import secret
 from ...base.shield import shield
 from ...errors import (
-    MAY_HAVE_ACTED,
     AgentLost,
     AIPError,
     BudgetExceeded,
@@ -45,9 +44,7 @@ from ...errors import (
     to_record,
 )
 from ...migrations.transcripts import decode_entries
-from ...redaction import RESOLVED
 from .. import codec
-from ..envelope import Envelope
 from ..guard.credential import Claims
 from ..outages import outside_cause
 from ..ports import Clock
@@ -80,7 +77,7 @@ from ..transcripts.transcript import (
     id_of_work,
 )
 from ..waits import WAITS as WAITS
-from .attempt_bounds import ends_attempt, is_handled, state_after, work_of
+from .attempt_bounds import ends_attempt, is_handled, retry_of, state_after, work_of
 from .attempt_trace import AttemptTrace
 from .call_groups import CallGroups
 from .cancelled_calls import OpenCalls, has_callee_unwound
@@ -92,6 +89,7 @@ from .open_calls import CancelledCall, is_wait
 from .replay import Event, lanes_of, runs_each_time
 from .sequencer import LOOK_S, Lane, RecordedTurn, Sequencer, Slot
 from .step_numbering import StepNumbering
+from .step_outcomes import ending_of
 from .step_request import (
     MODEL_CAPABILITIES as MODEL_CAPABILITIES,
     PATCHED,
@@ -150,14 +148,13 @@ class Recorder:
             for step in before.steps.values()
             if step.begun.family.startswith(f"step {PATCHED}") and step.ended and step.ended.result
         }
-        self._groups = CallGroups()
         self._event_claims = EventClaims(release_events)
         self._event_claims.recover(before)
         # The steps that are waiting for an outside event, each with its request and its asyncio task.
         self._event_waits: dict[Slot, tuple[StepRequest, asyncio.Task[Any] | None]] = {}
         self._calls = OpenCalls(turn.agent)
         self._sequencer = Sequencer(turn, lasting_deadlines)
-        self._catching_up = asyncio.Lock()
+        self._groups = CallGroups(self._sequencer, self._lanes, self._records, has_records=bool(before.steps))
         self._has_succeeded = False
         # True once a step has begun with at least `RENEWED_BEFORE_S` seconds of the attempt's time limit left.
         self._had_time = False
@@ -209,7 +206,7 @@ class Recorder:
         has_begun = len(entries) == 1 and entries[0] == first
         before = Transcript(() if has_begun else decode_entries(entries, turn.idempotency_key))
         last, unrecorded = before.outcome, UnrecordedCalls(before)
-        is_retry, drops = _retry_of(before, envelope, name)
+        is_retry, drops = retry_of(before, envelope, name)
         if not before.attempts or before.attempts[0].arguments == arguments:
             writer.refs = refs
         if before.attempts:
@@ -376,7 +373,7 @@ class Recorder:
                 if ended is not None:
                     return await self._outcome(slot, asked, ended)
                 if self.has_records:
-                    await self._let_others_replay(slot, asked)
+                    await self._groups.let_others_replay(slot, asked)
                 if asked.has_code:
                     self.trace.enter(asked.origin.serial, begun.number, slot.record)
                 if asked.event:
@@ -393,12 +390,6 @@ class Recorder:
             except asyncio.CancelledError:
                 await self._cancelled(slot, asked, self._clock() - began_s)
                 raise
-
-    async def _let_others_replay(self, slot: Slot, asked: StepRequest) -> None:
-        """Delay a step that is about to run until the changes that it must see have been replayed."""
-        was_cut_off = slot.record is not None and not slot.place
-        if asked.is_of_framework or (was_cut_off and is_in_framework(slot)):
-            await self._catch_up(slot)
 
     async def _fail(self, slot: Slot, asked: StepRequest, error: Exception) -> None:
         """Record that a step has raised `error`, or record and raise the refusal that replaces it."""
@@ -433,30 +424,6 @@ class Recorder:
         family, lanes = identity_of(asked).family, (self._records[""], self._lanes.of(asked).records)
         is_new = not any(records.is_behind or any(records.all_ahead()) for records in lanes)
         return bool(codec.decode(self._patches.setdefault(family, codec.encode(is_new))))
-
-    async def _catch_up(self, slot: Slot) -> None:
-        """Delay the step in `slot` until other step functions have replayed their records.
-
-        These functions share an agent framework's context object with the step, which must see their changes to that object.
-        """
-
-        def is_behind(other: Slot) -> bool:
-            if not other.has_code or other.begun is None or other.state in ("replayed", "parked", "ready"):
-                return False
-            records = self._records.get(self._lanes.inner_name(other))
-            return records is not None and records.is_behind
-
-        def is_awaited() -> bool:
-            # A new step also waits for interrupted steps whose nested steps are not replayed yet. Another thread may be about
-            # to request those steps again.
-            return not slot.place and self._records[""].is_behind_below
-
-        # Do not delay this step if its own function has records to replay. The step would wait for itself.
-        if not is_behind(slot):
-            # The lock makes the waiting steps resume in order. A step with a recorded outcome skips the lock. The lock's holder
-            # may be waiting for that step, which would cause a deadlock.
-            async with contextlib.nullcontext() if slot.place else self._catching_up:
-                await self._sequencer.outlast_replays(is_behind, is_awaited)
 
     async def stream(
         self,
@@ -540,7 +507,7 @@ class Recorder:
                     await sequencer.park(slot, sleeping, due_s - self._clock())
                 if slot.timer == "wake" and self.has_records and is_in_framework(slot):
                     sequencer.move(slot, "running")
-                    await self._catch_up(slot)
+                    await self._groups.catch_up(slot)
                 await sequencer.let_earlier_waits_end(slot, slot.due_s)
             if slot.place:
                 slot.given = slot.place
@@ -641,7 +608,7 @@ class Recorder:
         if record is not None:
             await self._adopt(slot, asked, record)
         if asked.origin.group and asked.is_of_framework and not (record and record.is_replayed):
-            await self._take_turn(slot)
+            await self._groups.enter(slot)
         try:
             if self._writer.failure is not None:
                 raise self._writer.failure
@@ -701,19 +668,6 @@ class Recorder:
         if asked.event and not slot.is_written and not self._writer.is_closed:
             return self._writer.write_begun(slot, asked)
         return None
-
-    async def _take_turn(self, slot: Slot) -> None:
-        """Wait until no other call with the same `Origin.group` is running, before this call is recorded as begun.
-
-        Calls that an earlier attempt left unfinished go first.
-        """
-        self._sequencer.move(slot, "paused")
-        if self.has_records and slot.record is None:
-            await self._catch_up(slot)
-        await self._groups.enter(slot)
-        if slot.record is None:
-            # Ask the sequencer again whether the step may start, since the attempt may have begun to end during the wait.
-            await self._sequencer.hold(slot)
 
     async def _unless_cancelled(self, slot: Slot, asked: StepRequest) -> None:
         """Block the step in `slot` if the work is being cancelled.
@@ -829,41 +783,18 @@ class Recorder:
         error: Exception | None,
         is_stream: bool = False,
     ) -> asyncio.Future[None]:
-        assert slot.begun is not None
-        raised, replays = asked.raised or error, self._replays(slot, asked, result, error)
-        # The code may ask why a transaction has failed, so its replay needs that error's cause too.
-        is_foreign = replays and (
-            asked.raised is not None
-            or not isinstance(raised, AIPError)
-            or (asked.kind == "effect" and "rolled_back_by" in raised.details)
-        )
-        packed = typed_values.pack_error(raised) if raised and is_foreign and not self._is_remote else None
-        record, labels = None if error is None else to_record(error), tuple(self._turn.seen_labels(()))
-        if record is not None and asked.is_acting:
-            # A kill order, a cancellation or a deadline has cut the tool off, so its step stays open (W24).
-            record = msgspec.structs.replace(record, details={**record.details, MAY_HAVE_ACTED: True})
-        secrets = RESOLVED.names_in(result) if result and asked.kind != "model" else ()
-        ended = StepEnded(
-            slot.begun.number, self._clock(), result, record, labels, replays, is_stream, packed, 0, secrets
-        )
+        ended = ending_of(
+            self._turn, self._writer, slot, asked, result, error,
+            now_s=self._clock(), is_stream=is_stream, is_remote=self._is_remote,
+        )  # fmt: skip
         if not slot.is_written:
             self._writer.write_begun(slot, asked, error is None)
         place, written = self._writer.write_in(slot.lane, ended)
-        if replays:
+        if ended.replays:
             self._note_end(slot, asked, place, ended)
-            if error is not None:
+            if error is not None and slot.begun is not None:
                 self._numbering.keyless.release(slot.begun.key)
         return written
-
-    def _replays(self, slot: Slot, asked: StepRequest, result: bytes | None, error: Exception | None) -> bool:
-        """Return whether a later attempt gets this outcome from its record, and does not run the step again."""
-        if error is None:
-            is_tool = asked.kind == "call" and not asked.is_exact
-            return result != b"\xc0" or not (is_tool or asked.runs_framework)
-        if isinstance(error, AIPError) and ends_attempt(error, self._turn, self._writer):
-            return is_handled(asked.origin, error)
-        # A graph that resumes from its checkpoint must run a tool again that has raised.
-        return asked.raised is None or not slot.lane.name.startswith("/")
 
     def _note_end(self, slot: Slot, asked: StepRequest, place: float, ended: StepEnded) -> None:
         error, slot.given = ended.error, place
@@ -924,14 +855,3 @@ class Recorder:
         if not self._is_for_code(slot, error):
             await self._sequencer.park(slot, error)
         raise error
-
-
-def _retry_of(before: Transcript, envelope: Envelope, name: str) -> tuple[bool, bool]:
-    """Return whether the attempt `name` is a retry, and whether it discards the outcomes that have led to the failure."""
-    if (last := before.outcome) is None:
-        return False, False
-    # A run that starts a new attempt after one that has succeeded has rejected that attempt's answer (R9).
-    is_rejected = last.state == "succeeded" and not envelope.chain and before.attempts[-1].name != name
-    is_retry = is_rejected or last.state == "failed"
-    # After an outage the recorded model answers are still valid, and already paid for.
-    return is_retry, is_retry and not (last.error and outside_cause(last.error))
