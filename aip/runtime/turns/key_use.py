@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import suppress
 from typing import Any
 
 from ...base.ids import (
@@ -21,7 +20,7 @@ from ...base.ids import (
     plain_type,
     served_parts,
 )
-from ...errors import AIPError, EffectInDoubt
+from ...errors import AIPError, EffectInDoubt, NotFound, PlatformUnavailable
 from .. import codec
 from ..guard.conversations import conversation_owner
 from ..new_message import SCHEDULED_AT
@@ -81,11 +80,7 @@ async def use_of(
 
     `arguments` is the digest of the effect's arguments, or None if the act is the whole call.
     """
-    kind, keys, plan, planned = turn.activation.kind, turn.whole.keys, "", PlanKeys()
-    if run := turn.activation.works_for:
-        with suppress(AIPError):  # Without its plan, a key is compared with those of its class.
-            planned = await turn.cell.services.plan_keys(run)
-            plan = await turn.cell.services.plan_name(run)
+    kind, keys, (plan, planned) = turn.activation.kind, turn.whole.keys, await _plan_of(turn)
     server = str(kind.config["name"]) if kind.entry == TOOL_SERVER else ""
     where = plain_type(turn.agent), server, plan, turn.envelope.capability
     # An older key's record belongs to the plan's agent, and so its name has that agent.
@@ -121,6 +116,23 @@ async def use_of(
         is_step=turn.whole.recorder is not None,
         **more,
     )
+
+
+async def _plan_of(turn: CellTurn) -> tuple[str, PlanKeys]:
+    """Return the name and the keys of the plan that the agent works for. Raises `PlatformUnavailable` if it cannot be read.
+
+    An agent outside of runs has no plan, and a removed run has none any more. Its key is then compared with those of its class.
+    """
+    run, services = turn.activation.works_for, turn.cell.services
+    try:
+        return (await services.plan_name(run), await services.plan_keys(run)) if run else ("", PlanKeys())
+    except NotFound:
+        return "", PlanKeys()
+    except AIPError as error:
+        raise PlatformUnavailable(
+            f"cannot read the plan of run {run} to check a key, so nothing has acted under that key: {error.message}",
+            hint=error.hint or "try again, or see `aip doctor`",
+        ) from error
 
 
 def _declared(turn: CellTurn, server: str) -> Iterator[tuple[str, tuple[str, ...]]]:
