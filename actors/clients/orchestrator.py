@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Literal, Self
 import msgspec
 
 from aip.errors import ErrorRecord, PlatformUnavailable
+from aip.runtime.ports import PlanKeys
 
 from ..ipc.request import Client, Request, at_most_once, idempotent
 
@@ -311,6 +312,10 @@ class OrchestratorClient(Client):
     @idempotent
     async def bring_back(self, run: str) -> None:
         """Start the process of a passivated run. Raise `NotFound` if the run has ended."""
+
+    @idempotent
+    async def stored_keys(self, run: str) -> tuple[str, PlanKeys]:
+        """Return the name and the keys of a run's plan, also after the run's end. Raise `NotFound` if it has been removed."""
 
     @idempotent
     async def recode(self, spec: RunSpec, by: str) -> None:

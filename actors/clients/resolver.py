@@ -21,6 +21,7 @@ from aip.runtime.ports import PlanKeys, PlannedTools, Workspaces
 
 from ..ipc.peers import Peers
 from .broker import BrokerClient
+from .orchestrator import OrchestratorClient
 from .registry import RegistryClient
 from .run import RunClient
 
@@ -111,15 +112,18 @@ class RegistryResolver:
 
     async def plan_name(self, run: str) -> str:
         if (name := self._names.get(run)) is None:
-            name = (await RunClient(self._peers, run, brings_back=True).short())["plan"]
+            try:
+                name = (await RunClient(self._peers, run, brings_back=True).short())["plan"]
+            except NotFound:  # The messages of a run's agents may outlast it.
+                name, _ = await OrchestratorClient(self._peers).stored_keys(run)
             while len(self._names) >= PLANS_MAX:
                 del self._names[next(iter(self._names))]
             self._names[run] = name
         return name
 
     async def plan_keys(self, run: str) -> PlanKeys:
-        keys: PlanKeys = await self._of_plan(run, "plan_keys", PlanKeys())
-        return keys
+        keys: PlanKeys | None = await self._of_plan(run, "plan_keys", None)
+        return keys if keys is not None else (await OrchestratorClient(self._peers).stored_keys(run))[1]
 
     async def planned_tools(self, run: str) -> PlannedTools:
         terms: PlannedTools = await self._of_plan(run, "planned_tools", {})

@@ -23,6 +23,7 @@ from aip.orchestration.machine.run_lifecycle import BY_KILL_ORDER, ENDED, by_rel
 from aip.orchestration.stored_runs import ADMISSION, has_begun, last_view
 from aip.results.platform import SlotBid
 from aip.runtime.journal.disk_space import is_no_room, with_room
+from aip.runtime.ports import PlanKeys
 from aip.runtime.state.version_routing import ALL
 from aip.runtime.stranded import Stranded, announce
 from aip.storage.settings import Home
@@ -298,6 +299,13 @@ class Runs:
             return  # The run stays queued or keeps starting, and the caller retries.
         finally:
             self._waking.discard(run)
+
+    @handles(OrchestratorClient.stored_keys)
+    async def _stored_keys(self, run: str) -> tuple[str, PlanKeys]:
+        from ..records.declared_keys import plan_keys  # Imported late: the parser of plans is slow to import.
+
+        spec = await asyncio.to_thread(read_spec, self._home, run)
+        return await asyncio.to_thread(lambda: (plan_name(spec), plan_keys(spec, self.process.host.release)))
 
     @handles(OrchestratorClient.revive)
     async def _revive(

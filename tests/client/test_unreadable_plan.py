@@ -29,6 +29,19 @@ class Teller(aip.Agent):
     @aip.capability(effect=True, once_per="order")
     def whole(self, order: str) -> None:
         act(order)
+
+    @aip.capability
+    async def defer(self, ctx: aip.Context) -> list[str]:
+        return [await ctx.send(ctx.agent, {"order": order}, "when_due") for order in "AB"]
+
+    @aip.capability(durable=True)
+    async def when_due(self, order: str, ctx: aip.Context) -> None:
+        await ctx.wait_for_event("due")
+        await ctx.effect("pay", act, order, key=ctx.once(order))
+"""
+DEFER = """agents: {teller: {use: 'office:Teller'}}
+tasks: {defer: {agent: teller, capability: defer}}
+outputs: {sent: "${{ tasks.defer.output }}"}
 """
 MOCKS = "from unittest.mock import AsyncMock, patch"
 CALL = """def call(capability, order):
@@ -40,6 +53,11 @@ UNREADABLE = """def unreadable(*asked, kind=aip.errors.Corrupt):
         from aip.actors.clients.resolver import RegistryResolver
         with patch.object(RegistryResolver, 'plan_keys', AsyncMock(side_effect=kind('a torn file'))):
             return call(*asked)"""
+END_RUN = """from aip.actors.runs.run import ActiveRun
+    closed, close = [], ActiveRun.close
+    ActiveRun.close = lambda active: closed.append(active.run) or close(active)
+    sent = platform.result(run := platform.submit('defer.yaml', {}))['sent']
+    until(lambda: run in closed)"""
 
 
 @pytest.fixture(scope="module")
@@ -51,6 +69,7 @@ def moved(tmp_path_factory) -> Path:
     assert shop.life("ask('settle', order='A')") == "done"
     (shop.app / "office.py").write_text(ACT + TELLER)
     (shop.app / "plan.yaml").write_text(f"{HEAD}agents: {{{agents}, teller: {{use: 'office:Teller'}}}}")
+    (shop.app / "defer.yaml").write_text(HEAD + DEFER)
     return shop.root
 
 
@@ -77,3 +96,10 @@ def test_nothing_acts_until_the_plan_can_be_read(shop, capability):
 def test_an_agent_whose_run_has_been_removed_still_acts(shop):
     end = shop.life(MOCKS, CALL, UNREADABLE, "unreadable('whole', 'B', kind=aip.errors.NotFound)")
     assert (end, shop.ledger) == (None, ["A", "B"])
+
+
+def test_a_message_that_outlasts_its_run_pays_only_a_new_order(shop):
+    states = shop.life(
+        END_RUN, "platform.send_event('due'), platform.send_event('due')", "[state(id) for id in sent]"
+    )
+    assert (states, shop.ledger) == (["held", "done"], ["A", "B"])
