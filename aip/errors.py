@@ -269,6 +269,12 @@ class DeadlineExceeded(Undelivered):
     retryable = True
 
 
+class StillOpen(DeadlineExceeded):
+    """A wait for a message has ended before the message has. The message goes on, so do not send it again."""
+
+    code = "undelivered.deadline.open"
+
+
 class Cancelled(Undelivered):
     """The call or its run was cancelled."""
 

@@ -20,6 +20,7 @@ LISTED = {
     "ray/test_ray_nodes.py": NODES,
     "ray/test_ray_keys.py": NODES,
     "ray/test_ray_clocks.py": NODES,
+    "ray/test_ray_crowd.py": "the gateway says that it is not ready if the orchestrator has not answered within 2 s",
     "ray/test_autoscaling.py": "a node has to get its cell before it has idled for 3 s",
     "ray/test_ray_macos.py": "without a fork server, each process has to start while its caller waits",
     "ray/test_ray_replicas.py": ELECTIONS,

@@ -106,9 +106,16 @@ class BrokerRequests:
 
     @handles(BrokerClient.settled)
     async def _settled(
-        self, id: str, tenant: str | None = None, sender: str = "", wait_s: float = WAIT_S
+        self,
+        id: str,
+        tenant: str | None = None,
+        sender: str = "",
+        wait_s: float = WAIT_S,
+        for_people: bool = False,
     ) -> MessageView:
-        await self._store.find(id, tenant, sender).updates.settled(id, min(wait_s, WAIT_S))
+        await self._store.find(id, tenant, sender).updates.settled(
+            id, min(wait_s, WAIT_S), for_people=for_people
+        )
         return await self._show(id, tenant)
 
     @handles(BrokerClient.sent)

@@ -278,7 +278,12 @@ class BrokerClient(OnDemandClient):
 
     @idempotent
     async def settled(
-        self, id: str, tenant: str | None = ..., sender: str = ..., wait_s: float = ...
+        self,
+        id: str,
+        tenant: str | None = ...,
+        sender: str = ...,
+        wait_s: float = ...,
+        for_people: bool = ...,
     ) -> MessageView:
         """Wait until a message has ended or needs a person, for at most `WAIT_S`, and return its current state."""
 

@@ -49,7 +49,7 @@ _CODES = {
     "state": "corrupt corrupt.not_verified from_later",
     "steps": "diverged erased limit lost",
     "tool": "failed login_failed login_needed server_down server_lost server_unusable",
-    "undelivered": """agent_lost agent_lost.sandbox agent_lost.workspace cancelled deadline deadlock export
+    "undelivered": """agent_lost agent_lost.sandbox agent_lost.workspace cancelled deadline deadline.open deadlock export
         facilitator fenced mailbox_full no_thread not_handled notification overtaken settlement
         superseded updates upgraded""",
     "user": """fence_changed home_key key_reused method not_canonical not_found port_taken

@@ -116,9 +116,11 @@ class Updates:
         feed.watched_at = self._clock()
         return [update for update in feed.updates if update.number > number]
 
-    async def settled(self, id: str, wait_s: float) -> None:
-        """Wait up to `wait_s` until a message has ended or is waiting for a person."""
-        if not is_settled(self._messages.get(id)[1]):
+    async def settled(self, id: str, wait_s: float, *, for_people: bool = False) -> None:
+        """Wait up to `wait_s` until a message has ended or is waiting for a person. `for_people` waits out a present wait."""
+        if (progress := self._messages.get(id)[1]).state not in ENDED and (
+            for_people or not is_settled(progress)
+        ):
             await _wait(self._settling[id], wait_s)
 
     def forget_unwatched(self) -> None:

@@ -1,23 +1,12 @@
-"""Many people at once, through a gateway with its default limits."""
+"""The benchmarks of a service's steady load, and of the broker's partitions."""
 
 from __future__ import annotations
 
 import pytest
-from bench_rows import partitions, service_load, steady
+from bench_rows import partitions, steady
 from bench_rows.stage import stage
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow]
-
-
-@pytest.mark.nightly
-@pytest.mark.parametrize("crowd", [300, 10_000])
-@pytest.mark.timeout(1_800)
-def test_many_concurrent_users_and_urgent_requests_are_all_answered(crowd):
-    with stage() as platform:
-        rate, *rows = service_load.rows(platform, crowd=crowd, step_s=1.0, steps_max=1)
-    assert rate.note.endswith(" ms"), rate.note
-    assert [one for one in rows if one.plain()["met"] is False] == []
-    assert f"{crowd:,} people at once: failed" in [one.row for one in rows]
 
 
 @pytest.mark.nightly

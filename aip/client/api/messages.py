@@ -13,6 +13,7 @@ from ...errors import (
     ErrorRecord,
     NotFound,
     PlatformUnavailable,
+    StillOpen,
     Undelivered,
     UsageError,
     from_record,
@@ -44,6 +45,7 @@ CHANNELS = Right("acp", "operator")  # Queues and topics have the scope of the p
 REFUSALS = ("refused", "refused.queue_full", "refused.quota")
 ACCEPTED: dict[str, Any] = {"under": "message", "status": 202, "is_repeatable": True}
 RECONNECT_PAUSE_S = 0.5
+OUTCOME_WAIT_S = 5.0  # The broker holds one request no longer.
 
 
 class MessageOperations:
@@ -120,21 +122,29 @@ class MessageOperations:
         return _seen(self, await self.get(self.clients.broker.message(id, self.project, self.sender)))
 
     @operation("GET /messages/{message}/outcome", VIEW_AGENTS, wire=ID, is_exact=True, waits=True)
-    async def _outcome(self: Session, id: str, wait_s: float = 5.0) -> MessageView:
+    async def _outcome(
+        self: Session, id: str, wait_s: float = OUTCOME_WAIT_S, for_people: bool = True
+    ) -> MessageView:
         """Return a message once it has ended, or else after a few seconds. `retried_as` names its retry.
 
         Args:
             wait_s: The longest wait, up to 5 seconds.
+            for_people: If false, also return once the message waits for a person.
         """
         broker, id = self.clients.broker, await readable(self, id)
-        view = await self.get(broker.settled(id, self.project, self.sender, wait_s))
+        view = await self.get(broker.settled(id, self.project, self.sender, wait_s, for_people))
         if view["state"] == "done":
             view["answer"] = codec.decode_exact(await self.get(broker.answer_of(id, self.project)))
         return view
 
     @procedure
     async def wait(
-        self: Requester, id: str, *, timeout_s: float = 60.0, result_type: type[R] | UnionType | None = None
+        self: Requester,
+        id: str,
+        *,
+        timeout_s: float = 60.0,
+        for_people: bool = True,
+        result_type: type[R] | UnionType | None = None,
     ) -> R:
         """Wait until a message has ended, and return its answer or raise its error (docs/guides/messages.md).
 
@@ -144,11 +154,13 @@ class MessageOperations:
         Args:
             id: The id that `send` has returned.
             timeout_s: The longest wait. `math.inf` has no limit.
+            for_people: If false, raise `StillOpen` as soon as the message waits for a person.
             result_type: A type that pydantic validates, such as `list[Invoice]`.
 
         Raises:
             StillOpen: The time has passed, and the message goes on. Wait again, and do not send it again.
             Cancelled: The message was cancelled.
+            DeadlineExceeded: The message has expired.
         """
         if isinstance(timeout_s, bool) or not isinstance(timeout_s, int | float) or not timeout_s >= 0:
             raise UsageError(f"`timeout_s` must be a number of seconds, not {timeout_s!r:.80}")
@@ -157,7 +169,9 @@ class MessageOperations:
         while True:
             left_s = max(0.0, until_s - time.monotonic())
             try:
-                view = await self.perform(MessageOperations._outcome, id, min(left_s, 5.0))
+                view = await self.perform(
+                    MessageOperations._outcome, id, min(left_s, OUTCOME_WAIT_S), for_people
+                )
             except PlatformUnavailable, Undelivered:
                 if view is None or time.monotonic() >= until_s:
                     raise
@@ -169,9 +183,9 @@ class MessageOperations:
                 id = view["retried_as"]
             elif view["ended_at"] is not None:
                 raise _error_of(view)
-            elif time.monotonic() >= until_s:
+            elif time.monotonic() >= until_s or (not for_people and view["state"] in ("held", "asking")):
                 raise StillOpen(
-                    f"message {id} has not ended within {timeout_s:g} s: it is {view['state']}",
+                    f"message {id} has not ended: it is {view['state']}",
                     hint=f"it goes on, so wait again and do not send it again; see `aip messages show {id}`",
                     message_id=id,
                     state=view["state"],
@@ -290,16 +304,17 @@ class MessageOperations:
         return [row for row in rows if privacy.sees_agent(self, row["to"])]
 
 
-class StillOpen(DeadlineExceeded):
-    """A wait for a message has ended before the message has. The message goes on."""
-
-    code = "undelivered.deadline.open"
-
-
 def _error_of(view: MessageView) -> Exception:
-    if view["error"] is None:
-        return Cancelled(f"message {view['message']} has no answer: it is {view['state']}")
-    return from_record(ErrorRecord(**view["error"]))
+    """Return the error of an ended message. One that was stopped may still have the error of an earlier attempt or wait."""
+    id, error = view["message"], view["error"]
+    if view["state"] == "cancelled":
+        return Cancelled(f"message {id} was cancelled")
+    if view["state"] == "expired" or error is None:
+        last = f"; its last error was: {error['message']}" if error else ""
+        return DeadlineExceeded(
+            f"message {id} has expired{last}", hint=f"to go on with it: aip messages retry {id}"
+        )
+    return from_record(ErrorRecord(**error))
 
 
 async def readable(session: Session, id: str) -> str:

@@ -75,7 +75,7 @@ class DecisionRow(TypedDict):
     has_receipt: bool
 
 
-class DecisionView(DecisionRow):
+class DecisionDetail(DecisionRow):
     """A past decision with its request. `arguments` are the original ones, before any correction.
 
     `record` is `kept`, or the reason why the request is missing: `expired`, `erased`, `private`, or `sealed` (the decryption
@@ -152,10 +152,16 @@ class Decisions:
                 return self._disclosed(entry)
         raise NotFound(f"you have no decision {id[:120]!r}", hint="GET /v1/inbox/history lists yours")
 
-    def view(self, entry: Entry, found: Decided | None, is_private: bool) -> DecisionView:
+    def view(self, entry: Entry, found: Decided | None, is_private: bool) -> DecisionDetail:
         """Combine a decision's audit entry with its request, if that is still stored and the caller may read it."""
         row, content = self._row(entry), detail_of(entry).get(CONTENT)
-        hidden: DecisionView = {**row, "record": "expired", "question": "", "arguments": None, "answer": None}
+        hidden: DecisionDetail = {
+            **row,
+            "record": "expired",
+            "question": "",
+            "arguments": None,
+            "answer": None,
+        }
         if content is not None:  # The `CONTENT` field remains only if the entry could not be decrypted.
             return {**hidden, "record": "erased" if content == "erased" else "sealed"}
         if found is None:

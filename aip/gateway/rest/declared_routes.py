@@ -79,7 +79,7 @@ def _body_of(name: str, operation: Declaration, arguments: list[Argument]) -> ty
         fields[argument.name] = (
             (list[Any], ...) if declared.kind is Declared.VAR_POSITIONAL else (kind, argument.default)
         )
-    return create_model(f"{name.title().replace('_', '')}Body", __base__=RequestBody, **fields)
+    return create_model(f"{name.title().replace('_', '')}Arguments", __base__=RequestBody, **fields)
 
 
 def _kind_of(argument: Argument) -> str:
@@ -174,7 +174,10 @@ def route_of(name: str, operation: Declaration) -> Operation:
         if argument.place in ("query", "header")
     ]
     model = None if operation.method in ("GET", "DELETE") else _body_of(name, operation, arguments)
-    is_reshaped = operation.under or name in RESPONSES
+    is_reshaped = operation.under or name in (
+        *RESPONSES,
+        "status",
+    )  # A project sees only a part of the status.
     return Operation(
         operation.path,
         _endpoint(name, operation, arguments, model),

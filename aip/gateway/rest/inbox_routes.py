@@ -34,7 +34,7 @@ from ...results.approvals import ApprovalRow
 from ..requests import bool_parameter, int_parameter, json_response, service_of, session_of
 from ..transport.openapi import Operation, Parameter
 from . import approval_context, decided_requests
-from .decisions import LISTED, LISTED_MAX, DecisionRow, Decisions, DecisionView
+from .decisions import LISTED, LISTED_MAX, DecisionDetail, DecisionRow, Decisions
 
 OCTETS = "application/octet-stream"
 TEXT_CHARS_MAX = 100_000  # The maximum number of characters of a file's text to return for display.
@@ -216,7 +216,7 @@ INBOX_ROUTES = [
         "/inbox/decision",
         decision,
         "One decision of the history, with its question, arguments and answer while its work has them",
-        answer=DecisionView,
+        answer=DecisionDetail,
         parameters=[Parameter("id", "The id, as `/inbox/history` lists it")],
         problems=["user.not_found"],
     ),
