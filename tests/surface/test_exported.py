@@ -32,6 +32,8 @@ def lost_parameters(then: list[list[Any]], now: list[list[Any]]) -> list[str]:
 
 
 def changes_of_call(then: dict[str, Any], now: dict[str, Any]) -> list[str]:
+    if [kind for _, kind, _ in now["parameters"]] == ["VAR_POSITIONAL", "VAR_KEYWORD"]:
+        return []  # A method that only refuses, such as `RemotePlatform.erase`, takes every call.
     defaults = [name for name, value in then["defaults"].items() if now["defaults"].get(name, ...) != value]
     return sorted({*lost_parameters(then["parameters"], now["parameters"]), *defaults})
 

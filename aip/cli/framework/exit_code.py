@@ -77,6 +77,7 @@ OF_ERROR: dict[str, ExitCode] = {
     "undelivered.deadlock": _X.FAILED,
     "undelivered.cancelled": _X.CANCELLED_OR_KILLED,
     "undelivered.deadline": _X.TIME_OR_BUDGET,
+    "undelivered.deadline.open": _X.TIME_OR_BUDGET,
     "platform.unavailable": _X.NO_PLATFORM,
     "platform.unavailable.no_majority": _X.NO_PLATFORM,
     "platform.unreachable": _X.NO_PLATFORM,

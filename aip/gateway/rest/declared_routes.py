@@ -41,6 +41,7 @@ Values = Mapping[str, Any]
 TEXT_CHARS_MAX = (
     4_096  # The longest text in a body, such as an id or an address, unless `_FIELDS` has another limit.
 )
+KILL_BYTES_MAX = 16 * 2**10
 Count = Annotated[int, Field(ge=0, lt=2**63)]
 # What the types in a signature stand for in a body.
 _TYPES = {
@@ -122,7 +123,11 @@ def _endpoint(
 ) -> Callable[[Request], Awaitable[Response]]:
     async def endpoint(request: Request) -> Response:
         session = session_of(request, operation.right)
-        body = dict(await read_body(request, model)) if model else {}
+        body = (
+            dict(await read_body(request, model, KILL_BYTES_MAX if operation.right.scope == "kill" else 0))
+            if model
+            else {}
+        )
         read: Mapping[str, Callable[[Argument], Any]] = {
             "path": lambda argument: _in_path(request, argument),
             "query": lambda argument: _in_query(request, argument),
