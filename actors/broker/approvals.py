@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
+from itertools import islice
 from typing import Any
 
 from aip.base.ids import sender_of
@@ -115,6 +116,22 @@ class BrokerApprovals:
             for group in groups
             for request in project.waits.requests_in(group)
         ]
+
+    @handles(BrokerClient.in_doubt)
+    async def _in_doubt(self, ids: list[str], tenant: str | None) -> list[ApprovalRow]:
+        only_clients("list the work in doubt")
+        return [
+            views.row(*project.messages.get(message), f"{message}/{id}", False, sees_all=True)
+            for project in self._store.projects_of(tenant)
+            for id in ids
+            for message in islice(project.waits.waiting_for(id, "doubt"), 1)
+        ]
+
+    @handles(BrokerClient.waiting_for_doubt)
+    async def _waiting_for_doubt(self, id: str, tenant: str | None) -> list[str]:
+        only_clients("list the work in doubt")
+        projects = self._store.projects_of(tenant)
+        return [message for project in projects for message in project.waits.waiting_for(id, "doubt")]
 
     def _page_of(self, project: ProjectMessages, reader: Reader, query: WaitQuery) -> WaitPage:
         by, sender, rows = reader.person, sender_of(reader.person), list[ApprovalRow]()

@@ -17,7 +17,7 @@ from aip.base.ids import BEGAN_IN, type_of
 from aip.errors import AIPError, Denied, UsageError, from_record
 from aip.messaging import views
 from aip.messaging.chat_log import Turn
-from aip.messaging.failures import is_chosen
+from aip.messaging.failures import group_of, is_chosen
 from aip.messaging.retries import WOKEN_MAX
 from aip.messaging.states import ENDED, FRESH, Message, MessageProgress, State
 from aip.results.messages import FailureRow, MessageView, Retried
@@ -99,7 +99,7 @@ class FailedWork:
         count = 0
         for project in [self._store.find(id, tenant)] if id else self._store.projects_of(tenant):
             messages, before = project.messages, count
-            ids = [letter for letter in _dead_letters(project, chosen) if id in ("", letter)]
+            ids = _dead_letters(project, chosen, id)
             for batch in _batches(ids):
                 written = [messages.dismiss(letter) for letter in batch if letter in messages.dead_letters]
                 project.delivery.write(*written)
@@ -217,8 +217,8 @@ class FailedWork:
         return again
 
 
-def _dead_letters(project: ProjectMessages, chosen: Selection) -> list[str]:
-    """Return the ids of the selected dead letters in the order of their acceptance.
+def _dead_letters(project: ProjectMessages, chosen: Selection, only: str = "") -> list[str]:
+    """Return the ids of the selected dead letters in the order of their acceptance. `only` may name the one that counts.
 
     Retrying them in this order preserves the order within each ordering key.
     """
@@ -238,8 +238,12 @@ def _dead_letters(project: ProjectMessages, chosen: Selection) -> list[str]:
             else UNFIT_STATE in details and progress.at >= chosen.run_since_s
         )
 
-    ids = list[str]()
-    for group, members in messages.dead_letters.members.items():
+    ids, groups = list[str](), messages.dead_letters.members
+    if only:
+        message, progress = messages.get(only)
+        group = group_of(message, progress.error.code if progress.error else "expired")
+        groups = {group: {only: None}} if only in messages.dead_letters else {}
+    for group, members in groups.items():
         if is_chosen(group, chosen):
             ids += members
         elif chosen.run and is_chosen(group, of_any_agent):

@@ -100,6 +100,8 @@ MERGED: Mapping[Request[..., Any], Merge] = {
     B.waiting_sums: lambda parts, _: list(chain(*parts)),
     B.equal_requests: _joined,
     B.end_hold: _joined,
+    B.in_doubt: _joined,
+    B.waiting_for_doubt: _joined,
     B.take_resolved: lambda *_: None,
     B.is_open: lambda parts, _: max(parts, key=(None, False, True).index),
     B.has_work_of: lambda parts, _: any(parts),

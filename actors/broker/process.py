@@ -187,11 +187,12 @@ class Broker(Process):
             await asyncio.sleep(UPKEEP_EVERY_S)
 
     @handles(BrokerClient.take_resolved)
-    async def _take_resolved(self) -> None:
+    async def _take_resolved(self, messages: list[str] | None = None) -> None:
         for project in list(self.store.projects.values()):
-            if doubts := [doubt for _, doubt in project.delivery.doubts()]:
+            if waits := project.delivery.doubts(messages):
                 with contextlib.suppress(NotSent, CellLost):  # The next upkeep retries.
-                    project.delivery.resolved(set(await ShardClient(self.peers).resolved.once(doubts)))
+                    ended = await ShardClient(self.peers).resolved.once([doubt for _, doubt in waits])
+                    project.delivery.resolved(ended, [id for id, doubt in waits if doubt in ended])
 
     async def _stay(self) -> None:
         """Keep the idle platform from shutting down, by connecting the broker's client cell."""

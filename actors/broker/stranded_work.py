@@ -13,6 +13,9 @@ from aip.messaging.states import MessageProgress, State
 from aip.runtime import stranded
 from aip.runtime.delivery.peer_identity import PEER
 from aip.runtime.guard.credential import end_after
+from aip.runtime.guard.row_index import Found
+from aip.runtime.guard.stranded_index import StrandedIndex
+from aip.runtime.guard.waiting import Place, Reader, WaitQuery
 from aip.runtime.stranded import Action, Stranded
 from aip.telemetry.metrics import Measure
 
@@ -44,9 +47,10 @@ class StrandedWork:
         yield Measure("aip_work_stranded", count, "dropped")
 
     @handles(BrokerClient.stranded)
-    async def _stranded(self, project: str | None = None, id: str = "", after: str = "") -> list[Stranded]:
+    async def _stranded(self, reader: Reader, query: WaitQuery, start: Place, limit: int) -> Found[Stranded]:
         only_clients("list dropped times", besides="kill")
-        return stranded.page(self._dropped(project), project, id, after)
+        listed = [work for work in self._dropped(reader.project) if query.id in ("", work.id, work.message)]
+        return StrandedIndex(listed).page(reader, replace(query, id=""), start, limit)
 
     @handles(BrokerClient.end_stranded)
     async def _end_stranded(self, id: str, action: Action, by: str) -> list[str]:

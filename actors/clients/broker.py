@@ -30,7 +30,7 @@ from ..ipc.request import Encoded, Request, at_most_once, idempotent
 from .orchestrator import OnDemandClient, OrchestratorClient
 
 if TYPE_CHECKING:
-    from aip.results.approvals import WaitPage
+    from aip.results.approvals import ApprovalRow, WaitPage
     from aip.results.chat import ConversationRow, ConversationView, TurnEvent, TurnView
     from aip.results.messages import (
         FailureRow,
@@ -46,6 +46,7 @@ if TYPE_CHECKING:
         WatchedMessage,
         WebhookView,
     )
+    from aip.runtime.guard.row_index import Found
     from aip.runtime.stranded import Stranded
 
     from ..records.in_use import InUse
@@ -127,7 +128,11 @@ class BrokerClient(OnDemandClient):
     """The client of the broker. An instance belongs to one event loop."""
 
     process = BROKER
-    late_types = {"InUse": "aip.actors.records.in_use", "Stranded": "aip.runtime.stranded"}
+    late_types = {
+        "InUse": "aip.actors.records.in_use",
+        "Found": "aip.runtime.guard.row_index",
+        "Stranded": "aip.runtime.stranded",
+    }
     encode_plain = staticmethod(codec.encode_record)  # Answers and views hold the values of applications.
     _count = 1  # The number of partitions, as last reported by the broker (`actors/broker/partitions.py`).
 
@@ -260,7 +265,9 @@ class BrokerClient(OnDemandClient):
         """
 
     @idempotent
-    async def stranded(self, project: str | None = ..., id: str = ..., after: str = ...) -> list[Stranded]:
+    async def stranded(
+        self, reader: Reader, query: WaitQuery, start: tuple[int, float, str], limit: int
+    ) -> Found[Stranded]:
         """Return a page of the dropped times of timers (`aip/runtime/stranded.py`)."""
 
     @at_most_once
@@ -464,8 +471,16 @@ class BrokerClient(OnDemandClient):
         """
 
     @idempotent
-    async def take_resolved(self) -> None:
-        """Resume the messages whose effects are no longer in doubt."""
+    async def take_resolved(self, messages: list[str]) -> None:
+        """Resume those of these messages whose effects are no longer in doubt."""
+
+    @idempotent
+    async def in_doubt(self, ids: list[str], tenant: str | None) -> list[ApprovalRow]:
+        """Return for each of these effects in doubt the row of the message that has waited longest for its outcome."""
+
+    @idempotent
+    async def waiting_for_doubt(self, id: str, tenant: str | None) -> list[str]:
+        """Return the ids of all messages that wait for the outcome of this effect."""
 
     @idempotent
     async def waiting(self, by: str, role: str = ..., tenant: str | None = ...) -> list[WaitingMessage]:

@@ -30,6 +30,8 @@ if TYPE_CHECKING:
     )
     from aip.results.runs import Waiting
     from aip.runtime.delivery.placement import Membership
+    from aip.runtime.guard.row_index import Found
+    from aip.runtime.guard.waiting import Reader, WaitQuery
     from aip.runtime.hosting.drain import Drained
     from aip.runtime.stranded import Stranded
 
@@ -80,6 +82,9 @@ class OrchestratorClient(Client):
         "RunSpec": "aip.actors.records.run_spec",
         "Schedule": "aip.orchestration.schedules",
         "Share": "aip.models.routing.vendor_gate",
+        "Found": "aip.runtime.guard.row_index",
+        "Reader": "aip.runtime.guard.waiting",
+        "WaitQuery": "aip.runtime.guard.waiting",
         "Stranded": "aip.runtime.stranded",
         "Use": "aip.governance.projects.quota",
         "Vote": "aip.consensus.council.agenda",
@@ -284,7 +289,9 @@ class OrchestratorClient(Client):
         """
 
     @idempotent
-    async def stranded(self, project: str | None = ..., id: str = ..., after: str = ...) -> list[Stranded]:
+    async def stranded(
+        self, reader: Reader, query: WaitQuery, start: tuple[int, float, str], limit: int
+    ) -> Found[Stranded]:
         """Return a page of the failed runs, failing updates, and dropped times of schedules (`aip/runtime/stranded.py`)."""
 
     @at_most_once

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from itertools import batched
 from typing import TYPE_CHECKING, Any, Literal, TypedDict
 
 import msgspec
@@ -25,9 +26,12 @@ from ..ipc.request import Client, at_most_once, idempotent
 if TYPE_CHECKING:
     from aip.results.approvals import BusinessKeyView
     from aip.results.registry import TrialView
+    from aip.runtime.guard.row_index import Found
+    from aip.runtime.guard.waiting import Reader, WaitQuery
     from aip.runtime.new_message import NewMessage
     from aip.runtime.state.canary import Tally
     from aip.runtime.state.doubt import Doubt
+    from aip.runtime.state.open_doubts import Call
     from aip.runtime.state.version_routing import Upgrade
     from aip.runtime.stranded import Stranded
     from aip.runtime.transcripts.client_calls import ClientCall
@@ -129,8 +133,12 @@ class ShardClient(Client):
         "BusinessKeyView": "aip.results.approvals",
         "ClientCall": "aip.runtime.transcripts.client_calls",
         "NewMessage": "aip.runtime.new_message",
+        "Found": "aip.runtime.guard.row_index",
+        "Reader": "aip.runtime.guard.waiting",
+        "WaitQuery": "aip.runtime.guard.waiting",
         "Stranded": "aip.runtime.stranded",
         "Doubt": "aip.runtime.state.doubt",
+        "Call": "aip.runtime.state.open_doubts",
         "Tally": "aip.runtime.state.canary",
         "Upgrade": "aip.runtime.state.version_routing",
     }
@@ -203,6 +211,26 @@ class ShardClient(Client):
 
         `after` is the time and id of the last effect of the previous page. `all_doubts` reads all pages.
         """
+
+    @idempotent
+    async def doubt_roles(self, project: str | None) -> list[tuple[str, tuple[str, ...]]]:
+        """Return the sets of roles that may resolve effects in doubt, each with its project."""
+
+    @idempotent
+    async def doubt_page(
+        self,
+        reader: Reader,
+        query: WaitQuery,
+        owner: str,
+        held: list[tuple[str, tuple[str, ...]]],
+        start: tuple[int, float, str],
+        limit: int,
+    ) -> Found[Doubt]:
+        """Return the effects in doubt that a reader's inbox has after `start` (`DoubtIndex.page`)."""
+
+    @idempotent
+    async def cautions(self, calls: list[Call], end_user: str | None) -> list[tuple[list[str], str] | None]:
+        """Return for each call the ids of the doubts that it may repeat, and the warning (`DoubtIndex.caution`)."""
 
     @idempotent
     async def resolved(self, ids: list[str]) -> dict[str, bool]:
@@ -342,7 +370,9 @@ class ShardClient(Client):
         """Return the records that clients' unfinished calls and effects in doubt need."""
 
     @idempotent
-    async def stranded(self, project: str | None = ..., id: str = ..., after: str = ...) -> list[Stranded]:
+    async def stranded(
+        self, reader: Reader, query: WaitQuery, start: tuple[int, float, str], limit: int
+    ) -> Found[Stranded]:
         """Return a page of the abandoned calls (`aip/runtime/stranded.py`)."""
 
     @at_most_once
@@ -391,3 +421,23 @@ async def all_doubts(
         page = await shard.doubts(project, "", (page[-1].at, page[-1].id), with_closed)
         doubts = doubts + page
     return doubts
+
+
+async def warn_of_doubts(
+    shard: ShardClient, rows: Sequence[Any], person: str, role: str, project: str = ""
+) -> None:
+    """Add a warning to each approval among `rows` that may repeat an effect in doubt. `person` and `role` are the reader's.
+
+    An end user is warned only of their own effects, and only if they decide the approval. They get no names of staff.
+    """
+    from aip.runtime.state.open_doubts import Call
+
+    asked = [
+        (row, call) for row in rows if (role != "user" or row["mine"]) and (call := Call.of(row, project))
+    ]
+    for batch in batched(asked, DOUBTS_PAGE_MAX, strict=False):
+        cautions = await shard.cautions([call for _, call in batch], person if role == "user" else None)
+        for (row, _), caution in zip(batch, cautions, strict=True):
+            if caution:
+                row["question"] = f"{caution[1]} {row['question']}"
+                row |= {"doubts": caution[0]} if "doubts" in row else {}

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import sys
+from functools import partial
 from typing import TYPE_CHECKING
 
-from aip.runtime.stranded import PAGE_MAX, Stranded
+from aip.runtime.guard.row_index import Found, gathered, joined
+from aip.runtime.guard.waiting import Reader, WaitQuery
+from aip.runtime.stranded import KINDS, Stranded
 from aip.storage import stores
 
 if TYPE_CHECKING:
@@ -15,6 +19,21 @@ if TYPE_CHECKING:
     from .shard import ShardClient
 
 
+async def find_stranded(
+    home: Home,
+    orchestrator: OrchestratorClient,
+    shard: ShardClient,
+    broker: BrokerClient,
+    reader: Reader,
+    query: WaitQuery,
+    limit: int,
+) -> Found[Stranded]:
+    """Return the first stranded work after the query's cursor. The broker is asked only if it has ever had a message."""
+    sources = orchestrator.stranded, shard.stranded, *[broker.stranded] * stores.has_messages(home)
+    parts = [await gathered(partial(read, reader, query), query.start(), limit) for read in sources]
+    return joined(parts, limit)
+
+
 async def all_stranded(
     home: Home,
     orchestrator: OrchestratorClient,
@@ -23,10 +42,7 @@ async def all_stranded(
     project: str | None = None,
     id: str = "",
 ) -> list[Stranded]:
-    """Return the stranded work of one project or of all. The broker is asked only if it has ever had a message."""
-    listed: list[Stranded] = []
-    for read in (orchestrator.stranded, shard.stranded, *[broker.stranded] * stores.has_messages(home)):
-        listed += (page := await read(project, id, ""))
-        while len(page) == PAGE_MAX:
-            listed += (page := await read(project, id, page[-1].id))
-    return listed
+    """Return the stranded work of one project or of all."""
+    reader, query = Reader("", project=project), WaitQuery(all=True, kinds=KINDS, id=id)
+    found = await find_stranded(home, orchestrator, shard, broker, reader, query, sys.maxsize)
+    return [work for _, work in found.rows]

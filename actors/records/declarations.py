@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from enum import IntEnum
 
@@ -96,6 +97,7 @@ class Declarations:
         self.nodes: dict[str, str] = {}  # Group of colocated pools -> their last node.
         self.schedules: dict[str, ScheduleEntry] = {}
         self.failed: dict[str, Stranded] = {}  # The failed runs that wait for a person.
+        self.on_failed: Callable[[str], None] = lambda run: None  # This gets each run whose entry changes.
 
     def apply(self, record: Record) -> None:
         payload = record.payload
@@ -121,8 +123,10 @@ class Declarations:
             case Kind.RUN_FAILED:
                 failure = msgspec.msgpack.decode(payload, type=Stranded)
                 self.failed[failure.run] = failure
+                self.on_failed(failure.run)
             case Kind.RUN_UNLISTED:
                 self.failed.pop(payload.decode(), None)
+                self.on_failed(payload.decode())
             case Kind.SUCCESSOR:
                 successor, older = msgspec.msgpack.decode(payload)
                 self.predecessors[successor] = tuple(older)
@@ -154,6 +158,7 @@ class Declarations:
                 for run in runs:
                     self.alarms.pop(run, None)
                     self.failed.pop(run, None)
+                    self.on_failed(run)
                 self.to_forget -= runs
                 for key in [key for key, run in self.keys.items() if run in runs]:
                     del self.keys[key]

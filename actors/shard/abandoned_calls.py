@@ -13,6 +13,9 @@ from aip.errors import AgentLost, AIPError, Fenced
 from aip.runtime import stranded
 from aip.runtime.delivery.placement import Membership
 from aip.runtime.guard.restore_record import last_restore
+from aip.runtime.guard.row_index import Found
+from aip.runtime.guard.stranded_index import StrandedIndex
+from aip.runtime.guard.waiting import Place, Reader, WaitQuery
 from aip.runtime.ports import CellLost, NotSent
 from aip.runtime.settlement import Open
 from aip.runtime.stranded import Stranded
@@ -40,13 +43,17 @@ class AbandonedCalls:
         self._shard = shard
         self._steps = steps
         self._members = members
-        self._rows: dict[str, Stranded] = {}  # The descriptions of the listed calls, by id and attempt.
+        self._listed = StrandedIndex()
+        steps.table.calls.on_change = self._changed
+        for id in steps.table.calls.by_id:
+            self._changed(id)
 
-    def _listed(self) -> list[ClientCall]:
-        return [call for call in self._steps.table.calls.by_id.values() if call.is_listed]
+    def _changed(self, id: str) -> None:
+        call = self._steps.table.calls.by_id.get(id)
+        self._listed.put(id, call.stranded() if call and call.is_listed else None)
 
     def measures(self) -> Iterable[Measure]:
-        yield Measure("aip_work_stranded", len(self._listed()), "abandoned")
+        yield Measure("aip_work_stranded", len(self._listed), "abandoned")
 
     def in_use(self) -> InUse:
         """Return the records that the recorded calls of clients need. Each of those is stranded, or may become so."""
@@ -96,14 +103,9 @@ class AbandonedCalls:
         return is_due and not last_restore(self._shard.site.home).holds(call.since_s)
 
     @handles(ShardClient.stranded)
-    async def _stranded(self, project: str | None = None, id: str = "", after: str = "") -> list[Stranded]:
+    async def _stranded(self, reader: Reader, query: WaitQuery, start: Place, limit: int) -> Found[Stranded]:
         only_clients("list abandoned calls", besides="kill")
-        self._rows = {
-            key: self._rows.get(key) or call.stranded()
-            for call in self._listed()
-            for key in [call.id + call.attempt]
-        }
-        return stranded.page(self._rows.values(), project, id, after)
+        return self._listed.page(reader, query, start, limit)
 
     @handles(ShardClient.abandoned_call)
     async def _abandoned_call(self, id: str) -> ClientCall:
@@ -121,13 +123,13 @@ class AbandonedCalls:
     @handles(ShardClient.dismiss_stranded)
     async def _dismiss(self, id: str, by: str) -> None:
         only_clients("dismiss an abandoned call")
-        work = stranded.named((call.stranded() for call in self._listed() if call.id == id), id)
+        if (work := self._listed.get(id)) is None:
+            raise stranded.not_stranded(id)
         await self._shard.feed.record("stranded.decided", id, work.audited("dismiss", by))
         await self._forget(id)
 
     async def _forget(self, id: str) -> None:
         if call := self._steps.table.calls.by_id.get(id):
             self._steps.keep_calls([CallEnded(call.attempt)])
-            self._rows.pop(id + call.attempt, None)
             if call.is_listed:
                 await self._steps.durable()

@@ -2,8 +2,10 @@
 
 A process that dies cannot report its effects, and its last audit entries are lost. So the checkpoint shard runs a *review*. It
 finds the effects that the audit log shows as begun, and looks them up in its own records. If the shard has an effect's outcome,
-it writes the missing audit entry (E5). Otherwise the effect is in doubt, unless it is a transaction (E14). Reviews add no cost
-to the effects of live processes.
+it writes the missing audit entry (E5). Otherwise the effect is in doubt, unless it is a transaction (E14).
+
+An effect's intent precedes its audit entry, and a busy process dies with many effects between the two. Their next attempts find
+them in doubt as well. So the shard journals the process of each open intent, and the review lists those too.
 
 A person resolves a doubt by stating the effect's outcome. The shard then takes these steps in order:
 
@@ -23,9 +25,9 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from typing import Any
 
-import msgspec
+from msgspec.structs import replace
 
-from aip.base.ids import name_in_plan, plain_type, project_of, well_known
+from aip.base.ids import project_of, well_known
 from aip.errors import AIPError, NotFound, UsageError
 from aip.governance.audit.entry_fields import unended_effects
 from aip.governance.audit.lookup import about_effects
@@ -36,13 +38,17 @@ from aip.runtime.delivery.frame_auth import SenderNotAllowed
 from aip.runtime.delivery.peer_identity import PEER
 from aip.runtime.delivery.placement import Membership
 from aip.runtime.guard.approval import COMMENT_CHARS_MAX
+from aip.runtime.guard.row_index import Found
+from aip.runtime.guard.waiting import Place, Reader, WaitQuery
 from aip.runtime.ports import CellLost, EffectGrant, NotSent
 from aip.runtime.state import business_keys, effect_table
 from aip.runtime.state.checkpoint import MADE, CheckpointTable
-from aip.runtime.state.checkpoint_records import DoubtRecord, EffectRecord, NamesRecord
+from aip.runtime.state.checkpoint_records import DoubtRecord, EffectRecord, NamesRecord, OpenIntent
 from aip.runtime.state.doubt import Doubt
+from aip.runtime.state.doubt_index import DoubtIndex, Roles, agent_name
 from aip.runtime.state.key_names import name_in
-from aip.runtime.state.shared_keys import business_key
+from aip.runtime.state.open_doubts import Call, Caution
+from aip.runtime.state.shared_keys import BUSINESS, business_key, business_parts
 from aip.runtime.waits import how_to_resolve
 
 from ..base.process import Process, only_clients
@@ -50,9 +56,11 @@ from ..clients.effects import EffectsClient
 from ..clients.shard import DOUBTS_PAGE_MAX, ShardClient
 from ..ipc.request import handles
 from ..records.earlier_holders import earlier_holders
+from ..records.pool import run_of
 
 SETTLE_S = 0.3  # The wait before a review, for entries still in flight to the audit log.
-# The maximum fraction of time spent on reviews. Each review reads the audit log's newest segment.
+# The maximum fraction of time spent on reviews, each of which reads the audit log's newest segment. The review of a process
+# that has died with open intents does not wait for this.
 REVIEW_SHARE_MAX = 0.05
 AGAIN_S = 2.0
 # The recorded result of an effect that was queued for later delivery. The broker delivers it, so it is not in doubt.
@@ -78,12 +86,17 @@ class ShardDoubts:
         keep: Callable[..., None],
         durable: Callable[[], Awaitable[None]],
         members: Callable[[], Awaitable[Membership]],
+        intents: dict[tuple[str, str], OpenIntent],
     ) -> None:
         self._process = process
         self._table = table
         self._keep = keep
         self._durable = durable
         self._members = members
+        self._index = DoubtIndex()
+        table.on_doubt = self._index.put
+        for doubt in (*table.closed_doubts.values(), *table.doubts.values()):
+            self._index.put(doubt.id, doubt)
         self._resolving = asyncio.Lock()  # If two people resolve at once, only the winner is logged.
         self._acting: set[str] = set()  # The processes that have begun effects.
         self._touched: set[str] | None = (
@@ -94,15 +107,30 @@ class ShardDoubts:
         # The keys of the transactions that dead processes have left open. Their next record sets off a review, since a newer
         # version of the agent logs the outcome under another address.
         self._transactions: set[str] = set()
-        self._wanted = asyncio.Event()
+        self._intents = intents  # Those without an outcome or a doubt, by their places in the ledger.
+        self._wanted, self._is_urgent = asyncio.Event(), asyncio.Event()
         if len(table):
             self._wanted.set()
 
-    def recorded(self, key: str) -> None:
+    def begun(self, record: EffectRecord, agent: str, key: str, is_idempotent: bool) -> EffectRecord:
+        """Note the calling process's intent for the effect `key` of `agent`, and return its record for the journal."""
+        self.recorded(record, key)
+        # No action precedes its audit entry. So an idempotent effect without one needs no person, whatever its work does.
+        if (peer := PEER.get()) is None or is_idempotent or key.startswith("aip.requester:"):
+            return record
+        intent = self._intents[record.agent, record.key] = OpenIntent(
+            str(peer), agent, key, self._process.clock()
+        )
+        if BUSINESS in key:
+            intent = replace(intent, key=business_key(f"{key.partition(':')[0]}:", *business_parts(key)))
+        return replace(record, intent=intent)
+
+    def recorded(self, record: EffectRecord, key: str) -> None:
         """Note that the calling process has begun or ended the effect `key`.
 
         The shard needs this when it searches for the unfinished effects of dead processes.
         """
+        self._intents.pop((record.agent, record.key), None)
         if (peer := PEER.get()) is not None:
             self._acting.add(peer.name)
         if self._touched is not None:
@@ -133,19 +161,20 @@ class ShardDoubts:
         site = self._process.site
         if site.has_database and (holders := earlier_holders(site.home, self._process.clock())):
             warning = MAY_STILL_RUN.format(" or ".join(holders))
-            doubt = msgspec.structs.replace(doubt, why=f"{doubt.why.replace(ENDED, REPLACED)}; {warning}")
+            doubt = replace(doubt, why=f"{doubt.why.replace(ENDED, REPLACED)}; {warning}")
         id, record = self._table.decide_doubt(doubt)
         is_new = id not in self._table.doubts
         self._keep(record)
+        self._intents.pop(self._table.place(doubt.agent, doubt.key), None)
         if record is None or not is_new:
             return id
         if not is_audited:
             self._process.feed.note(
                 "effect.unknown", record.doubt.agent, doubt.audited() | {"why": doubt.why}
             )
-        agent = (name_in_plan(doubt.agent) or plain_type(doubt.agent)).partition("/")[0]
         _log.warning(
-            WARNING, {"effect": doubt.effect, "agent": agent, "id": id, "command": how_to_resolve(id)}
+            WARNING,
+            {"effect": doubt.effect, "agent": agent_name(doubt), "id": id, "command": how_to_resolve(id)},
         )
         return id
 
@@ -167,15 +196,30 @@ class ShardDoubts:
         only_clients("list effects in doubt", besides="kill")
         doubts = (
             doubt
-            for doubt in (
-                *self._table.doubts.values(),
-                *(self._table.closed_doubts.values() if with_closed else ()),
-            )
-            if project in (None, doubt.project)
-            and id in ("", doubt.id)
-            and (not after or (doubt.at, doubt.id) > after)
+            for listed in (self._table.doubts, self._table.closed_doubts if with_closed else {})
+            for doubt in (filter(None, [listed.get(id)]) if id else listed.values())
+            if project in (None, doubt.project) and (not after or (doubt.at, doubt.id) > after)
         )
         return heapq.nsmallest(DOUBTS_PAGE_MAX, doubts, key=lambda doubt: (doubt.at, doubt.id))
+
+    @handles(ShardClient.doubt_roles)
+    async def _doubt_roles(self, project: str | None) -> list[Roles]:
+        only_clients("list effects in doubt")
+        return self._index.roles(project)
+
+    @handles(ShardClient.doubt_page)
+    async def _doubt_page(
+        self, reader: Reader, query: WaitQuery, owner: str, held: list[Roles], start: Place, limit: int
+    ) -> Found[Doubt]:
+        only_clients("list effects in doubt")
+        return self._index.page(
+            reader, query, owner, {(of, tuple(roles)) for of, roles in held}, start, limit
+        )
+
+    @handles(ShardClient.cautions)
+    async def _cautions(self, calls: list[Call], end_user: str | None) -> list[Caution | None]:
+        only_clients("list effects in doubt", besides="kill")
+        return [self._index.caution(call, end_user) for call in calls]
 
     @handles(ShardClient.resolved)
     async def _resolved(self, ids: list[str]) -> dict[str, bool]:
@@ -198,9 +242,7 @@ class ShardDoubts:
             try:  # The real outcome may have arrived meanwhile.
                 record = table.decide_resolve(id, happened, result)
                 # The verdict is added to the listed doubt, which the second record of the same write closes.
-                judged = msgspec.structs.replace(
-                    table.doubts[id], resolved_by=by, resolved_at=time.time(), happened=happened
-                )
+                judged = replace(table.doubts[id], resolved_by=by, resolved_at=time.time(), happened=happened)
                 self._keep(
                     DoubtRecord(judged),
                     DoubtRecord(judged, False) if isinstance(record, DoubtRecord) else record,
@@ -208,7 +250,8 @@ class ShardDoubts:
             except AIPError as error:
                 feed.note("effect.resolution_void", doubt.agent, detail | {"error": error.message})
                 raise
-            self.recorded(doubt.key)
+            if isinstance(record, EffectRecord):
+                self.recorded(record, doubt.key)
             await self._durable()
             await feed.record("effect.done" if happened else "effect.failed", doubt.agent, detail)
 
@@ -278,6 +321,9 @@ class ShardDoubts:
         if ended in self._acting or (not ended and self._acting):
             self._acting.discard(ended)
             self._wanted.set()
+        if any(ended in ("", intent.process.partition("#")[0]) for intent in self._intents.values()):
+            self._wanted.set()
+            self._is_urgent.set()
 
     async def keep_reviewing(self) -> None:
         while True:
@@ -285,6 +331,7 @@ class ShardDoubts:
             self._touched = set()
             await asyncio.sleep(SETTLE_S)
             self._wanted.clear()
+            self._is_urgent.clear()
             began_s, pause_s = time.process_time(), 0.0
             try:
                 await self._review(self._touched)
@@ -292,25 +339,55 @@ class ShardDoubts:
                 self._wanted.set()
                 pause_s = AGAIN_S
             self._touched = None
-            await asyncio.sleep(pause_s + (time.process_time() - began_s) / REVIEW_SHARE_MAX)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(pause_s + (time.process_time() - began_s) / REVIEW_SHARE_MAX):
+                    await self._is_urgent.wait()
 
     async def _review(self, touched: set[str]) -> None:
+        intents = dict(self._intents)
         entries = await asyncio.to_thread(self._unended)
-        if not entries:
+        if not (entries or intents):
             return
         living = {f"{cell.cell_id}#{cell.generation}" for cell in (await self._members()).cells()}
         with suppress(NotSent):
             living.add(await EffectsClient(self._process.peers).producer.once())
         await self._durable()
+        lost = {
+            place: intent
+            for place, intent in intents.items()
+            if intent.process not in living and self._intents.get(place) is intent
+        }
         for entry in entries:
             name = entry["producer"].partition("#")[0]
             if entry["producer"] in living:
                 self._acting.add(name)
-            elif entry["detail"].get("key") in touched:
+            elif (key := entry["detail"].get("key")) in touched and self._table.place(
+                entry["subject"], key
+            ) not in lost:
                 self._wanted.set()
             elif name == EffectsClient.process or name.startswith("cell-"):
                 self._left_open(entry, is_of_connector=name == EffectsClient.process)
+        for place, intent in lost.items():
+            self._left_unaudited(intent)
+            self._intents.pop(place, None)
         await self._process.feed.flush()
+
+    def _left_unaudited(self, intent: OpenIntent) -> None:
+        """List an open intent of a dead process, unless its audit entry has had it listed."""
+        table, agent, key = self._table, intent.agent, intent.key
+        status, stored = table.effect(agent, key)
+        # After an upgrade the record has another place, where a living process may have begun it anew.
+        is_latest = self._intents.get(table.place(agent, key), intent) is intent
+        if status != "begun" or not is_latest or table.doubt_of(agent, key):
+            return
+        fields: dict[str, Any] = {"run": run_of(agent), "asked": effect_table.opened(stored).request}
+        if BUSINESS in key:
+            claim = project_of(agent), business_parts(key)[0]
+            fields["person"] = table.business.details(*claim, table.business.get(*claim)).person
+        doubt = effect_table.new_doubt(
+            repr(intent), agent, key, key.partition(":")[0], intent.at_s, ENDED, **fields
+        )
+        self._list(doubt, is_audited=False)
 
     def _unended(self) -> list[dict[str, Any]]:
         from aip.governance.audit.erasure import Disclosure

@@ -79,7 +79,7 @@ class StateErasure:
         closed, theirs = self._table.closed_doubts, person_digest(self._person)
         for doubt in () if self._dry_run else list(closed.values()):
             if doubt.person == theirs and BUSINESS in doubt.key:
-                closed[doubt.id] = msgspec.structs.replace(doubt, key=own_key(doubt.key))
+                self._table.keep_closed(msgspec.structs.replace(doubt, key=own_key(doubt.key)))
 
     def _is_searched(self, address: str) -> bool:
         return (

@@ -122,7 +122,9 @@ class CheckpointShard(Process):
         self.task(with_room(self._expire))
         self.task(self._journal.keep_purging())
         self._trials = TrialWatch(self, self._table, self._members, self._switch)
-        self._doubts = ShardDoubts(self, self._table, self._keep, self._journal.durable, self._members)
+        self._doubts = ShardDoubts(
+            self, self._table, self._keep, self._journal.durable, self._members, state.intents
+        )
         self._twins = ShardTwins(
             self, self._table, self._keep, self._journal.durable, self._members, self._retire_each
         )
@@ -306,8 +308,7 @@ class CheckpointShard(Process):
                 answers.append((None, to_record(error)))
                 continue
             if record is not None:
-                pending[record.agent, record.key] = record
-                self._doubts.recorded(key)
+                pending[record.agent, record.key] = self._doubts.begun(record, agent, key, idempotent)
             answers.append((grant, None))
             answer_bytes += len(grant.result or b"")
         self._keep(*pending.values())
@@ -320,7 +321,7 @@ class CheckpointShard(Process):
             self._keep_before(agent, key, pending)
             if (record := self._table.decide_end(agent, key, result)) is not None:
                 pending[record.agent, record.key] = record
-                self._doubts.recorded(key)
+                self._doubts.recorded(record, key)
         self._keep(*pending.values())
 
     def _keep_before(self, agent: str, key: str, pending: dict[tuple[str, str], Record]) -> None:

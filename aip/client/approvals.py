@@ -1,6 +1,7 @@
 """Lists all work that waits for people (`aip/runtime/guard/waiting.py`), and applies their decisions.
 
-The work comes from the runs, the broker, the checkpoint shard and the ledger.
+The work comes from the runs, the broker, the checkpoint shard and the orchestrator. The last three index their rows, and send
+only those of the page (`aip/runtime/guard/row_index.py`). The runs that have not ended are all read.
 
 One piece of work may need several approvals in turn, and each approval has its own id. A late or repeated decision therefore
 has no effect.
@@ -11,19 +12,22 @@ would pass that check.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cache, lru_cache, partial
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from ..base.principals import APP, is_same, issuer_of
+from aip.actors.clients.shard import warn_of_doubts
+
+from ..base.principals import APP, issuer_of
 from ..errors import AIPError, Denied, NotFound, UsageError
 from ..governance.projects.sign_in import STAFF_SCOPE
 from ..runtime.failure_selection import Selection
 from ..runtime.guard.approvers import PENDING_HINT, approving_role, is_owner
 from ..runtime.guard.restore_record import has_holds, hold_of_run, last_restore
+from ..runtime.guard.row_index import gathered
 from ..runtime.guard.totals import as_of_now, in_millionths
 from ..runtime.guard.transitions import Decision, check_decidable, verdict_of
 from ..runtime.guard.waiting import (
@@ -34,9 +38,10 @@ from ..runtime.guard.waiting import (
     of_doubt,
     of_failure,
     of_run,
+    of_stranded,
     page,
 )
-from ..runtime.state.open_doubts import equal_groups, with_doubts, with_equal_requests
+from ..runtime.state.open_doubts import equal_groups, with_equal_requests
 from ..runtime.waits import DOUBT, OPERATORS, RESTORED
 from ..storage import stores
 from ..storage.settings import Home
@@ -48,7 +53,6 @@ if TYPE_CHECKING:
         Resolved,
         WaitPage,
     )
-    from ..runtime.state.doubt import Doubt
     from .connection import Connection
 
 Members = Mapping[str, Sequence[str]]
@@ -68,10 +72,7 @@ def waiting(platform: Connection, reader: Reader, query: WaitQuery) -> WaitPage:
     is_named = len(kinds) == 1 or query.id.startswith(DOUBT) or STAFF_SCOPE in reader.scopes
     asked_for = kinds if reader.role == "approver" and is_named else set()
     has_doubts = of_messages and "doubt" in (kinds if is_member else asked_for) and reader.may_decide
-    doubts = platform._doubts(reader.project) if has_doubts else []
-    resolves = partial(_may_resolve, platform.home, reader.person, reader.role, is_approver)
-    doubts = doubts if is_member else list(filter(resolves, doubts))
-    if "runs" in reader.scopes and reader.sees != "conversations" and (doubts or not is_of_message(query.id)):
+    if "runs" in reader.scopes and reader.sees != "conversations" and not is_of_message(query.id):
         rows = _of_runs(
             platform,
             reader,
@@ -85,9 +86,8 @@ def waiting(platform: Connection, reader: Reader, query: WaitQuery) -> WaitPage:
     rows = [
         row for row in rows if row["kind"] != "doubt" and (is_member or (row["mine"] and row["approvers"]))
     ]
-    if doubts:
-        work |= {row["id"].rpartition("/")[2]: row for row in _in_doubt(platform, reader.project)}
-        rows += (of_doubt(doubt, work.get(doubt.id, {}), resolves(doubt)) for doubt in doubts)
+    if has_doubts:
+        pages += _of_doubts(platform, reader, query, is_approver, work)
     if of_messages and is_member and kinds & {"failed", "stalled"}:
         selection = (
             Selection()
@@ -103,12 +103,7 @@ def waiting(platform: Connection, reader: Reader, query: WaitQuery) -> WaitPage:
             page(msgspec.structs.replace(query, all=True), _held_for_staff(platform, reader, query.id))
         )
     if kinds & {"failed_run", "abandoned", "dropped", "failing_update"}:
-        from . import stranded_work
-
-        stranded = stranded_work.rows(
-            platform, reader, "" if is_of_message(query.id) else query.id, query.agent
-        )
-        pages.append(page(msgspec.structs.replace(query, agent=""), stranded))
+        pages.append(_of_stranded(platform, reader, query))
     result = page(query, rows if reader.may_decide else ({**row, "mine": False} for row in rows), *pages)
     rows = _with_current_totals(platform, reader.project, result["rows"])
     if reader.role != "user" and (groups := equal_groups(*rows)):
@@ -117,9 +112,59 @@ def waiting(platform: Connection, reader: Reader, query: WaitQuery) -> WaitPage:
         )
         rows = with_equal_requests(rows, of_broker, platform._run_list.unfinished(reader.project))
     if any(row["kind"] == "approval" for row in rows):
-        doubts = platform._doubts(reader.project, with_closed=True)
-        rows = [with_doubts(row, doubts, reader.person, reader.role) for row in rows]
+        platform.get(warn_of_doubts(platform.shard, rows, reader.person, reader.role))
     return {**result, "rows": rows}
+
+
+def _of_doubts(
+    platform: Connection,
+    reader: Reader,
+    query: WaitQuery,
+    is_approver: IsApprover,
+    of_runs: Mapping[str, ApprovalRow],
+) -> Iterator[WaitPage]:
+    """Yield the pages of effects in doubt that match `query`. `of_runs` has the rows of the tasks that wait for one."""
+    shard, ids, work = platform.shard, [query.id], dict(of_runs)
+    if is_of_message(query.id):
+        wanted = WaitQuery(all=True, kinds=("doubt",), id=query.id)
+        work = _by_doubt(platform._waits(Reader("aip", project=reader.project), wanted)["rows"])
+        ids = [id for id, row in work.items() if row["message"] == query.id]
+    has_roles = ids and reader.role in ("approver", "operator")
+    roles = platform.get(shard.doubt_roles(reader.project)) if has_roles else []
+    held = [(project, names) for project, names in roles if is_approver(project, tuple(names), True)]
+    for id in ids:
+        wanted, owner = msgspec.structs.replace(query, id=id), _owner(platform.home, reader.role)
+        read = partial(shard.doubt_page, reader, wanted, owner, held)
+        found = platform.get(gathered(read, query.start(), query.limit + 1))
+        if found.rows and not is_of_message(query.id) and stores.has_messages(platform.home):
+            of_page = [doubt.id for _, doubt in found.rows]
+            work |= _by_doubt(platform.get(platform.broker.in_doubt(of_page, reader.project)))
+        rows = (of_doubt(doubt, work.get(doubt.id, {}), place[0] == 0) for place, doubt in found.rows)
+        yield {**page(query, rows), "total": found.total}
+
+
+def _by_doubt(rows: Iterable[ApprovalRow]) -> dict[str, ApprovalRow]:
+    return {row["id"].rpartition("/")[2]: row for row in rows}
+
+
+def _of_stranded(platform: Connection, reader: Reader, query: WaitQuery) -> WaitPage:
+    from aip.actors.clients.stranded import find_stranded
+
+    from ..runtime.guard.stranded_index import may_decide
+    from . import stranded_work
+
+    if query.agent:  # This filter may name a key or the runs of a plan, which the indexes do not know.
+        chosen = stranded_work.rows(platform, reader, query.id, query.agent)
+        return page(msgspec.structs.replace(query, agent=""), chosen)
+    sources = platform.orchestrator, platform.shard, platform.broker
+    found = platform.get(find_stranded(platform.home, *sources, reader, query, query.limit + 1))
+    rows, restore = (
+        [of_stranded(work, may_decide(reader, work)) for _, work in found.rows],
+        last_restore(platform.home),
+    )
+    for row in rows:
+        row["question"] = restore.warned(row["since_s"], row["question"])
+    return {**page(query, rows), "total": found.total}
 
 
 def _with_current_totals(
@@ -163,7 +208,7 @@ def _of_runs(
     moving = (
         run for run in runs if not (may_be_held and hold_of_run(platform.home, run["run"]).holds_run(run))
     )
-    is_of_owner = _is_owner(platform.home, reader.person, reader.role)
+    is_of_owner = is_owner(_owner(platform.home, reader.role), reader.person, reader.role)
     rows = [row for run in moving for row in of_run(run, reader.person, is_approver, budgets, is_of_owner)]
     for row in rows:
         if row["kind"] == "approval":
@@ -190,11 +235,6 @@ def _held_for_staff(platform: Connection, reader: Reader, id: str) -> list[Appro
     ]
 
 
-def _in_doubt(platform: Connection, project: str | None) -> list[ApprovalRow]:
-    """Return a row for each message that is blocked because the outcome of one of its effects is unknown."""
-    return platform._waits(Reader("aip", project=project), WaitQuery(all=True, kinds=("doubt",)))["rows"]
-
-
 def listed(platform: Connection, reader: Reader, limit: int | None, **wanted: Any) -> list[ApprovalRow]:
     """Return up to `limit` rows of the work that waits for people. `wanted` holds the filters for `WaitQuery.of`."""
     size = PAGE_MAX if limit is None else min(limit, PAGE_MAX)
@@ -214,39 +254,11 @@ def all_pages(read: Callable[[str], WaitPage], limit: int | None = None) -> list
     return rows[:limit]
 
 
-def _may_resolve(home: Home, by: str, role: str, is_approver: IsApprover, doubt: Doubt) -> bool:
-    """Return whether the person `by` with `role` may record the outcome of `doubt`, an effect with an unknown outcome.
-
-    The platform's owner always may, and nobody else for their own effect. Admins may. Operators may too, but if the effect
-    has approvers, the operator must be one of them. The reason is that recording "it did not happen" runs the effect again.
-
-    The role `approver` may resolve only an effect that has this person among its approvers. The effect must not be that of
-    another application's user.
-    """
-    if _is_own(home, by, role, doubt):
-        return False
-    if role == "approver":
-        approvers, issuers = doubt.resolvers or doubt.approvers, {issuer_of(by), issuer_of(doubt.person)}
-        return (
-            bool(approvers)
-            and is_approver(doubt.project, approvers, True)
-            and sum(issuer.startswith(f"{APP}/") for issuer in issuers) < 2
-        )
-    return role in ("", "admin") or (role == "operator" and is_approver(doubt.project, doubt.approvers, True))
-
-
-def _owner(home: Home) -> str:
+def _owner(home: Home, role: str) -> str:
+    """Return the platform's owner. A person without a role decides as the owner, so the name is then not read."""
     from aip.actors.ipc.platform_keys import credentials_of
 
-    return credentials_of(home).owner
-
-
-def _is_owner(home: Home, by: str, role: str) -> bool:
-    return not role or is_owner(_owner(home), by, role)
-
-
-def _is_own(home: Home, by: str, role: str, doubt: Doubt) -> bool:
-    return not _is_owner(home, by, role) and is_same(by, doubt.person or _owner(home))
+    return role and credentials_of(home).owner
 
 
 def how_to_raise(run: str, status: Mapping[str, Any] | None) -> str:
@@ -343,6 +355,7 @@ def resolve(
     """
     from ..runtime import codec
     from ..runtime.state.doubt import not_in_doubt
+    from ..runtime.state.doubt_index import is_own, may_resolve
 
     if type(happened) is not bool:
         raise UsageError(f"`happened` must be True or False, not {happened!r:.80}")
@@ -352,10 +365,11 @@ def resolve(
         raise UsageError("the result of an effect cannot have bytes as keys", hint="use text")
     if not id or not (doubts := platform.get(platform.shard.doubts(project, id))):
         raise not_in_doubt(id)
-    if not _may_resolve(platform.home, by, role, _approver_check(platform.home, by, role), doubts[0]):
+    owner = _owner(platform.home, role)
+    if not may_resolve(owner, by, role, _approver_check(platform.home, by, role), doubts[0]):
         if role == "approver":  # This role sees only the effects that it may resolve.
             raise not_in_doubt(id)
-        if _is_own(platform.home, by, role, doubts[0]):
+        if is_own(owner, by, role, doubts[0]):
             raise Denied(
                 f"{by} requested the effect {id}, and may not resolve it",
                 hint="ask another operator, or the platform's owner",
@@ -364,14 +378,15 @@ def resolve(
         raise Denied(
             f"{by} may not resolve {id}, an effect whose outcome is unknown", hint=f"ask an admin, or {whom}"
         )
-    messages = [row["message"] for row in _in_doubt(platform, project) if row["id"].endswith(f"/{id}")]
+    has_messages = stores.has_messages(platform.home)
+    messages = platform.get(platform.broker.waiting_for_doubt(id, project)) if has_messages else []
     runs = platform._run_list.unfinished()
     gates = [(run["run"], gate["task"]) for run in runs for gate in run["gates"] if gate.get("doubt") == id]
     platform.get(platform.shard.resolve(id, happened, result, by, comment))
     # Ignore a failure to wake the waiting messages and runs. They will find the effect's outcome by themselves later.
     with suppress(AIPError):
         if messages:
-            platform.get(platform.broker.take_resolved())
+            platform.get(platform.broker.take_resolved(messages))
         for run, gate in gates:
             platform._act(run, "resolved", by, task=gate, approve=happened)
     return {"id": id, "happened": happened, "continues": [*messages, *dict(gates)]}

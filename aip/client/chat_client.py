@@ -13,7 +13,7 @@ import msgspec
 from aip.actors.clients.broker import Answer, ChatCaller, ChatNews
 from aip.actors.clients.client_cell import ASK_TIMEOUT_S, ClientCell, Rights
 from aip.actors.clients.rule_memory import RuleMemoryClient
-from aip.actors.clients.shard import ShardClient, all_doubts
+from aip.actors.clients.shard import ShardClient, warn_of_doubts
 from aip.actors.records.deployed_types import TypeRecord, current_types
 
 from ..base.ids import key_of, new_id, well_known
@@ -26,7 +26,6 @@ from ..runtime import codec
 from ..runtime.delivery.live_text import LiveText
 from ..runtime.guard.conversations import conversation_of
 from ..runtime.guard.credential import OWNER_ROLE, Claims
-from ..runtime.state.open_doubts import with_doubts
 from .chat import Maps
 from .chat_events import turn_events
 from .typed_results import check_sent
@@ -110,11 +109,8 @@ class ChatClient:
         asked = [item for view in views for item in view.get("interrupts", ())]
         if asked := [item for item in asked if item["kind"] == "approval" and item["mine"]]:
             tenant, person, role = self._who
-            doubts = await all_doubts(
-                ShardClient(self._cell.peers, timeout_s=ASK_TIMEOUT_S), tenant, with_closed=True
-            )
-            for item in asked:
-                item["question"] = with_doubts(item, doubts, person, role)["question"]
+            shard = ShardClient(self._cell.peers, timeout_s=ASK_TIMEOUT_S)
+            await warn_of_doubts(shard, asked, person, role, tenant)
 
     @property
     def live_text(self) -> LiveText:

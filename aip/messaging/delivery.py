@@ -205,16 +205,19 @@ class Delivery:
                 "clean_up.failed", message.work_of, {**detail, "state": str(progress.state), "code": code}
             )
 
-    def doubts(self) -> list[tuple[str, str]]:
-        """Return a (message id, effect id) pair for each effect whose unknown outcome a message is waiting for."""
-        waits = (
-            (id, wait) for id in self._messages.by_wait["doubt"] for wait in self._messages.get(id)[1].waits
-        )
+    def doubts(self, among: Iterable[str] | None = None) -> list[tuple[str, str]]:
+        """Return a (message id, effect id) pair for each effect whose unknown outcome a message is waiting for.
+
+        `among` has the ids of the messages that count. None means all.
+        """
+        waiting = self._messages.by_wait["doubt"]
+        ids = waiting if among is None else filter(waiting.__contains__, dict.fromkeys(among))
+        waits = ((id, wait) for id in ids for wait in self._messages.get(id)[1].waits)
         return [(id, wait.name) for id, wait in waits if wait.kind == "doubt"]
 
-    def resolved(self, doubts: Container[str]) -> None:
+    def resolved(self, doubts: Container[str], among: Iterable[str] | None = None) -> None:
         """Resume the messages that wait for the effects whose ids are in `doubts`, now that their outcomes are known."""
-        for id, doubt in self.doubts():
+        for id, doubt in self.doubts(among):
             if doubt in doubts:
                 self.write(approvals.resolved(self._messages, id, doubt, self._clock()))
                 self.serve(self._messages.get(id)[0].line)

@@ -11,6 +11,7 @@ into sorted sublists, called *lanes*. A lane holds the rows with the same kind o
     ("by", PERSON)     those that PERSON requested, and so may approve only as the platform's owner
     ("not", PERSON)    those that PERSON requested under `exclude_requester`, and so may never approve
     ("event", QUEUE)   those that wait for an event from QUEUE
+    ("doubt", ID)      those that wait for the outcome of this effect
     ("equal", GROUP)   those approvals that may be equal requests (`open_doubts.py`)
 
 To build a page, the index merges the lanes that the requesting person may see. Only the "of", "by" and "not" lists are ever read
@@ -19,17 +20,16 @@ completely, in order to count the total number of rows.
 
 from __future__ import annotations
 
-import heapq
-from bisect import bisect_left, bisect_right, insort
-from collections.abc import Callable, Hashable, Iterable, Iterator
+from collections.abc import Callable, Hashable, Iterator
 from itertools import chain, islice
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from ..base.ids import event_queue, plain_type
 from ..base.principals import folded
 from ..runtime.guard.approvers import barred
 from ..runtime.guard.conversations import conversation_owner, owner_name
 from ..runtime.guard.credential import person_of
+from ..runtime.guard.row_index import Entry, Lane, Lanes, merged
 from ..runtime.guard.waiting import Reader, WaitQuery, shown, waits_in
 from ..runtime.state.doubt import CLOSED_MAX
 from ..runtime.state.open_doubts import MENTIONED_MAX, groups_of
@@ -48,9 +48,6 @@ from .messages import Messages
 from .states import Message, MessageProgress, State, Wait
 from .timers import wakes_at
 
-Entry = tuple[float, str]  # The time of the request, and the id of its row.
-Lane = list[Entry]
-
 
 class Audience(NamedTuple):
     names: tuple[str, ...]  # The approvers, or for a question the sender of its message.
@@ -65,12 +62,18 @@ class _Listed(NamedTuple):
     excluded: tuple[str, str]  # The name of the row's "by" or "not" list.
     owners: frozenset[str]
     event: str
+    doubt: str
     amounts: dict[str, int]  # The amount that the call would add to each running total, by the total's key.
     groups: tuple[str, ...]
 
     @property
     def lists(self) -> list[Hashable]:
-        named = [*(("of", owner) for owner in self.owners), self.excluded, ("event", self.event)]
+        named = [
+            *(("of", owner) for owner in self.owners),
+            self.excluded,
+            ("event", self.event),
+            ("doubt", self.doubt),
+        ]
         return [
             "shared" if self.audience.is_shared else "private",
             self.audience,
@@ -109,7 +112,7 @@ class WaitIndex:
         self._messages = messages
         self._of_message: dict[str, tuple[tuple[Wait, ...], list[Entry]]] = {}
         self._rows: dict[str, _Listed] = {}
-        self._lists: dict[Hashable, dict[tuple[str, str], Lane]] = {}
+        self._lists: dict[Hashable, Lanes[tuple[str, str]]] = {}
         # Maps an approver's name to the groups of approvers that include that name. All roles share one key, "role:".
         self._audiences: dict[str, set[Audience]] = {}
         # Policies can limit totals across calls. Maps each total's key to (number of waiting calls, their combined amount).
@@ -155,12 +158,13 @@ class WaitIndex:
         amounts = {total.key: total.amount for total in totals}
         groups = groups_of(shown(asked).get("request_digest", ""))
         person = folded(excluded or barred(asked, person_of(message.credential)))
+        doubt = asked.digest if asked.kind == "doubt" else ""
         listed = self._rows[entry[1]] = _Listed(
-            audience, lane, ("not" if excluded else "by", person), owners, queue, amounts, groups
+            audience, lane, ("not" if excluded else "by", person), owners, queue, doubt, amounts, groups
         )
         self._count(listed, 1)
         for name in listed.lists:
-            insort(self._lists.setdefault(name, {}).setdefault(lane, []), entry)
+            self._lists.setdefault(name, Lanes()).add(lane, entry)
         for name in names:
             self._audiences.setdefault(_key(name), set()).add(audience)
         if queue:
@@ -181,24 +185,19 @@ class WaitIndex:
 
     def requests_in(self, group: str) -> list[tuple[str, float | None]]:
         """Return the ids of a group's latest approved requests with their times, and of its oldest waiting ones with None."""
-        waiting = islice(_merged(self._lists.get(("equal", group), {}).values(), ()), MENTIONED_MAX + 1)
+        waiting = islice(merged(self._lists.get(("equal", group), {}).values(), ()), MENTIONED_MAX + 1)
         return [*((id, at) for at, id in self._approved.get(group, ())), *((id, None) for _, id in waiting)]
 
-    def waiting_for(self, queue: str) -> Iterator[str]:
-        """Yield the ids of the messages that wait for an event from this queue, oldest first."""
-        return (
-            row.partition("/")[0] for _, row in _merged(self._lists.get(("event", queue), {}).values(), ())
-        )
+    def waiting_for(self, name: str, kind: Literal["event", "doubt"] = "event") -> Iterator[str]:
+        """Yield the ids of the messages that wait for an event from this queue or for this doubt, oldest first."""
+        return (row.partition("/")[0] for _, row in merged(self._lists.get((kind, name), {}).values(), ()))
 
     def _remove(self, entry: Entry) -> None:
         listed = self._rows.pop(entry[1])
         self._count(listed, -1)
         for name in listed.lists:
-            lane = (lanes := self._lists[name])[listed.lane]
-            del lane[bisect_left(lane, entry)]
-            if not lane:
-                del lanes[listed.lane]
-            if not lanes:
+            self._lists[name].remove(listed.lane, entry)
+            if not self._lists[name]:
                 del self._lists[name]
         for key in () if listed.audience in self._lists else {*map(_key, listed.audience.names)}:
             self._audiences[key].remove(listed.audience)
@@ -263,12 +262,12 @@ class WaitIndex:
             total += count(("of", owner), fits=lambda entry: is_seen(entry) and not is_mine(entry))
         rank, start = (place := query.start())[0], place[1:]
         first = (
-            (entry for entry in _merged(mine, start if rank == 0 else ()) if is_mine(entry))
+            (entry for entry in merged(mine, start if rank == 0 else ()) if is_mine(entry))
             if rank <= 0
             else ()
         )
         later = (
-            (entry for entry in _merged(others, start if rank == 1 else ()) if not is_mine(entry))
+            (entry for entry in merged(others, start if rank == 1 else ()) if not is_mine(entry))
             if rank <= 1
             else ()
         )
@@ -278,10 +277,3 @@ class WaitIndex:
 
 def _key(name: str) -> str:
     return "role:" if name.startswith("role:") else name.casefold()
-
-
-def _merged(lanes: Iterable[Lane], after: Iterable[float | str]) -> Iterator[Entry]:
-    start = tuple(after)
-    return heapq.merge(
-        *(map(lane.__getitem__, range(bisect_right(lane, start), len(lane))) for lane in lanes)
-    )

@@ -20,7 +20,6 @@ notifications and the metric `aip_work_stranded` are views of these three lists.
 from __future__ import annotations
 
 import hashlib
-import heapq
 import logging
 from collections.abc import Iterable
 from typing import Any, Literal
@@ -33,7 +32,6 @@ from .planned_times import Dropped, stamp
 Kind = Literal["failed_run", "abandoned", "dropped", "failing_update"]
 Action = Literal["continue", "dismiss", "rollback"]
 KINDS: tuple[Kind, ...] = ("failed_run", "abandoned", "dropped", "failing_update")
-PAGE_MAX = 1_000
 # Further times of one timer or schedule are announced once in a period of this length.
 AGAIN_S = 3_600.0
 
@@ -128,14 +126,6 @@ def announce(work: Stranded, before: Dropped | None = None) -> None:
 
 def id_of_times(*about: object) -> str:
     return "t-" + hashlib.sha256(repr(about).encode()).hexdigest()[:16]
-
-
-def page(listed: Iterable[Stranded], project: str | None, id: str, after: str) -> list[Stranded]:
-    """Return the first `PAGE_MAX` pieces of work whose ids sort after `after`. A `project` of None means all projects."""
-    fitting = (
-        work for work in listed if project in (None, work.project) and id in ("", work.id) and work.id > after
-    )
-    return heapq.nsmallest(PAGE_MAX, fitting, key=lambda work: work.id)
 
 
 def kinds_of(wanted: Iterable[str]) -> tuple[str, ...]:

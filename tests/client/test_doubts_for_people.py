@@ -28,7 +28,7 @@ from aip.models.errors import Declined, Garbage
 from aip.runtime.state.checkpoint import CheckpointTable
 from aip.runtime.state.checkpoint_records import DoubtRecord
 from aip.runtime.state.doubt import Doubt
-from aip.runtime.state.open_doubts import with_doubts
+from aip.runtime.state.open_doubts import doubts_about
 from aip.testing import ScriptedModel, application, tool_call
 
 sys.path.append(str(Path(__file__).parent / "embedded_app"))
@@ -252,7 +252,7 @@ def test_a_closed_doubt_keeps_only_digests_and_warns_for_a_limited_time(says, da
     row = {"kind": "approval", "capability": "refund", "question": "", "since_s": days * 86_400}
     row["arguments"] = {"to": "Ada", "usd": 5}
     closed = CheckpointTable.restore(table.snapshot()).closed_doubts.values()
-    assert ("doubts" in with_doubts(row, closed, "", "")) == is_warned
+    assert bool(doubts_about(row, closed)) == is_warned
 
 
 def test_doubts_that_end_by_themselves_do_not_displace_a_verdict(monkeypatch):
@@ -266,6 +266,7 @@ def test_doubts_that_end_by_themselves_do_not_displace_a_verdict(monkeypatch):
 def test_lists_and_warnings_read_every_page_of_doubts(monkeypatch):
     for module in ("clients.shard", "shard.doubts"):
         monkeypatch.setattr(f"aip.actors.{module}.DOUBTS_PAGE_MAX", 2)
+    monkeypatch.setattr("aip.runtime.guard.row_index.FOUND_MAX", 2)
     with application(plan=PLAN) as app:
         staff = staff_of(app.platform)
         for till, invoice in enumerate([*[2] * 7, 3]):

@@ -71,6 +71,7 @@ from .checkpoint_records import (
     ForgetRecord,
     HeirRecord,
     NamesRecord,
+    OpenIntent,
     Record,
     ReleaseRecord,
     StateRecord,
@@ -160,6 +161,9 @@ class CheckpointTable:
         self.doubts: dict[str, Doubt] = {}  # The effects in doubt by id, oldest first.
         # The latest doubts that have ended, by id.
         self.closed_doubts = {doubt.id: doubt for doubt in snapshot.closed_doubts}
+        self._unjudged = {doubt.id: None for doubt in snapshot.closed_doubts if not doubt.resolved_at}
+        # This gets the id and the new value of each open or closed doubt that changes, and None for one that is dropped.
+        self.on_doubt: Callable[[str, Doubt | None], None] = lambda id, doubt: None
         self._doubted: dict[str, set[str]] = {}  # The ids of the effects in doubt, by idempotency key.
         # For each held agent, the latest attempt to take logs of acts over, and their keys. Its loss only fails that attempt.
         self._readers: dict[str, tuple[str, tuple[str, ...]]] = {}
@@ -507,6 +511,7 @@ class CheckpointTable:
     def _list(self, doubt: Doubt) -> None:
         self.doubts[doubt.id] = doubt
         self._doubted.setdefault(own_key(doubt.key), set()).add(doubt.id)
+        self.on_doubt(doubt.id, doubt)
 
     def _unlist(self, doubt: Doubt) -> None:
         del self.doubts[doubt.id]
@@ -515,8 +520,16 @@ class CheckpointTable:
             del self._doubted[key]
         if len(closed := self.closed_doubts) >= CLOSED_MAX:
             # The retries of idempotent effects close many doubts, and must not displace what a person has found.
-            del closed[min(closed, key=lambda id: closed[id].resolved_at)]
-        closed[doubt.id] = doubt.closed()
+            del closed[oldest := next(iter(self._unjudged or closed))]
+            self._unjudged.pop(oldest, None)
+            self.on_doubt(oldest, self.doubts.get(oldest))
+        self.keep_closed(doubt.closed())
+
+    def keep_closed(self, doubt: Doubt) -> None:
+        self.closed_doubts[doubt.id] = doubt
+        if not doubt.resolved_at:
+            self._unjudged[doubt.id] = None
+        self.on_doubt(doubt.id, self.doubts.get(doubt.id, doubt))
 
     def _blank_doubts(self, is_meant: Callable[[str], bool]) -> None:
         """Erase possibly personal data from the effects in doubt of each agent that satisfies `is_meant`. They stay listed."""
@@ -692,6 +705,8 @@ class ShardState:
     def __init__(self) -> None:
         self._pages: Pages | None = None
         self.table = CheckpointTable()
+        # The intents since the snapshot that have no outcome, by their places (`actors/shard/doubts.py`).
+        self.intents: dict[tuple[str, str], OpenIntent] = {}
 
     @property
     def pages(self) -> Pages | None:
@@ -705,7 +720,11 @@ class ShardState:
         self.table = CheckpointTable.restore(snapshot, self._pages)
 
     def apply(self, record: JournalRecord) -> None:
-        self.table.apply(decode_record(record.payload))
+        self.table.apply(change := decode_record(record.payload))
+        if isinstance(change, EffectRecord):
+            self.intents.pop((change.agent, change.key), None)
+            if change.intent:
+                self.intents[change.agent, change.key] = change.intent
 
     def snapshot(self) -> bytes:
         return self.table.snapshot()

@@ -45,6 +45,15 @@ class ReleaseRecord(msgspec.Struct, frozen=True, array_like=True, tag="r"):
     agent: str
 
 
+class OpenIntent(msgspec.Struct, frozen=True, array_like=True):
+    """Says who has begun an effect, so that it can be listed as in doubt when that process dies."""
+
+    process: str  # Its name and generation, as `NAME#NUMBER`.
+    agent: str
+    key: str  # The journal has a business key without its value, which may be personal data.
+    at_s: float
+
+
 class EffectRecord(msgspec.Struct, frozen=True, array_like=True, tag="e"):
     """Records the status of an agent's effect: `begun`, `done`, `failed` or `made`.
 
@@ -55,6 +64,7 @@ class EffectRecord(msgspec.Struct, frozen=True, array_like=True, tag="e"):
     key: str
     status: str
     result: bytes | None = None
+    intent: OpenIntent | None = None  # Only a begun effect that is not idempotent has this.
 
 
 class UpdateRecord(msgspec.Struct, frozen=True, array_like=True, tag="update"):

@@ -11,6 +11,7 @@ An approval and an effect of one project may be the same act if they have the sa
 
 They are compared when an approval is shown, so the effect may have come into doubt after the approval was requested. A closed
 doubt still warns, whatever its outcome: an effect that did not happen is then performed by the work that has waited for it.
+The shard compares them, by an index (`doubt_index.py`).
 
 Two requests for approval in one project are *equal* if they have the same agent's name, tool or effect, and arguments. If both
 agents have a key, that counts as an argument: `account/ada` and `account/bob` each return a deposit of their own. Replicas,
@@ -24,15 +25,16 @@ from __future__ import annotations
 import time
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, TypeVar, cast
+from typing import Any, NamedTuple, TypeVar, cast
 
 from ..waits import arguments_digest
-from .doubt import Doubt, person_digest
+from .doubt import Doubt
 from .shared_keys import unmarked
 
 Row = TypeVar("Row", bound=Mapping[str, Any])
 # A request's project, one of its groups, its id, and the time of its approval, which is None while it waits.
 Request = tuple[str, str, str, float | None]
+Caution = tuple[list[str], str]  # The ids of the doubts that a warning names, and its text.
 
 MENTIONED_MAX = 5  # An approval names at most this many effects or equal requests.
 # A closed doubt warns the approvals that are requested at most this long after its resolution, for as long as they wait.
@@ -41,29 +43,59 @@ SAME_LATER_S_MAX = 30 * 86_400.0
 UNCOMPARED_LATER_S_MAX = 3 * 86_400.0
 
 
-def with_doubts(row: Row, doubts: Iterable[Doubt], person: str, role: str) -> Row:
-    """Return an approval's row, with a warning if it may repeat one of `doubts`. `person` and `role` are the reader's.
+class Call(NamedTuple):
+    """A call that awaits approval, as it is compared with doubts. `arguments` is their digest."""
 
-    An end user is warned only of their own effects, and only if they decide the approval. They get no names of staff.
-    """
-    if role == "user":
-        own = person_digest(person)
-        doubts = [
-            doubt
-            for doubt in doubts
-            if row["mine"] and own == (doubt.person if doubt.is_closed else person_digest(doubt.person))
-        ]
-    if not (same := doubts_about(row, doubts)):
-        return row
-    question = f"{warning(same, names_staff=role != 'user')} {row['question']}"
-    return cast(Row, {**row, "doubts": [doubt.id for doubt in same[:MENTIONED_MAX]], "question": question})
+    project: str
+    name: str
+    key: str
+    arguments: str
+    since_s: float
+
+    @classmethod
+    def of(cls, row: Mapping[str, Any], project: str = "") -> Call | None:
+        """Return the call of an approval's row, if it has one. `project` counts if the row names none."""
+        key = unmarked(row.get("effect_key", ""))
+        if row["kind"] != "approval" or not (name := row["capability"] or key.partition(":")[0]):
+            return None
+        arguments = arguments_digest(row["arguments"])
+        return cls(row.get("project", project), name, key, arguments, row.get("since_s") or 0.0)
+
+    def repeats(self, doubts: Iterable[Doubt]) -> list[Doubt]:
+        """Return the effects that this call may repeat. Those with its key or arguments come first."""
+        same, uncompared = list[Doubt](), list[Doubt]()
+        for doubt in doubts:
+            if doubt.project != self.project or self.name not in (doubt.effect, doubt.capability):
+                continue
+            theirs = self.arguments and digest_under(self.name, doubt)
+            later_s = self.since_s - (doubt.resolved_at or doubt.at) if doubt.is_closed else 0.0
+            if self.key == first_key(doubt) or (theirs and theirs == self.arguments):
+                same += [doubt] if later_s <= SAME_LATER_S_MAX else []
+            elif not theirs and later_s <= UNCOMPARED_LATER_S_MAX:
+                uncompared.append(doubt)
+        return same + uncompared
 
 
-def warning(doubts: list[Doubt], *, names_staff: bool = True) -> str:
-    """Return the sentences that tell an approver what is known about each of these effects."""
+def first_key(doubt: Doubt) -> str:
+    """Return the idempotency key of the effect's first try."""
+    return unmarked(doubt.key).partition("~try")[0]
+
+
+def digest_under(name: str, doubt: Doubt) -> str:
+    """Return the digest of a doubt's arguments, or "" if they are not those of a call of `name`."""
+    return doubt.digest() if name == (doubt.capability or doubt.effect) else ""
+
+
+def doubts_about(row: Mapping[str, Any], doubts: Iterable[Doubt]) -> list[Doubt]:
+    """Return the effects that the call of an approval's row may repeat."""
+    return call.repeats(doubts) if (call := Call.of(row)) else []
+
+
+def warning(doubts: list[Doubt], count: int = 0, *, names_staff: bool = True) -> str:
+    """Return the sentences that tell an approver what is known about these effects, which may be the first of `count`."""
     facts = [f"{doubt.id} {_outcome(doubt, names_staff)}" for doubt in doubts[:MENTIONED_MAX]]
-    if len(doubts) > MENTIONED_MAX:
-        facts.append(f"{len(doubts) - MENTIONED_MAX:,} more are or were in doubt")
+    if (more := max(count, len(doubts)) - MENTIONED_MAX) > 0:
+        facts.append(f"{more:,} more are or were in doubt")
     return f"Check first: an earlier request may be the same. {'; '.join(facts)}."
 
 
@@ -81,24 +113,6 @@ def _outcome(doubt: Doubt, names_staff: bool) -> str:
     return (
         f"was in doubt until {who} released it for a new try on {when}, and may have been carried out since"
     )
-
-
-def doubts_about(row: Mapping[str, Any], doubts: Iterable[Doubt]) -> list[Doubt]:
-    """Return the effects that the call of an approval's row may repeat. Those with its key or arguments come first."""
-    key = unmarked(row.get("effect_key", ""))
-    if row["kind"] != "approval" or not (name := row["capability"] or key.partition(":")[0]):
-        return []
-    arguments, same, uncompared = arguments_digest(row["arguments"]), list[Doubt](), list[Doubt]()
-    for doubt in doubts:
-        if doubt.project != row.get("project", doubt.project) or name not in (doubt.effect, doubt.capability):
-            continue
-        theirs = doubt.digest() if arguments and name == (doubt.capability or doubt.effect) else ""
-        later_s = (row.get("since_s") or 0.0) - (doubt.resolved_at or doubt.at) if doubt.is_closed else 0.0
-        if key == unmarked(doubt.key).partition("~try")[0] or (theirs and theirs == arguments):
-            same += [doubt] if later_s <= SAME_LATER_S_MAX else []
-        elif not theirs and later_s <= UNCOMPARED_LATER_S_MAX:
-            uncompared.append(doubt)
-    return same + uncompared
 
 
 # Equal requests ---------------------------------------------------------------------------------------------------------

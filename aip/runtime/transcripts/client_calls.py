@@ -24,7 +24,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import Container, Iterator
+from collections.abc import Callable, Container, Iterator
 from typing import Any, Protocol
 
 import msgspec
@@ -153,6 +153,8 @@ class ClientCalls:
         # This has the latest of the calls that differ only in their arguments. The others have a refusal.
         self._latest = {call.keyed: id for id, call in self.by_id.items() if not call.refusal}
         self._on_disk = {call.attempt for call in self.by_id.values() if call.says is not None}
+        # This gets the id of each call that may have entered or left the list for people, or has changed in it.
+        self.on_change: Callable[[str], None] = lambda id: None
 
     def page_out(self, pages: PagedMap) -> None:
         """Replace the large listed calls by stubs, and remove from `pages` the arguments of the calls that have ended."""
@@ -186,11 +188,12 @@ class ClientCalls:
         elif isinstance(record, CallActed):
             self.by_id[call.id] = replace(call, has_acted=True)
         elif isinstance(record, CallListed):
-            self.by_id[call.id] = replace(call, is_listed=True)
+            self._keep(replace(call, is_listed=True))
         elif record.cause:
-            self.by_id[call.id] = replace(call, cause=record.cause, lists_at_s=record.lists_at_s)
+            self._keep(replace(call, cause=record.cause, lists_at_s=record.lists_at_s))
         else:
             del self.by_id[call.id], self._ids[call.attempt]
+            self.on_change(call.id)
             if self._latest.get(call.keyed) == call.id:
                 del self._latest[call.keyed]
 
@@ -208,6 +211,7 @@ class ClientCalls:
 
     def _keep(self, call: ClientCall) -> None:
         self.by_id[call.id], self._ids[call.attempt] = call, call.id
+        self.on_change(call.id)
 
     def review(self, now: float, lost: Container[str]) -> Iterator[CallRecord]:
         """Yield the records that are due. `lost` has the attempts whose cells have ended."""
