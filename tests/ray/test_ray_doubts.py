@@ -189,3 +189,22 @@ def test_the_effects_of_a_dead_cell_are_accounted_for_without_a_retry(
     if within:
         assert running.resolve_effect(row_of(running, key)["id"], True)["continues"] == []
     assert key not in json.dumps(running.approvals())
+
+
+def test_all_effects_of_a_killed_cell_are_listed_before_their_message_is_retried(
+    running: Platform, tmp_path: Path
+) -> None:
+    (tmp_path / "busy_till.py").write_text(
+        (Path(__file__).parents[1] / "client/embedded_app/busy_till.py").read_text()
+    )
+    running.deploy(tmp_path, "busy_till:Till")
+    message = running.send("till/busy", {"mark": str(tmp_path / "mark")}, "pay_all")
+    rows = until(lambda: running.approvals(kinds=["doubt"], agent="till"))
+    assert sorted(row["key"] for row in rows) == sorted(
+        f"pay:{when}-{number}" for when in ("early", "late") for number in range(15)
+    )
+    running.cancel_message(message)
+    for row in until(lambda: len(left := running.approvals(kinds=["doubt"], agent="till")) == 45 and left):
+        running.resolve_effect(
+            row["id"], False
+        )  # The idempotent ones that have acted ask too, now that no retry follows.
