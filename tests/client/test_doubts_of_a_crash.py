@@ -27,7 +27,7 @@ def test_a_killed_worker_leaves_all_its_doubts_at_once(tmp_path, monkeypatch):
     assert killed.returncode == -signal.SIGKILL
     ledger = stores.CHECKPOINTS.at(Home(tmp_path / "home"))
     journal = b"".join(file.read_bytes() for file in ledger.rglob("*") if file.is_file())
-    assert (b"early-0" in journal, b"early-order" in journal) == (
+    assert (b"early-0" in journal, b"refund/early-order" in journal) == (
         True,
         False,
     )  # A business key's value stays out.

@@ -4,7 +4,6 @@ import asyncio
 import os
 import signal
 import time
-from functools import partial
 from pathlib import Path
 
 import aip
@@ -38,13 +37,15 @@ class Till(aip.Agent):
         OwnEffect._announce, count = slow_announce, len(stuck) + 4 * EACH
         effects = asyncio.gather(
             *(
-                ctx.effect(name, partial(hang, key), key=key, idempotent=name == "sync")
+                ctx.effect(name, hang, key, key=key, idempotent=name == "sync")
                 for name in ("pay", "sync")
                 for key in (f"{when}-{number}" for when in ("early", "late") for number in range(EACH))
             )
         )
-        while len(stuck) < count and not effects.done():
+        while len(stuck) < count:
             await asyncio.wait([effects], timeout=0.05)
+            if effects.done():
+                await effects
         os.kill(os.getpid(), signal.SIGKILL)
 
 
