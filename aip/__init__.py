@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from .agent.transactions import transaction
     from .client import AsyncPlatform, Platform, connect
     from .client.embedded import embed
-    from .errors import AgentFailed, AIPError, EffectFailed, EffectInDoubt
+    from .errors import AgentFailed, AIPError, EffectFailed, EffectInDoubt, UsageError
     from .file import File
     from .gateway.application_routes import routes
     from .message import Message
@@ -59,6 +59,7 @@ __all__ = [
     "Principal",
     "Reservation",
     "Service",
+    "UsageError",
     "agent_of",
     "around_tools",
     "capability",
@@ -75,6 +76,7 @@ _MODULES = {
     "AsyncPlatform": "client",
     "EffectFailed": "errors",
     "EffectInDoubt": "errors",
+    "UsageError": "errors",
     "File": "file",
     "Kept": "runtime.durable.declarations",
     "LLMAgent": "models",

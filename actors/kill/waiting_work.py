@@ -153,7 +153,7 @@ class WaitingWork:
     async def _doubts(self) -> AsyncIterator[Waiting]:
         self._in_doubt = await all_doubts(ShardClient(self._peers, timeout_s=ASK_S), with_closed=True)
         for doubt in self._in_doubt:
-            if not doubt.is_closed:
+            if not (doubt.is_closed or doubt.is_retried):
                 yield _of_row(waiting.of_doubt(doubt, {}, False))
 
 

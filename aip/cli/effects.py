@@ -28,6 +28,7 @@ from .framework.session import Json, Session
 if TYPE_CHECKING:
     from ..client import Platform
     from ..governance.effects.configuration import EffectsConfig
+    from ..runtime.state.doubt import Doubt
     from ..storage.settings import Home
 
 AWAY = (NotSent, CellLost, PlatformUnavailable)
@@ -47,7 +48,11 @@ IN_DOUBT_COLUMNS = (
     Column("AGENT", lambda row: row["agent"]),
     Column("EFFECT", lambda row: row["effect"]),
     Column("KEY", lambda row: unmarked(row["key"])),
-    Column("RUN", lambda row: row["run"]),
+    Column("WORK", lambda row: row.get("message") or "/".join(filter(None, (row["run"], row.get("task"))))),
+    Column(
+        "ARGUMENTS",
+        lambda row: json.dumps(row["arguments"], ensure_ascii=False) if row.get("arguments") else "",
+    ),
 )
 HOLDER_COLUMNS = (
     Column("STATE", lambda row: " ".join(filter(None, (row["state"], row["doubt"])))),
@@ -176,8 +181,7 @@ def check(session: Session, path: Path | None) -> None:
 def list_in_doubt(session: Session) -> None:
     """List the effects that have started but have no known outcome. Check each one in the outside system that it acts on.
 
-    If no platform is running, this command reads the audit log and shows no IDs. `aip approve` also lists these effects, and
-    shows their arguments.
+    If no platform is running, this command reads the audit log and shows no IDs and no arguments.
     """
     from ..governance.audit.lookup import open_effects
     from ..governance.audit.segments import log_path
@@ -186,14 +190,27 @@ def list_in_doubt(session: Session) -> None:
         if platform is None:
             rows = open_effects(log_path(session.home.audit))
         else:
-            names = ("id", "agent", "effect", "key", "run", "at", "why")
-            rows = [{name: getattr(doubt, name) for name in names} for doubt in platform._doubts()]
+            rows = list(map(_doubt_row, platform._doubts()))
     show_rows(session, rows, IN_DOUBT_COLUMNS, nothing="no effect waits for a decision")
+
+
+def _doubt_row(doubt: Doubt) -> Json:
+    from ..runtime.guard.waiting import of_doubt
+
+    row = of_doubt(doubt, {}, is_mine=True)
+    stored = {name: getattr(doubt, name) for name in ("id", "agent", "effect", "key", "at", "why")}
+    return stored | {
+        "run": row["run"],
+        "task": row["task"],
+        "message": row["message"],
+        "arguments": row["effect_arguments"],
+    }
 
 
 @effects.command(
     "resolve",
     examples="""
+    aip effects resolve e-5f0c41d1b7a2e9c8 --happened --result "refunded 210 USD"
     aip effects resolve e-5f0c41d1b7a2e9c8 --happened --result '{"refund": "re_81"}'
     aip effects resolve e-5f0c41d1b7a2e9c8 --not-happened --comment "not on the statement"
     """,
@@ -205,7 +222,9 @@ def list_in_doubt(session: Session) -> None:
 @click.option(
     "--not-happened", is_flag=True, help="It did not take place. Work that waits for it does it now."
 )
-@click.option("--result", metavar="JSON", help="What the effect would have returned; by default null.")
+@click.option(
+    "--result", metavar="TEXT|JSON", help="What the effect would have returned. It must fit its type."
+)
 @click.option("--comment", default="", metavar="TEXT", help="A comment, for the audit log.")
 def resolve(
     session: Session, id: str, happened: bool, not_happened: bool, result: str | None, comment: str
@@ -214,19 +233,15 @@ def resolve(
 
     ID is from `aip approve` or `aip effects in-doubt`. Check the outside system first.
     """
-    import msgspec
-
     if happened == not_happened:
         raise UsageError(
             "the outcome is missing or ambiguous", hint="give either --happened or --not-happened"
         )
-    try:
-        value = None if result is None else msgspec.json.decode(result)
-    except (ValueError, msgspec.DecodeError, RecursionError) as error:
-        raise UsageError(
-            f"invalid --result: {error}", hint="a string needs quotes: --result '\"paid\"'"
-        ) from None
     with session.platform() as platform:
+        value = None
+        if result is not None:
+            rows = platform.approvals(all=True, kinds=["doubt"], id=id)
+            value = read_result(result, rows[0]["schema"] if rows else None)
         resolution = platform.resolve_effect(id, happened, value, comment=comment)
     follows = (
         f"{', '.join(resolution['continues'])} continues"
@@ -235,6 +250,33 @@ def resolve(
     )
     line = f"{id} {'happened' if happened else 'did not happen'}; {follows}"
     show_value(session, resolution, lambda: session.say(text.line(line)))
+
+
+def read_result(typed: str, schema: Json | None) -> Any:
+    """Read a result as JSON, or else as a text. If `schema` allows only a text, digits are one too. `api.js` has the same rules.
+
+    A number that a result cannot hold exactly stays the text of its digits.
+    """
+    from decimal import Decimal
+
+    kinds = {str(part.get("type")) for part in (schema or {}).get("anyOf", [schema or {}])}
+    is_text = kinds - {"null"} == {"string"}
+    try:
+        value = json.loads(
+            typed,
+            parse_int=lambda digits: int(digits) if -(2**63) <= int(digits) < 2**64 else digits,
+            parse_float=lambda digits: (
+                float(digits) if Decimal(repr(float(digits))) == Decimal(digits) else digits
+            ),
+            parse_constant=str,
+        )
+    except (ValueError, ArithmeticError, RecursionError) as error:
+        if not is_text and typed.lstrip().startswith(("{", "[")):
+            raise UsageError(
+                f"invalid --result: {error}", hint="correct the JSON, or put a text in double quotes"
+            ) from None
+        return typed
+    return typed if is_text and not isinstance(value, str | None) else value
 
 
 @effects.command(

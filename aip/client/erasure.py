@@ -124,7 +124,9 @@ class Erasure:
         """Add the new effects in doubt that satisfy `is_meant` to `kept`, and return whether there are any."""
         count = len(self.kept)
         with self._trying("effects in doubt", _STATES):
-            new = [doubt for doubt in self._platform._doubts(None) if doubt.id not in self._seen_doubts]
+            # Only the whole list has the effects that are still being retried.
+            every = self._platform._doubts(None, with_closed=True)
+            new = [doubt for doubt in every if not (doubt.is_closed or doubt.id in self._seen_doubts)]
             self._seen_doubts.update(doubt.id for doubt in new)
             for doubt in filter(is_meant, new):
                 self._keep(f"the effect in doubt {doubt.id}", f"aip effects resolve {doubt.id}", _STATES)
@@ -244,6 +246,13 @@ class Erasure:
             for kept in mentioned.kept(dry_run=dry_run):
                 self._keep(*kept)
             self._keep_states(mentioned)
+        with self._trying("mentions in effects in doubt", _STATES):
+            mentions = Mentions(self._person)
+            for doubt in self._platform._doubts(None, with_closed=True):
+                what = f"the effect in doubt {doubt.id}"
+                is_new = not doubt.is_closed and all(kept["what"] != what for kept in self.kept)
+                if is_new and mentions.are_in(None, given=[doubt.says, doubt.given]):
+                    self._keep(what, f"aip effects resolve {doubt.id}", _STATES)
         with self._trying("the memories of their agents", places(stores.MEMORY)):
             self._keep_memories()
         with self._trying("mentions in the audit log", _AUDIT):

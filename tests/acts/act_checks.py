@@ -190,6 +190,16 @@ def answer_lost(cell: Driver) -> str:
     return settled(cell, work, True)
 
 
+def described(cell: Driver) -> str:
+    cell.outside.faults[cell.name] = LOST
+    if (work := cell.start(cell.act(4_217))).end().state == "failed":
+        work.retry()
+    doubt = expect(cell, work.end(), "doubt", 4_217)
+    outcome = cell.shown(doubt, 4_217)
+    cell.resolve(doubt, True)
+    return outcome
+
+
 def enter_result(cell: Driver, call: Callable[[], End]) -> None:
     """Lose the answer of the act that `call` makes, and enter its result."""
     cell.outside.faults[cell.name] = LOST
@@ -403,6 +413,7 @@ CHECKS = {
     "equal_keyless": Check(equal_keyless),
     "acts_then_fails": Check(acts_then_fails),
     "answer_lost": Check(answer_lost),
+    "described": Check(described),
     "entered_by_client": Check(entered_by_client),
     "entered_other_person": Check(entered_other_person),
     "entered_stranger": Check(entered_stranger),

@@ -245,6 +245,23 @@ class Driver:
             if (row["run"] in self.runs or mentions(row, self.name)) and row["id"] not in self._decided
         ]
 
+    def shown(self, doubt: End, usd: int) -> str:
+        """Judge what a person reads of a doubt, while its work waits and after that has been cancelled."""
+        platform = self.office.platform
+        rows = platform.approvals(all=True, kinds=["doubt"], id=doubt.text)
+        self.end_runs()
+        until(lambda: platform.run(self.runs[0])["finished_at_s"])
+        rows += platform.approvals(all=True, kinds=["doubt"], id=doubt.text)
+        seen = [
+            (
+                row["run"],
+                row["task"].partition(".")[0],
+                (own := row["effect_arguments"] or {}).get("json", own),
+            )
+            for row in rows
+        ]
+        return "shown" if seen == [(self.runs[0], "pay", {"name": self.name, "usd": usd})] * 2 else str(seen)
+
     def approve(self, approval: End, is_approved: bool = True) -> None:
         self.office.platform.decide_approval(approval.text, is_approved)
         self._decided.add(approval.text)
@@ -354,6 +371,12 @@ class Payer(Driver):
     def waiting(self) -> End | None:
         doubts = [row["id"] for row in self.office.command("bank", "doubts") if row["offer"] == self._offer]
         return End("doubt", doubts[0]) if doubts else None
+
+    def shown(self, doubt: End, usd: int) -> str:
+        (row,) = (row for row in self.office.command("bank", "doubts") if row["id"] == doubt.text)
+        return (
+            "payment shown" if row["offer"] == self._offer and row["payer"] and row["usd_micro"] else str(row)
+        )
 
     def resolve(self, doubt: End, has_happened: bool) -> None:
         def is_resolved() -> bool:

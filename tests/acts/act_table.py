@@ -42,6 +42,7 @@ NO_DOUBT = DoesNotApply(
 NO_STATUS = DoesNotApply(
     "The facilitator's answer says whether it has paid, as in the row of certain failures."
 )
+NO_SALE = DoesNotApply("The bank's books say whether the purchase was charged, so no person is asked.")
 LISTS = DoesNotApply("A tool that the plan names under `once_per` is thereby listed as an effect.")
 
 OUTCOMES = {
@@ -51,6 +52,8 @@ OUTCOMES = {
     "first result": "The repeat does not act, and gets the result of the first act.",
     "refused": "The request ends in an error that names the cause, and does not act.",
     "doubt": "The work waits for a person, and does not act meanwhile.",
+    "shown": "The doubt has the act's arguments, and names its run and task, also after the run has ended.",
+    "payment shown": "`aip bank doubts` has the offer, the payer and the amount.",
     "held": "The act waits for its approval, and then happens once.",
     "second held": "The second act waits for an approval.",
     "waits": "The second request waits, asks for no approval, and gets the result of the first act.",
@@ -139,6 +142,16 @@ ACTS: dict[str, Row] = {
             "doubt": f"{DOUBTED} framework x402",
             "acts once": "transaction",
             "charged once": "purchase",
+            INSIDE: "spend",
+        },
+    ),
+    "described": (
+        "what the doubt of such an act shows",
+        {
+            "shown": f"{DOUBTED} framework",
+            "payment shown": "x402",
+            NO_DOUBT: "transaction",
+            NO_SALE: "purchase",
             INSIDE: "spend",
         },
     ),

@@ -194,7 +194,7 @@ def test_effects_in_doubt_are_listed_without_a_platform(typed: Type, platform: D
 
 
 def test_resolving_an_effect_needs_unambiguous_options(typed: Type, platform: Double) -> None:
-    for unclear in ("", "--happened --not-happened", "--happened --result paid"):
+    for unclear in ("", "--happened --not-happened", "--happened --result {paid"):
         assert typed(f"effects resolve e-1 {unclear}").exit_code == 2
     assert "effects resolve e-1" in typed("approve e-1 --deny").stderr
     assert typed("effects resolve e-1 --happened --result 7").exit_code == 0

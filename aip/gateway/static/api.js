@@ -57,6 +57,31 @@ export const get = async (path, options) => (await request(path, options)).json(
 /** Parse JSON so that numbers beyond the safe integer range keep their digits when serialized again. This needs `JSON.rawJSON`. */
 export const exactly = source => JSON.parse(source, (_, value, read) =>
   (typeof value === 'number' && Math.abs(value) > Number.MAX_SAFE_INTEGER && JSON.rawJSON ? JSON.rawJSON(read.source) : value))
+/**
+ * Read the result of an effect as JSON, or else as a text, by the rules of `read_result` in cli/effects.py.
+ * @param {string} typed
+ * @param {any} schema
+ */
+export function resultOf(typed, schema) {
+  const kinds = (schema?.anyOf ?? [schema]).map(part => part?.type).filter(type => type !== 'null')
+  const isText = kinds.length > 0 && kinds.every(type => type === 'string')
+  const digits = number => number.replace(/e.*|\D/gi, '').replace(/^0+|0+$/g, '')
+  const exact = (_, value, read) => {
+    if (typeof value !== 'number') return value
+    if (!read) throw Error('This browser may round numbers: use aip effects resolve')
+    const fits = /^-?\d+$/.test(read.source) ? BigInt(read.source) >= -(2n ** 63n) && BigInt(read.source) < 2n ** 64n
+      : digits(String(value)) === digits(read.source)
+    return fits ? JSON.rawJSON(read.source) : read.source
+  }
+  let value
+  try {
+    value = JSON.parse(typed)
+  } catch {
+    if (!isText && /^\s*[[{]/.test(typed)) throw Error('The result is not valid JSON: correct it, or put a text in double quotes')
+    return typed || null
+  }
+  return isText && value !== null && typeof value !== 'string' ? typed : JSON.parse(typed, exact)
+}
 export const post = async (path, body = {}, options = {}) => (await request(path, {method: 'POST', body, ...options})).json()
 
 /** Fetch an API path and save the response as the file `name`. A plain link would not send the API key. */

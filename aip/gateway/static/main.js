@@ -1,6 +1,6 @@
 // The application shell around the pages: routing, rendering, dialogs, and the Stop button that issues kill orders.
 import {html, nothing, render} from './lit-html-3.3.3.js'
-import {KEY, connection, get, post, signIn} from './api.js'
+import {KEY, connection, get, post, resultOf, signIn} from './api.js'
 import {chatPage} from './chat.js'
 import {correcting, field, fieldsOf, typedIn, valueOf} from './form.js'
 import {inboxPage} from './inbox.js'
@@ -96,9 +96,9 @@ const app = {
       title: happened ? 'It happened' : 'It did not happen', button: 'Record', bad: !happened,
       told: `${happened ? 'It is not done again, and the work continues with this result.' : 'Work that waits for it does it now.'}
         Check the outside system first: this cannot be taken back.`,
-      fields: [...(happened ? [{name: 'result', label: 'Result, as JSON: "paid" or {"id": 7}'}] : []), {name: 'comment', label: 'Comment'}],
+      fields: [...(happened ? [{name: 'result', label: 'Result, in words or as JSON: paid, or {"id": 7}'}] : []), {name: 'comment', label: 'Comment'}],
       act: async ({result, comment}) => {
-        await post(`/effects/${encodeURIComponent(doubt)}/resolve`, {happened, result: result ? JSON.parse(result) : null, comment})
+        await post(`/effects/${encodeURIComponent(doubt)}/resolve`, {happened, result: resultOf(result ?? '', gate.schema), comment})
         then()
       },
     })

@@ -15,7 +15,8 @@ import {address, count, icon, loginOf, moment, person, text} from './parts.js'
  * @typedef {{id: string, kind: string, question: string, approvers: string[], agent: string, capability: string, arguments: any,
  *   schema: any, run: string, plan: string, task: string, message: string, expires_at_s: number | null, requested_by: string,
  *   since_s: number | null, mine: boolean, totals?: object[], rule: string, condition: string, description: string, takes: any, correctable: boolean, files: string[],
- *   name: string, is_private: boolean, worker: string, sender: string, key?: string, failure?: any, status?: any, usd_micro?: number, usd_micro_max?: number}} Wait
+ *   name: string, is_private: boolean, worker: string, sender: string, key?: string, effect_arguments?: any,
+ *   failure?: any, status?: any, usd_micro?: number, usd_micro_max?: number}} Wait
  */
 
 const EVERY_MS = 3_000
@@ -189,8 +190,12 @@ export function waitPane(app, id, then, onward) {
   /** @type {(run: string, words: string) => unknown} */
   const runLink = (run, words) => (run && app.has('runs') ? html`<a href=${address({run}, '')}>${text(words)}</a>` : text(words))
 
+  /** @type {(message: string) => unknown} */
+  const messageLink = message => (app.has('work') ? html`<a href=${address({work: 'transcripts', search: message}, '')}>${text(message)}</a>` : text(message))
+
   /** @param {Wait} wait */
   function waiting(wait) {
+    const hasOwn = wait.effect_arguments && JSON.stringify(wait.effect_arguments) !== JSON.stringify(wait.arguments)
     const isForm = wait.mine && wait.correctable
     const title = titleOf(wait)
     const isTold = [title, USUAL_QUESTION].includes(wait.question) || wait.failure || ['question', 'event'].includes(wait.kind)
@@ -200,12 +205,14 @@ export function waitPane(app, id, then, onward) {
       ${facts([
     ['Asked by', askerOf(wait)], ['User id', displayName(wait.requested_by) && text(wait.requested_by.split('/').slice(2).join('/'))], ['Agent', text(agentOf(wait))],
     ['Stopped by', stoppedBy(wait)],
-    ['Approvers', wait.approvers.map(person).join(', ')], ['Run', wait.plan && runLink(wait.run, wait.plan)], ['Task', text(wait.task)], ['Key', text(wait.key)],
+    ['Approvers', wait.approvers.map(person).join(', ')], ['Run', (wait.plan || wait.task) && runLink(wait.run, wait.plan || wait.run)], ['Task', text(wait.task)],
+    ['Message', wait.kind === 'doubt' && wait.message ? messageLink(wait.message) : ''], ['Key', text(wait.key)],
     ['Since', moment(wait.since_s)], ['Expires', moment(wait.expires_at_s)],
   ])}
       ${evidence?.conversation()}${evidence?.context()}${evidence?.files()}
       ${wait.arguments === null ? nothing : html`<h3>Arguments${isForm ? html`<span>You can correct them</span>` : nothing}</h3>
         ${isForm ? argumentsForm(fieldsIn(wait.arguments, wait.takes), edits, app.draw) : argumentsView(wait.arguments)}`}
+      ${hasOwn ? html`<h3>The effect's own arguments</h3>${argumentsView(wait.effect_arguments)}` : nothing}
       ${actions(wait)}`
   }
 

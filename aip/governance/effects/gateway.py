@@ -75,7 +75,7 @@ from ...runtime.guard.checks import Recall, action_of
 from ...runtime.guard.credential import person_of
 from ...runtime.ports import ANY_REQUEST, EffectGrant, EffectRequest
 from ...runtime.state import effect_table
-from ...runtime.state.doubt import report
+from ...runtime.state.doubt import OTHER_REQUEST, report, work_in
 from ...runtime.state.effect_table import ENDINGS, Outcome, Record, State
 from ...runtime.state.shared_keys import BUSINESS, unmarked
 from .connector import (
@@ -220,6 +220,7 @@ class _Effect:
     kept: bool = False
     committed: bool = False
     keeps_amounts: bool = False  # Whether the effect may have acted, and so stays in the sums of rules.
+    is_other: bool = False  # Whether a try with another request is in doubt under the effect's key.
     raced: bool = False
     revision: int = 0
     begun_by: str = ""  # The version of the agent that began the effect, if that was before an upgrade.
@@ -482,6 +483,7 @@ class Gateway:
                 )
             case effect_table.Step.DOUBT:
                 effect.keeps_amounts = True
+                effect.is_other = record.request.arguments not in (b"", effect.asked.arguments)
                 raise self._doubt(effect, "an earlier attempt did not end")
         effect.begun_by, effect.keeps_amounts = record.begun_by, True
         try:
@@ -766,9 +768,12 @@ class Gateway:
             run=stamp.run,
             project=stamp.tenant,
             person=person_of(stamp.credential),
-            says=effect.description,
+            says="" if effect.is_other else effect.description,
+            work=work_in(dict(stamp.labels)),
         )
-        return await report(self._ledger, doubt, is_audited=effect.committed)
+        error = await report(self._ledger, doubt, is_audited=effect.committed)
+        error.details |= {OTHER_REQUEST: True} if effect.is_other else {}
+        return error
 
     def _find(self, name: str) -> Connector:
         connector = self._connectors.get(name)
@@ -788,7 +793,9 @@ class Gateway:
 
     def _detail(self, effect: _Effect) -> dict[str, Any]:
         stamp = effect.stamp
+        repeats = effect.keep_s or (effect.connector and effect.connector.config.repeat_in_doubt)
         return {
+            **({"retried_by": root} if repeats and (root := work_in(dict(stamp.labels))) else {}),
             "effect": stamp.connector,
             "kind": effect.connector.kind if effect.connector else "",
             "key": effect.ledger_key,

@@ -322,29 +322,43 @@ def budget_warning(status: BudgetStatus) -> str:
 
 def of_doubt(doubt: Any, work: Mapping[str, Any], is_mine: bool) -> DoubtRow:
     """Build the row for an effect in doubt. `work` holds the fields of the run or message that waits for it."""
-    arguments: Any = doubt.says or None
-    # The text is not valid JSON if it is a connector's description or was truncated.
-    with suppress(ValueError, RecursionError):
-        arguments = json.loads(doubt.says)
+    # What a conversation has passed to an effect is only for those who may resolve it.
+    given = doubt.given if is_mine or not doubt.is_private else ""
+    root, task, *_ = *doubt.work.split("/"), ""
+    run, message = ("", root) if root.startswith("m-") else (root, "")
     known = {
         **work,
+        "message": work.get("message", message),
+        "task": work.get("task", task),
+        "is_private": work.get("is_private") or doubt.is_private,
         "question": f"Work is held: {doubt.why}."
         if doubt.id.startswith(HELD_KEY)
         else f"Did {doubt.effect} happen? Its outcome is not known: {doubt.why}",
         "agent": name_in_plan(doubt.agent)
         or as_written(f"{plain_type(doubt.agent)}/{doubt.agent.partition('/')[2]}"),
         "capability": doubt.effect,
-        "arguments": arguments,
+        "arguments": _parsed(doubt.says or given),
         "schema": doubt.gives,
         "approvers": doubt.approvers,
-        "run": work.get("run") or doubt.run,
+        "run": work.get("run") or run or doubt.run,
         "expires_at_s": None,
         "project": doubt.project,
         "requested_by": doubt.person or work.get("requested_by", ""),
         "since_s": doubt.at,
         "mine": is_mine,
     }
-    return {**row_of(doubt.id, "doubt", known), "key": doubt.key}
+    return {
+        **row_of(doubt.id, "doubt", known),
+        "key": doubt.key,
+        "effect_arguments": _parsed(given or doubt.says),
+    }
+
+
+def _parsed(says: str) -> Any:
+    """Return the value of a JSON text. A connector's description and a text that was cut stay texts."""
+    with suppress(ValueError, RecursionError):
+        return json.loads(says)
+    return says or None
 
 
 def of_failure(failure: FailureRow) -> FailedRow:
@@ -362,14 +376,16 @@ def of_failure(failure: FailureRow) -> FailedRow:
 
 
 def of_stranded(work: Stranded, is_mine: bool) -> StrandedRow:
-    arguments: Any = work.says or None
-    with suppress(ValueError, RecursionError):  # The text is no JSON if it was cut.
-        arguments = json.loads(work.says)
     known = {
         name: getattr(work, name)
         for name in ("agent", "capability", "run", "plan", "message", "project", "since_s")
     }
-    known |= {"arguments": arguments, "requested_by": work.person, "mine": is_mine, "event": work.name}
+    known |= {
+        "arguments": _parsed(work.says),
+        "requested_by": work.person,
+        "mine": is_mine,
+        "event": work.name,
+    }
     known |= {"task": ", ".join(work.tasks), "is_private": bool(work.owners), "expires_at_s": None}
     return {
         **row_of(work.id, work.kind, known),

@@ -5,6 +5,9 @@
 3. The run or broker pauses the work whose `EffectInDoubt` has that id, and resends the work once the id is no longer listed.
 4. A person records the outcome. The work then gets the recorded result or, if the effect did not happen, performs it.
 
+An idempotent effect asks nobody while its work may repeat it. The shard hides its doubt until then
+(`actors/shard/retried_effects.py`).
+
 An id identifies one try of the effect. Any new record of the effect invalidates it, so a late verdict cannot apply to the next
 try.
 """
@@ -13,12 +16,15 @@ from __future__ import annotations
 
 import hashlib
 import json
+from collections.abc import Mapping
 from typing import Any, Protocol, cast
 
 import msgspec
 
+from ...base.ids import CALLER
 from ...base.principals import folded
-from ...errors import AIPError, EffectInDoubt, NotFound
+from ...errors import AIPError, EffectInDoubt, InvalidPayload, NotFound, UsageError
+from .. import codec
 from ..ports import EffectRequest
 from ..waits import DOUBT, arguments_digest, how_to_resolve
 from .shared_keys import unmarked
@@ -28,18 +34,20 @@ DOUBTS_MAX = 10_000
 CLOSED_MAX = 10_000  # The number of closed doubts that the shard keeps, to warn approvers (`open_doubts.py`).
 WHY_CHARS_MAX = 500
 SAYS_CHARS_MAX = 2_000
-SCHEMA_BYTES_MAX = 4_096  # A result with a larger schema is not checked.
+OTHER_REQUEST = "other_request"  # This error detail says that the try in doubt had other arguments.
+SCHEMA_BYTES_MAX = 4_096  # Of a larger schema, only a result's type and its required fields are checked.
 
 
 class Doubt(msgspec.Struct, frozen=True, omit_defaults=True):
     """An effect whose outcome is unknown.
 
-    `says` shows the connector's request or the capability's arguments. `gives` is the JSON Schema that a result must match.
+    `says` describes the connector's request, or has the arguments of the call, which approvals are compared with. `given` has
+    the effect's own arguments as JSON, if `says` lacks them. `gives` is the JSON Schema that a result must match.
 
     `approvers` are those of the capability's own approval. `resolvers` adds the persons and roles that have approved the effect
     or its call at a rule's request. They may resolve the effect with the role `approver`.
 
-    A closed doubt has digests in `says` and `person`. The last three fields are set only if a person has resolved it.
+    A closed doubt has digests in `says` and `person`. `resolved_by`, `resolved_at` and `happened` are a person's verdict.
     """
 
     id: str
@@ -66,6 +74,24 @@ class Doubt(msgspec.Struct, frozen=True, omit_defaults=True):
     resolved_by: str = ""
     resolved_at: float = 0.0
     happened: bool = False
+    given: str = ""
+    work: str = (
+        ""  # The id of the message, the run, or the task's item (`RUN/TASK/…`) that has led to the effect.
+    )
+    is_private: bool = False  # Whether a person's conversation has led to it.
+    is_retried: bool = False  # Whether `work` may still repeat the effect by itself, so that nobody is asked.
+
+    def merged(self, later: Doubt) -> Doubt:
+        """Return the doubt with what a later report adds. One report that asks a person is enough to ask."""
+        fields = {name: getattr(self, name) or getattr(later, name) for name in self.__struct_fields__}
+        # The audit log, from which a crash is listed, has only the type of the result, and a run without its task.
+        fields["gives"] = later.gives or self.gives
+        fields["work"] = later.work if later.work.startswith(self.work) else self.work
+        return Doubt(**fields | {"is_retried": self.is_retried and later.is_retried})
+
+    def blanked(self) -> Doubt:
+        """Return the doubt without its possibly personal data."""
+        return msgspec.structs.replace(self, why="its details were erased", says="", given="", person="")
 
     def digest(self) -> str:
         """Return the digest of the effect's arguments; "" if they are unknown, truncated or a connector's description."""
@@ -77,7 +103,7 @@ class Doubt(msgspec.Struct, frozen=True, omit_defaults=True):
     def closed(self) -> Doubt:
         """Return what a warning needs after the doubt has ended. That includes neither the arguments nor the requester."""
         bare = msgspec.structs.replace(
-            self, agent="", why="", approvers=(), gives=None, resolvers=(), asked=None
+            self, agent="", why="", approvers=(), gives=None, resolvers=(), asked=None, given="", work=""
         )
         return msgspec.structs.replace(
             bare, is_closed=True, says=self.digest(), person=person_digest(self.person)
@@ -96,6 +122,32 @@ class Doubts(Protocol):
 
 def person_digest(person: str) -> str:
     return arguments_digest(folded(person))
+
+
+def cut(text: str, chars_max: int) -> str:
+    """Return `text`, or its beginning and a mark that says how long it was."""
+    mark = f"… [cut from {len(text):,} characters]"
+    return text if len(text) <= chars_max else text[: chars_max - len(mark)] + mark
+
+
+def work_in(labels: Mapping[str, str]) -> str:
+    """Return the task's item or the message whose attempt has these labels, or "" for a client's call."""
+    attempt = labels.get("attempt") or labels.get(CALLER, "").partition(" ")[2]
+    return attempt.rpartition(".")[0] or labels.get("message", "")
+
+
+def check_result(doubt: Doubt, result: Any) -> None:
+    """Raise `UsageError` if the effect needs a result and has none, and `InvalidPayload` if `result` has another type."""
+    from ...base.formats.json_schema import UntrustedSchema
+
+    if not (doubt.gives and (problems := UntrustedSchema(doubt.gives).problems(codec.as_json(result)))):
+        return
+    hint = f"give the result that it would have returned: {json.dumps(doubt.gives)}"
+    if result is None:
+        raise UsageError(f"{doubt.effect} returns a result, and its work cannot go on without one", hint=hint)
+    if doubt.gives.get("type") == "null":
+        hint = "it returns nothing, so leave out the result"
+    raise InvalidPayload(f"the result does not fit {doubt.effect}: {'; '.join(problems)}", hint=hint)
 
 
 def doubt_id(unique: str) -> str:

@@ -22,7 +22,7 @@ import msgspec
 from ...base.ids import project_of
 from .. import codec
 from ..ports import ANY_REQUEST, EffectRequest
-from .doubt import SAYS_CHARS_MAX, WHY_CHARS_MAX, Doubt, doubt_id
+from .doubt import SAYS_CHARS_MAX, WHY_CHARS_MAX, Doubt, cut, doubt_id
 
 TAG = b"\xc1"
 # An earlier release has ended the 16 bytes of a capability's digest with one more: `c` for a call, or `s` for a message.
@@ -93,5 +93,5 @@ def _earlier_request(given: bytes, requester: Any) -> EffectRequest:
 def new_doubt(unique: str, agent: str, key: str, effect: str, at_s: float, why: str, **fields: Any) -> Doubt:
     """Describe an act for the person who resolves it. `unique` tells this try from all others. `fields` are those of `Doubt`."""
     fields["project"] = fields.get("project") or project_of(agent)
-    fields["says"] = fields.get("says", "")[:SAYS_CHARS_MAX]
-    return Doubt(doubt_id(unique), agent, key, effect, at_s, why[:WHY_CHARS_MAX], **fields)
+    fields["says"] = cut(fields.get("says", ""), SAYS_CHARS_MAX)
+    return Doubt(doubt_id(unique), agent, key, effect, at_s, cut(why, WHY_CHARS_MAX), **fields)

@@ -49,13 +49,13 @@ from typing import Any, NamedTuple
 import msgspec
 
 from ...base.principals import folded
-from ...errors import MAY_HAVE_ACTED, AIPError, AlreadyDone, InvalidPayload, UsageError
+from ...errors import MAY_HAVE_ACTED, AIPError, AlreadyDone, UsageError
 from .. import codec, marks
 from ..guard.credential import is_outsider, owner_digest, person_of
 from ..ports import EffectGrant, EffectRequest
 from ..transcripts.transcript import StepsDiverged
 from . import effect_record
-from .doubt import Doubt
+from .doubt import Doubt, check_result
 from .effect_record import Record as Record, State as State, new_doubt as new_doubt, opened as opened
 from .shared_keys import BUSINESS
 
@@ -306,17 +306,11 @@ def moved(begun: bytes | None, address: str) -> bytes | None:
 
 def resolved(doubt: Doubt, begun: bytes | None, happened: bool, result: Any) -> bytes | None:
     """Return the stored record of a person's verdict on the act `begun`. Raises `UsageError` and `InvalidPayload`."""
-    from ...base.formats.json_schema import UntrustedSchema
-
     if not happened:
         if result is not None:
             raise UsageError("an effect that did not happen has no result", hint="leave out the result")
         return None
-    if doubt.gives and (problems := UntrustedSchema(doubt.gives).problems(result)):
-        raise InvalidPayload(
-            f"the result does not fit {doubt.effect}: {'; '.join(problems)}",
-            hint=f"give the result that it would have returned: {msgspec.json.encode(doubt.gives).decode()}",
-        )
+    check_result(doubt, result)
     first = opened(begun).request
     request = doubt.asked or (
         first if doubt.request in (b"", first.arguments) else EffectRequest(doubt.request)

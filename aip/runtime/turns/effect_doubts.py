@@ -2,26 +2,42 @@
 
 from __future__ import annotations
 
+import functools
+import inspect
 import json
+import re
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from typing import Any
 
 import msgspec
 
+from ...base.signatures import return_type_of
 from ...errors import AIPError, EffectInDoubt, Undelivered
+from ...redaction import REDACTED, redacted, url_passwords
 from .. import codec
+from ..agent_error import sendable
 from ..envelope import Kind
 from ..guard.approval import Grants, digest
+from ..guard.conversations import conversation_owner
 from ..guard.credential import person_of
 from ..ports import ANY_REQUEST, EffectRequest
 from ..state import effect_table
-from ..state.doubt import SCHEMA_BYTES_MAX, Doubt, report
+from ..state.doubt import OTHER_REQUEST, SAYS_CHARS_MAX, SCHEMA_BYTES_MAX, Doubt, cut, report, work_in
 from ..state.effect_table import Outcome, Record, State, Step
 from ..transcripts.transcript import StepsDiverged
 from .effect_ledger import asked_by, request_of_work, sharing
+from .review import Review
 from .rules import capability_of
 from .turn import CellTurn, EffectReview
+
+SCHEMAS_MAX = 1_024  # How many return types a process remembers the schemas of.
+# The names of arguments that are hidden even if the secret filter does not know their values.
+_CREDENTIAL = re.compile(
+    r"(?i)(password|passwd|secret|token|authorization|cookie|credentials?|(api|access|private|secret)[-_]?key)$"
+)
+# What a conversation's effect shows of texts: ids, amounts and addresses. A link would open the conversation's file.
+_IDENTIFIER = re.compile(r"(?!.*aip-file:)[!-~]{0,100}")
 
 
 def refusal_by(record: Record, request: EffectRequest, name: str) -> AIPError:
@@ -40,8 +56,18 @@ def approvers_of(turn: CellTurn) -> tuple[str, ...]:
 def new_doubt(turn: CellTurn, name: str, key: str, why: str, **fields: Any) -> Doubt:
     """Describe an effect of `turn` by its work. `fields` are further fields of the `Doubt`."""
     cell, envelope = turn.cell, turn.envelope
-    work = {"run": turn.run, "project": envelope.tenant, "person": person_of(envelope.credential)}
+    work: dict[str, Any] = {
+        "run": turn.run,
+        "project": envelope.tenant,
+        "person": person_of(envelope.credential),
+    }
+    work |= {"work": work_in(turn.labels), "is_private": _is_private(turn)}
     return effect_table.new_doubt(cell.new_id(), turn.agent, key, name, cell.clock(), why, **work, **fields)
+
+
+def _is_private(turn: CellTurn) -> bool:
+    parties = turn.agent, turn.envelope.sender, turn.labels.get("sender", ""), *turn.envelope.chain
+    return any(map(conversation_owner, parties))
 
 
 def doubt_of(
@@ -51,25 +77,32 @@ def doubt_of(
     why: str,
     mark: str,
     review: EffectReview | None = None,
+    action: Any = None,
+    is_other: bool = False,
     **fields: Any,
 ) -> Doubt:
     """Describe an effect with its arguments and its approvers.
 
     `mark` is the digest under which a policy may have had it approved, and `review` has judged its own arguments.
+
+    `action` is its function or its connector's request, and None if it is the turn's call. `is_other` says that the try in
+    doubt had other arguments than this request, which are then not shown in their place.
     """
-    envelope, (spec, terms) = turn.envelope, capability_of(turn)
+    envelope = turn.envelope
     of_call = {*approvers_of(turn), *(turn.review.approved_by() if turn.review else ())}
     resolvers = {*of_call, *Grants.of(envelope).approvers(mark), *(review.approved_by() if review else ())}
     shown = turn.review if of_call and envelope.kind != Kind.STREAM else None
-    gives = spec.output_schema() if spec is not None and terms.effect and name == spec.name else None
+    says = "" if is_other and action is None else _arguments(turn, name, shown or review)
+    is_told = action is None and 0 < len(says) <= SAYS_CHARS_MAX
     return new_doubt(
         turn,
         name,
         key,
         why,
-        says=_arguments(turn, name, shown or review),
+        says=says,
+        given="" if is_other or is_told or fields.get("has_raised") else _given(turn, action),
         approvers=approvers_of(turn),
-        gives=gives if len(json.dumps(gives)) <= SCHEMA_BYTES_MAX else None,
+        gives=result_schema(turn, name, action),
         capability=name if review and not shown else envelope.capability,
         resolvers=tuple(sorted(resolvers)),
         **fields,
@@ -79,24 +112,106 @@ def doubt_of(
 def _arguments(turn: CellTurn, name: str, review: EffectReview | None) -> str:
     """Return the arguments that a resolver may see. These include a tool's, but never a conversation's prompt."""
     envelope, terms = turn.envelope, capability_of(turn)[1]
-    if review is not None:
+    if review is not None or terms.effect or terms.approval or name.endswith(f".{envelope.capability}"):
         # A validator of the agent may raise anything, and the effect must still be listed.
         with suppress(Exception):
-            return json.dumps(review.shown_arguments(), ensure_ascii=False)
-    elif terms.effect or terms.approval or name.endswith(f".{envelope.capability}"):
-        return json.dumps(codec.as_json(codec.decode(envelope.payload)), ensure_ascii=False)
+            return json.dumps(review.shown_arguments() if review else _of_call(turn), ensure_ascii=False)
     return ""
 
 
+def _of_call(turn: CellTurn) -> Any:
+    return Review(turn, *capability_of(turn)).shown_arguments()
+
+
+def _given(turn: CellTurn, action: Any) -> str:
+    """Return the arguments of `action` as JSON, or "" if it has none or they cannot be read."""
+    from .effect_review import shown_arguments_of
+
+    with suppress(Exception):  # A serializer of the author's may raise anything.
+        if action is None:
+            arguments = _of_call(turn)
+        else:
+            arguments = shown_arguments_of(action) if callable(action) else codec.as_json(action)
+        call = codec.decode(turn.envelope.payload)
+        prompt = call.get("prompt") if isinstance(call, dict) else None
+        return fit_to_show(arguments, _is_private(turn), prompt) if arguments else ""
+    return ""
+
+
+def fit_to_show(arguments: Any, is_private: bool, prompt: Any = None) -> str:
+    """Return JSON of at most `SAYS_CHARS_MAX` characters, without secrets, and without the words of a private conversation.
+
+    Long texts and lists are cut one by one, so that a long note cannot push the amount out of sight.
+    """
+
+    def fit(value: Any, size: int) -> Any:
+        if isinstance(value, dict):
+            return {
+                fit(name, SAYS_CHARS_MAX): REDACTED if part and _CREDENTIAL.search(name) else fit(part, size)
+                for name, part in value.items()
+            }
+        if isinstance(value, list):
+            more = len(value) - (kept := size // 20)
+            return [fit(part, size) for part in value[:kept]] + [f"… [{more:,} more]"] * (more > 0)
+        if not isinstance(value, str):
+            return value
+        if is_private and (value == prompt or not _IDENTIFIER.fullmatch(value)):
+            return f"[private text of {len(value):,} characters]"
+        for password in url_passwords(value):
+            value = value.replace(f":{password}@", f":{REDACTED}@")
+        return cut(value, size)
+
+    arguments = redacted(arguments)
+    for size in (SAYS_CHARS_MAX, 400, 80):
+        if len(text := json.dumps(fit(arguments, size), ensure_ascii=False)) <= SAYS_CHARS_MAX:
+            break
+    return sendable(cut(text, SAYS_CHARS_MAX))
+
+
+def result_schema(turn: CellTurn, name: str, action: Any) -> dict[str, Any] | None:
+    """Return the JSON Schema of the return type of `action`, or of the turn's capability if that is the effect."""
+    spec, terms = capability_of(turn)
+    with suppress(Exception):  # An annotation may not be resolvable, or may have no schema.
+        if callable(action):
+            while isinstance(action, functools.partial):
+                action = action.func
+            return _schema_of(return_type_of(action))
+        if action is None and spec is not None and terms.effect and name == spec.name:
+            return _schema_of(type(turn.activation.instance), name)
+    return None
+
+
+@functools.lru_cache(SCHEMAS_MAX)
+def _schema_of(declared: Any, capability: str = "") -> dict[str, Any] | None:
+    """`declared` is a type, or the class of the agent that has `capability`."""
+    from pydantic import TypeAdapter
+
+    if declared is inspect.Signature.empty:
+        return None
+    try:
+        schema = (
+            declared.capabilities[capability].output_schema()
+            if capability
+            else TypeAdapter(declared).json_schema()
+        )
+    except Exception:  # noqa: BLE001 - a type without a schema is not checked, and that is remembered
+        return None
+    if len(json.dumps(schema)) > SCHEMA_BYTES_MAX:
+        schema = {keyword: schema[keyword] for keyword in ("type", "required") if keyword in schema}
+    return schema or None
+
+
 async def describe_doubt(turn: CellTurn, connector: str, request: Any, error: EffectInDoubt) -> None:
-    """Add its capability and approvers to a connector's effect in doubt. The effect gateway, which lists it, knows neither."""
+    """Add its request, its capability and its approvers to a connector's effect in doubt, which the effect gateway lists."""
     if "doubt" in error.details:
         with suppress(AIPError):
             mark = digest(turn.run, turn.agent, connector, "", codec.encode(request))
-            doubt = doubt_of(turn, connector, error.details["key"], error.message, mark)
-            if doubt.resolvers:
-                of_connector = msgspec.structs.replace(doubt, approvers=(), says="")
-                await report(turn.cell.checkpoints, of_connector, is_audited=True)
+            is_other = error.details.get(OTHER_REQUEST, False)
+            doubt = doubt_of(
+                turn, connector, error.details["key"], error.message, mark, None, request, is_other
+            )
+            of_connector = msgspec.structs.replace(doubt, approvers=(), says="")
+            await report(turn.cell.checkpoints, of_connector, is_audited=True)
 
 
 @asynccontextmanager

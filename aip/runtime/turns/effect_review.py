@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import functools
 import logging
-from collections.abc import Awaitable, Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from typing import Any
 
@@ -179,6 +179,11 @@ def _arguments_of(bound: Bound | None, read: Collection[str]) -> dict[str, Any]:
     return {name: value for name, value in named.items() if not is_of_turn(value)}
 
 
+def shown_arguments_of(bound: Bound) -> dict[str, Any]:
+    """Return the arguments of an effect's function by name, as JSON values."""
+    return {name: _shown(value) for name, value in _arguments_of(bound, ()).items()}
+
+
 def _plain(name: str, value: Any) -> Any:
     try:
         return plain_values(value)
@@ -187,10 +192,10 @@ def _plain(name: str, value: Any) -> Any:
 
 
 def _shown(value: Any) -> Any:
-    try:
-        return codec.as_json(value)
-    except InvalidPayload:
-        return f"<{type(value).__name__}>"
+    with suppress(InvalidPayload):
+        if not isinstance(value, Iterator):  # Reading an iterator would use it up.
+            return codec.as_json(value)
+    return f"<{type(value).__name__}>"
 
 
 def _refuse_other_arguments(

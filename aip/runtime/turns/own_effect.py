@@ -48,7 +48,7 @@ from ..guard.checks import RULED
 from ..marks import UNMARKED, Summary
 from ..ports import EffectRequest
 from ..state import effect_table
-from ..state.doubt import Doubt, report
+from ..state.doubt import Doubt, report, work_in
 from ..state.effect_table import ENDINGS, Decision, Outcome, Record, State, Step
 from ..state.repeat_table import id_of
 from ..state.shared_keys import BUSINESS
@@ -56,7 +56,7 @@ from ..transcripts import typed_values
 from ..unknown_outcome import UNKNOWN, leaves_unknown, was_never_sent
 from ..waits import WAITS
 from .claimed_acts import counting
-from .effect_doubts import approvers_of, doubt_of, refusal_by
+from .effect_doubts import approvers_of, doubt_of, refusal_by, result_schema
 from .effect_ledger import asked_by, check_rivals, count, find, request_of_call, sharing
 from .repeats import keyed_effect
 from .rules import capability_of, judge_effect
@@ -113,6 +113,7 @@ class OwnEffect:
         self._function: Callable[[], Any] | None = None
         self._note_raised: NoteRaised | None = None
         self._allowed_by = ""  # The revision of the policy that has allowed the effect.
+        self._asks = not idempotent  # Whether an unknown outcome makes the work wait for a person.
         self._caller = asyncio.current_task()
 
     async def perform(
@@ -270,6 +271,11 @@ class OwnEffect:
             decided |= used(message.labels, digest_of(message))
         if approvers := approvers_of(turn):
             decided["approvers"] = list(approvers)
+        # After a crash, the doubt is made from this entry.
+        if work := self._retried_by():
+            decided["retried_by"] = work
+        if gives := (result_schema(turn, self._name, self._action()) or {}).get("type"):
+            decided["gives"] = gives
         if self._request.has_receipt:
             # An erasure finds the receipt's database by the function's name (`client/receipts.py`).
             decided |= {"is_transaction": True, "transaction": transaction_name(self._function)}
@@ -307,9 +313,10 @@ class OwnEffect:
                 self._finish(self._end(Outcome.UNKNOWN, error=why))
             raise
         except _Unknown as unknown:
-            doubt = await self._end(Outcome.UNKNOWN, error=_reason(unknown.error))
             # An idempotent effect may simply be retried.
-            if doubt is None or (self._idempotent and not isinstance(unknown.error, EffectInDoubt)):
+            self._asks = not self._idempotent or isinstance(unknown.error, EffectInDoubt)
+            doubt = await self._end(Outcome.UNKNOWN, error=_reason(unknown.error))
+            if doubt is None or not self._asks:
                 raise unknown.error from unknown.error.__cause__
             raise doubt from unknown.error
         except BaseException as error:  # noqa: BLE001 - it is raised again
@@ -319,6 +326,7 @@ class OwnEffect:
             await self._end(Outcome.RETURNED, data)
         except Exception as error:
             why = f"it has run, and its result could not be recorded: {_reason(error)}"
+            self._asks = True
             raise await self._end(Outcome.UNKNOWN, error=why) or error from error
         return result
 
@@ -432,12 +440,21 @@ class OwnEffect:
             why = f"an earlier try has raised {record.why}, and may have acted before that"
         # The record of an earlier release names no request, and then belongs to the first that asks.
         asked = record.request if record.request.arguments else self._request
-        return await report(self._turn.cell.checkpoints, self._doubt(why, asked=asked))
+        is_other = asked.is_call == self._request.is_call and asked.arguments != self._request.arguments
+        self._asks = True
+        return await report(self._turn.cell.checkpoints, self._doubt(why, asked=asked, is_other=is_other))
+
+    def _retried_by(self) -> str:
+        """Return the work whose next attempt would repeat the effect without a person, if there is such work."""
+        return "" if self._asks or self._request.has_receipt else work_in(self._turn.labels)
+
+    def _action(self) -> Any:
+        """Return the effect as `doubt_of` takes it. The function of an agent in a sandbox is out of reach."""
+        return None if self._request.is_call else self._function or {}
 
     def _doubt(self, why: str, **fields: Any) -> Doubt:
-        return doubt_of(
-            self._turn, self._name, self._key, why, digest_of(self._message), self._review, **fields
-        )
+        mark, fields["is_retried"] = digest_of(self._message), bool(self._retried_by())
+        return doubt_of(self._turn, self._name, self._key, why, mark, self._review, self._action(), **fields)
 
     def _finish(self, record: Coroutine[Any, Any, Any]) -> None:
         """Record an outcome in the background. If the cell exits first, the effect remains on record as open."""

@@ -21,6 +21,7 @@ from typing import Any
 from ...base.ids import TOOLS_ONCE_PER, capability_name
 from ...base.shield import shield
 from ...errors import MAY_HAVE_ACTED, AIPError, EffectInDoubt, Killed, UsageError
+from ...redaction import redacted
 from .. import codec
 from ..agent_error import agent_error
 from ..durable.step_request import Repeat, StepRequest
@@ -64,7 +65,7 @@ async def result_on_record(turn: CellTurn, asked: StepRequest, repeat: Repeat) -
         name,
         repeat.key,
         f"this tool has begun without giving its result, and {why}",
-        says=as_text(codec.decode(asked.payload)) if asked.kind == "call" else "",
+        says=as_text(redacted(codec.decode(asked.payload))) if asked.kind == "call" else "",
         approvers=approval.approvers if approval else (),
         capability=capability_name(name),
     )
