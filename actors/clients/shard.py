@@ -217,6 +217,10 @@ class ShardClient(Client):
         """Return the sets of roles that may resolve effects in doubt, each with its project."""
 
     @idempotent
+    async def doubts_of(self, message: str) -> list[str]:
+        """Return the ids of the effects in doubt that this message has led to."""
+
+    @idempotent
     async def doubt_page(
         self,
         reader: Reader,

@@ -57,6 +57,7 @@ from ..clients.shard import DOUBTS_PAGE_MAX, ShardClient
 from ..ipc.request import handles
 from ..records.earlier_holders import earlier_holders
 from ..records.pool import run_of
+from .retried_effects import RetriedEffects
 
 SETTLE_S = 0.3  # The wait before a review, for entries still in flight to the audit log.
 # The maximum fraction of time spent on reviews, each of which reads the audit log's newest segment. The review of a process
@@ -109,20 +110,19 @@ class ShardDoubts:
         self._transactions: set[str] = set()
         self._intents = intents  # Those without an outcome or a doubt, by their places in the ledger.
         self._wanted, self._is_urgent = asyncio.Event(), asyncio.Event()
+        self.retried = RetriedEffects(process, table.doubts, lambda doubt: self._list(doubt, is_audited=True))
         if len(table):
             self._wanted.set()
 
     def begun(self, record: EffectRecord, agent: str, key: str, is_idempotent: bool) -> EffectRecord:
         """Note the calling process's intent for the effect `key` of `agent`, and return its record for the journal."""
         self.recorded(record, key)
-        # No action precedes its audit entry. So an idempotent effect without one needs no person, whatever its work does.
+        # No action precedes its audit entry. So an idempotent effect without one needs no person.
         if (peer := PEER.get()) is None or is_idempotent or key.startswith("aip.requester:"):
             return record
         intent = self._intents[record.agent, record.key] = OpenIntent(
             str(peer), agent, key, self._process.clock()
         )
-        if BUSINESS in key:
-            intent = replace(intent, key=business_key(f"{key.partition(':')[0]}:", *business_parts(key)))
         return replace(record, intent=intent)
 
     def recorded(self, record: EffectRecord, key: str) -> None:
@@ -163,15 +163,18 @@ class ShardDoubts:
             warning = MAY_STILL_RUN.format(" or ".join(holders))
             doubt = replace(doubt, why=f"{doubt.why.replace(ENDED, REPLACED)}; {warning}")
         id, record = self._table.decide_doubt(doubt)
-        is_new = id not in self._table.doubts
+        listed = self._table.doubts.get(id)
         self._keep(record)
         self._intents.pop(self._table.place(doubt.agent, doubt.key), None)
-        if record is None or not is_new:
+        if record is None or (listed and not listed.is_retried):
             return id
-        if not is_audited:
+        if not (is_audited or listed):
             self._process.feed.note(
                 "effect.unknown", record.doubt.agent, doubt.audited() | {"why": doubt.why}
             )
+        if record.doubt.is_retried:
+            self.retried.wanted.set()
+            return id
         _log.warning(
             WARNING,
             {"effect": doubt.effect, "agent": agent_name(doubt), "id": id, "command": how_to_resolve(id)},
@@ -199,6 +202,7 @@ class ShardDoubts:
             for listed in (self._table.doubts, self._table.closed_doubts if with_closed else {})
             for doubt in (filter(None, [listed.get(id)]) if id else listed.values())
             if project in (None, doubt.project) and (not after or (doubt.at, doubt.id) > after)
+            if with_closed or id or not doubt.is_retried
         )
         return heapq.nsmallest(DOUBTS_PAGE_MAX, doubts, key=lambda doubt: (doubt.at, doubt.id))
 
@@ -206,6 +210,11 @@ class ShardDoubts:
     async def _doubt_roles(self, project: str | None) -> list[Roles]:
         only_clients("list effects in doubt")
         return self._index.roles(project)
+
+    @handles(ShardClient.doubts_of)
+    async def _doubts_of(self, message: str) -> list[str]:
+        only_clients("list effects in doubt")
+        return self._index.of_work(message)
 
     @handles(ShardClient.doubt_page)
     async def _doubt_page(
@@ -429,6 +438,9 @@ class ShardDoubts:
             person=detail.get("person", ""),
             says=detail.get("says", ""),
             approvers=tuple(detail.get("approvers", ())),
+            gives={"type": detail["gives"]} if "gives" in detail else None,
+            work=detail.get("retried_by") or (work[0] if work else ""),
+            is_retried="retried_by" in detail,
             request=bytes.fromhex(detail.get("request", "")),
             **about,
         )

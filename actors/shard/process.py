@@ -143,6 +143,7 @@ class CheckpointShard(Process):
             self._has_names.set()
         self.task(self._calls.keep_reviewing())
         self.task(self._doubts.keep_reviewing())
+        self.task(self._doubts.retried.keep_watching())
         self.task(self._trials.keep())
 
     async def _find_names(self, declared: list[tuple[str, KeyName]]) -> None:

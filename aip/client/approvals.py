@@ -126,9 +126,11 @@ def _of_doubts(
     """Yield the pages of effects in doubt that match `query`. `of_runs` has the rows of the tasks that wait for one."""
     shard, ids, work = platform.shard, [query.id], dict(of_runs)
     if is_of_message(query.id):
+        if "/" in query.id:  # This is the id of an approval or a question.
+            return
         wanted = WaitQuery(all=True, kinds=("doubt",), id=query.id)
         work = _by_doubt(platform._waits(Reader("aip", project=reader.project), wanted)["rows"])
-        ids = [id for id, row in work.items() if row["message"] == query.id]
+        ids = [*{*work, *platform.get(shard.doubts_of(query.id))}]
     has_roles = ids and reader.role in ("approver", "operator")
     roles = platform.get(shard.doubt_roles(reader.project)) if has_roles else []
     held = [(project, names) for project, names in roles if is_approver(project, tuple(names), True)]

@@ -11,8 +11,6 @@ from pathlib import Path
 from warm_python import WARM_PYTHON
 
 import aip
-from aip.storage import stores
-from aip.storage.settings import Home
 
 sys.path.append(str(Path(__file__).parent / "embedded_app"))
 import busy_till
@@ -25,12 +23,6 @@ def test_a_killed_worker_leaves_all_its_doubts_at_once(tmp_path, monkeypatch):
         [WARM_PYTHON, "-c", program], cwd=Path(busy_till.__file__).parent, timeout=120, check=False
     )
     assert killed.returncode == -signal.SIGKILL
-    ledger = stores.CHECKPOINTS.at(Home(tmp_path / "home"))
-    journal = b"".join(file.read_bytes() for file in ledger.rglob("*") if file.is_file())
-    assert (b"early-0" in journal, b"refund/early-order" in journal) == (
-        True,
-        False,
-    )  # A business key's value stays out.
 
     async def never_begins(*_):
         await asyncio.Event().wait()
@@ -40,7 +32,9 @@ def test_a_killed_worker_leaves_all_its_doubts_at_once(tmp_path, monkeypatch):
         while not (rows := platform.approvals(kinds=["doubt"])):
             time.sleep(0.05)
         assert Counter(row["capability"] for row in rows) == {"pay": 2 * EACH, "refund": 1}
-        assert (rows[0]["capability"], rows[0]["agent"]) == ("refund", "till")
+        assert "early-order" in rows[0]["key"]
+        acted = [row for row in rows if "late" in row["key"]]
+        assert platform.approvals(id=acted[0]["message"]) == acted
         for row in rows:
             platform.resolve_effect(row["id"], False)
         assert platform.approvals(kinds=["doubt"]) == []

@@ -481,8 +481,7 @@ class CheckpointTable:
     def decide_doubt(self, doubt: Doubt) -> tuple[str, DoubtRecord | None]:
         """Implement `Doubts.doubt_effect`. A later report fills in the fields that the first report left empty."""
         if listed := self.doubt_of(doubt.agent, doubt.key):
-            fields = {name: getattr(listed, name) or getattr(doubt, name) for name in Doubt.__struct_fields__}
-            return listed.id, None if (more := Doubt(**fields)) == listed else DoubtRecord(more)
+            return listed.id, None if (more := listed.merged(doubt)) == listed else DoubtRecord(more)
         status, stored = self.effect(doubt.agent, doubt.key)
         if status in ("done", "failed"):
             return doubt.id, None
@@ -534,7 +533,7 @@ class CheckpointTable:
     def _blank_doubts(self, is_meant: Callable[[str], bool]) -> None:
         """Erase possibly personal data from the effects in doubt of each agent that satisfies `is_meant`. They stay listed."""
         for doubt in [doubt for doubt in self.doubts.values() if is_meant(doubt.agent)]:
-            self._list(msgspec.structs.replace(doubt, why="its details were erased", says="", person=""))
+            self._list(doubt.blanked())
 
     # Apply ----------------------------------------------------------------------------------------------------------
 

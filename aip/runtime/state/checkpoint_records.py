@@ -50,7 +50,7 @@ class OpenIntent(msgspec.Struct, frozen=True, array_like=True):
 
     process: str  # Its name and generation, as `NAME#NUMBER`.
     agent: str
-    key: str  # The journal has a business key without its value, which may be personal data.
+    key: str
     at_s: float
 
 

@@ -9,6 +9,8 @@ and under the names of its effect and its capability:
     -      DIGEST       with these arguments; the digest is "" if they cannot be compared
     KEY    DIGEST       with both, which must not be counted twice
 
+An open doubt is also in the lane of its work.
+
 A lane of closed doubts is sorted by the time of the resolution, so those that still warn are at its end. A warning reads the
 first few of each lane, and counts the rest by their positions. An end user's warning reads all doubts of that user and name.
 """
@@ -86,7 +88,7 @@ class DoubtIndex:
 
     def put(self, id: str, doubt: Doubt | None) -> None:
         """Add or replace an open or closed doubt, or remove it if `doubt` is None."""
-        self._rows.put(id, None if doubt is None or doubt.is_closed else doubt)
+        self._rows.put(id, None if doubt is None or doubt.is_closed or doubt.is_retried else doubt)
         if before := self._warning.pop(id, None):
             for lane in _lanes_of(before):
                 self._lanes.remove(lane, _entry(before))
@@ -102,6 +104,9 @@ class DoubtIndex:
             (doubt.project, _roles_in(of)) for doubt in doubts for of in (doubt.approvers, doubt.resolvers)
         }
         return [(of, roles) for of, roles in named if roles]
+
+    def of_work(self, work: str) -> list[str]:
+        return [id for _, id in self._lanes.get(work, ())]
 
     def page(
         self, reader: Reader, query: WaitQuery, owner: str, held: Collection[Roles], start: Place, limit: int
@@ -157,6 +162,8 @@ def _entry(doubt: Doubt) -> Entry:
 
 
 def _lanes_of(doubt: Doubt) -> Iterator[Hashable]:
+    if doubt.work:
+        yield doubt.work
     for name in {doubt.effect, doubt.capability} - {""}:
         yield doubt.project, name, doubt.person if doubt.is_closed else person_digest(doubt.person)
         for key, digest in product((None, first_key(doubt)), (None, digest_under(name, doubt))):
