@@ -7,6 +7,7 @@ import random
 
 import pytest
 from simulation.clock import VirtualLoop
+from simulation.disk import SimulatedDisk
 from simulation.network import Conditions
 from simulation.replica_group import COMPACTION, MemoryBlobs, SimulatedGroup
 from simulation.simulate import end_tasks
@@ -21,7 +22,6 @@ from aip.consensus.members import MembersChange, Step
 from aip.consensus.messages import MemberIds
 from aip.consensus.requests import PART_BYTES_MAX, Change, MemberReport, Transfer
 from aip.errors import UsageError
-from aip.runtime.journal.simulated_disk import SimulatedDisk
 
 
 class Group(SimulatedGroup):

@@ -8,12 +8,12 @@ from collections import Counter, defaultdict
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from simulation.disk import SimulatedDisk
 
 from aip.errors import AgentFailed, AIPError, Denied, InputNeeded
 from aip.messaging import ENDED, Delivery, Message, Messages, State
 from aip.messaging.messages import _PROGRESS, _progress
 from aip.messaging.states import MessageProgress
-from aip.runtime.journal.simulated_disk import SimulatedDisk
 from aip.runtime.journal.state_journal import StateJournal
 
 MESSAGES = 30

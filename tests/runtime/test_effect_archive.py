@@ -9,6 +9,7 @@ from contextlib import suppress
 import msgspec
 import pytest
 from hypothesis import given, strategies as st
+from simulation.disk import Crash, SimulatedDisk
 from test_sleeping_agents import CLERK, MARKS, RUNS, TYPES, Shard, content, new_disk, page_reads, small  # noqa: F401
 
 import aip
@@ -17,7 +18,6 @@ from aip.runtime.journal import paged_map, state_journal
 from aip.runtime.journal.log import Journal
 from aip.runtime.journal.pages import Pages
 from aip.runtime.journal.records import Form
-from aip.runtime.journal.simulated_disk import Crash, SimulatedDisk
 from aip.runtime.state import checkpoint, effect_archive
 from aip.runtime.state.checkpoint_records import FORM, EffectRecord, encode_record
 from aip.runtime.state.doubt import Doubt

@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 
 import pytest
 from hypothesis import given, strategies as st
+from simulation.disk import SimulatedDisk
 
 from aip.errors import Corrupt, FromLater, InvalidPayload, UsageError
 from aip.runtime.journal.log import DiskFull, Journal, JournalFailed
@@ -26,7 +27,6 @@ from aip.runtime.journal.records import (
     segments,
     valid_behind,
 )
-from aip.runtime.journal.simulated_disk import SimulatedDisk
 from aip.storage.settings import DEFAULT_LIMITS
 
 SMALL = DEFAULT_LIMITS.but(

@@ -7,11 +7,11 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 
 import pytest
+from simulation.disk import Crash, SimulatedDisk
 
 from aip.errors import Corrupt
 from aip.runtime.journal.log import DiskFull, Journal, JournalFailed, Position
 from aip.runtime.journal.records import Record
-from aip.runtime.journal.simulated_disk import Crash, SimulatedDisk
 from aip.storage.settings import DEFAULT_LIMITS
 
 SMALL = DEFAULT_LIMITS.but(segment_bytes_max=700, record_bytes_max=200)

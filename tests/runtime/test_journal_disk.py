@@ -15,12 +15,12 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
+from simulation.disk import SimulatedDisk
 
 from aip.errors import UsageError
 from aip.runtime.journal.disk import DiskStorage, JournalHeld
 from aip.runtime.journal.log import GroupCommit, Journal, JournalFailed
 from aip.runtime.journal.records import Snapshot
-from aip.runtime.journal.simulated_disk import SimulatedDisk
 from aip.storage.settings import DEFAULT_LIMITS
 
 SMALL = DEFAULT_LIMITS.but(segment_bytes_max=4_000, record_bytes_max=1_000)

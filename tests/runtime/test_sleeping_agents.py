@@ -11,6 +11,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from simulation.disk import Crash, SimulatedDisk
 
 from aip.consensus.file_treatment import Treatment, treatment_of
 from aip.errors import AIPError, Corrupt, Fenced
@@ -18,7 +19,6 @@ from aip.runtime.journal import encryption as sealed_journal, state_journal
 from aip.runtime.journal.disk import DiskStorage, convert_journals
 from aip.runtime.journal.log import Journal, Storage, open_copy
 from aip.runtime.journal.records import Form
-from aip.runtime.journal.simulated_disk import Crash, SimulatedDisk
 from aip.runtime.journal.state_journal import StateJournal, replay
 from aip.runtime.ports import Activated
 from aip.runtime.state import agent_store, passivated_agents, twins

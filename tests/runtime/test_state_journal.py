@@ -15,6 +15,7 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
+from simulation.disk import SimulatedDisk
 from warm_python import WARM_PYTHON
 
 from aip.base.system.ownership import OWNER, Owner
@@ -22,7 +23,6 @@ from aip.runtime.journal import state_journal
 from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.log import DiskFull, JournalFailed, open_copy
 from aip.runtime.journal.records import Record
-from aip.runtime.journal.simulated_disk import SimulatedDisk
 from aip.runtime.journal.state_journal import StateJournal, replay
 
 
@@ -82,7 +82,7 @@ async def test_a_record_that_can_wait_shares_a_later_sync_or_gets_its_own(
 VICTIM = """
     import asyncio, sys
     from pathlib import Path
-    sys.path.insert(0, sys.argv[2])
+    sys.path[:0] = sys.argv[2:]
     from test_state_journal import Total
     from aip.runtime.journal import state_journal
     from aip.runtime.journal.disk import DiskStorage
@@ -105,7 +105,9 @@ VICTIM = """
 @pytest.mark.parametrize("delay_s", [0.02, 0.3])
 def test_appended_records_survive_kill_9_during_snapshots(tmp_path: Path, delay_s: float) -> None:
     folder = tmp_path / "journal"
-    command = [WARM_PYTHON, "-c", textwrap.dedent(VICTIM), str(folder), str(Path(__file__).parent)]
+    here = Path(__file__).parent
+    imports = [str(here), str(here.parents[1] / "scripts" / "src")]
+    command = [WARM_PYTHON, "-c", textwrap.dedent(VICTIM), str(folder), *imports]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as victim:
         assert victim.stdout is not None
         returned = [victim.stdout.readline()]

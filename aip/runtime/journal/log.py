@@ -40,13 +40,13 @@ erase data.
 
 Threads: one thread (an actor's event loop) appends and compacts; `sync` and `snapshot` may run concurrently in another thread,
 one snapshot at a time. Source: the write-ahead logs of etcd (`server/storage/wal`) and SQLite ("Write-Ahead Log File Format").
-The byte format is in `records.py`, real files in `disk.py`, and fault injection in `simulated_disk.py`.
+The byte format is in `records.py`, real files in `disk.py`, and fault injection in `scripts/src/simulation/disk.py`.
 """
 
 from __future__ import annotations
 
 import asyncio
-import random
+import errno
 import re
 import threading
 import time
@@ -89,7 +89,6 @@ from .records import (
     snapshots,
     valid_behind,
 )
-from .simulated_disk import SimulatedDisk
 
 SNAPSHOTS_KEPT = 2  # The older snapshot, with its segments, is the fallback if the newest is damaged.
 # The maximum number of tries to copy a live journal. Only a snapshot forces a retry, which is rare.
@@ -595,18 +594,51 @@ class GroupCommit:
         self._blocks = self._may_block and time.monotonic() - began < FAST_SYNC_S
 
 
-class _FolderCopy(SimulatedDisk):
-    """An in-memory copy of a folder's segments and snapshots. Pages never change, so they are read from disk on demand."""
+class _FolderCopy:
+    """A `Storage` in memory, with a copy of a folder's segments and snapshots. Pages never change, so they are read on demand."""
 
     def __init__(self, folder: Path) -> None:
-        super().__init__(random.Random(0))  # No faults are injected, so the generator is never used.
         self._folder = folder
-        for path in journal_files(folder):
-            if not path.name.startswith("page-"):
-                self.write(path.name, self._read_original(path.name))
+        names = [path.name for path in journal_files(folder) if not path.name.startswith("page-")]
+        self._files = {name: bytearray(self._read_original(name)) for name in names}
+        self._open = bytearray()
+
+    def names(self) -> list[str]:
+        return sorted(self._files)
 
     def read(self, name: str) -> bytes:
-        return self._read_original(name) if name.startswith("page-") else super().read(name)
+        return self._read_original(name) if name.startswith("page-") else bytes(self._file(name))
+
+    def write(self, name: str, *parts: bytes) -> None:
+        self._files[name] = bytearray().join(parts)
+
+    def rename(self, old: str, new: str) -> None:
+        self._files[new] = self._file(old)
+        del self._files[old]
+
+    def remove(self, name: str) -> None:
+        self._files.pop(name, None)
+
+    def truncate(self, name: str, size_bytes: int) -> None:
+        del self._file(name)[size_bytes:]
+
+    def open(self, name: str) -> int:
+        self._open = self._file(name)
+        return len(self._open)
+
+    def append(self, data: bytes) -> None:
+        self._open += data
+
+    def sync(self) -> None: ...
+
+    def sync_folder(self) -> None: ...
+
+    def close(self) -> None: ...
+
+    def _file(self, name: str) -> bytearray:
+        if name not in self._files:
+            raise FileNotFoundError(errno.ENOENT, "no such file in the journal's copy", name)
+        return self._files[name]
 
     def _read_original(self, name: str) -> bytes:
         return opened(self._folder, name, (self._folder / name).read_bytes())

@@ -34,7 +34,6 @@ from aip.runtime.delivery.frame_auth import BROKER, SenderNotAllowed
 from aip.runtime.guard import approval
 from aip.runtime.guard.question import encode_answers
 from aip.runtime.journal.replicated import commit_of, open_journal
-from aip.runtime.journal.simulated_disk import SimulatedDisk
 from aip.runtime.ports import EffectGrant, EffectRequest
 from aip.runtime.transcripts import step_log
 from aip.runtime.transcripts.transcript import State, Work
@@ -42,6 +41,7 @@ from aip.runtime.waits import approval_in
 
 from .agents import WORLD
 from .clock import NoThreads, VirtualLoop
+from .disk import SimulatedDisk
 from .invariants import Checker
 from .network import CALM, Process
 from .processes import RECORD_KIND, SYNC_EVERY_S, CellProcess, CheckpointShard, ShardCheckpoints

@@ -31,11 +31,11 @@ from aip.runtime import codec
 from aip.runtime.delivery.frame_auth import BROKER
 from aip.runtime.guard.question import encode_answers
 from aip.runtime.hosting.drain import Drain, Role, Step, Work
-from aip.runtime.journal.simulated_disk import SimulatedDisk
 from aip.runtime.journal.state_journal import StateJournal
 from aip.runtime.state.version_routing import ALL
 
 from .clock import NoThreads, VirtualLoop
+from .disk import SimulatedDisk
 from .network import CALM, Process
 from .processes import CellProcess, RunProcess
 from .scenario import BUSY_S, Fault, Profile

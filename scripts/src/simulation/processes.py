@@ -32,7 +32,6 @@ from aip.runtime.hosting.cell import Cell
 from aip.runtime.hosting.drain import CellDrain, Step, Work
 from aip.runtime.journal.log import Journal
 from aip.runtime.journal.replicated import MajorityCommit, commit_of, open_journal
-from aip.runtime.journal.simulated_disk import SimulatedDisk
 from aip.runtime.ports import (
     ANY_REQUEST,
     Act,
@@ -64,6 +63,7 @@ from aip.storage.settings import Limits
 
 from .agents import watched
 from .clock import NoThreads
+from .disk import SimulatedDisk
 from .invariants import Checker
 from .network import Network, Process
 

@@ -19,10 +19,10 @@ from aip.consensus.replicator import Changed, OpenFile, Replicator
 from aip.consensus.requests import UNANSWERED, Change, Ended, Request
 from aip.errors import UsageError
 from aip.runtime.journal.replicated import Replicas
-from aip.runtime.journal.simulated_disk import SimulatedDisk
 from aip.runtime.ports import CellLost, NotSent
 
 from .clock import SlowDisk
+from .disk import SimulatedDisk
 from .network import CALM, Fate, Process
 
 CONTROL = 0  # The sender of requests that come from no member.

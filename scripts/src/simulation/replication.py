@@ -24,9 +24,9 @@ from aip.consensus.file_table import checksum_of
 from aip.consensus.requests import PART_BYTES_MAX, Transfer
 from aip.runtime.journal.log import Journal
 from aip.runtime.journal.replicated import MajorityCommit, ReplicatedJournal
-from aip.runtime.journal.simulated_disk import SimulatedDisk
 
 from .clock import NoThreads, VirtualLoop
+from .disk import SimulatedDisk
 from .invariants import Checker
 from .network import CALM, Conditions
 from .replica_group import CONTROL, Disks, MemoryTokens, ReplicatorProcess, SimulatedGroup, watched

@@ -27,13 +27,13 @@ from aip.runtime.delivery.placement import Membership
 from aip.runtime.envelope import Envelope, Kind
 from aip.runtime.guard.transitions import Decider, Decision
 from aip.runtime.journal.replicated import Replicas, use_replicas
-from aip.runtime.journal.simulated_disk import SimulatedDisk
 from aip.runtime.ports import CellLost, NotSent
 from aip.runtime.state.checkpoint_records import ActivationRecord
 from aip.storage.settings import DEFAULT_LIMITS
 
 from .agents import KINDS, WORLD, read_stream, watched
 from .clock import OtherClock, VirtualLoop
+from .disk import SimulatedDisk
 from .invariants import Checker
 from .network import CALM, Network, Process
 from .processes import POOL, CellProcess, CheckpointShard, Orchestrator, RunProcess, states_of

@@ -11,6 +11,7 @@ import msgspec
 import pytest
 from effects_kit import PLATFORM_KEY, Bell, Ring, Wish, World
 from simulation.clock import NoThreads, VirtualLoop
+from simulation.disk import SimulatedDisk
 
 from aip.actors.broker.kept_effects import KeptEffects
 from aip.actors.clients.broker import Offer
@@ -31,7 +32,6 @@ from aip.governance.effects.store_and_forward import KEEP_S_MAX, KEPT, KeptEffec
 from aip.messaging import Delivery, Message, Messages, QueueFull
 from aip.messaging.message_limits import KEPT_S
 from aip.runtime.journal.log import DiskFull
-from aip.runtime.journal.simulated_disk import SimulatedDisk
 from aip.runtime.journal.state_journal import StateJournal
 
 KEEP_S = 86_400.0

@@ -36,7 +36,6 @@ from aip.governance.projects import ProjectStore
 from aip.governance.projects.project import Offer
 from aip.runtime.delivery.peer_identity import PEER
 from aip.runtime.guard.checks import Guard
-from aip.runtime.journal.simulated_disk import SimulatedDisk
 from aip.runtime.journal.state_journal import StateJournal
 from aip.runtime.ports import CellLost, Clock, EffectGrant, NotSent
 from aip.runtime.state.checkpoint_records import DoubtRecord
@@ -45,6 +44,7 @@ from aip.storage.settings import Home
 from aip.testing.ports import AllowAll, CallableConnector, LocalFence
 
 from ..clock import NoThreads
+from ..disk import SimulatedDisk
 from ..durable import StepShard
 from ..invariants import Checker
 from ..network import Network, Process

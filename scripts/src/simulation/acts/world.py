@@ -25,11 +25,11 @@ from aip.protocols.x402.errors import PaymentNeeded, SettlementInDoubt
 from aip.protocols.x402.payment import Payment
 from aip.redaction import Redaction
 from aip.runtime import codec
-from aip.runtime.journal.simulated_disk import SimulatedDisk
 from aip.runtime.turns.turn import CURRENT
 
 from ..agents import WORLD, place_of
 from ..clock import VirtualLoop
+from ..disk import SimulatedDisk
 from ..durable import ShardSteps
 from ..network import Process
 from ..processes import CellProcess
