@@ -12,7 +12,7 @@ lease of its account. A reservation has this life cycle:
     draw ─────┘   │ ▲  ──lost────► closed      the whole reservation counts as spent, since its holder is gone
                   └─┘ report, draw again       `report` charges the spending so far; `draw` enlarges the reservation
 
-For every account and unit, after every operation (`check` verifies it):
+For every account and unit, after every operation:
 
     spent, reserved = the account's own + its children's; a closed child's spending becomes its parent's own
     spent + reserved <= limit + overrun
@@ -41,7 +41,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from ..base.formats.amounts import AMOUNT_MAX as AMOUNT_MAX, figure, unit_name, unit_of
-from ..errors import AIPError, BudgetExceeded, BudgetNotDrawn, Corrupt, NotFound, UsageError
+from ..errors import AIPError, BudgetExceeded, BudgetNotDrawn, NotFound, UsageError
 
 if TYPE_CHECKING:
     from ..runtime.envelope import Envelope
@@ -364,32 +364,6 @@ class Ledger:
                 for id, hold in self._holds.items()
             ],
         }
-
-    def check(self) -> None:
-        """Verify every invariant. Raises `Corrupt`."""
-        spent = {name: dict(node.own) for name, node in self._accounts.items()}
-        reserved: dict[str, dict[str, int]] = {name: {} for name in self._accounts}
-        for hold in self._holds.values():
-            add(reserved[hold.account], {unit: hold.outstanding(unit) for unit in hold.granted})
-        for name in reversed(self._accounts):  # Children were opened after their parents.
-            if parent := self._accounts[name].parent:
-                add(spent[parent], spent[name])
-                add(reserved[parent], reserved[name])
-        for name, node in self._accounts.items():
-            if positive(node.spent) != positive(spent[name]):
-                raise Corrupt(
-                    f"{name} has spent {node.spent}, but its own spending and that of its sub-accounts sum to {spent[name]}"
-                )
-            if positive(node.reserved) != positive(reserved[name]):
-                raise Corrupt(
-                    f"{name} has reserved {node.reserved}, but its open reservations sum to {reserved[name]}"
-                )
-            for unit, limit in node.limits.items():
-                used = node.spent.get(unit, 0) + node.reserved.get(unit, 0)
-                if used > limit + node.overrun.get(unit, 0):
-                    raise Corrupt(
-                        f"{name} has used {used} {unit}, more than its limit of {limit} plus its recorded overrun"
-                    )
 
     # Internals
 

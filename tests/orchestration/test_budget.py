@@ -7,6 +7,7 @@ import random
 import pytest
 from hypothesis import settings, strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
+from ledger_invariants import check_ledger
 
 from aip.errors import BudgetExceeded, NotFound, UsageError
 from aip.orchestration.budget import (
@@ -115,7 +116,7 @@ def test_an_overrun_is_charged_recorded_and_ends_all_spending_below_it_until_the
     book.limit("plan/read", "tokens", 70)
     granted(book.reserve("plan/read/bob", {"messages": 1}))
     refused(book.reserve("plan/read/bob", {"tokens": 1}))
-    book.check()
+    check_ledger(book)
 
 
 def test_an_overrun_is_recorded_on_every_account_it_exceeds() -> None:
@@ -217,7 +218,7 @@ def test_an_account_that_closes_leaves_its_spending_to_its_parent() -> None:
     assert book.statement("plan/read").spent == {"tokens": 12}
     book.close("plan/read")
     assert book.statement("plan").spent == {"tokens": 12}
-    book.check()
+    check_ledger(book)
     book.open("plan/read")
     assert book.statement("plan/read").spent == {}
 
@@ -366,7 +367,7 @@ class LedgerHistory(RuleBasedStateMachine):
 
     @invariant()
     def holds(self) -> None:
-        self.book.check()
+        check_ledger(self.book)
         if "plan" in self.names():
             spent = self.book.statement("plan").spent
             assert {unit: spent.get(unit, 0) for unit in UNITS} == self.charged
@@ -403,4 +404,4 @@ def test_two_hundred_agents_that_reserve_and_settle_in_any_order_never_overspend
         assert plan.spent.get("usd_micro", 0) + plan.reserved.get("usd_micro", 0) <= 1_000_000
     assert refusals > 0
     assert book.statement("plan").spent["usd_micro"] == spent
-    book.check()
+    check_ledger(book)

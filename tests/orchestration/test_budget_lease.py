@@ -8,6 +8,7 @@ from contextlib import suppress
 
 import pytest
 from hypothesis import given, settings, strategies as st
+from ledger_invariants import check_ledger
 from open_fence import OpenFence
 
 from aip.errors import BudgetExceeded, BudgetNotDrawn, NotFound, UsageError, from_record, to_record
@@ -328,7 +329,7 @@ def test_two_hundred_agents_never_overspend_the_budget_they_share(seed: int, tok
     world = SimulatedLeases(seed, tokens, exact=True)
     world.run(1_500)
     world.end()
-    world.book.check()
+    check_ledger(world.book)
     plan = world.book.statement("plan")
     assert not plan.overrun
     assert not plan.reserved
@@ -343,7 +344,7 @@ def test_with_prices_known_only_afterwards_an_overspent_token_is_a_recorded_one(
     world = SimulatedLeases(seed, 2_000, exact=False)
     world.run(1_500)
     world.end()
-    world.book.check()
+    check_ledger(world.book)
     plan = world.book.statement("plan")
     assert not plan.reserved
     assert plan.spent["tokens"] <= 2_000 + plan.overrun.get("tokens", 0)

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 from hypothesis import given, settings, strategies as st
+from ledger_invariants import check_ledger
 from run_kit import PERMANENT, QUICK, TRANSIENT, World, closing, plan, task, undo
 
 from aip.orchestration.expressions.expression import Template
@@ -248,7 +249,7 @@ class Watch:
             assert not states or TaskState.SUCCEEDED in states
 
     def _check_state(self, run: Run) -> None:
-        run.ledger.check()
+        check_ledger(run.ledger)
         statement = run.ledger.statement(run.id)
         assert statement.spent.get("tokens", 0) + statement.reserved.get("tokens", 0) <= LIMIT
         assert len(run.in_flight) <= run.plan.limits.concurrency
