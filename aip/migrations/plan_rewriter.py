@@ -31,11 +31,6 @@ class Upgraded(NamedTuple):
     settings: dict[str, Any]  # The settings that were added, by their paths.
 
 
-def is_former(data: bytes) -> bool:
-    """Return whether `data` is a file that states `aip/v1` or `aip/v2`."""
-    return entries_of(_document(data)).get("apiVersion") in FORMER
-
-
 def upgraded(data: bytes, file: str, rules: str | list[Any] | None = None) -> Upgraded:
     """Rewrite the valid plan file `data`, if it has a former version. Raises `UsageError` for an unusual layout.
 

@@ -179,11 +179,6 @@ def times(schedule: Schedule, after: float) -> Iterator[int]:
             yield at
 
 
-def passed(schedule: Schedule, after: float, now: float) -> list[int]:
-    """Return the planned times in (after, now]. After a long outage, return only the newest, at most LOOK_BACK_MAX."""
-    return planned_times.passed(partial(times, schedule), after, now)[0]
-
-
 def due_at(schedule: Schedule, at: float) -> float:
     """Return when the run for a planned time should start, including its jitter."""
     digest = hashlib.sha256(f"{schedule.name}\0{stamp(at)}".encode()).digest()

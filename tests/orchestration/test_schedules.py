@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from dataclasses import dataclass, field
 from datetime import datetime
+from functools import partial
 from itertools import islice, takewhile
 from math import inf
 
@@ -15,6 +16,7 @@ from hypothesis import given, settings, strategies as st
 from aip.errors import UsageError
 from aip.orchestration import schedules as tt
 from aip.orchestration.schedules import CatchUp, Overlap, Schedule, ScheduleState as Progress
+from aip.runtime.planned_times import passed
 
 ZURICH = "Europe/Zurich"
 MINUTE = 60.0
@@ -298,7 +300,7 @@ def test_every_time_is_started_missed_or_skipped_and_the_counts_say_so(
         progress = tt.ended(progress, {one for one in progress.running if rng.random() < 0.5})
         upto = progress.upto
         progress = tt.decide(schedule, progress, now)
-        came += len(tt.passed(schedule, upto, progress.upto))
+        came += len(passed(partial(tt.times, schedule), upto, progress.upto)[0])
         for one in tt.startable(schedule, progress):
             progress = tt.begun(progress, one, tt.run_of(schedule, one))
         assert list(progress.owed) == sorted(set(progress.owed))

@@ -25,7 +25,6 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import Any
 
 from ...base.system import require_linux
 from ...errors import Unavailable, UsageError
@@ -92,22 +91,6 @@ class HostFeatures:
                 hint="use a Linux host with these features (docs/guides/sandbox.md); `aip doctor` lists what this machine has",
                 missing=missing,
             )
-
-    def plain(self) -> dict[str, Any]:
-        """Return the report for `aip doctor`, which maps each feature to True or to the reason why it is missing."""
-        features: dict[str, Any] = {
-            feature.value: feature in self.has or self.why.get(feature, "not there")
-            for feature in HostFeature
-        }
-        return {
-            "means": features,
-            "user": self.user,
-            "landlock_abi": self.landlock_abi,
-            "machine": self.machine,
-            "cgroup": self.cgroup,
-            "podman": self.podman,
-            "container": not self.missing(Demand()),
-        }
 
 
 @dataclass(frozen=True, slots=True)

@@ -68,11 +68,6 @@ class ActivePolicy:
         return "" if bundle is None else bundle.revision
 
     @property
-    def engine(self) -> str:
-        active = self._active
-        return active.engine.name if active else ""
-
-    @property
     def reads(self) -> frozenset[tuple[str, ...]]:
         """The input fields that the active rules may read. Other facts need not be collected."""
         active = self._active

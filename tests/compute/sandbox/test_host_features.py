@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import sys
 
 import pytest
@@ -50,11 +49,8 @@ def test_an_unknown_feature_is_named():
         Demand.of(["seccomp", "selinux"])
 
 
-def test_probed_features_serialize_to_json():
+def test_each_feature_is_found_or_has_a_reason():
     found = probe()
-    plain = found.plain()
-    assert json.loads(json.dumps(plain)) == plain
-    assert set(plain["means"]) == {mean.value for mean in HostFeature}
     for mean in HostFeature:
         assert (mean in found.has) != bool(found.why.get(mean)), "there, or a reason why not"
 

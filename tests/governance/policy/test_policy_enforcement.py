@@ -281,7 +281,7 @@ def test_an_engine_without_a_bundle_is_not_activated() -> None:
 
 def test_active_policy_reports_its_bundle_and_engine() -> None:
     serving = ActivePolicy()
-    assert (serving.bundle, serving.engine) == (None, "")
+    assert serving.bundle is None
     serving.activate(engine(True))
     assert serving.bundle is not None
-    assert (serving.bundle.revision, serving.engine.split()[0]) == ("open", "rego-cpp")
+    assert serving.bundle.revision == "open"
