@@ -220,8 +220,8 @@ def steps_among(count, monkeypatch):
 
 
 def test_pages_warnings_and_resolutions_take_as_many_steps_among_many_records(monkeypatch):
-    steps_among(100, monkeypatch)  # This fills the caches, most of which then stay filled.
-    assert steps_among(10_000, monkeypatch) == pytest.approx(steps_among(100, monkeypatch), rel=0.1)
+    steps_among(100, monkeypatch)  # This fills the caches. The large run pushes a few names out again.
+    assert steps_among(10_000, monkeypatch) == pytest.approx(steps_among(100, monkeypatch), abs=50)
 
 
 def test_a_requester_who_is_known_only_by_a_digest_may_not_resolve():
