@@ -352,27 +352,28 @@ class ShardDoubts:
                 async with asyncio.timeout(pause_s + (time.process_time() - began_s) / REVIEW_SHARE_MAX):
                     await self._is_urgent.wait()
 
-    async def _review(self, touched: set[str]) -> None:
-        intents = dict(self._intents)
-        entries = await asyncio.to_thread(self._unended)
-        if not (entries or intents):
-            return
+    async def _living(self) -> set[str]:
         living = {f"{cell.cell_id}#{cell.generation}" for cell in (await self._members()).cells()}
         with suppress(NotSent):
             living.add(await EffectsClient(self._process.peers).producer.once())
+        return living
+
+    async def _review(self, touched: set[str]) -> None:
+        # Only a process that has died before the search has all its entries in the search's result.
+        intents = dict(self._intents)
+        living = await self._living() if intents else set()
+        intents = {place: intent for place, intent in intents.items() if intent.process not in living}
+        entries = await asyncio.to_thread(self._unended)
+        if not (entries or intents):
+            return
+        living = await self._living()
         await self._durable()
-        lost = {
-            place: intent
-            for place, intent in intents.items()
-            if intent.process not in living and self._intents.get(place) is intent
-        }
+        lost = {place: intent for place, intent in intents.items() if self._intents.get(place) is intent}
         for entry in entries:
-            name = entry["producer"].partition("#")[0]
+            name, key = entry["producer"].partition("#")[0], entry["detail"].get("key")
             if entry["producer"] in living:
                 self._acting.add(name)
-            elif (key := entry["detail"].get("key")) in touched and self._table.place(
-                entry["subject"], key
-            ) not in lost:
+            elif key in touched and self._table.place(entry["subject"], key) not in lost:
                 self._wanted.set()
             elif name == EffectsClient.process or name.startswith("cell-"):
                 self._left_open(entry, is_of_connector=name == EffectsClient.process)

@@ -160,10 +160,8 @@ def _of_stranded(platform: Connection, reader: Reader, query: WaitQuery) -> Wait
         return page(msgspec.structs.replace(query, agent=""), chosen)
     sources = platform.orchestrator, platform.shard, platform.broker
     found = platform.get(find_stranded(platform.home, *sources, reader, query, query.limit + 1))
-    rows, restore = (
-        [of_stranded(work, may_decide(reader, work)) for _, work in found.rows],
-        last_restore(platform.home),
-    )
+    rows = [of_stranded(work, may_decide(reader, work)) for _, work in found.rows]
+    restore = last_restore(platform.home)
     for row in rows:
         row["question"] = restore.warned(row["since_s"], row["question"])
     return {**page(query, rows), "total": found.total}
