@@ -18,7 +18,7 @@ from aip.messaging.delivery import PartlyRead
 from aip.messaging.message_limits import Written
 from aip.messaging.messages import FORM, folder
 from aip.messaging.states import Line, State, progress_then
-from aip.messaging.wait_index import WaitIndex
+from aip.messaging.wait_index import DroppedTimes, WaitIndex
 from aip.messaging.webhooks import Webhooks
 from aip.orchestration.stored_runs import last_view
 from aip.runtime.addresses import AddressBook
@@ -62,6 +62,7 @@ class ProjectMessages:
         self.tenant = "" if name == DEFAULT else name
         self.messages = Messages()
         self.waits = WaitIndex(self.messages)
+        self.dropped = DroppedTimes(self.messages)
         self.event_queues: set[str] = set()  # The event queues to check for waiting messages and runs.
         # For each message to a topic that is partly published, the id of each subscriber's copy.
         self.copied: dict[str, dict[str, str]] = {}

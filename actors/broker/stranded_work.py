@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 
 from msgspec.structs import replace
 
@@ -13,8 +13,7 @@ from aip.messaging.states import MessageProgress, State
 from aip.runtime import stranded
 from aip.runtime.delivery.peer_identity import PEER
 from aip.runtime.guard.credential import end_after
-from aip.runtime.guard.row_index import Found
-from aip.runtime.guard.stranded_index import StrandedIndex
+from aip.runtime.guard.row_index import Found, joined
 from aip.runtime.guard.waiting import Place, Reader, WaitQuery
 from aip.runtime.stranded import Action, Stranded
 from aip.telemetry.metrics import Measure
@@ -36,11 +35,10 @@ class StrandedWork:
             asyncio.Lock()
         )  # If two people decide at once, only the decision that counts is logged.
 
-    def _dropped(self, tenant: str | None) -> Iterator[Stranded]:
-        for project in self._store.projects_of(tenant):
-            for timer, progress in map(project.messages.get, project.messages.dropping):
-                assert progress.dropped is not None
-                yield timers.stranded(timer, progress.dropped)
+    def _dropped(self, id: str) -> Stranded:
+        return stranded.named(
+            filter(None, (project.dropped.get(id) for project in self._store.projects_of(None))), id
+        )
 
     def measures(self) -> Iterable[Measure]:
         count = sum(len(project.messages.dropping) for project in self._store.projects.values())
@@ -49,8 +47,9 @@ class StrandedWork:
     @handles(BrokerClient.stranded)
     async def _stranded(self, reader: Reader, query: WaitQuery, start: Place, limit: int) -> Found[Stranded]:
         only_clients("list dropped times", besides="kill")
-        listed = [work for work in self._dropped(reader.project) if query.id in ("", work.id, work.message)]
-        return StrandedIndex(listed).page(reader, replace(query, id=""), start, limit)
+        indexes = [project.dropped for project in self._store.projects_of(reader.project)]
+        id = next((index.of_timer[query.id] for index in indexes if query.id in index.of_timer), query.id)
+        return joined([index.page(reader, replace(query, id=id), start, limit) for index in indexes], limit)
 
     @handles(BrokerClient.end_stranded)
     async def _end_stranded(self, id: str, action: Action, by: str) -> list[str]:
@@ -58,11 +57,11 @@ class StrandedWork:
         async with self._deciding:
             if id.startswith("c-"):
                 return [await self._continue_call(id, by)]
-            work, broker = stranded.named(self._dropped(None), id), self._broker
+            work, broker = self._dropped(id), self._broker
             if action == "continue":
                 self._check_not_ended(work)
             await broker.feed.record("stranded.decided", id, work.audited(action, by))
-            work = stranded.named(self._dropped(work.project), id)  # The agent may have set the timer again.
+            work = self._dropped(id)  # The agent may have set the timer again.
             project = self._store.project(work.project)
             line = project.messages.get(work.message)[0].line
             ids, written = timers.end_dropped(

@@ -21,13 +21,8 @@ from aip.runtime.guard import waiting
 from aip.runtime.guard.waiting import Reader, WaitQuery
 from aip.runtime.ports import CellLost, NotSent
 from aip.runtime.state.doubt import Doubt
-from aip.runtime.state.open_doubts import (
-    MENTIONED_MAX,
-    doubts_about,
-    equal_groups,
-    warning,
-    with_equal_requests,
-)
+from aip.runtime.state.doubt_index import DoubtIndex
+from aip.runtime.state.open_doubts import Call, equal_groups, with_equal_requests
 from aip.storage import stores
 
 from ..base.open_runs import ASK_S, OpenRuns
@@ -55,7 +50,7 @@ class WaitingWork:
         # broker's full list is next read.
         self._held: list[Waiting] = []
         self._after, self._whole_at = "", 0.0
-        self._in_doubt: list[Doubt] = []
+        self._in_doubt, self._index = dict[str, Doubt](), DoubtIndex()
         self._open_runs: Sequence[Mapping[str, Any]] = ()
 
     async def read(self, is_due: Callable[[Waiting], bool]) -> tuple[list[Waiting], bool, str]:
@@ -129,7 +124,7 @@ class WaitingWork:
             # An outage of the broker must not hold back the approvals of runs. `_of_messages` reports it.
             with suppress(AIPError, NotSent, CellLost):
                 of_broker = await self._broker.equal_requests(groups)
-        return [_of_row(row, self._in_doubt) for row in with_equal_requests(rows, of_broker, self._open_runs)]
+        return [_of_row(row, self._index) for row in with_equal_requests(rows, of_broker, self._open_runs)]
 
     async def _rollbacks(self) -> AsyncIterator[Waiting]:
         for rollback in await self._orchestrator.rollbacks():
@@ -151,13 +146,17 @@ class WaitingWork:
             yield Waiting(work.kind, work.id, work.project or DEFAULT, work.about, facts, None, work.occasion)
 
     async def _doubts(self) -> AsyncIterator[Waiting]:
-        self._in_doubt = await all_doubts(ShardClient(self._peers, timeout_s=ASK_S), with_closed=True)
-        for doubt in self._in_doubt:
+        doubts = await all_doubts(ShardClient(self._peers, timeout_s=ASK_S), with_closed=True)
+        before, self._in_doubt = self._in_doubt, {doubt.id: doubt for doubt in doubts}
+        for id in before.keys() | self._in_doubt.keys():
+            if before.get(id) != self._in_doubt.get(id):
+                self._index.put(id, self._in_doubt.get(id))
+        for doubt in doubts:
             if not (doubt.is_closed or doubt.is_retried):
                 yield _of_row(waiting.of_doubt(doubt, {}, False))
 
 
-def _of_row(row: Mapping[str, Any], doubts: Sequence[Doubt] = ()) -> Waiting:
+def _of_row(row: Mapping[str, Any], doubts: DoubtIndex | None = None) -> Waiting:
     """Convert a row to a `Waiting`. An agent appears by name only, since its key may contain sensitive data."""
     kind, agent = waiting.kind_of(row), waiting.agent_of(row)
     work = f"{row['task']} of {row['plan']}" if row["task"] else "a message" if kind == "approval" else agent
@@ -165,10 +164,10 @@ def _of_row(row: Mapping[str, Any], doubts: Sequence[Doubt] = ()) -> Waiting:
     about = f"{agent}.{row['capability']}" if row["agent"] else work
     if equal := row["equal_requests"]:
         about, facts = f"{about}, which equals the request {equal[0]}", facts | {"equal_requests": equal}
-    same = doubts_about(row, doubts)
-    if ids := [doubt.id for doubt in same[:MENTIONED_MAX]]:
+    ids, warning = (doubts and (call := Call.of(row)) and doubts.caution(call)) or ([], "")
+    if ids:
         about = f"{about}, which may repeat an effect that is or was in doubt"
-        facts |= {"doubts": ids, "warning": warning(same)}
+        facts |= {"doubts": ids, "warning": warning}
     return Waiting(
         kind,
         row["id"],

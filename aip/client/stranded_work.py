@@ -19,11 +19,10 @@ from typing import TYPE_CHECKING
 from aip.actors.clients.stranded import all_stranded
 
 from ..base.ids import escaped, key_as_written
-from ..base.principals import APP, is_same, issuer_of
 from ..errors import Denied, UsageError
 from ..orchestration.stored_runs.named_agents import agent_pattern
-from ..runtime.guard.conversations import owner_name
 from ..runtime.guard.restore_record import last_restore
+from ..runtime.guard.stranded_index import may_decide, sees
 from ..runtime.guard.waiting import Reader, of_stranded
 from ..runtime.stranded import Action, Stranded, named
 from ..runtime.work_filter import AgentPattern, WorkFilter
@@ -34,32 +33,9 @@ if TYPE_CHECKING:
 
 
 def _visible(platform: Connection, reader: Reader, id: str) -> Iterator[Stranded]:
-    is_staff = reader.role == "approver" and issuer_of(reader.person).startswith(f"{APP}/")
-    if not is_staff and reader.sees not in ("all", "shared"):
-        return
     sources = platform.orchestrator, platform.shard, platform.broker
-    for work in platform.get(all_stranded(platform.home, *sources, reader.project, id)):
-        if ("runs" if work.kind in ("failed_run", "failing_update") else "agents") not in reader.scopes:
-            continue
-        if is_staff and work.kind == "failing_update":
-            continue
-        if reader.sees != "all" and any(owner != owner_name(reader.person) for owner in work.owners):
-            continue
-        if is_staff:
-            issuer = issuer_of(work.person)
-            is_shown = issuer == issuer_of(reader.person) or not issuer.startswith(f"{APP}/")
-        else:
-            is_shown = (
-                reader.role in ("", "admin")
-                or work.kind == "failed_run"
-                or work.person in ("", reader.person)
-            )
-        if is_shown:
-            yield work
-
-
-def _may_decide(reader: Reader, work: Stranded) -> bool:
-    return reader.may_decide and not (reader.role == "approver" and is_same(reader.person, work.person))
+    listed = platform.get(all_stranded(platform.home, *sources, reader.project, id))
+    return (work for work in listed if sees(reader, work))
 
 
 def _is_of(pattern: AgentPattern, work: Stranded) -> bool:
@@ -73,7 +49,7 @@ def rows(platform: Connection, reader: Reader, id: str, agent: str) -> Iterator[
     """Yield the rows that `reader` sees. `agent` has the meaning that it has in all lists of work (`work_filter.py`)."""
     restore, pattern = last_restore(platform.home), agent_pattern(platform.home, WorkFilter(agent).agent)
     for work in (work for work in _visible(platform, reader, id) if _is_of(pattern, work)):
-        row = of_stranded(work, _may_decide(reader, work))
+        row = of_stranded(work, may_decide(reader, work))
         row["question"] = restore.warned(work.since_s, row["question"])
         yield row
 
@@ -81,7 +57,7 @@ def rows(platform: Connection, reader: Reader, id: str, agent: str) -> Iterator[
 def decide(platform: Connection, reader: Reader, id: str, action: Action) -> StrandedEnded:
     """Continue, dismiss or roll back the stranded work with this id. Raises `NotFound`, `Denied` and `UsageError`."""
     work, by = named(_visible(platform, reader, id) if id else (), id), reader.person
-    if not _may_decide(reader, work):
+    if not may_decide(reader, work):
         raise Denied(f"{by} may not {action} {id}", hint="ask another member of staff, or an operator")
     if action not in ("dismiss", fitting := "rollback" if work.kind == "failing_update" else "continue"):
         raise UsageError(

@@ -9,7 +9,7 @@ A *stalled* message is waiting out an external problem (`retries.py`). Stalled m
 API key or an exhausted budget also needs a person.
 
 AIP's console and its notifications list the groups every two seconds, so a listing must be cheap. Its cost depends on the
-number of groups, but not on the number of messages.
+number of causes and agents, but not on the number of messages or of their people.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from ..errors import ApprovalDenied, ErrorRecord, UsageError
 from ..runtime.failure_selection import Selection
 from ..runtime.guard.conversations import conversation_owner, owner_name
 from ..runtime.guard.credential import person_of
+from ..runtime.guard.row_index import SOMEBODY
 from ..runtime.journal.paged_map import PagedMap
 from .addresses import is_url
 from .event_ids import is_trigger
@@ -93,12 +94,34 @@ def key_on_disk(id: str) -> bytes:
     return b"m" + id.encode()
 
 
+def _common(group: Group) -> Group:
+    return group._replace(person=group.person and SOMEBODY, owners=(SOMEBODY,) if group.owners else ())
+
+
+def _remove[K, V](index: dict[K, dict[V, None]], key: K, member: V) -> None:
+    del index[key][member]
+    if not index[key]:
+        del index[key]
+
+
 class Groups:
     """An index of message ids by group, in insertion order."""
 
     def __init__(self) -> None:
         self.members: dict[Group, dict[str, None]] = {}
         self._groups: dict[str, Group] = {}
+        # This has the same ids without regard to people. `_named` has the groups that name each person or owner.
+        self._common: dict[Group, dict[str, None]] = {}
+        self._named: dict[str, dict[Group, None]] = {}
+
+    def chosen(self, chosen: Selection) -> Iterator[tuple[Group, dict[str, None]]]:
+        """Yield the selected ids by cause and agent, in as few parts as the rights of the selection's person allow."""
+        whole = {group: ids for group, ids in self._common.items() if is_chosen(group, chosen)}
+        yield from whole.items()
+        names = (chosen.person, owner_name(chosen.person)) if chosen.person else ()
+        for group in {group: None for name in names for group in self._named.get(name, ())}:
+            if _common(group) not in whole and is_chosen(group, chosen):
+                yield group, self.members[group]
 
     def __contains__(self, id: str) -> bool:
         return id in self._groups
@@ -113,13 +136,16 @@ class Groups:
         if self._groups.get(id) != group:
             self.discard(id)
             self._groups[id] = group
-            self.members.setdefault(group, {})[id] = None
+            self.members.setdefault(group, {})[id] = self._common.setdefault(_common(group), {})[id] = None
+            for name in {group.person, *group.owners}:
+                self._named.setdefault(name, {})[group] = None
 
     def discard(self, id: str) -> None:
         if (group := self._groups.pop(id, None)) is not None:
-            del self.members[group][id]
-            if not self.members[group]:
-                del self.members[group]
+            _remove(self._common, _common(group), id)
+            _remove(self.members, group, id)
+            for name in () if group in self.members else {group.person, *group.owners}:
+                _remove(self._named, name, group)
 
 
 def copy_for_retry(

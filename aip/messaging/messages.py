@@ -178,6 +178,7 @@ class Messages:
         # The repeating timers that owe times, and those that have dropped some (`timers.py`).
         self.owing: dict[str, None] = {}
         self.dropping: dict[str, None] = {}
+        self.on_dropped: Callable[[Message, MessageProgress | None], None] = lambda timer, progress: None
         self.on_drop: Callable[[Message, Dropped, Dropped | None], None] = lambda timer, dropped, before: None
         self.size_bytes = 0
         self.on_change: Callable[[str, MessageProgress], None] = lambda id, progress: None
@@ -755,6 +756,7 @@ class Messages:
                     ids[id] = None
                 else:
                     ids.pop(id, None)
+            self.on_dropped(message, progress)
         if progress.stalls or id in self.delayed:
             self.stalled.place(message, progress)
             if progress.state not in ENDED and progress.error and (cause := outside_cause(progress.error)):
@@ -857,6 +859,7 @@ class Messages:
         self._answered_bytes -= self._answered.pop(id, 0)
         self.spoken.pop(id, None)
         self.dropping.pop(id, None)
+        self.on_dropped(message, None)
         if progress.lease:
             self.claims.pop((message.recipient, progress.lease), None)
         self.chats.forget(id)

@@ -30,7 +30,7 @@ from ..runtime.guard.question import questions_in
 from ..runtime.guard.waiting import row_of, shown as shown_of
 from ..runtime.waits import ApprovalWait, ExternalEventWait, QuestionWait, combined
 from .approvals import waits_of
-from .failures import STALLED_AFTER_S, is_chosen
+from .failures import STALLED_AFTER_S
 from .message_limits import KEPT_S
 from .messages import Messages
 from .states import AGAIN, ENDED, FRESH, Message, MessageProgress, State, Wait, age_from, unheld
@@ -102,9 +102,7 @@ def failures(messages: Messages, chosen: Selection, now: float) -> Iterator[Fail
     """
     for kind, groups in (("failed", messages.dead_letters), ("stalled", messages.delayed)):
         rows: dict[tuple[str, str], list[dict[str, None]]] = {}
-        for group, ids in groups.members.items():
-            if not is_chosen(group, chosen):
-                continue
+        for group, ids in groups.chosen(chosen):
             has_period = chosen.since_s or chosen.until_s
             meant = {id: None for id in ids if chosen.has_time(_time(messages, id))} if has_period else ids
             if meant:

@@ -30,6 +30,7 @@ from ..runtime.guard.approvers import barred
 from ..runtime.guard.conversations import conversation_owner, owner_name
 from ..runtime.guard.credential import person_of
 from ..runtime.guard.row_index import Entry, Lane, Lanes, merged
+from ..runtime.guard.stranded_index import StrandedIndex
 from ..runtime.guard.waiting import Reader, WaitQuery, shown, waits_in
 from ..runtime.state.doubt import CLOSED_MAX
 from ..runtime.state.open_doubts import MENTIONED_MAX, groups_of
@@ -46,7 +47,7 @@ from .approvals import waits_of
 from .event_ids import is_trigger
 from .messages import Messages
 from .states import Message, MessageProgress, State, Wait
-from .timers import wakes_at
+from .timers import stranded, wakes_at
 
 
 class Audience(NamedTuple):
@@ -277,3 +278,21 @@ class WaitIndex:
 
 def _key(name: str) -> str:
     return "role:" if name.startswith("role:") else name.casefold()
+
+
+class DroppedTimes(StrandedIndex):
+    """Indexes the dropped times of the timers in `messages`, which must still be empty."""
+
+    def __init__(self, messages: Messages) -> None:
+        super().__init__()
+        self.of_timer: dict[str, str] = {}  # The id of each timer's row.
+        messages.on_dropped = self._changed
+
+    def _changed(self, timer: Message, progress: MessageProgress | None) -> None:
+        # A timer that is set again hands its row on to the new one.
+        if (before := self.get(self.of_timer.pop(timer.id, ""))) and before.message == timer.id:
+            self.put(before.id, None)
+        if progress and progress.dropped:
+            work = stranded(timer, progress.dropped)
+            self.of_timer[timer.id] = work.id
+            self.put(work.id, work)

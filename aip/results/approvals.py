@@ -151,9 +151,14 @@ class BudgetRow(ApprovalRow):
 
 
 class DoubtRow(ApprovalRow):
-    """An effect in doubt. `capability` is the effect's name, and `schema` is the schema of its result, if known."""
+    """An effect in doubt. `capability` is the effect's name, and `schema` is the schema of its result, if known.
+
+    `arguments` are those of the call around the effect if that call is an effect or has needed an approval, a connector's
+    description of its request, or else the effect's own. `effect_arguments` are the effect's own wherever they are known.
+    """
 
     key: str
+    effect_arguments: Any
 
 
 class FailedRow(ApprovalRow):

@@ -28,7 +28,8 @@ from aip.models.errors import Declined, Garbage
 from aip.runtime.state.checkpoint import CheckpointTable
 from aip.runtime.state.checkpoint_records import DoubtRecord
 from aip.runtime.state.doubt import Doubt
-from aip.runtime.state.open_doubts import doubts_about
+from aip.runtime.state.doubt_index import DoubtIndex
+from aip.runtime.state.open_doubts import Call
 from aip.testing import ScriptedModel, application, tool_call
 
 sys.path.append(str(Path(__file__).parent / "embedded_app"))
@@ -75,6 +76,13 @@ def approve_into_doubt(platform):
     staff = staff_of(platform)
     staff.decide_approval(until(staff.approvals)[0]["id"])
     return until(lambda: [row for row in staff.effects_in_doubt() if row["message"]])[0]
+
+
+def notice(row, platform):
+    index = DoubtIndex()
+    for doubt in platform.get(platform.shard.doubts(with_closed=True)):
+        index.put(doubt.id, doubt)
+    return _of_row(row, index)
 
 
 def warnings_in(caplog):
@@ -196,7 +204,7 @@ def test_an_approval_mentions_a_doubt_about_the_same_act():
             .invoke(command_line, ["approve", rows[of_till]["id"]], obj=Session(home=platform.home))
             .stderr
         )
-        assert _of_row(rows[of_till], platform._doubts()).facts["doubts"] == [id]
+        assert notice(rows[of_till], platform).facts["doubts"] == [id]
         assert id not in json.dumps(platform.as_user(7, app="help").approvals(all=True))
 
 
@@ -212,7 +220,7 @@ def test_the_warning_outlasts_the_resolution_and_a_restart(happened, said, tmp_p
         assert tuple(rows) == warned
         for row in rows.values():
             assert row["doubts"] == [id]
-            for text in (row["question"], _of_row(row, platform._doubts(None, True)).facts["warning"]):
+            for text in (row["question"], notice(row, platform).facts["warning"]):
                 assert said in text
                 assert staff_of(platform).person in text
                 assert " UTC" in text
@@ -252,7 +260,7 @@ def test_a_closed_doubt_keeps_only_digests_and_warns_for_a_limited_time(says, da
     row = {"kind": "approval", "capability": "refund", "question": "", "since_s": days * 86_400}
     row["arguments"] = {"to": "Ada", "usd": 5}
     closed = CheckpointTable.restore(table.snapshot()).closed_doubts.values()
-    assert bool(doubts_about(row, closed)) == is_warned
+    assert bool(Call.of(row).repeats(closed)) == is_warned
 
 
 def test_doubts_that_end_by_themselves_do_not_displace_a_verdict(monkeypatch):

@@ -25,7 +25,7 @@ from aip.actors.base.host import EMBEDDED
 from aip.actors.records.declarations import Declarations, Kind
 from aip.cli.framework.session import Session
 from aip.cli.main import aip as command_line
-from aip.errors import AIPError, NotFound, Sleeping, UsageError
+from aip.errors import AIPError, Denied, NotFound, Sleeping, UsageError
 from aip.gateway.on_demand import OnDemand
 from aip.runtime.guard.restore_record import record_path
 from aip.storage.settings import Home
@@ -356,7 +356,7 @@ def test_each_kind_reaches_the_log_the_receivers_the_metric_and_staff(shop):
     assert {*ids.values()} <= {row["id"] for row in staff.stranded_work()}
     assert customer.stranded_work() == []
     for id in ids.values():
-        with pytest.raises(NotFound):
+        with pytest.raises(Denied):
             customer.dismiss_work(id)
         staff.dismiss_work(id)
     assert {*ids.values()}.isdisjoint(row["id"] for row in platform.stranded_work())

@@ -9,6 +9,7 @@ from hypothesis import given, strategies as st
 
 from aip.errors import UsageError
 from aip.messaging import Message, Messages, State, timers
+from aip.messaging.wait_index import DroppedTimes
 from aip.orchestration import schedules
 from aip.orchestration.schedules import CatchUp, Overlap, Schedule, ScheduleState
 from aip.runtime.journal.records import Record
@@ -26,6 +27,7 @@ class OfTimer:
 
     def __init__(self, **settings):
         self.messages, self.rng, self.started = Messages(), random.Random(1), []
+        self.index = DroppedTimes(self.messages)
         self.set(START, **settings)
 
     def set(self, now, **settings):
@@ -37,6 +39,9 @@ class OfTimer:
     def write(self, written):
         for record in written:
             self.messages.apply(Record(0, 0, *record))
+        dropping = map(self.messages.get, self.messages.dropping)
+        listed = [timers.stranded(timer, progress.dropped) for timer, progress in dropping]
+        assert ([self.index.get(work.id) for work in listed], len(self.index)) == (listed, len(listed))
         firings = [message for message, _ in self.messages.listed() if not message.timer][::-1]
         self.started = [datetime.fromisoformat(message.planned).timestamp() for message in firings]
 

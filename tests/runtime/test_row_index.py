@@ -9,6 +9,8 @@ from itertools import product
 import pytest
 from msgspec.structs import replace
 
+from aip.messaging.failures import Group, Groups, is_chosen
+from aip.runtime.failure_selection import Selection
 from aip.runtime.guard.approvers import approving_role
 from aip.runtime.guard.conversations import owner_name
 from aip.runtime.guard.credential import owner_digest
@@ -115,7 +117,9 @@ def test_each_approval_gets_the_warning_that_a_scan_gives(seed):
                 doubt for doubt in doubts if not user or doubt.person in (user, person_digest(user))
             )
             ids = [doubt.id for doubt in same[:MENTIONED_MAX]]
-            assert index.caution(call, user) == ((ids, warning(same, names_staff=not user)) if same else None)
+            assert index.caution(call, user) == (
+                (ids, warning(same, len(same), names_staff=not user)) if same else None
+            )
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -230,3 +234,19 @@ def test_a_requester_who_is_known_only_by_a_digest_may_not_resolve():
     )
     may = [may_resolve(OWNER, by, "admin", lambda *_: True, doubt) for by in ("user:ada", "user:bob", OWNER)]
     assert may == [False, True, True]
+
+
+def test_dead_letters_of_many_people_are_listed_in_few_parts():
+    groups, rng = Groups(), random.Random(1)
+    for number in range(3_000):
+        person, owner = (rng.choice(["", "user:ada", f"user:{number}"]) for _ in range(2))
+        groups.put(
+            f"m-{number % 2_000}",
+            Group("agent.failed", "till", person, (owner_name(owner),) if owner else ()),
+        )
+        groups.discard(f"m-{rng.randrange(9_000)}")
+    for chosen in (Selection(), Selection(person="user:ada"), Selection(person="user:bob", is_admin=True)):
+        parts = [ids for _, ids in groups.chosen(chosen)]
+        expected = [id for group, ids in groups.members.items() if is_chosen(group, chosen) for id in ids]
+        assert sorted(id for ids in parts for id in ids) == sorted(expected)
+        assert 0 < len(parts) <= 4

@@ -86,12 +86,7 @@ def digest_under(name: str, doubt: Doubt) -> str:
     return doubt.digest() if name == (doubt.capability or doubt.effect) else ""
 
 
-def doubts_about(row: Mapping[str, Any], doubts: Iterable[Doubt]) -> list[Doubt]:
-    """Return the effects that the call of an approval's row may repeat."""
-    return call.repeats(doubts) if (call := Call.of(row)) else []
-
-
-def warning(doubts: list[Doubt], count: int = 0, *, names_staff: bool = True) -> str:
+def warning(doubts: list[Doubt], count: int, *, names_staff: bool) -> str:
     """Return the sentences that tell an approver what is known about these effects, which may be the first of `count`."""
     facts = [f"{doubt.id} {_outcome(doubt, names_staff)}" for doubt in doubts[:MENTIONED_MAX]]
     if (more := max(count, len(doubts)) - MENTIONED_MAX) > 0:
