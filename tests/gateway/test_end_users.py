@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import re
 import time
@@ -9,6 +10,7 @@ from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import httpx2
 import jwt
@@ -126,9 +128,11 @@ async def test_an_end_user_sees_and_decides_approvals_of_their_own_conversations
         return page(query, [row_of("m-2/d", "approval", {"question": "?", "message": "m-2", "mine": True})])
 
     decided, platform = [], app.state.service.platform
-    platform._waits, platform._doubts = waits, lambda project, with_closed=False: []
+    platform._waits, platform.shard = waits, SimpleNamespace(cautions=AsyncMock(return_value=[None]))
     platform.broker = SimpleNamespace(decide=lambda id, _, approve, by, role: (id, by, role))
-    platform.get = decided.append
+    platform.get = lambda request: (
+        asyncio.run(request) if asyncio.iscoroutine(request) else decided.append(request)
+    )
     headers = key(home)
     assert [row["id"] for row in (await http.get("/v1/approvals?all=true", headers=headers)).json()] == [
         "m-2/d"

@@ -37,6 +37,7 @@ from aip.orchestration.stored_runs.index import RunIndex
 from aip.orchestration.views.run_view import view
 from aip.results.runs import RunRow, RunView, TaskDetail
 from aip.runtime import codec
+from aip.runtime.guard.row_index import Found
 from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.log import Journal
 from aip.storage.settings import DEFAULT_LIMITS, Home
@@ -53,8 +54,16 @@ def no_artifacts(ref: ArtifactRef) -> Any:
     raise LookupError("answers of a scene are short")
 
 
-async def no_work(*query: object) -> list[Any]:
+async def no_work(*query: object) -> Found[Any]:
+    return Found([], 0)
+
+
+async def no_roles(project: str | None) -> list[Any]:
     return []
+
+
+async def no_cautions(calls: list[Any], end_user: str | None) -> list[None]:
+    return [None] * len(calls)
 
 
 class Scene:
@@ -66,7 +75,9 @@ class Scene:
         self.live: dict[str, RunMachine] = {}  # Runs at work, by id.
         self.version = 0
         self.record = SimpleNamespace(platform_id="scene")
-        self.shard = self.broker = SimpleNamespace(stranded=no_work)
+        self.shard = self.broker = SimpleNamespace(
+            stranded=no_work, doubt_page=no_work, doubt_roles=no_roles, cautions=no_cautions
+        )
         self.orchestrator = SimpleNamespace(
             stranded=no_work,
             project_use=lambda tenant: {"usd_a_day": SPENT_USD_MICRO},
@@ -171,9 +182,6 @@ class Scene:
 
     def task(self, run: str, task: str, unit: int | None = None) -> TaskDetail:
         return self._stored.task(run, task, unit)
-
-    def _doubts(self, project: str | None = None, with_closed: bool = False) -> list[Any]:
-        return []
 
     def _waits(self, reader: Any, query: Any) -> Json:
         return {"rows": [], "total": 0, "next": ""}
