@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 from click.testing import Result
 from platform_double import Double, Json, run_view
 
 from aip.client.approvals import all_pages, waiting
+from aip.runtime.guard.row_index import Found
 from aip.runtime.guard.waiting import Reader, WaitQuery, page, row_of
 from aip.storage.settings import Home
 
@@ -58,7 +61,11 @@ def test_gates_messages_and_budgets_are_one_list_with_the_users_own_first(home: 
         home=home,
         runs=lambda: [{**run, **money, "gates": gates}],
         _waits=lambda _, query: page(query, [held(FIRST)]),
-        _doubts=lambda _, with_closed=False: [],
+        shard=SimpleNamespace(
+            doubt_page=AsyncMock(return_value=Found([], 0)),
+            cautions=AsyncMock(side_effect=lambda calls, _: [None] * len(calls)),
+        ),
+        get=asyncio.run,
         _budgets=lambda _: [],
     )
 

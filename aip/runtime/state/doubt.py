@@ -87,7 +87,8 @@ class Doubt(msgspec.Struct, frozen=True, omit_defaults=True):
         # The audit log, from which a crash is listed, has only the type of the result, and a run without its task.
         fields["gives"] = later.gives or self.gives
         fields["work"] = later.work if later.work.startswith(self.work) else self.work
-        return Doubt(**fields | {"is_retried": self.is_retried and later.is_retried})
+        fields["is_retried"] = self.is_retried and later.is_retried
+        return Doubt(**fields)
 
     def blanked(self) -> Doubt:
         """Return the doubt without its possibly personal data."""
