@@ -142,7 +142,7 @@ def effects_of(home: Home, run: Run, starts: list[ev.AttemptStarted]) -> Iterato
     """Yield the effects of the tasks to which the attempts in `starts` belong."""
     began_s = {start.task: start.at_s for start in reversed(starts)}
     work_key = re.compile(rf"{re.escape(run.id)}/([^/]+)/([0-9]+)")
-    for entry, state in _made(about_run(log_path(home.audit), run.id) if starts else (), run.id):
+    for entry, state in outcomes(about_run(log_path(home.audit), run.id) if starts else (), run.id):
         detail, at_s = entry["detail"], entry["at"]
         if named := work_key.search(detail["key"]):
             task, unit = named[1], int(named[2])
@@ -168,12 +168,12 @@ def _ended_s(run: Run, name: str) -> float:
     return (name in run.tasks and run.tasks[name].finished_at_s) or math.inf
 
 
-def _made(entries: Iterable[dict[str, Any]], run_id: str) -> Iterable[tuple[dict[str, Any], str]]:
-    """Return a pair (first audit entry, outcome) for each effect of the run. Omit effects that are known to have failed."""
+def outcomes(entries: Iterable[dict[str, Any]], run_id: str = "") -> Iterable[tuple[dict[str, Any], str]]:
+    """Return a pair (first audit entry, outcome) for each effect, or each of a run. Omit those that are known to have failed."""
     effects: dict[tuple[str, str], tuple[dict[str, Any], str]] = {}
     for entry in entries:
         kind, detail = entry["kind"], entry["detail"]
-        if not kind.startswith("effect.") or detail.get("run") != run_id or "key" not in detail:
+        if not kind.startswith("effect.") or run_id not in ("", detail.get("run")) or "key" not in detail:
             continue
         first, state = effects.get(effect := (entry["subject"], detail["key"]), (entry, "unknown"))
         if kind == "effect.begun":
@@ -187,10 +187,10 @@ def _made(entries: Iterable[dict[str, Any]], run_id: str) -> Iterable[tuple[dict
     return effects.values()
 
 
-def current_children(home: Home, run_id: str, tasks: Container[str]) -> list[str]:
-    """Return the child runs that these tasks have begun under their present keys."""
+def current_children(home: Home, run_id: str, tasks: Container[str] | None) -> list[str]:
+    """Return the child runs that these tasks, or all, have begun under their present keys."""
     run, starts = read_journal(home, run_id)
-    starts = [start for start in starts if start.task in tasks]
+    starts = [start for start in starts if tasks is None or start.task in tasks]
     return [child for _, child in _children(home, run, starts, only_current=True)]
 
 

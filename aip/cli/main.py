@@ -90,6 +90,7 @@ SECTIONS = {
             "transcript:transcript",
             "Read agents' recorded model and tool calls: list, show, test, replay.",
         ),
+        "inbox": Listed("inbox:inbox", "List all work that needs a person, and decide many rows at once."),
         "approve": Listed("run.approve:approve", "List your pending approvals, or approve or deny one."),
         "stranded": Listed(
             "stranded:stranded",

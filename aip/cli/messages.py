@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
@@ -9,6 +10,7 @@ import click
 
 from ..base.ids import as_written, is_channel
 from ..errors import AIPError, UsageError
+from ..runtime import codec
 from ..runtime.waits import DIVERGED, RETRIED_BY_RELEASE, how_to_resolve
 from .framework import text
 from .framework.arguments import (
@@ -28,6 +30,7 @@ from .framework.work_lists import message_rows, noting_more
 if TYPE_CHECKING:
     from ..client.api.platform import PlatformAPI
 
+WAIT_S = 60.0
 STATES = (
     "accepted",
     "working",
@@ -101,6 +104,7 @@ def messages() -> None:
     examples="""
     aip messages send greeter/ada -i name=Ada
     aip messages send greeter/ada "Ada" --capability greet
+    aip messages send greeter/ada -i name=Ada --wait --timeout 5m
     """,
 )
 @click.argument("target")
@@ -110,6 +114,12 @@ def messages() -> None:
     "--capability", default="", help="The capability to call (default: the agent's only one, else `ask`)."
 )
 @click.option("--key", default="", help="An idempotency key: the same key is the same message.")
+@click.option(
+    "--wait", is_flag=True, help="Wait for the message's end, and print its answer or fail with its error."
+)
+@click.option(
+    "--timeout", type=DURATION, help="The longest wait (default: 1m). The message goes on after it."
+)
 def send(
     session: Session,
     target: str,
@@ -117,6 +127,8 @@ def send(
     inputs: tuple[tuple[str, str], ...],
     capability: str,
     key: str,
+    wait: bool,
+    timeout: float | None,
 ) -> None:
     """Send a message to an agent and print its id. The message is then on disk, and is delivered even after a crash.
 
@@ -125,6 +137,8 @@ def send(
     """
     if words is not None and inputs:
         raise UsageError("TEXT and -i exclude each other", hint="leave out TEXT or -i")
+    if timeout is not None and not wait:
+        raise UsageError("--timeout limits a wait, and there is none", hint="add --wait")
     raw_inputs = collect_inputs(inputs)
     with session.started_platform() as platform:
         if not capability:
@@ -133,7 +147,17 @@ def send(
             words if words is not None else _arguments(session, platform, target, capability, raw_inputs)
         )
         id = platform.send(target, content, capability, idempotency_key=key)
-    show_value(session, {"message": id}, lambda: session.write(id))
+        if not wait:
+            show_value(session, {"message": id}, lambda: session.write(id))
+            return
+        session.say(f"sent {id}")  # A person who interrupts the wait needs the id.
+        try:
+            answer = codec.as_json(platform.wait(id, timeout_s=WAIT_S if timeout is None else timeout))
+        except AIPError as error:
+            error.details.setdefault("message_id", id)
+            raise
+    shown = text.block(answer, sys.maxsize) if isinstance(answer, str) else text.pretty_json(answer)
+    show_value(session, {"message": id, "answer": answer}, lambda: session.write(shown))
 
 
 def _warn_of_capability_in_key(session: Session, platform: PlatformAPI, target: str) -> None:

@@ -261,6 +261,8 @@ class AsyncUserClient:
                 lambda client: request(UserClient(user, client._requests_of(user)))
             )
 
+    inbox = _awaited(UserClient.inbox)
+    decide_inbox = _awaited(UserClient.decide_inbox)
     approvals = _awaited(UserClient.approvals)
     decide_approval = _awaited(UserClient.decide_approval)
     effects_in_doubt = _awaited(UserClient.effects_in_doubt)

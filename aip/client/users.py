@@ -24,7 +24,16 @@ from .lifetime import time_limit
 
 if TYPE_CHECKING:
     from ..file import File
-    from ..results.approvals import ApprovalRow, Decided, DoubtRow, Resolved, StrandedEnded, StrandedRow
+    from ..results.approvals import (
+        ApprovalRow,
+        Decided,
+        DoubtRow,
+        InboxRow,
+        Resolved,
+        SelectionDecided,
+        StrandedEnded,
+        StrandedRow,
+    )
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -101,6 +110,29 @@ class UserClient:
         self.chat: ChatAPI = _UserChat(requests.chat, user.timeout_s)
         self._requests = requests
         self._timeout_s = user.timeout_s
+
+    def inbox(self, ids: Sequence[str] = (), **filters: Any) -> list[InboxRow]:
+        """List all work that needs a person, as far as this user may see it (docs/guides/inbox.md).
+
+        Args:
+            ids: Only the rows with these ids, and those of the messages with these ids.
+            filters: The other arguments of `Platform.inbox`.
+        """
+        with time_limit(self._timeout_s):
+            rows: list[InboxRow] = self._requests.inbox(ids, **filters)
+        return rows
+
+    def decide_inbox(self, verb: str, ids: Sequence[str] = (), **options: Any) -> SelectionDecided:
+        """Apply a verb to a selection of `inbox`, in this user's name, and report each item.
+
+        Args:
+            verb: One of the rows' `verbs`.
+            ids: The whole ids of rows.
+            options: The other arguments of `Platform.decide_inbox`.
+        """
+        with time_limit(self._timeout_s):
+            decided: SelectionDecided = self._requests.decide_inbox(verb, ids, **options)
+        return decided
 
     def approvals(
         self, *, all: bool = False, agent: str = "", id: str = "", limit: int | None = None

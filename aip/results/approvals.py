@@ -212,6 +212,71 @@ class Decided(TypedDict):
     decision: str
 
 
+class RecordedAct(TypedDict):
+    """An effect that a piece of work has begun. `state` is `done`, `kept` (queued), `raised` or `unknown`."""
+
+    effect: str
+    agent: str
+    at_s: float
+    state: str
+
+
+class InboxRow(ApprovalRow):
+    """A piece of work that needs a person (docs/guides/inbox.md). Each dead letter and each stalled message is a row of its own.
+
+    `reason` says in words why the work has stopped, and `cause` says it as a code, such as `refused.approval`. `person` is the
+    person for whom the work is done, if that is known. `age_s` is the time for which it has waited.
+
+    `acts` has the effects that the audit log attributes to the work, the oldest first. It is None if they are not known, or
+    the reader may not see them.
+
+    `verbs` has those of `approve`, `deny`, `answer`, `resolve`, `continue`, `dismiss` and `rollback` that the reader may use.
+    """
+
+    reason: str
+    cause: str
+    person: str
+    age_s: float
+    acts: list[RecordedAct] | None
+    verbs: list[str]
+
+
+class SelectionTotal(TypedDict):
+    """A running sum of `rule`. It is `before` now, and a selection's `calls` add `amount`, which makes it `total`."""
+
+    rule: str
+    key: str
+    calls: int
+    before: float
+    amount: float
+    total: float
+
+
+class SelectedItem(TypedDict):
+    """What a verb has done to one row. If it is not `done`, `error` and `code` say why.
+
+    In a dry run, `done` means that nothing is known to stand against it. `row` is None if nothing waits under the id, and its
+    `acts` are not looked up. `continues` lists the runs and messages that go on, if the verb names them.
+    """
+
+    id: str
+    done: bool
+    error: str
+    code: str
+    continues: list[str]
+    row: InboxRow | None
+
+
+class SelectionDecided(TypedDict):
+    """The result of applying `verb` to a selection. `more` counts the matching rows that were too many for one request."""
+
+    verb: str
+    dry_run: bool
+    items: list[SelectedItem]
+    totals: list[SelectionTotal]
+    more: int
+
+
 class BusinessKeyView(TypedDict):
     """The holder of a business key. The texts after `since_s` are "" once the result has expired or was erased."""
 

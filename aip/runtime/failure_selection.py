@@ -30,6 +30,13 @@ class Selection(msgspec.Struct, frozen=True, omit_defaults=True):
         return self.since_s <= at and (not self.until_s or at <= self.until_s)
 
 
+class WorkSpan(msgspec.Struct, frozen=True):
+    """Identifies the work of a message in the audit log."""
+
+    ids: list[str]  # The message, followed by those whose work it continues.
+    changed_s: float
+
+
 def failure_id(row: Mapping[str, Any]) -> str:
     """Return the id of a group of failed or stalled messages (`FailureRow`), as shown in listings of waiting work."""
     return f"{row['kind']}:{row['cause']}:{row['agent']}"

@@ -38,6 +38,7 @@ THROUGH_GATEWAY = frozenset(
         "status",
         "logs",
         "approve",
+        "inbox",
         "event",
         "cancel",
         "pause",

@@ -24,6 +24,7 @@ from __future__ import annotations
 from .agents import AgentOperations
 from .business_keys import BusinessKeyOperations
 from .councils import CouncilOperations
+from .inbox import InboxOperations
 from .kill import KillOperations
 from .messages import MessageOperations
 from .runs import RunOperations
@@ -34,6 +35,7 @@ class Operations(
     AgentOperations,
     BusinessKeyOperations,
     CouncilOperations,
+    InboxOperations,
     KillOperations,
     MessageOperations,
     RunOperations,

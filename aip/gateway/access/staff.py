@@ -34,13 +34,13 @@ ALLOWED = {
         about project services spending runs runs/{run} runs/{run}/watch runs/{run}/graph runs/{run}/logs runs/{run}/files
         runs/{run}/activity runs/{run}/rehearsal/report runs/{run}/tasks/{task} runs/{run}/tasks/{task}/effects
         runs/{run}/tasks/{task}/input runs/{run}/tasks/{task}/output messages transcripts transcripts/{id} transcripts/{id}/tree
-        approvals inbox/files/{sha256} inbox/context inbox/conversation inbox/history inbox/decision inbox/receipt
+        approvals inbox inbox/files/{sha256} inbox/context inbox/conversation inbox/history inbox/decision inbox/receipt
         chat/agents chat/files/{sha256} chat/memory chat/conversations chat/conversations/{conversation}
         chat/conversations/{conversation}/turns/{turn}/events
     """,
     "POST": """
         console/keys console/names runs/{run}/cancel runs/{run}/pause runs/{run}/resume runs/{run}/retry kill
-        approvals/{work}/{approval} effects/{doubt}/resolve restored stranded/{work} messages/retry messages/dismiss
+        inbox/{verb} approvals/{work}/{approval} effects/{doubt}/resolve restored stranded/{work} messages/retry messages/dismiss
         chat/turns chat/files chat/memory/forget chat/conversations/{conversation}/resume chat/conversations/{conversation}/stop
         chat/conversations/{conversation}/turns/{turn}/rating
     """,

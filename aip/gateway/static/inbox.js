@@ -1,11 +1,11 @@
 // The inbox page: a list of the items that wait for a person, or of past decisions, with the selected item beside it.
 import {html, nothing} from './lit-html-3.3.3.js'
-import {exactly, keep, request} from './api.js'
+import {exactly, keep, post, request} from './api.js'
 import {argumentsView, inBrief} from './arguments.js'
 import {capital, decisionRow} from './decisions.js'
 import {CONSOLE, address, count, icon, joined, moment, number, text} from './parts.js'
 import {holdButtons} from './restored.js'
-import {agentOf, askerOf, decide, kindOf, titleOf, waitPane} from './wait.js'
+import {agentOf, askerOf, kindOf, titleOf, waitPane} from './wait.js'
 
 /**
  * @typedef {import('./wait.js').Wait} Wait
@@ -36,8 +36,27 @@ function listPath() {
 /** @type {(changes: Record<string, string>) => string} */
 const inboxAddress = changes => address(changes, query().has('inbox') ? location.search : `inbox&${query()}`)
 
+/**
+ * The buttons for a selection. Each has the kinds of row that it decides, and the arguments of its request.
+ * @type {{name: string, verb: string, done: string, noun: string, kinds: string[], said?: object, bad?: boolean, told?: string}[]}
+ */
+const CHOICES = [
+  {name: 'Approve', verb: 'approve', done: 'approved', noun: 'request', kinds: ['approval']},
+  {name: 'Deny', verb: 'deny', done: 'denied', noun: 'request', kinds: ['approval'], bad: true},
+  {name: 'Happened', verb: 'resolve', done: 'resolved', noun: 'effect', kinds: ['doubt'], said: {happened: true},
+    told: 'They are not done again. Check the outside system first: this cannot be taken back.'},
+  {name: 'Did not happen', verb: 'resolve', done: 'resolved', noun: 'effect', kinds: ['doubt'], said: {happened: false}, bad: true,
+    told: 'Work that waits for them does them now. Check the outside system first: this cannot be taken back.'},
+  {name: 'Continue', verb: 'continue', done: 'continued', noun: 'item', kinds: ['failed_run', 'abandoned', 'dropped']},
+  {name: 'Dismiss', verb: 'dismiss', done: 'dismissed', noun: 'item', kinds: ['failed_run', 'abandoned', 'dropped'], bad: true,
+    told: 'Nothing runs, and nothing is undone.'},
+]
+
 /** @type {(row: Wait) => boolean} */
-const isPickable = row => row.mine && row.kind === 'approval'
+const isPickable = row => row.mine && CHOICES.some(choice => choice.kinds.includes(row.kind))
+
+/** @type {(amount: number) => string} */
+const figure = amount => amount.toLocaleString('en', {maximumFractionDigits: 6})
 
 /** @param {any} app */
 export function inboxPage(app) {
@@ -46,7 +65,7 @@ export function inboxPage(app) {
   let problem = ''
   /** @type {Set<string>} */
   const picked = new Set()
-  /** @type {{words: string, outcomes: Outcome[]} | null} */
+  /** @type {{words: string, noun: string, outcomes: Outcome[]} | null} */
   let several = null
   /** @type {ReturnType<typeof waitPane> | null} */
   let pane = null
@@ -85,28 +104,49 @@ export function inboxPage(app) {
   }
 
   /**
-   * Ask for confirmation in a dialog that shows every selected call in full, and then send one decision per call.
-   * @param {boolean} approve
+   * Show every selected row in full, with the sums that they reach together. After a confirmation, decide exactly those.
+   * @param {typeof CHOICES[number]} choice
    */
-  function decideChosen(approve) {
-    const [waits, verb] = [chosen(), approve ? 'Approve' : 'Deny']
+  async function decideChosen({name, verb, done, noun, kinds, said, bad, told}) {
+    const selected = new Map(chosen().filter(row => kinds.includes(row.kind)).map(row => [row.id, row]))
+    /** @param {Outcome[]} outcomes */
+    const report = outcomes => {
+      several = {words: done, noun, outcomes}
+      picked.clear()
+      app.go(inboxAddress({approval: ''}))
+    }
+    /** @type {(items: any[]) => Outcome[]} */
+    const outcomesOf = items => items.map(item => ({wait: item.row ?? selected.get(item.id), problem: item.error}))
+    let shown
+    try {
+      shown = exactly(await (await request(`/inbox/${verb}`, {method: 'POST', body: {ids: [...selected.keys()], dry_run: true, ...said}})).text())
+    } catch (/** @type {any} */ error) {
+      return report([...selected.values()].map(wait => ({wait, problem: error.message})))
+    }
+    const [checked, totals] = [outcomesOf(shown.items), shown.totals]
+    const [waits, refused] = [checked.filter(outcome => !outcome.problem).map(outcome => outcome.wait), checked.filter(outcome => outcome.problem)]
+    if (!waits.length) return report(refused)
+    /** @param {any} sum */
+    const total = sum => html`<p class="total"><b>Together ${figure(sum.amount)}</b> in ${count(sum.calls, 'call')}. The sum of ${text(sum.rule)}
+      goes from ${figure(sum.before)} to <b>${figure(sum.total)}</b>.</p>`
     /** @param {Wait} wait */
     const call = wait => html`<li><b>${text(titleOf(wait))}</b> <small>${joined([askerOf(wait) && `from ${askerOf(wait)}`, wait.rule])}</small>
       ${wait.capability ? html`<p class="note">${text(wait.question)}</p>` : nothing}${wait.arguments === null ? nothing : argumentsView(wait.arguments)}</li>`
     let isBegun = false
     app.ask({
-      title: `${verb} ${count(waits.length, 'request')}`, button: `${verb} ${number(waits.length)}`, bad: !approve,
-      body: html`<ol class="several" tabindex="0" autofocus aria-label="Requests">${waits.map(call)}</ol>`,
-      fields: [{name: 'comment', label: 'Comment, which the agents read'}],
+      title: `${name}${said ? ':' : ''} ${count(waits.length, noun)}`, button: `${said ? 'Record' : name} ${number(waits.length)}`, bad, told,
+      body: html`${totals.map(total)}<ol class="several" tabindex="0" autofocus aria-label="Requests">${waits.map(call)}</ol>`,
+      fields: noun === 'item' ? [] : [{name: 'comment', label: said ? 'Comment' : 'Comment, which the agents read'}],
       /** @param {{comment: string}} typed */
       async act({comment}) {
         if (isBegun) throw Error('The decisions are being sent')
         isBegun = true
-        const outcomes = []
-        for (const wait of waits) outcomes.push({wait, problem: await decide(wait.id, {approve, comment, totals: wait.totals}).then(() => '', error => error.message)})
-        several = {words: approve ? 'approved' : 'denied', outcomes}
-        picked.clear()
-        app.go(inboxAddress({approval: ''}))
+        try {
+          const {items} = await post(`/inbox/${verb}`, {ids: waits.map(wait => wait.id), comment, totals, ...said})
+          report([...outcomesOf(items), ...refused])
+        } finally {
+          isBegun = false
+        }
       },
     })
   }
@@ -122,9 +162,9 @@ export function inboxPage(app) {
       several = null
       app.draw()
     }
-    return html`<section class="card outcomes" role="status"><div class="acts"><h2>${count(done.length, 'request')} ${several.words}${
+    return html`<section class="card outcomes" role="status"><div class="acts"><h2>${count(done.length, several.noun)} ${several.words}${
       failed.length ? `, ${number(failed.length)} not` : ''}</h2><button class="quiet" @click=${close}>Close</button></div>
-      <ul>${[...failed, ...done].map(line)}</ul>${done.length ? html`<p class="note">Open a request for its receipt.</p>` : nothing}</section>`
+      <ul>${[...failed, ...done].map(line)}</ul>${done.length && several.noun === 'request' ? html`<p class="note">Open a request for its receipt.</p>` : nothing}</section>`
   }
 
   /** @type {(ids: string[]) => (event: Event) => void} */
@@ -167,8 +207,8 @@ export function inboxPage(app) {
     if (ids.length < 2 && !some) return nothing
     return html`<div class="tools picking"><label class="check"><input type="checkbox" .checked=${some === ids.length}
         .indeterminate=${some > 0 && some < ids.length} @change=${pick(ids)}>${some ? `${some} selected` : 'Select all on this page'}</label>
-      ${some ? html`<button class="main" @click=${() => decideChosen(true)}>Approve…</button>
-        <button class="stop" @click=${() => decideChosen(false)}>Deny…</button>` : nothing}</div>`
+      ${CHOICES.filter(choice => chosen().some(row => choice.kinds.includes(row.kind))).map(choice => html`<button
+        class=${choice.bad ? 'stop' : 'main'} @click=${() => decideChosen(choice)}>${choice.name}…</button>`)}</div>`
   }
 
   /** @param {URLSearchParams} asked */

@@ -7,6 +7,9 @@
     on the retry       the call needs a new approval if a total has grown beyond its approved value (`turns/review.py`)
 
 The retry checks the totals and reserves the call's amount in one operation, so no other call can come between.
+
+Each call of a selection is approved up to the total that all of them reach together (`selection_totals`). So they pass in any
+order, and if anything else adds to the sum meanwhile, the calls that would exceed that total ask again.
 """
 
 from __future__ import annotations
@@ -21,7 +24,7 @@ from ..waits import ApprovalWait, RuleTotal, WaitRequest
 from .approval import TOTAL, Grant, Grants
 
 if TYPE_CHECKING:
-    from ...results.approvals import ApprovalRow, TotalRow
+    from ...results.approvals import ApprovalRow, SelectionTotal, TotalRow
     from .checks import Recall
 
 MILLIONTHS = 10**6
@@ -127,6 +130,29 @@ def total_rows(asked: WaitRequest) -> list[TotalRow]:
             "is_binding": counted.is_binding,
         }
         for counted in asked.totals
+    ]
+
+
+def sum_before(total: TotalRow, *, as_asked: bool = False) -> int:
+    """Return a running total without the call's own amount, in millionths: its current value, or that at the request."""
+    return in_millionths(total["asked_total" if as_asked else "total"]) - in_millionths(total["amount"])
+
+
+def selection_totals(rows: Iterable[ApprovalRow]) -> list[SelectionTotal]:
+    """Return what each running total becomes if the calls of all `rows` are approved."""
+    by_key: dict[str, list[TotalRow]] = {}
+    for total in (total for row in rows for total in row["totals"]):
+        by_key.setdefault(total["key"], []).append(total)
+    return [
+        {
+            "rule": totals[0]["rule"],
+            "key": key,
+            "calls": len(totals),
+            "before": (before := max(map(sum_before, totals))) / MILLIONTHS,
+            "amount": (amount := sum(in_millionths(total["amount"]) for total in totals)) / MILLIONTHS,
+            "total": (before + amount) / MILLIONTHS,
+        }
+        for key, totals in by_key.items()
     ]
 
 
