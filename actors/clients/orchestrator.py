@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Literal, Self
 import msgspec
 
 from aip.errors import ErrorRecord, PlatformUnavailable
+from aip.runtime.ports import PlanKeys
 
 from ..ipc.request import Client, Request, at_most_once, idempotent
 
@@ -30,6 +31,8 @@ if TYPE_CHECKING:
     )
     from aip.results.runs import Waiting
     from aip.runtime.delivery.placement import Membership
+    from aip.runtime.guard.row_index import Found
+    from aip.runtime.guard.waiting import Reader, WaitQuery
     from aip.runtime.hosting.drain import Drained
     from aip.runtime.stranded import Stranded
 
@@ -80,6 +83,9 @@ class OrchestratorClient(Client):
         "RunSpec": "aip.actors.records.run_spec",
         "Schedule": "aip.orchestration.schedules",
         "Share": "aip.models.routing.vendor_gate",
+        "Found": "aip.runtime.guard.row_index",
+        "Reader": "aip.runtime.guard.waiting",
+        "WaitQuery": "aip.runtime.guard.waiting",
         "Stranded": "aip.runtime.stranded",
         "Use": "aip.governance.projects.quota",
         "Vote": "aip.consensus.council.agenda",
@@ -284,7 +290,9 @@ class OrchestratorClient(Client):
         """
 
     @idempotent
-    async def stranded(self, project: str | None = ..., id: str = ..., after: str = ...) -> list[Stranded]:
+    async def stranded(
+        self, reader: Reader, query: WaitQuery, start: tuple[int, float, str], limit: int
+    ) -> Found[Stranded]:
         """Return a page of the failed runs, failing updates, and dropped times of schedules (`aip/runtime/stranded.py`)."""
 
     @at_most_once
@@ -311,6 +319,10 @@ class OrchestratorClient(Client):
     @idempotent
     async def bring_back(self, run: str) -> None:
         """Start the process of a passivated run. Raise `NotFound` if the run has ended."""
+
+    @idempotent
+    async def stored_keys(self, run: str) -> tuple[str, PlanKeys]:
+        """Return the name and the keys of a run's plan, also after the run's end. Raise `NotFound` if it has been removed."""
 
     @idempotent
     async def recode(self, spec: RunSpec, by: str) -> None:

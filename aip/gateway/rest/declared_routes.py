@@ -41,6 +41,7 @@ Values = Mapping[str, Any]
 TEXT_CHARS_MAX = (
     4_096  # The longest text in a body, such as an id or an address, unless `_FIELDS` has another limit.
 )
+KILL_BYTES_MAX = 16 * 2**10
 Count = Annotated[int, Field(ge=0, lt=2**63)]
 # What the types in a signature stand for in a body.
 _TYPES = {
@@ -79,7 +80,7 @@ def _body_of(name: str, operation: Declaration, arguments: list[Argument]) -> ty
         fields[argument.name] = (
             (list[Any], ...) if declared.kind is Declared.VAR_POSITIONAL else (kind, argument.default)
         )
-    return create_model(f"{name.title().replace('_', '')}Body", __base__=RequestBody, **fields)
+    return create_model(f"{name.title().replace('_', '')}Arguments", __base__=RequestBody, **fields)
 
 
 def _kind_of(argument: Argument) -> str:
@@ -122,7 +123,11 @@ def _endpoint(
 ) -> Callable[[Request], Awaitable[Response]]:
     async def endpoint(request: Request) -> Response:
         session = session_of(request, operation.right)
-        body = dict(await read_body(request, model)) if model else {}
+        body = (
+            dict(await read_body(request, model, KILL_BYTES_MAX if operation.right.scope == "kill" else 0))
+            if model
+            else {}
+        )
         read: Mapping[str, Callable[[Argument], Any]] = {
             "path": lambda argument: _in_path(request, argument),
             "query": lambda argument: _in_query(request, argument),
@@ -174,7 +179,10 @@ def route_of(name: str, operation: Declaration) -> Operation:
         if argument.place in ("query", "header")
     ]
     model = None if operation.method in ("GET", "DELETE") else _body_of(name, operation, arguments)
-    is_reshaped = operation.under or name in RESPONSES
+    is_reshaped = operation.under or name in (
+        *RESPONSES,
+        "status",
+    )  # A project sees only a part of the status.
     return Operation(
         operation.path,
         _endpoint(name, operation, arguments, model),
