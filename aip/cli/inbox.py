@@ -12,7 +12,7 @@ from ..errors import UsageError
 from ..runtime.guard.totals import figure, in_millionths
 from ..runtime.guard.waiting import KINDS
 from .framework import text
-from .framework.arguments import TIME, option_set, text_or_json
+from .framework.arguments import TIME, option_set
 from .framework.command import CommandGroup
 from .framework.exit_code import of_error
 from .framework.output import Column, Row, show_rows, show_value
@@ -22,7 +22,6 @@ if TYPE_CHECKING:
     from ..results.approvals import SelectionDecided
 
 ROWS_SHOWN = 100
-STRUCTURED = {"object", "array", "integer", "number", "boolean"}
 
 
 def _call(row: Row) -> str:
@@ -175,12 +174,14 @@ def _verb(verb: Any, done: str, summary: str, example: str, *options: Any) -> No
 
 def _outcome(options: dict[str, Any]) -> dict[str, Any]:
     """Take the options of `resolve` out of `options`, and return them as arguments."""
+    from .effects import read_result
+
     happened, typed = options.pop("happened"), options.pop("result")
     if happened == options.pop("not_happened"):
         raise UsageError(
             "the outcome is missing or ambiguous", hint="give either --happened or --not-happened"
         )
-    return {"happened": happened, "result": None if typed is None else text_or_json(typed, STRUCTURED)}
+    return {"happened": happened, "result": None if typed is None else read_result(typed, None)}
 
 
 def _announce(session: Session, shown: SelectionDecided) -> None:

@@ -281,7 +281,8 @@ def test_resolving_many_never_guesses_a_result(shop):
     decided = shop.platform.decide_inbox("resolve", kinds=["doubt"], happened=True)
     assert outcomes(decided) == ["done", "user.usage"]
     assert "needs a result" in decided["items"][1]["error"]
-    shop.platform.decide_inbox("resolve", [charge["id"]], happened=True, result="paid")
+    assert "--not-happened" in shop.typed("inbox", "resolve", charge["id"], "--yes", exit_code=2)
+    shop.typed("inbox", "resolve", charge["id"], "--happened", "--result", "paid", "--yes")
     assert shop.platform.wait(charge["message"]) == "paid"
     rows = shop.stopped("wire", "lost-1", "lost-2")
     shop.platform.decide_inbox("resolve", all=True, happened=False)

@@ -48,7 +48,8 @@ class InboxOperations:
         chosen = InboxFilter.of(ids, kinds, agent, cause, person, since_s, until_s)
         return Page(*await self.blocking(listed, self, chosen, limit, after))
 
-    @operation("POST /inbox/{verb}", DECIDE, takeover="wait")
+    # The route is not below `/inbox`, which an application serves to the public (`aip.routes`).
+    @operation("POST /selections/{verb}", DECIDE, takeover="wait")
     async def decide_inbox(
         self: Session,
         verb: Literal["approve", "deny", "resolve", "continue", "dismiss", "rollback"],

@@ -40,7 +40,8 @@ ALLOWED = {
     """,
     "POST": """
         console/keys console/names runs/{run}/cancel runs/{run}/pause runs/{run}/resume runs/{run}/retry kill
-        inbox/{verb} approvals/{work}/{approval} effects/{doubt}/resolve restored stranded/{work} messages/retry messages/dismiss
+        selections/{verb}
+        approvals/{work}/{approval} effects/{doubt}/resolve restored stranded/{work} messages/retry messages/dismiss
         chat/turns chat/files chat/memory/forget chat/conversations/{conversation}/resume chat/conversations/{conversation}/stop
         chat/conversations/{conversation}/turns/{turn}/rating
     """,

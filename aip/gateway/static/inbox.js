@@ -119,7 +119,7 @@ export function inboxPage(app) {
     const outcomesOf = items => items.map(item => ({wait: item.row ?? selected.get(item.id), problem: item.error}))
     let shown
     try {
-      shown = exactly(await (await request(`/inbox/${verb}`, {method: 'POST', body: {ids: [...selected.keys()], dry_run: true, ...said}})).text())
+      shown = exactly(await (await request(`/selections/${verb}`, {method: 'POST', body: {ids: [...selected.keys()], dry_run: true, ...said}})).text())
     } catch (/** @type {any} */ error) {
       return report([...selected.values()].map(wait => ({wait, problem: error.message})))
     }
@@ -142,7 +142,7 @@ export function inboxPage(app) {
         if (isBegun) throw Error('The decisions are being sent')
         isBegun = true
         try {
-          const {items} = await post(`/inbox/${verb}`, {ids: waits.map(wait => wait.id), comment, totals, ...said})
+          const {items} = await post(`/selections/${verb}`, {ids: waits.map(wait => wait.id), comment, totals, ...said})
           report([...outcomesOf(items), ...refused])
         } finally {
           isBegun = false

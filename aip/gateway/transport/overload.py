@@ -33,7 +33,7 @@ CROWD_REQUESTS, CROWD_COLLECTIONS_RARER = 1_000, 10
 
 IS_URGENT = ContextVar("is_urgent", default=False)  # Whether the current request is urgent.
 _URGENT = re.compile(
-    r"/v1/(?:health|ready|(?:kill|approvals|inbox|effects)(?:/.*)?|chat/conversations/[^/]+/(?:resume|stop))/?"
+    r"/v1/(?:health|ready|(?:kill|approvals|inbox|selections|effects)(?:/.*)?|chat/conversations/[^/]+/(?:resume|stop))/?"
 )
 
 
