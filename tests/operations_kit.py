@@ -263,6 +263,8 @@ CASES = {
     "decide_approval": lambda shop: case(has("decision", "denied"), shop.approval(), False),
     "resolve_effect": lambda shop: case(has("happened", True), shop.doubt(), True, "paid"),
     "_end_stranded": lambda shop: case(NotFound, "c-unknown", "dismiss"),
+    "inbox": lambda shop: case(lists("id", id := shop.message("fail", "failed")), [id], kinds=["failed"]),
+    "decide_inbox": lambda shop: case(lists("done", True, under="items"), "deny", [shop.approval()]),
     "decide_restored": lambda shop: case(has("ended", []), "release", all=True),
 }
 

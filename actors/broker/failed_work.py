@@ -15,13 +15,15 @@ import msgspec
 
 from aip.base.ids import BEGAN_IN, type_of
 from aip.errors import AIPError, Denied, UsageError, from_record
-from aip.messaging import views
+from aip.messaging import failure_rows, views
 from aip.messaging.chat_log import Turn
 from aip.messaging.failures import group_of, is_chosen
 from aip.messaging.retries import WOKEN_MAX
 from aip.messaging.states import ENDED, FRESH, Message, MessageProgress, State
+from aip.results.approvals import WaitPage
 from aip.results.messages import FailureRow, MessageView, Retried
-from aip.runtime.failure_selection import Selection
+from aip.runtime.failure_selection import Selection, WorkSpan
+from aip.runtime.guard.waiting import WaitQuery, page
 from aip.runtime.waits import DIVERGED, UNFIT_STATE
 from aip.telemetry.metrics import Measure
 
@@ -53,6 +55,17 @@ class FailedWork:
         now, projects = self._broker.clock(), self._store.projects_of(tenant)
         rows = [row for project in projects for row in views.failures(project.messages, chosen, now)]
         return sorted(rows, key=lambda row: -row["last_at"])
+
+    @handles(BrokerClient.failure_page)
+    async def _failure_page(self, chosen: Selection, query: WaitQuery, tenant: str | None) -> WaitPage:
+        now, stores = self._broker.clock(), (project.messages for project in self._store.projects_of(tenant))
+        return page(query, (), *(failure_rows.failure_page(store, chosen, query, now) for store in stores))
+
+    @handles(BrokerClient.work_spans)
+    async def _work_spans(self, ids: list[str], tenant: str | None) -> list[WorkSpan]:
+        stores = (project.messages for project in self._store.projects_of(tenant))
+        spans = (failure_rows.work_span(store, id) for store in stores for id in ids if id in store)
+        return [*filter(None, spans)]
 
     @handles(BrokerClient.retry)
     async def _retry(

@@ -93,6 +93,8 @@ MERGED: Mapping[Request[..., Any], Merge] = {
     B.sent: _sent,
     B.failures: lambda parts, _: views.merged_failures(chain(*parts)),
     BacklogClient.backlog: lambda parts, _: by_service(chain(*parts)),
+    B.failure_page: lambda parts, arguments: page(msgspec.convert(arguments["query"], WaitQuery), (), *parts),
+    B.work_spans: lambda parts, _: list(chain(*parts)),
     B.retry_failed: _retried,
     B.dismiss_failed: _sum,
     B.waiting: lambda parts, _: sorted(chain(*parts), key=lambda row: row["asked_at"]),

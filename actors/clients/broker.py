@@ -18,7 +18,7 @@ from aip.errors import AIPError, ErrorRecord, PlatformUnavailable, from_record
 from aip.runtime import codec
 from aip.runtime.batcher import Batcher
 from aip.runtime.envelope import Envelope
-from aip.runtime.failure_selection import Selection
+from aip.runtime.failure_selection import Selection, WorkSpan
 from aip.runtime.guard.credential import person_of
 from aip.runtime.guard.restore_record import Action
 from aip.runtime.guard.waiting import Reader, WaitQuery
@@ -332,6 +332,14 @@ class BrokerClient(OnDemandClient):
     @idempotent
     async def failures(self, chosen: Selection, tenant: str | None = ...) -> list[FailureRow]:
         """Return the dead letters and long-stalled messages, grouped by cause and agent, latest first."""
+
+    @idempotent
+    async def failure_page(self, chosen: Selection, query: WaitQuery, tenant: str | None) -> WaitPage:
+        """Return a page of the messages that `failures` counts, with a row for each."""
+
+    @idempotent
+    async def work_spans(self, ids: list[str], tenant: str | None) -> list[WorkSpan]:
+        """Return what identifies the work of these messages in the audit log. Those that began as calls are left out."""
 
     @idempotent
     async def retry_failed(
