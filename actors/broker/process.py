@@ -179,7 +179,7 @@ class Broker(Process):
                     project.notifying = self.task(project.notifications.run())
                 project.updates.forget_unwatched()
                 project.copied = {id: ids for id, ids in project.copied.items() if id in project.messages}
-            self.task(self._take_resolved())
+            self.task(self._take_resolved(None))
             if any(project.messages.has_sleepers() for project in self.store.projects.values()):
                 self.task(self._stay())
             elif all(project.delivery.is_idle for project in self.store.projects.values()):
@@ -187,7 +187,7 @@ class Broker(Process):
             await asyncio.sleep(UPKEEP_EVERY_S)
 
     @handles(BrokerClient.take_resolved)
-    async def _take_resolved(self, messages: list[str] | None = None) -> None:
+    async def _take_resolved(self, messages: list[str] | None) -> None:
         for project in list(self.store.projects.values()):
             if waits := project.delivery.doubts(messages):
                 with contextlib.suppress(NotSent, CellLost):  # The next upkeep retries.

@@ -484,8 +484,8 @@ class BrokerClient(OnDemandClient):
         """
 
     @idempotent
-    async def take_resolved(self, messages: list[str]) -> None:
-        """Resume those of these messages whose effects are no longer in doubt."""
+    async def take_resolved(self, messages: list[str] | None) -> None:
+        """Resume those of these messages, or of all, whose effects are no longer in doubt."""
 
     @idempotent
     async def in_doubt(self, ids: list[str], tenant: str | None) -> list[ApprovalRow]:

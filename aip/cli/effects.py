@@ -194,7 +194,7 @@ def list_in_doubt(session: Session) -> None:
     show_rows(session, rows, IN_DOUBT_COLUMNS, nothing="no effect waits for a decision")
 
 
-def _doubt_row(doubt: Doubt) -> Json:
+def _doubt_row(doubt: Doubt) -> dict[str, Any]:
     from ..runtime.guard.waiting import of_doubt
 
     row = of_doubt(doubt, {}, is_mine=True)

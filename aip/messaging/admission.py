@@ -54,7 +54,7 @@ from .failures import group_of
 from .messages import Messages
 from .retries import person_waits
 from .start_times import start_record
-from .states import Line, Message, State
+from .states import Line, Message, State, age_from
 
 RUNNING_MAX = (
     10_000  # The most attempts that run for an agent type whose plan gives no `concurrency`, while some end.
@@ -307,7 +307,7 @@ class Admission:
         """List a message as delayed while its service is paused. It stays listed if its last attempt has stalled."""
         progress = self._messages.get(message.id)[1]
         if is_paused and message.id not in self._messages.delayed:
-            self._messages.delayed.put(message.id, group_of(message, "pause"))
+            self._messages.delayed.put(message.id, group_of(message, "pause"), age_from(message, progress))
         elif not is_paused and not (progress.stalls and progress.error and outside_cause(progress.error)):
             self._messages.delayed.discard(message.id)
 

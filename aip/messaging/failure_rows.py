@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
-import heapq
+import math
+from bisect import bisect_right
+from itertools import islice
+from operator import itemgetter
 
 from ..base.ids import as_written, name_of_key, plain_type
 from ..results.approvals import ApprovalRow, WaitPage
 from ..runtime import codec
 from ..runtime.failure_selection import Selection, WorkSpan
+from ..runtime.guard.row_index import merged
 from ..runtime.guard.waiting import WaitQuery, cursor, row_of
 from .failures import STALLED_AFTER_S, Group, is_chosen
 from .message_limits import KEPT_S
 from .messages import Messages
-from .states import AGAIN, ENDED, age_from
+from .states import AGAIN
 from .views import ERROR_CHARS_MAX
 
 RANK = 2  # Failed work comes last in the inbox (`waiting.place_of`).
@@ -20,18 +24,24 @@ RANK = 2  # Failed work comes last in the inbox (`waiting.place_of`).
 
 def failure_page(messages: Messages, chosen: Selection, query: WaitQuery, now: float) -> WaitPage:
     """Return a page of the messages that `chosen` selects, and that have one of the `kinds` and the `id` of `query`."""
-    found = list[tuple[float, str, str, Group]]()
-    for kind, groups in (("failed", messages.dead_letters), ("stalled", messages.delayed)):
-        for group, ids in groups.members.items() if kind in query.kinds else ():
-            for id in (ids.keys() & {query.id} if query.id else ids) if is_chosen(group, chosen) else ():
-                message, progress = messages.get(id)
-                since_s = progress.at if progress.state in ENDED else age_from(message, progress)
-                if kind == "failed" or now - since_s >= STALLED_AFTER_S:
-                    found.append((since_s, id, kind, group))
-    start = query.start()
-    first = heapq.nsmallest(query.limit + 1, (entry for entry in found if (RANK, *entry[:2]) > start))
-    rows = [_row(messages, *entry) for entry in first[: query.limit]]
-    return {"rows": rows, "total": len(found), "next": cursor(rows[-1]) if 0 < len(rows) < len(first) else ""}
+    rank, *after = query.start()
+    total, first = 0, list[tuple[float, str, str, Group]]()
+    for kind, groups, until_s in (
+        ("failed", messages.dead_letters, math.inf),
+        ("stalled", messages.delayed, now - STALLED_AFTER_S),
+    ):
+        if kind not in query.kinds or (query.id and query.id not in groups):
+            continue
+        if query.id:
+            group, since_s = groups.filed(query.id)
+            lanes = [[(since_s, query.id)]] * is_chosen(group, chosen)
+        else:
+            lanes = [groups.lanes[group] for group, _ in groups.chosen(chosen)]
+        total += sum(bisect_right(lane, until_s, key=itemgetter(0)) for lane in lanes)
+        entries = islice(merged(lanes, after if rank == RANK else ()), query.limit + 1)
+        first += ((since_s, id, kind, groups.filed(id)[0]) for since_s, id in entries if since_s <= until_s)
+    rows = [_row(messages, *entry) for entry in sorted(first)[: query.limit]]
+    return {"rows": rows, "total": total, "next": cursor(rows[-1]) if 0 < len(rows) < len(first) else ""}
 
 
 def _row(messages: Messages, since_s: float, id: str, kind: str, group: Group) -> ApprovalRow:

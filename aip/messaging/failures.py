@@ -25,7 +25,7 @@ from ..errors import ApprovalDenied, ErrorRecord, UsageError
 from ..runtime.failure_selection import Selection
 from ..runtime.guard.conversations import conversation_owner, owner_name
 from ..runtime.guard.credential import person_of
-from ..runtime.guard.row_index import SOMEBODY
+from ..runtime.guard.row_index import SOMEBODY, Lanes
 from ..runtime.journal.paged_map import PagedMap
 from .addresses import is_url
 from .event_ids import is_trigger
@@ -105,11 +105,12 @@ def _remove[K, V](index: dict[K, dict[V, None]], key: K, member: V) -> None:
 
 
 class Groups:
-    """An index of message ids by group, in insertion order."""
+    """An index of message ids by group, in insertion order. `lanes` has each group that `chosen` yields, sorted by time."""
 
     def __init__(self) -> None:
         self.members: dict[Group, dict[str, None]] = {}
-        self._groups: dict[str, Group] = {}
+        self.lanes = Lanes[Group]()
+        self._groups: dict[str, tuple[Group, float]] = {}
         # This has the same ids without regard to people. `_named` has the groups that name each person or owner.
         self._common: dict[Group, dict[str, None]] = {}
         self._named: dict[str, dict[Group, None]] = {}
@@ -132,16 +133,25 @@ class Groups:
     def __len__(self) -> int:
         return len(self._groups)
 
-    def put(self, id: str, group: Group) -> None:
-        if self._groups.get(id) != group:
+    def filed(self, id: str) -> tuple[Group, float]:
+        """Return a message's group, and the time since which it waits."""
+        return self._groups[id]
+
+    def put(self, id: str, group: Group, since_s: float) -> None:
+        if self._groups.get(id) != (group, since_s):
             self.discard(id)
-            self._groups[id] = group
+            self._groups[id] = group, since_s
+            for lane in {group, _common(group)}:
+                self.lanes.add(lane, (since_s, id))
             self.members.setdefault(group, {})[id] = self._common.setdefault(_common(group), {})[id] = None
             for name in {group.person, *group.owners}:
                 self._named.setdefault(name, {})[group] = None
 
     def discard(self, id: str) -> None:
-        if (group := self._groups.pop(id, None)) is not None:
+        if id in self._groups:
+            group, since_s = self._groups.pop(id)
+            for lane in {group, _common(group)}:
+                self.lanes.remove(lane, (since_s, id))
             _remove(self._common, _common(group), id)
             _remove(self.members, group, id)
             for name in () if group in self.members else {group.person, *group.owners}:

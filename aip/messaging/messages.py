@@ -760,7 +760,7 @@ class Messages:
         if progress.stalls or id in self.delayed:
             self.stalled.place(message, progress)
             if progress.state not in ENDED and progress.error and (cause := outside_cause(progress.error)):
-                self.delayed.put(id, group_of(message, cause))
+                self.delayed.put(id, group_of(message, cause), age_from(message, progress))
             else:
                 self.delayed.discard(id)
         if progress.state is State.WORKING and progress.lease:
@@ -813,7 +813,9 @@ class Messages:
             and needs_person(message, progress)
             and not any(f"{id}/{how}" in self._by_key for how in (AGAIN, FRESH))
         ):
-            self.dead_letters.put(id, group_of(message, progress.error.code if progress.error else "expired"))
+            self.dead_letters.put(
+                id, group_of(message, progress.error.code if progress.error else "expired"), progress.at
+            )
         else:
             self.dead_letters.discard(id)
         if not obstacle(Ending.RETENTION, [self.kind_of(id)]):

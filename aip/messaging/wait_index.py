@@ -236,7 +236,7 @@ class WaitIndex:
             return is_mine(entry) or (query.all and is_readable)
 
         def lanes(*names: Hashable) -> list[Lane]:
-            lists = (self._lists.get(name, {}) for name in names)
+            lists = (self._lists[name] for name in names if name in self._lists)
             return [lane for by_lane in lists for key, lane in by_lane.items() if query.takes(*key)]
 
         def count(*names: Hashable, fits: Callable[[Entry], bool] | None = None) -> int:

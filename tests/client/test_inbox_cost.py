@@ -24,7 +24,7 @@ COUNTED = (
     "doubts",
     "caution",
     "stranded",
-    "failures",
+    "failure",
     "equal_requests",
     "resolve",
     "decide",
@@ -108,6 +108,7 @@ class Shop:
         staff = platform.as_user("mona", app="shop", role="approver")
         for kinds in (*([kind] for kind in KINDS), KINDS):
             costs[f"page of {kinds}"] = meter.of(platform.approvals, all=True, kinds=kinds, limit=20)
+            costs[f"inbox of {kinds}"] = meter.of(platform.inbox, kinds=kinds, limit=20)
         costs["staff's approvals"] = meter.of(staff.approvals, limit=20)
         costs["staff's doubts"] = meter.of(staff.effects_in_doubt, limit=20)
         first = {kind: platform.approvals(all=True, kinds=[kind], limit=1)[0] for kind in KINDS}

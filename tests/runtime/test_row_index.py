@@ -14,6 +14,7 @@ from aip.runtime.failure_selection import Selection
 from aip.runtime.guard.approvers import approving_role
 from aip.runtime.guard.conversations import owner_name
 from aip.runtime.guard.credential import owner_digest
+from aip.runtime.guard.row_index import merged
 from aip.runtime.guard.stranded_index import StrandedIndex, may_decide, sees
 from aip.runtime.guard.waiting import Reader, WaitQuery
 from aip.runtime.ports import EffectRequest
@@ -243,6 +244,7 @@ def test_dead_letters_of_many_people_are_listed_in_few_parts():
         groups.put(
             f"m-{number % 2_000}",
             Group("agent.failed", "till", person, (owner_name(owner),) if owner else ()),
+            rng.random(),
         )
         groups.discard(f"m-{rng.randrange(9_000)}")
     for chosen in (Selection(), Selection(person="user:ada"), Selection(person="user:bob", is_admin=True)):
@@ -250,3 +252,5 @@ def test_dead_letters_of_many_people_are_listed_in_few_parts():
         expected = [id for group, ids in groups.members.items() if is_chosen(group, chosen) for id in ids]
         assert sorted(id for ids in parts for id in ids) == sorted(expected)
         assert 0 < len(parts) <= 4
+        in_order = merged([groups.lanes[group] for group, _ in groups.chosen(chosen)], ())
+        assert [id for _, id in in_order] == sorted(expected, key=lambda id: groups.filed(id)[1])

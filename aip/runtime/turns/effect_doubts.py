@@ -177,7 +177,8 @@ def result_schema(turn: CellTurn, name: str, action: Any) -> dict[str, Any] | No
                 action = action.func
             return _schema_of(return_type_of(action))
         if action is None and spec is not None and terms.effect and name == spec.name:
-            return _schema_of(type(turn.activation.instance), name)
+            owner: type = type(turn.activation.instance)
+            return _schema_of(owner, name)
     return None
 
 
