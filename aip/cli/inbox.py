@@ -151,7 +151,7 @@ def _verb(verb: Any, done: str, summary: str, example: str, *options: Any) -> No
     def decide(session: Session, is_all: bool, dry_run: bool, yes: bool, comment: str, **chosen: Any) -> None:
         from .framework.question import can_ask
 
-        said = {"comment": comment} | (_outcome(chosen) if verb == "resolve" else {})
+        said: dict[str, Any] = {"comment": comment} | (_outcome(chosen) if verb == "resolve" else {})
         with session.platform() as platform:
             result = shown = platform.decide_inbox(verb, **chosen, **said, all=is_all, dry_run=True)
             ids = [item["id"] for item in shown["items"] if item["done"]]

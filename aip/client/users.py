@@ -111,7 +111,7 @@ class UserClient:
         self._requests = requests
         self._timeout_s = user.timeout_s
 
-    def inbox(self, ids: Sequence[str] = (), **filters: Any) -> list[InboxRow]:
+    def inbox(self, /, ids: Sequence[str] = (), **filters: Any) -> list[InboxRow]:
         """List all work that needs a person, as far as this user may see it (docs/guides/inbox.md).
 
         Args:
@@ -122,7 +122,7 @@ class UserClient:
             rows: list[InboxRow] = self._requests.inbox(ids, **filters)
         return rows
 
-    def decide_inbox(self, verb: str, ids: Sequence[str] = (), **options: Any) -> SelectionDecided:
+    def decide_inbox(self, /, verb: str, ids: Sequence[str] = (), **options: Any) -> SelectionDecided:
         """Apply a verb to a selection of `inbox`, in this user's name, and report each item.
 
         Args:

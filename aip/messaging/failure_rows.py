@@ -24,7 +24,7 @@ RANK = 2  # Failed work comes last in the inbox (`waiting.place_of`).
 
 def failure_page(messages: Messages, chosen: Selection, query: WaitQuery, now: float) -> WaitPage:
     """Return a page of the messages that `chosen` selects, and that have one of the `kinds` and the `id` of `query`."""
-    rank, *after = query.start()
+    after = start[1:] if (start := query.start())[0] == RANK else ()
     total, first = 0, list[tuple[float, str, str, Group]]()
     for kind, groups, until_s in (
         ("failed", messages.dead_letters, math.inf),
@@ -38,7 +38,7 @@ def failure_page(messages: Messages, chosen: Selection, query: WaitQuery, now: f
         else:
             lanes = [groups.lanes[group] for group, _ in groups.chosen(chosen)]
         total += sum(bisect_right(lane, until_s, key=itemgetter(0)) for lane in lanes)
-        entries = islice(merged(lanes, after if rank == RANK else ()), query.limit + 1)
+        entries = islice(merged(lanes, after), query.limit + 1)
         first += ((since_s, id, kind, groups.filed(id)[0]) for since_s, id in entries if since_s <= until_s)
     rows = [_row(messages, *entry) for entry in sorted(first)[: query.limit]]
     return {"rows": rows, "total": total, "next": cursor(rows[-1]) if 0 < len(rows) < len(first) else ""}
