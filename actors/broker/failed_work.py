@@ -14,7 +14,7 @@ from collections.abc import Iterable, Iterator
 import msgspec
 
 from aip.base.ids import BEGAN_IN, type_of
-from aip.errors import AIPError, Denied, UsageError, from_record
+from aip.errors import AIPError, Denied, NotFound, UsageError, from_record
 from aip.messaging import failure_rows, views
 from aip.messaging.chat_log import Turn
 from aip.messaging.failures import group_of, is_chosen
@@ -44,6 +44,9 @@ class FailedWork:
     def __init__(self, broker: Process, store: MessageStore) -> None:
         self._broker = broker
         self._store = store
+        self._deciding = (
+            asyncio.Lock()
+        )  # A retry waits before it is written, and no dismissal may succeed meanwhile.
 
     def measures(self) -> Iterable[Measure]:
         stores = [project.messages for project in self._store.projects.values()]
@@ -69,7 +72,12 @@ class FailedWork:
 
     @handles(BrokerClient.retry)
     async def _retry(
-        self, id: str, tenant: str | None = None, budget: str = "", fresh: bool = False
+        self,
+        id: str,
+        tenant: str | None = None,
+        budget: str = "",
+        fresh: bool = False,
+        if_listed: bool = False,
     ) -> MessageView:
         project = self._store.find(id, tenant)
         if project.messages.get(id)[1].is_stalled and not fresh:
@@ -78,7 +86,17 @@ class FailedWork:
             return views.shown(project.messages, id)
         if not fresh and (clean_up := project.messages.clean_up_of(id)):
             await project.updates.settled(clean_up[0].id, WAIT_S)
-        (result,) = await self._retried(self._store.find(id, tenant), [id], budget, fresh)
+        async with self._deciding:
+            project = self._store.find(id, tenant)
+            if (
+                if_listed
+                and project.messages.get(id)[1].state in ENDED
+                and id not in project.messages.dead_letters
+            ):
+                raise NotFound(
+                    f"message {id} is no longer a dead letter", hint=f"see `aip messages show {id}`"
+                )
+            (result,) = await self._retried(project, [id], budget, fresh)
         if isinstance(result, AIPError):
             raise result
         return views.shown(project.messages, result)
@@ -91,8 +109,10 @@ class FailedWork:
         for project in self._store.projects_of(tenant):
             ids, before = _dead_letters(project, chosen), done["retried"]
             for batch in _batches(ids[: CHOSEN_MAX - before]):
-                listed = [id for id in batch if id in project.messages.dead_letters]
-                for result in await self._retried(project, listed, budget):
+                async with self._deciding:
+                    listed = [id for id in batch if id in project.messages.dead_letters]
+                    results = await self._retried(project, listed, budget)
+                for result in results:
                     if isinstance(result, AIPError):
                         done["problem"] = result.message
                     else:
@@ -114,8 +134,11 @@ class FailedWork:
             messages, before = project.messages, count
             ids = _dead_letters(project, chosen, id)
             for batch in _batches(ids):
-                written = [messages.dismiss(letter) for letter in batch if letter in messages.dead_letters]
-                project.delivery.write(*written)
+                async with self._deciding:
+                    written = [
+                        messages.dismiss(letter) for letter in batch if letter in messages.dead_letters
+                    ]
+                    project.delivery.write(*written)
                 count += len(written)
                 await asyncio.sleep(0)
             await project.journal.durable()

@@ -325,9 +325,12 @@ class BrokerClient(OnDemandClient):
 
     @idempotent
     async def retry(
-        self, id: str, tenant: str | None = ..., budget: str = ..., fresh: bool = ...
+        self, id: str, tenant: str | None = ..., budget: str = ..., fresh: bool = ..., if_listed: bool = ...
     ) -> MessageView:
-        """Resend an ended message as a new one, paid for by the person who retries it. A stalled message is woken instead."""
+        """Resend an ended message as a new one, paid for by the person who retries it. A stalled message is woken instead.
+
+        With `if_listed`, raise `NotFound` for a message that another person has dismissed or retried.
+        """
 
     @idempotent
     async def failures(self, chosen: Selection, tenant: str | None = ...) -> list[FailureRow]:

@@ -325,7 +325,7 @@ async def finished(future: Future[T]) -> T:
     except asyncio.CancelledError:
         if (task := asyncio.current_task()) and task.cancelling():
             raise
-        raise PlatformUnavailable("the client was closed during this request") from None
+        raise PlatformUnavailable("the client was closed during this request", is_closed=True) from None
 
 
 class _LoopSession(LocalSession):

@@ -398,7 +398,9 @@ class LocalConnection:
                 return future
             watched.close()
         request.close()
-        raise PlatformUnavailable("this client is closed", hint="open another with `aip.connect()`")
+        raise PlatformUnavailable(
+            "this client is closed", hint="open another with `aip.connect()`", is_closed=True
+        )
 
     def _each(self, parts: AsyncGenerator[T]) -> Generator[T]:
         """Wait for each part of a stream, as `get` does for one answer."""

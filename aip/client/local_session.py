@@ -7,9 +7,10 @@ and offer agents to them. A client of a gateway needs permission for both. A use
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from concurrent.futures import CancelledError
 from typing import TYPE_CHECKING, Any, Protocol
 
-from ..errors import Denied, NotFound
+from ..errors import Denied, NotFound, PlatformUnavailable
 from .api import Operations
 from .api.operation import Operation, result_of
 from .api.session import Clients, Host, Session
@@ -65,7 +66,10 @@ class LocalSession(Session):
         return self._platform.home
 
     async def get[T](self, request: Coroutine[Any, Any, T]) -> T:
-        return self._platform.get(request)
+        try:
+            return self._platform.get(request)
+        except CancelledError:
+            raise PlatformUnavailable("the client was closed during this request", is_closed=True) from None
 
     async def blocking[**P, T](self, work: Callable[P, T], /, *args: P.args, **named: P.kwargs) -> T:
         return work(*args, **named)

@@ -36,6 +36,7 @@ from ..errors import (
     PlatformUnavailable,
     Unavailable,
     Undelivered,
+    UsageError,
     from_record,
 )
 from ..file import File, links_in
@@ -423,6 +424,12 @@ def _with_folder(plan_path: Path, inputs: Json | None) -> Json:
 
 
 def _with_body(body: Any, headers: Mapping[str, str] | None = None, **sent: Any) -> Json:
+    key = (headers or {}).get("Idempotency-Key", "")
+    if not (key.isascii() and key.isprintable() and key == key.strip()):  # A header would change it.
+        raise UsageError(
+            f"an idempotency key for a gateway must be printable ASCII, without spaces at its ends: {key!r:.80}",
+            hint="use an id or a digest",
+        )
     content, media_type = encode_body(body)
     return {**sent, "content": content, "headers": {**(headers or {}), "Content-Type": media_type}}
 

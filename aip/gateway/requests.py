@@ -8,6 +8,7 @@ an id if the stream can be resumed (`Last-Event-ID`). An idle stream sends keep-
 from __future__ import annotations
 
 import asyncio
+import math
 import re
 from base64 import b64encode
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
@@ -168,10 +169,10 @@ def int_parameter(request: Request, name: str, default: int) -> int:
 
 def float_parameter(request: Request, name: str) -> float | None:
     text = request.query_params.get(name, "")
-    try:
-        return float(text) if text else None
-    except ValueError:
-        raise UsageError(f"the query parameter {name} is not a number: {text[:50]!r}") from None
+    with suppress(ValueError):
+        if not text or not math.isnan(float(text)):
+            return float(text) if text else None
+    raise UsageError(f"the query parameter {name} is not a number: {text[:50]!r}")
 
 
 def choice_parameter(request: Request, name: str, choices: Sequence[str]) -> str:

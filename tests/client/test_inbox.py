@@ -5,6 +5,8 @@ import os
 import shutil
 import sys
 import threading
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -276,6 +278,27 @@ def test_each_item_is_reported_and_a_failure_stops_no_other(shop):
     assert outcomes(shop.platform.decide_inbox("continue", [letter, call])) == ["user.not_found"] * 2
 
 
+def test_a_dead_letter_is_either_continued_or_dismissed(shop):
+    rows = shop.stopped("ship", *(f"race-{number}" for number in range(20)))
+    with ThreadPoolExecutor(2) as pool:
+        for row in rows:
+            both = pool.map(partial(shop.platform.decide_inbox, ids=[row["id"]]), ("dismiss", "continue"))
+            is_dismissed, is_continued = (decided["items"][0]["done"] for decided in both)
+            shop.settle()
+            assert is_continued != is_dismissed
+            assert is_continued == (f"ship {row['arguments']['order']}" in shop.ledger)
+
+
+def test_a_member_withdraws_their_own_request(shop):
+    with shop.member("user:wendy", "operator") as wendy:
+        ids = ids_of(shop.stopped("voucher", "own", client=wendy))
+        assert [row["verbs"] for row in wendy.inbox(ids)] == [["deny"]]
+        assert [outcomes(wendy.decide_inbox(verb, ids)) for verb in ("approve", "deny")] == [
+            [Denied.code],
+            ["done"],
+        ]
+
+
 def test_resolving_many_never_guesses_a_result(shop):
     _, charge = *shop.stopped("wire", "sent"), *shop.stopped("charge", "charged")
     decided = shop.platform.decide_inbox("resolve", kinds=["doubt"], happened=True)
@@ -300,7 +323,7 @@ def test_a_selection_has_only_the_rights_of_its_person(shop):
             shop.stopped(capability, f"olga-{capability}", client=olga)[0]
             for capability in ("buy", "wire", "ship")
         )
-        assert [row["verbs"] for row in olga.inbox()] == [[], [], ["continue", "dismiss"]]
+        assert [row["verbs"] for row in olga.inbox()] == [["deny"], [], ["continue", "dismiss"]]
         assert outcomes(olga.decide_inbox("approve", [approval])) == ["refused.denied"]
         assert outcomes(olga.decide_inbox("resolve", [doubt], happened=False)) == ["refused.denied"]
         assert olga.decide_inbox("approve", all=True)["items"] == []
@@ -361,7 +384,7 @@ def test_the_command_works_through_a_gateway_and_fails_if_an_item_has(shop, monk
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
     assert letter in shop.typed("--context", "shop", "inbox", "--kind", "failed", "--until", "2100-01-01")
     said = shop.typed("--context", "shop", "inbox", "dismiss", letter, "m-none", "--yes", exit_code=2)
-    assert f"{letter}  dismissed\nm-none  not dismissed: nothing waits" in said
+    assert f"{letter}  dismissed\nm-none  not dismissed: no row has" in said
 
 
 def test_send_waits_for_the_answer_or_the_error(shop):

@@ -5,15 +5,26 @@ import datetime
 import inspect
 import sys
 import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from address_kit import until
 from operations_kit import CASES, OPERATIONS, Shop, check, write_service
 
 import aip
 from aip.client import RemotePlatform
 from aip.client.api import Operations
-from aip.errors import Cancelled, InvalidPayload, NotFound, StillOpen, Unavailable, UsageError
+from aip.errors import (
+    Cancelled,
+    InvalidPayload,
+    NotFound,
+    PlatformUnavailable,
+    StillOpen,
+    Unavailable,
+    UsageError,
+)
 from aip.gateway.app import V1_ROUTES
+from aip.messaging.updates import Updates
 
 
 @pytest.fixture(scope="module")
@@ -80,7 +91,7 @@ def test_a_gateway_refuses_an_argument_of_the_owner(shop):
         shop.admin.resume(shop.run("pause"), current_code=True)
 
 
-@pytest.mark.parametrize("id", ["", "..", "a/b", "a?b", "failed/.."])
+@pytest.mark.parametrize("id", ["", "..", "a/b", "a?b", "failed/..", "a/webhooks"])
 def test_an_odd_id_reaches_no_other_route(client, id):
     with pytest.raises(NotFound):
         client.cancel_message(id)
@@ -130,3 +141,31 @@ async def test_many_waits_hold_no_threads(shop):
         await asyncio.sleep(0.2)
         await platform.decide_approval(approval)
         assert await waits == ["refunded"] * 200
+
+
+@pytest.mark.parametrize("key", ["ü", " a", "a ", "a\n"])
+def test_a_key_that_a_header_would_change_is_refused(shop, key):
+    for request in (shop.admin.send, shop.admin.call):
+        with pytest.raises(UsageError, match="printable ASCII"):
+            request("ops.till/a", "echo", idempotency_key=key)
+
+
+def test_a_wait_outlasts_a_platform_that_is_away_but_not_its_client(shop, monkeypatch):
+    id, settled, away = (approval := shop.approval()).partition("/")[0], Updates.settled, [2]
+
+    async def interrupted(updates, id, wait_s, **options):
+        if wait_s and away[0]:
+            away[0] -= 1
+            raise PlatformUnavailable("the platform has ended")
+        await settled(updates, id, wait_s, **options)
+
+    monkeypatch.setattr(Updates, "settled", interrupted)
+    with ThreadPoolExecutor() as pool:
+        lasting = pool.submit(shop.owner.wait, id)
+        until(lambda: not away[0])
+        with aip.connect(shop.owner.home) as other:
+            closed = pool.submit(other.wait, id, timeout_s=float("inf"))
+        with pytest.raises(PlatformUnavailable, match="closed"):
+            closed.result()
+        shop.owner.decide_approval(approval)
+        assert lasting.result() == "refunded"

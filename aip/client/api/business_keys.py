@@ -24,7 +24,7 @@ class BusinessKeyOperations:
         """Return who holds a business key (`once_per`, `ctx.once`). The audit log records the question.
 
         Args:
-            name: The key's name, which is by default `CLASS.CAPABILITY`, as in `account.collect`.
+            name: The key's name, such as `account.collect`: by default `CLASS.CAPABILITY`, or `CLASS.EFFECT` for `ctx.once`.
             values: Its values, in the order in which the code names them.
 
         Raises:

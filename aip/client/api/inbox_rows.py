@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 from msgspec.structs import replace
 
 from ...base.ids import escaped, key_as_written, person_name
+from ...base.principals import is_same
 from ...errors import ApprovalNeeded, Denied, EffectInDoubt, InputNeeded, NotFound, UsageError, WorkRestored
 from ...governance.projects.sign_in import STAFF_SCOPE
 from ...messaging import causes
@@ -168,6 +169,8 @@ def _described(session: Session, row: Mapping[str, Any]) -> InboxRow:
     is_mine = (row["mine"] or (kind == "question" and session.caller is None)) and session.role != "viewer"
     if kind in (*OF_BROKER, RESTORED):
         is_mine = is_mine and _operates_agents(session)
+    # Anybody may withdraw their own request.
+    is_own = kind == "approval" and session.role != "viewer" and is_same(row["requested_by"], session.person)
     fields = {
         "mine": is_mine,
         "reason": row["question"],
@@ -176,7 +179,9 @@ def _described(session: Session, row: Mapping[str, Any]) -> InboxRow:
         "age_s": max(0.0, time.time() - row["since_s"]) if row["since_s"] else 0.0,
         "acts": None,
         # `aip effects retire` and `aip plan upgrade` end these two holds.
-        "verbs": [*VERBS[kind]] if is_mine and not row["id"].startswith((HELD_KEY, PLAN)) else [],
+        "verbs": [*VERBS[kind]]
+        if is_mine and not row["id"].startswith((HELD_KEY, PLAN))
+        else ["deny"] * is_own,
     }
     return cast("InboxRow", {**row, **fields})
 

@@ -29,7 +29,7 @@ from ...runtime.guard.waiting import place_of
 from ...runtime.waits import RESTORED
 from .. import restored
 from .inbox_rows import INBOX_KINDS, OF_BROKER, ROWS_MAX, VERBS, InboxFilter, matching
-from .messages import MessageOperations
+from .messages import MessageOperations, retry
 from .operation import OPERATE_AGENTS, operation_of
 from .waiting_work import WaitingWorkOperations
 
@@ -63,7 +63,10 @@ class Order(NamedTuple):
                 hint=f"use one of {', '.join(SELECTION_VERBS)}; answer a question with `aip approve ID --answer`",
             )
         if verb == "resolve" and type(happened) is not bool:
-            raise UsageError("the outcome is missing", hint="say whether the effects have `happened`")
+            raise UsageError(
+                f"`happened` must be True or False, not {happened!r:.40}",
+                hint="say whether the effects have happened",
+            )
         if (verb != "resolve" and happened is not None) or (result is not None and not happened):
             raise UsageError("only `resolve` takes `happened`, and only what has happened takes a `result`")
         return cls(verb, bool(happened), result, None if totals is None else _seen(totals), comment, dry_run)
@@ -137,10 +140,13 @@ def _selected(session: Session, chosen: InboxFilter, verb: str) -> tuple[dict[st
 def _obstacle(id: str, row: InboxRow | None, order: Order) -> AIPError | None:
     """Return why the verb cannot be applied to a row, as far as the row shows it."""
     if row is None:
-        return NotFound(f"nothing waits under the id {id[:120]!r}", hint="take its whole id from `aip inbox`")
+        return NotFound(
+            f"no row has the id {id[:120]!r}",
+            hint="take the row's own id from `aip inbox`, and not that of its message",
+        )
     if order.verb not in VERBS[row["kind"]] or (row["mine"] and not row["verbs"]):
         return UsageError(f"cannot {order.verb} this row of the kind {row['kind']}: {row['reason']}")
-    if not row["verbs"]:
+    if order.verb not in row["verbs"]:
         return Denied(f"it waits for another person, so you may not {order.verb} it")
     if (
         row["kind"] == RESTORED
@@ -152,7 +158,7 @@ def _obstacle(id: str, row: InboxRow | None, order: Order) -> AIPError | None:
         )
     schema = row["schema"] if row["kind"] == "doubt" and order.happened else None
     if schema and (problems := UntrustedSchema(schema).problems(codec.as_json(order.result))):
-        fault = "needs a result" if order.result is None else f"has another result: {'; '.join(problems)}"
+        fault = "needs a result" if order.result is None else f"returns another type: {'; '.join(problems)}"
         return UsageError(f"{row['capability']} {fault}", hint="give what it would have returned")
     return None
 
@@ -170,7 +176,7 @@ def _over_totals(
                 yield (
                     row,
                     Denied(
-                        f"the sum of {total['rule']} has grown, and would now be {figure(together[total['key']])}",
+                        f"the sum of {total['rule']} has changed, and would end at {figure(together[total['key']])}",
                         hint="look at the selection's totals again, and confirm them",
                     ),
                 )
@@ -203,7 +209,8 @@ async def _apply(session: Session, row: InboxRow, order: Order, limits: Mapping[
     if row["kind"] not in OF_BROKER:
         return [*(await perform(WaitingWorkOperations._end_stranded, order.verb))["continues"]]
     if order.verb == "continue":
-        return [(await perform(MessageOperations.retry_message))["message"]]
+        session.may(operation_of(MessageOperations.retry_message).right)
+        return [(await retry(session, row["id"], if_listed=True))["message"]]
     if not await perform(MessageOperations.dismiss_messages):
         raise NotFound(f"message {row['id']} is no longer a dead letter")
     return []

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from ...base.ids import event_queue, is_channel
 from ...errors import (
+    ApprovalDenied,
     Cancelled,
     DeadlineExceeded,
     ErrorRecord,
@@ -160,20 +161,23 @@ class MessageOperations:
         Raises:
             StillOpen: The time has passed, and the message goes on. Wait again, and do not send it again.
             Cancelled: The message was cancelled.
-            DeadlineExceeded: The message has expired.
+            DeadlineExceeded: The message has expired. An expired approval raises `ApprovalDenied`.
         """
         if isinstance(timeout_s, bool) or not isinstance(timeout_s, int | float) or not timeout_s >= 0:
             raise UsageError(f"`timeout_s` must be a number of seconds, not {timeout_s!r:.80}")
+        if not isinstance(id, str):
+            raise UsageError(f"not the id of a message: {id!r:.80}", hint="pass what `send` has returned")
         convert = converter(result_type, f"message {id}") if result_type is not None else codec.unmarked
         until_s, view = time.monotonic() + timeout_s, None
         while True:
-            left_s = max(0.0, until_s - time.monotonic())
+            # The first request does not wait, so that its failure means that no platform runs.
+            left_s = 0.0 if view is None else max(0.0, until_s - time.monotonic())
             try:
                 view = await self.perform(
                     MessageOperations._outcome, id, min(left_s, OUTCOME_WAIT_S), for_people
                 )
-            except PlatformUnavailable, Undelivered:
-                if view is None or time.monotonic() >= until_s:
+            except (PlatformUnavailable, Undelivered) as error:
+                if view is None or "is_closed" in error.details or time.monotonic() >= until_s:
                     raise
                 await self.pause(RECONNECT_PAUSE_S)
                 continue
@@ -201,9 +205,7 @@ class MessageOperations:
     @operation("POST /messages/{message}/retry", OPERATE_AGENTS, wire=ID)
     async def retry_message(self: Session, id: str, *, fresh: bool = False) -> MessageView:
         """Resend a message that ended without an answer, as a new message. Its effects are not repeated unless `fresh` is set."""
-        await self.check_stored()
-        id = await readable(self, id)
-        return await self.get(self.clients.broker.retry(id, self.project, self.payer, fresh))
+        return await retry(self, id, fresh=fresh)
 
     @operation("GET /messages/failed", VIEW_AGENTS)
     async def failed_messages(
@@ -309,12 +311,20 @@ def _error_of(view: MessageView) -> Exception:
     id, error = view["message"], view["error"]
     if view["state"] == "cancelled":
         return Cancelled(f"message {id} was cancelled")
-    if view["state"] == "expired" or error is None:
+    if error is None or (view["state"] == "expired" and error["code"] != ApprovalDenied.code):
         last = f"; its last error was: {error['message']}" if error else ""
         return DeadlineExceeded(
             f"message {id} has expired{last}", hint=f"to go on with it: aip messages retry {id}"
         )
     return from_record(ErrorRecord(**error))
+
+
+async def retry(session: Session, id: str, *, fresh: bool = False, if_listed: bool = False) -> MessageView:
+    await session.check_stored()
+    id = await readable(session, id)
+    return await session.get(
+        session.clients.broker.retry(id, session.project, session.payer, fresh, if_listed)
+    )
 
 
 async def readable(session: Session, id: str) -> str:

@@ -10,7 +10,7 @@ from urllib.parse import quote
 
 from ...base.ids import url_path
 from ...base.signatures import signature_of
-from ...errors import Unavailable
+from ...errors import NotFound, Unavailable
 from ...runtime.new_message import MADE_UP
 from ..typed_results import check_sent
 from .operation import REQUIRED, Operation
@@ -79,8 +79,10 @@ def request_of(operation: Operation, args: Sequence[Any], named: Mapping[str, An
 def _segments(name: str, value: str) -> str:
     if name == "type/key":
         return url_path(value)
-    # An empty segment, or one of dots, would lead to another route.
+    # A slash, an empty segment, or one of dots would lead to another route.
     segments = value.partition("/")[::2] if "/" in name else (value,)
+    if "/" in segments[-1]:
+        raise NotFound(f"there is no {name.rpartition('/')[2]} {value[:120]!r}")
     return "/".join(
         quote(part, safe="") if part.strip(".") else "%2E" * len(part) or "%20" for part in segments
     )

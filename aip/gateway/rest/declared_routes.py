@@ -193,7 +193,9 @@ def route_of(name: str, operation: Declaration) -> Operation:
         if is_reshaped
         else _type_of(operation.body.__annotations__["return"], operation, _RESULTS),
         parameters=[*parameters, *([FORMAT] if name == "statement" else [])],
-        problems=operation.problems,
+        problems=[
+            *dict.fromkeys((*operation.problems, *(["user.usage"] if parameters and not model else ())))
+        ],
         status=operation.status,
     )
 
