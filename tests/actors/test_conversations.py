@@ -12,7 +12,6 @@ from typing import Any
 
 import httpx2
 import pytest
-from aip.gateway.access.privacy import reads_line
 from hypothesis import given, strategies as st
 from processes_kit import POOL, Processes, processes
 
@@ -24,6 +23,7 @@ from aip.actors.records.deployed_types import TypeRecord
 from aip.base.ids import KEY, key_of, memory_address, name_of_key, served_key
 from aip.base.system import user_name
 from aip.client.api.caller import Caller
+from aip.client.api.privacy import reads_line
 from aip.gateway.service import unnamed_agent
 from aip.governance.audit.feed import AuditFeed
 from aip.governance.projects import DEFAULT, Project, ProjectStore, Role
@@ -158,8 +158,9 @@ async def gateway(
         await broker.open()
         async with made.gateway_app(patch) as (app, headers):
             agents = made.cell_processes()[0].cell.host.agents
-            app.state.service.platform.agents = lambda run: [{"address": one} for one in agents]
-            app.state.service.platform.agent = app.state.service.platform.card = lambda address: {}
+            app.state.service.platform._monitor = SimpleNamespace(
+                agents=lambda run: [{"address": one} for one in agents], agent=lambda address: {}
+            )
             transport = httpx2.ASGITransport(app=app)
             async with httpx2.AsyncClient(
                 transport=transport, base_url="http://127.0.0.1", headers=headers

@@ -8,6 +8,9 @@ from pathlib import Path
 from types import SimpleNamespace
 
 sys.path.insert(0, sys.argv[1])
+sys.path.append(str(Path(__file__).parents[3] / "scripts" / "src"))
+
+from generators import stores_table
 
 from aip.actors.clients.orchestrator import SweepReport
 from aip.actors.retention import growth
@@ -23,7 +26,7 @@ from aip.storage.at_rest import read_file, write_file
 from aip.storage.at_rest.conversion import seal_home, seal_rest
 from aip.storage.settings import Home
 from aip.storage.settings.retention import load
-from aip.storage.stores import formats, table
+from aip.storage.stores import formats
 from aip.storage.stores.removal import person_folder
 
 work = Path(sys.argv[2])
@@ -63,5 +66,8 @@ os.utime(note(new, "user:bob"), (1, 1))
 sweeper = Sweeper(SimpleNamespace(home=new, note=lambda *_: None), None, None, None)
 asyncio.run(sweeper._files(SweepReport(False, {}), load(new), time.time(), "user:ada"))
 assert [*new.root.rglob("*.txt")] == [note(new, "user:eve")]
-assert "| `notes/PROJECT/PERSON` | notes on people | 3 | yes | backup, mirrors | in part |" in table.table()
+assert (
+    "| `notes/PROJECT/PERSON` | notes on people | 3 | yes | backup, mirrors | in part |"
+    in stores_table.table()
+)
 print("every promise has reached it")
