@@ -15,6 +15,7 @@ from ray_kit import AGENTS, until
 from aip.actors.launch import launcher
 from aip.client import Platform, connect
 from aip.errors import NotFound, UsageError
+from aip.storage import stores
 from aip.storage.settings import Home
 from aip.storage.settings.file import FILE
 
@@ -73,6 +74,14 @@ def _empty_services() -> None:
                 _emptied.add(row["run"])
                 with suppress(NotFound, UsageError):
                     platform.forget_service(row["plan"])
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _empty_data_folders() -> None:
+    """Delete what the agents of earlier files have written to `data:` folders, since each erasure would list those as kept."""
+    for platform in _shared:
+        for path in [path for path in stores.DATA.at(platform.home).rglob("*") if path.is_file()]:
+            path.unlink(missing_ok=True)
 
 
 @pytest.fixture
