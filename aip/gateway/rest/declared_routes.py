@@ -216,10 +216,16 @@ async def _statement(request: Request, session: CallersSession, values: Values, 
     return Response(b"".join(map(csv_row, cells)), media_type="text/csv")
 
 
+async def _card_as_announced(request: Request, session: CallersSession, values: Values, _: Any) -> Response:
+    card = await session.clients.registry.outside_card(values["agent"], session.tenant)
+    return Response(card, media_type="application/json")
+
+
 FORMAT = Parameter("format", "csv: as a table")
 # The operations whose response has more than their result.
 RESPONSES = dict.fromkeys(("cancel", "pause", "resume", "decide", "retry"), _changed_run) | {
-    "statement": _statement
+    "statement": _statement,
+    "outside_card": _card_as_announced,
 }
 # Routes are tried in order, so `/messages/failed` must come before `/messages/{message}`.
 DECLARED_ROUTES = sorted(
