@@ -20,12 +20,12 @@ test_nor_a_call_of_the_same_name if asked(object.union(post, {"kind": "call"})) 
 test_who_has_the_role_has_met_it if asked(object.union(post, {"approved": ["user:eve"]})) == set()
 
 test_a_requester_with_the_role_has_not_met_it_by_a_confirmation if {
-	confirmed := {"approved": ["role:user", "user:eve"], "principal": {"id": "user:eve"}}
+	confirmed := {"approved": ["role:user", "user:eve"], "own_approval": "user:eve"}
 	asked(object.union(post, confirmed)) == {"May this go out?"}
 }
 
 test_a_named_requester_has_not_met_it_by_a_confirmation if {
-	confirmed := {"approved": ["role:user", "user:root"], "principal": {"id": "user:root"}}
+	confirmed := {"approved": ["role:user", "user:root"], "own_approval": "user:root"}
 	asked(object.union(post, confirmed)) == {"May this go out?"}
 }
 

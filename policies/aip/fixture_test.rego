@@ -16,6 +16,7 @@ message := {
 	"reputation": 1,
 	"kill": {"level": "none"},
 	"approved": [],
+	"own_approval": "",
 }
 
 config := {

@@ -141,6 +141,13 @@ class Input(_Document, frozen=True, kw_only=True):
         Meta(description="rule -> whether it holds for the arguments, null if it failed; empty on admission"),
     ] = {}
     writes: Annotated[bool, Meta(description="the call writes or sends; false on admission")] = False
+    own_approval: Annotated[
+        str, Meta(description="the principal's id if `approved` has it; otherwise empty")
+    ] = ""
+
+    def __post_init__(self) -> None:
+        own = self.principal.id if self.principal.id in self.approved else ""
+        msgspec.structs.force_setattr(self, "own_approval", own)
 
 
 CHANGING: dict[tuple[str, ...], Any] = {
