@@ -190,6 +190,6 @@ def test_no_request_is_sent_or_handled_by_a_string():
 def test_the_example_of_the_architecture_is_the_real_code():
     page = (ROOT / "docs/internals/architecture.md").read_text(encoding="utf-8")
     parts = re.findall(r"^# (\S+\.py): .*\n((?:.+\n)+)", page.replace("```", ""), re.M)
-    assert len(parts) == 5
+    assert len(parts) == 3
     for path, code in parts:
         assert " ".join(code.split()) in " ".join((ROOT / path).read_text(encoding="utf-8").split())

@@ -30,6 +30,7 @@ from ..guard.credential import owner_digest
 from ..guard.row_index import SOMEBODY, Entry, Filing, Found, Lanes, RowIndex, stand_in
 from ..guard.waiting import IsApprover, Place, Reader, WaitQuery
 from .doubt import Doubt, person_digest
+from .effect_table import new_doubt
 from .open_doubts import (
     MENTIONED_MAX,
     SAME_LATER_S_MAX,
@@ -174,8 +175,11 @@ def _roles_in(approvers: Sequence[str]) -> tuple[str, ...]:
     return tuple(name for name in approvers if name.startswith("role:"))
 
 
+_BLANK = new_doubt("", "", "", "", 0.0, "")  # A specimen has only the fields that rights depend on.
+
+
 def _filing_of(doubt: Doubt) -> Filing[Doubt]:
-    bare = Doubt("", agent_name(doubt), "", "", 0.0, "", project=doubt.project)
+    bare = replace(_BLANK, agent=agent_name(doubt), project=doubt.project)
 
     def specimen(reader: str) -> Doubt:
         def among(approvers: tuple[str, ...]) -> tuple[str, ...]:
