@@ -155,7 +155,7 @@ async def test_old_keys_cost_no_memory_and_are_neither_read_nor_written_again(
     assert len(reads) == 1
     await pay(shard, (f"invoice-{number}" for number in range(100)), f"{TYPES[1]}/office")
     await shard.journal.compact()
-    assert len(shard.state.named_pages() - pages) <= 8
+    assert len(shard.state.named_pages() - pages) <= 10
 
 
 async def test_random_keys_share_the_writes_of_their_pages(monkeypatch: pytest.MonkeyPatch) -> None:

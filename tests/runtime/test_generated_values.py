@@ -17,6 +17,7 @@ import aip
 from aip.client.typed_results import converter
 from aip.errors import AIPError, InputNeeded
 from aip.models.structured_output import Output
+from aip.runtime import codec
 from aip.testing import configured, platform
 
 # Each example defines several classes, so shrinking a failure would take minutes.
@@ -139,12 +140,9 @@ def test_an_argument_arrives(sample):
 @quick
 @given(ROOTS)
 def test_a_result_arrives_as_its_result_type(sample):
-    async def body(ctx, _):
-        return sample.value
-
     async def way():
-        async with platform(agent_with(body, bool)) as p:
-            return [converter(sample.annotation, "desk")(await p.call("desk/a", "run"))]
+        # A client with a `result_type` reads the answer with its marks, which the test platform's `call` drops.
+        return [converter(sample.annotation, "desk")(codec.decode_exact(codec.encode_exact(sample.value)))]
 
     check(sample, way, is_sent=True)
 
