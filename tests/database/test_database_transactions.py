@@ -153,7 +153,7 @@ def test_an_erasure_deletes_a_persons_rows_and_names_those_that_mention_them(mac
     machines.start("a")
     ada = "ada@example.org"
     send(machines, platform, ("misspelt/a", {"to": ada}), ("misspelt/a", {"to": "bob@example.org"}))
-    monkeypatch.setattr("aip.client.interface.whoami", lambda: f"user:{ada}")
+    monkeypatch.setattr("aip.client.api.platform.whoami", lambda: f"user:{ada}")
     send(machines, platform, ("misspelt/a", "Hello"))
     until(lambda: all(refusals(machines)))
     erasure = machines.aip("a", "erase", ada, "--yes", "-o", "json")
