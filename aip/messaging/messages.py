@@ -274,14 +274,6 @@ class Messages:
         """Return the id of the latest message with this idempotency key, or ""."""
         return self._by_key.get(key, "")
 
-    def release_key(self, key: str) -> None:
-        """Free an idempotency key, so that a new message can use it.
-
-        This needs no journal record. If a replay of the journal finds two messages with one key, the key refers to the later
-        message.
-        """
-        self._by_key.pop(key, None)
-
     def next_due(self) -> tuple[float, str] | None:
         """Return the due time and id of the waiting message that is due first."""
         while self._due:

@@ -258,7 +258,7 @@ class SelectionTotal(TypedDict):
 
 
 class SelectedItem(TypedDict):
-    """What a verb has done to one row. If it is not `done`, `error` and `code` say why.
+    """The outcome of a verb for one row. If it is not `done`, `error` and `code` say why.
 
     In a dry run, `done` means that nothing is known to stand against it. `row` is None if nothing waits under the id, and its
     `acts` are not looked up. `continues` lists the runs and messages that go on, if the verb names them.

@@ -159,7 +159,7 @@ async def gateway(
         async with made.gateway_app(patch) as (app, headers):
             agents = made.cell_processes()[0].cell.host.agents
             app.state.service.platform._monitor = SimpleNamespace(
-                agents=lambda run: [{"address": one} for one in agents], agent=lambda address: {}
+                agents=lambda run: [{"address": address} for address in agents], agent=lambda address: {}
             )
             transport = httpx2.ASGITransport(app=app)
             async with httpx2.AsyncClient(

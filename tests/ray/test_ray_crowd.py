@@ -13,5 +13,5 @@ def test_many_concurrent_users_and_urgent_requests_are_all_answered():
     with stage() as platform:
         rate, *rows = service_load.rows(platform, crowd=10_000, step_s=1.0, steps_max=1)
     assert rate.note.endswith(" ms"), rate.note
-    assert [one for one in rows if one.plain()["met"] is False] == []
-    assert "10,000 people at once: failed" in [one.row for one in rows]
+    assert [row for row in rows if row.plain()["met"] is False] == []
+    assert "10,000 people at once: failed" in [row.row for row in rows]

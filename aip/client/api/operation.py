@@ -13,7 +13,7 @@ REQUIRED: Any = ...  # In `Operation.defaults`, a request must have this argumen
 
 
 class Right(NamedTuple):
-    """What a caller needs: a key that covers `scope`, and `role` or a higher one. The platform's owner has every right.
+    """The right to call an operation: a key that covers `scope`, and `role` or a higher one. The owner has every right.
 
     An empty `scope` is either of `runs` and `agents`. `also` names the confined roles, `user` and `approver`, that are let in.
     """

@@ -43,7 +43,7 @@ TEXT_CHARS_MAX = (
 )
 KILL_BYTES_MAX = 16 * 2**10
 Count = Annotated[int, Field(ge=0, lt=2**63)]
-# What the types in a signature stand for in a body.
+# These types validate a request's body in place of those that a signature names.
 _TYPES = {
     "str": Annotated[str, Field(max_length=TEXT_CHARS_MAX)],
     "int": Count,
@@ -52,7 +52,7 @@ _TYPES = {
     "Sequence": list,
     "Json": dict[str, Any],
 }
-# The arguments in whose signature a type stands for another.
+# These arguments have their own types in a body, with other limits.
 _FIELDS: Mapping[str, Values] = {
     "comment": {"str": Annotated[str, Field(max_length=10_000)]},
     "reason": {"str": Annotated[str, Field(max_length=2_000)]},
@@ -141,9 +141,9 @@ def _endpoint(
             if argument.parameter.kind is not Declared.KEYWORD_ONLY:
                 args += value if argument.parameter.kind is Declared.VAR_POSITIONAL else [value]
         named = {
-            one.parameter.name: values[one.parameter.name]
-            for one in arguments
-            if one.parameter.kind is Declared.KEYWORD_ONLY
+            argument.parameter.name: values[argument.parameter.name]
+            for argument in arguments
+            if argument.parameter.kind is Declared.KEYWORD_ONLY
         }
         result = await operation.body(session, *args, **named)
         if name in RESPONSES:

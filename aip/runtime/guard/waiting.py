@@ -322,7 +322,7 @@ def budget_warning(status: BudgetStatus) -> str:
 
 def of_doubt(doubt: Any, work: Mapping[str, Any], is_mine: bool) -> DoubtRow:
     """Build the row for an effect in doubt. `work` holds the fields of the run or message that waits for it."""
-    # What a conversation has passed to an effect is only for those who may resolve it.
+    # The arguments of a conversation's effect are shown only to the people who may resolve it.
     given = doubt.given if is_mine or not doubt.is_private else ""
     root, task = f"{doubt.work}/".split("/")[:2]
     run, message = ("", root) if root.startswith("m-") else (root, "")

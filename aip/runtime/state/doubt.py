@@ -35,7 +35,7 @@ CLOSED_MAX = 10_000  # The number of closed doubts that the shard keeps, to warn
 WHY_CHARS_MAX = 500
 SAYS_CHARS_MAX = 2_000
 OTHER_REQUEST = "other_request"  # This error detail says that the try in doubt had other arguments.
-SCHEMA_BYTES_MAX = 4_096  # Of a larger schema, only a result's type and its required fields are checked.
+SCHEMA_BYTES_MAX = 4_096  # A larger schema is reduced to the result's type and its required fields.
 
 
 class Doubt(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -36,7 +36,7 @@ SCHEMAS_MAX = 1_024  # How many return types a process remembers the schemas of.
 _CREDENTIAL = re.compile(
     r"(?i)(password|passwd|secret|token|authorization|cookie|credentials?|(api|access|private|secret)[-_]?key)$"
 )
-# What a conversation's effect shows of texts: ids, amounts and addresses. A link would open the conversation's file.
+# A conversation's effect shows only texts that match this: ids, amounts and addresses. A link would open a private file.
 _IDENTIFIER = re.compile(r"(?!.*aip-file:)[!-~]{0,100}")
 
 
