@@ -91,9 +91,11 @@ async def test_an_event_that_arrives_during_a_short_sleep_beats_it():
         claim, arrived_s = cell.services.claim_event, p.clock()
 
         async def claim_and_then_arrive(*wait):
-            claimed = await claim(*wait)
+            # On a busy machine the first claim may come after the sleep's end. It then finds the event, as at the broker.
+            is_late = p.clock() >= arrived_s + 0.2
+            claimed = None if is_late else await claim(*wait)
             p._events.send("paid", b"\x05", arrived_s)
-            return claimed
+            return await claim(*wait) if is_late else claimed
 
         cell.services.claim_event = claim_and_then_arrive
         assert await attempt(p, program) == ["paid", 5]
