@@ -45,7 +45,7 @@ from aip.runtime.guard.approval import Grant, Grants
 from aip.runtime.guard.authority import Authority
 from aip.runtime.guard.checks import Guard
 from aip.runtime.guard.credential import CredentialInvalid, end_after
-from aip.runtime.new_message import OPENING
+from aip.runtime.new_message import OPENING, checked_priority
 
 from ..base.process import Process
 from ..clients.registry import RegistryClient
@@ -248,6 +248,7 @@ class BrokerGuard:
                     given_key=new.given_key if kind else "",
                     keeps_marks=True,
                     repeats=new.repeats,
+                    priority=checked_priority(new.priority),
                 )
                 if new.chat:
                     message = msgspec.structs.replace(

@@ -149,6 +149,7 @@ class OpenedTurns:
             causes=message.as_cause,
             chat=message.chat,
             keeps_marks=True,
+            priority=message.priority,
         )
         for session in {message.session, message.run} - {"", unversioned(recipient)}:
             self._store.guard.policy.labels.pass_on(session, unversioned(recipient))

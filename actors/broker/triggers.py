@@ -79,6 +79,7 @@ class BrokerTriggers:
             message,
             attempts=trigger.attempts,
             within_s=trigger.within_s,
+            priority=trigger.priority,
             causes=(cause,) if cause else (),
             scheduled_at=event["id"] if trigger.schedule() else "",
         )

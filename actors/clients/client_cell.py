@@ -339,6 +339,7 @@ class ClientCell:
         conversation: str = "",
         id: str = "",
         shares_key: bool = False,
+        priority: str = "",
     ) -> NewMessage:
         """Build a message from the person `by`, with the same rights as for `call`. Raises `InvalidPayload`.
 
@@ -352,6 +353,7 @@ class ClientCell:
             codec.encode_exact(payload, self._limits),
             capability,
             f"{sender} {key or next(self._idempotency_keys)}",
+            priority,
             id=id,
             conversation=conversation,
             given_key=given_key(key) if shares_key else "",

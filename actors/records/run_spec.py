@@ -137,6 +137,7 @@ class RunSpec(msgspec.Struct, frozen=True):
     scheduled_at: str = (
         ""  # The planned time as RFC 3339, if a schedule has started this run or its ancestor.
     )
+    priority: str = ""  # For a child run, the priority of its parent's task.
 
     @property
     def parent(self) -> str:

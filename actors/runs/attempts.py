@@ -42,7 +42,7 @@ from aip.runtime.guard.authority import Authority
 from aip.runtime.guard.credential import NOBODY, Credential, CredentialInvalid, is_named
 from aip.runtime.guard.question import encode_answers, questions_in
 from aip.runtime.guard.sessions import with_data
-from aip.runtime.new_message import AFTER_TASKS, SCHEDULED_AT
+from aip.runtime.new_message import AFTER_TASKS, PRIORITY, SCHEDULED_AT
 from aip.runtime.waits import CANCEL, DIVERGED
 
 from ..clients.resolver import RegistryResolver
@@ -56,7 +56,7 @@ from .child_runs import ChildRuns
 from .full_disk import across_full_disk
 from .service_end import check_handled, end_messages
 from .shared import Shared
-from .sub_run import after_tasks, inherited_session
+from .sub_run import after_tasks, inherited_session, priority_of
 
 INPUT_CHARS_MAX = 2_000  # The maximum number of characters of an attempt's input that its error includes.
 
@@ -190,6 +190,7 @@ class RunAttempts:
                 ("attempt", attempt),
                 *causes_label(active.spec.causes),
                 *(((AFTER_TASKS, after_tasks(active.spec, task)),) if is_later else ()),
+                *(((PRIORITY, priority),) if (priority := priority_of(active.spec, task)) else ()),
                 *(((UNDOABLE, of_task),) if task.spec.compensate else ()),
                 *(((SCHEDULED_AT, active.spec.scheduled_at),) if active.spec.scheduled_at else ()),
                 *(((CANCEL, "1"),) if dispatch.cancels else ()),

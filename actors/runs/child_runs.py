@@ -56,6 +56,7 @@ from .sub_run import (
     inherited_session,
     outcome,
     outputs_of,
+    priority_of,
     stored_view,
 )
 
@@ -242,8 +243,13 @@ class ChildRuns:
     async def _submit(self, start: msg.StartRun, number: int) -> str:
         active = self._active
         spec = with_outer_rules(active.site.home, self._spec(start, number))
-        after = after_tasks(active.spec, active.machine.run.tasks[start.task])
-        spec = msgspec.structs.replace(spec, budget=self._lend(start, spec.run), after_tasks=after)
+        task = active.machine.run.tasks[start.task]
+        spec = msgspec.structs.replace(
+            spec,
+            budget=self._lend(start, spec.run),
+            after_tasks=after_tasks(active.spec, task),
+            priority=priority_of(active.spec, task),
+        )
         self._pass_labels(start, spec.run)
 
         async def submit() -> None:

@@ -613,7 +613,7 @@ class ActiveRun:
             # `chain` lists the calling agents, so it must stay empty for a person's call. Otherwise the agent's questions would
             # get different ids, since they are computed differently for calls by agents.
             chain=(*envelope.chain, envelope.recipient) if envelope.chain else (),
-            labels=(*conditions, *passed_labels(envelope, self.plan.labels, agent)),
+            labels=(*conditions, *passed_labels(envelope, self.plan, agent)),
             incarnation=0,
         )
 

@@ -30,7 +30,7 @@ from aip.orchestration.machine.run_children import CHILD_STARTED, ENDED_CHILD
 from aip.orchestration.machine.run_lifecycle import ENDED
 from aip.orchestration.machine.run_tasks import TaskRun
 from aip.orchestration.parse import resolve_inputs
-from aip.orchestration.plan import OnExceeded, Plan
+from aip.orchestration.plan import OnExceeded, Plan, Priority
 from aip.orchestration.stored_runs import last_view
 from aip.results.runs import RunView
 from aip.runtime.guard.sessions import PLAN_SETTING
@@ -75,6 +75,11 @@ def after_tasks(spec: RunSpec, task: TaskRun) -> str:
             break
     names = [ALL_TASKS] if len(earlier) > AFTER_TASKS_MAX + 1 else [other.name for other in earlier[1:]]
     return ";".join(filter(None, (" ".join((f"{spec.run}/{task.name}", *names)), spec.after_tasks)))
+
+
+def priority_of(spec: RunSpec, task: TaskRun) -> str:
+    """Return the label `PRIORITY` of a task. A task without a priority of its own has that of its run."""
+    return spec.priority if task.spec.priority == Priority.NORMAL else task.spec.priority.name.lower()
 
 
 def inherited_session(run: str) -> str:

@@ -25,7 +25,7 @@ from ..base import ids
 from ..errors import AIPError, EventTimeout, UsageError
 from ..redaction import redacted
 from ..runtime.codec import unmarked
-from ..runtime.new_message import SCHEDULED_AT
+from ..runtime.new_message import SCHEDULED_AT, Priority, checked_priority
 from ..runtime.terms import check_once_name, seconds_of, timer_of
 from .answers import answer_reader, each_read
 from .calls import call_agent, call_own, check_takes_key, sent
@@ -244,6 +244,7 @@ class Context:
         overlap: Literal["", "skip", "queue", "allow"] = "",
         catch_up: Literal["", "none", "one", "all"] = "",
         idempotency_key: str = "",
+        priority: Priority = "",
     ) -> str:
         """Send a durable message, and return its id once it is on disk (docs/reference/semantics.md, Q1).
 
@@ -273,6 +274,7 @@ class Context:
             catch_up: How many of the times that a repeating timer has missed are made up for: `none`, the latest `one`, or
                 `all` of the latest ten. By default the latest is sent, and the others are listed for a person.
             idempotency_key: Becomes the receiver's `ctx.idempotency_key`, as for `call`.
+            priority: The message's place in a backlog; by default that of this work.
 
         Raises:
             UsageError: A time is invalid, both `at` and `after` are given, or `key` is given without a time. Or
@@ -281,15 +283,12 @@ class Context:
         """
         if idempotency_key:
             check_takes_key(target, every is not None or bool(cron))
-        is_now = (
-            at is None
-            and after is None
-            and every is None
-            and not (key or cron or timezone or overlap or catch_up)
-        )
+        is_now = (at, after, every) == (None,) * 3 and not (key or cron or timezone or overlap or catch_up)
         timer = None if is_now else timer_of(at, after, every, key, cron, timezone, overlap, catch_up)
         check_undoable(turn := unbroken(self._turn), idempotency_key)
-        return await turn.send(ids.escaped(target), sent(message), capability, timer, idempotency_key)
+        return await turn.send(
+            ids.escaped(target), sent(message), capability, timer, idempotency_key, checked_priority(priority)
+        )
 
     async def cancel_timer(self, key: str) -> None:
         """Cancel this agent's timer with this key, if there is one. A message that is already due is still delivered."""

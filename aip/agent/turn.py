@@ -73,6 +73,7 @@ class Turn(Protocol):
         capability: str,
         timer: Mapping[str, Any] | None = None,
         given_key: str = "",
+        priority: str = "",
     ) -> str: ...
     def stream(
         self, target: str | None, capability: str, arguments: Mapping[str, Any], timeout_s: float | None

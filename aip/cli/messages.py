@@ -11,6 +11,7 @@ import click
 from ..base.ids import as_written, is_channel
 from ..errors import AIPError, UsageError
 from ..runtime import codec
+from ..runtime.new_message import PRIORITIES, Priority
 from ..runtime.waits import DIVERGED, RETRIED_BY_RELEASE, how_to_resolve
 from .framework import text
 from .framework.arguments import (
@@ -115,6 +116,9 @@ def messages() -> None:
 )
 @click.option("--key", default="", help="An idempotency key: the same key is the same message.")
 @click.option(
+    "--priority", type=click.Choice(PRIORITIES), help="The message's place in a backlog (default: normal)."
+)
+@click.option(
     "--wait", is_flag=True, help="Wait for the message's end, and print its answer or fail with its error."
 )
 @click.option(
@@ -127,6 +131,7 @@ def send(
     inputs: tuple[tuple[str, str], ...],
     capability: str,
     key: str,
+    priority: Priority | None,
     wait: bool,
     timeout: float | None,
 ) -> None:
@@ -146,7 +151,7 @@ def send(
         content = (
             words if words is not None else _arguments(session, platform, target, capability, raw_inputs)
         )
-        id = platform.send(target, content, capability, idempotency_key=key)
+        id = platform.send(target, content, capability, idempotency_key=key, priority=priority or "")
         if not wait:
             show_value(session, {"message": id}, lambda: session.write(id))
             return

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, TypeVar
 import msgspec
 
 from ..errors import InputNeeded
+from ..runtime.new_message import checked_priority
 from .typed_results import check_sent
 
 if TYPE_CHECKING:
@@ -73,9 +74,11 @@ class Sent(msgspec.Struct, frozen=True, gc=False):
     message: str | Mapping[str, Any]
     capability: str = ""
     idempotency_key: str = ""
+    priority: str = ""
 
     def __post_init__(self) -> None:
         check_sent(self.message)
+        checked_priority(self.priority)
 
 
 @dataclass(frozen=True, slots=True)

@@ -130,6 +130,7 @@ class Caller:
                     by=by,
                     key=sent.idempotency_key,
                     shares_key=True,
+                    priority=sent.priority,
                     **rights,
                 )
             except AIPError as error:

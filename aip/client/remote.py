@@ -479,6 +479,7 @@ def _encoded(sent: Sent) -> bytes | AIPError:
     # Always set a key, because the request may be retried.
     key = sent.idempotency_key or MADE_UP + secrets.token_hex(16)
     body = {"to": sent.target, "message": sent.message, "capability": sent.capability, "key": key}
+    body |= {"priority": sent.priority} if sent.priority else {}
     try:
         content, media_type = encode_body(body)
     except AIPError as error:

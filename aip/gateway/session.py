@@ -65,7 +65,9 @@ class CallersSession(Session):
         return kill_switch(self.home, self.person)
 
     async def accept(self, sent: Sent) -> str:
-        (id,) = await self.send_all([Draft(sent.target, sent.message, sent.capability, sent.idempotency_key)])
+        (id,) = await self.send_all(
+            [Draft(sent.target, sent.message, sent.capability, sent.idempotency_key, "", sent.priority)]
+        )
         if isinstance(id, AIPError):
             raise id
         return id
@@ -82,7 +84,7 @@ class CallersSession(Session):
         return await self._service.broker.submit_all(messages)
 
     async def _new(self, draft: Draft, id: str = "") -> NewMessage:
-        recipient, payload, capability, key, conversation = draft
+        recipient, payload, capability, key, conversation, priority = draft
         if not is_channel(recipient):
             recipient = await self._service.resolved(self.tenant, recipient)
         by = self._caller.person
@@ -95,6 +97,7 @@ class CallersSession(Session):
             conversation=conversation,
             id=id,
             shares_key=True,
+            priority=priority,
             **self._rights,
         )
 

@@ -2,7 +2,7 @@
 
 The first message of each delivery queue waits here, in the state `accepted`, and costs no task. It belongs to two groups: the
 *lane* of its agent type, and its *key* within that lane. It gets a `Ticket` when both groups have room. The keys of a lane take
-turns, so a burst for one key delays another key by one turn.
+turns, so a burst for one key delays another key by one turn. More urgent messages go first (`priorities.py`).
 
     a group has no room while                                          until
     `concurrency` attempts run                                         one of them ends
@@ -36,7 +36,7 @@ import asyncio
 import hashlib
 import heapq
 import math
-from collections import OrderedDict, deque
+from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -52,6 +52,7 @@ from ..runtime.token_bucket import TokenBucket
 from .addresses import is_url, unversioned
 from .failures import group_of
 from .messages import Messages
+from .priorities import URGENT, USUAL, Turns
 from .retries import person_waits
 from .start_times import start_record
 from .states import Line, Message, State, age_from
@@ -89,7 +90,20 @@ class _Group:
 
 @dataclass(slots=True)
 class _Key(_Group):
-    # Most keys have one message, and an empty deque takes 600 bytes. So only further messages get one.
+    # A key of one agent has one queue, so that its messages keep their order. Any other key has one for each rank.
+    queues: tuple[_Queue, ...] = ()
+
+    def queue(self, rank: int) -> _Queue:
+        if (found := next((queue for queue in self.queues if queue.rank == rank), None)) is None:
+            self.queues += (found := _Queue(self.name, rank),)
+        return found
+
+
+@dataclass(slots=True, eq=False)
+class _Queue:
+    key: str
+    rank: int
+    # Most queues have one message, and an empty deque takes 600 bytes. So only further messages get one.
     first: Message | None = None
     rest: deque[Message] | None = None
 
@@ -116,7 +130,7 @@ class _Lane(_Group):
     has_own: bool = False  # Whether the service's own agents have sent any of the lane's messages.
     waiting: int = 0
     keys: dict[str, _Key] = field(default_factory=dict)  # The keys with waiting or running messages.
-    turns: OrderedDict[str, None] = field(default_factory=OrderedDict)  # The keys that may have room.
+    turns: Turns[_Queue] = field(default_factory=Turns)  # The queues whose keys may have room.
     due: list[tuple[float, str]] = field(default_factory=list)  # A heap of the keys that wait for a time.
     starting: dict[str, float] = field(default_factory=dict)  # When each ticket was given, by message id.
     given_at: float = 0.0  # When the latest ticket was given.
@@ -158,6 +172,9 @@ class Admission:
         self.is_held = False  # If true, no further ticket is given.
         self.waiting: dict[Line, Message] = {}  # Lanes may also hold outdated messages, which are not here.
         self._unsorted: list[Message] = []
+        self._ranks: dict[
+            Line, int
+        ] = {}  # The ranks with which messages were sorted, unless they are `USUAL`.
         self._lanes: dict[str, _Lane] = {}
         self._services: tuple[Service, ...] = ()
         self._reserved: dict[str, Ticket] = {}  # The tickets of attempts that have not yet started.
@@ -181,8 +198,17 @@ class Admission:
         if is_turn or message.keep_s or is_url(message.recipient) or type_of(message.recipient) == TOPIC:
             self.waiting.pop(message.line, None)
             return False
-        if (known := self.waiting.get(message.line)) is None or known.id != message.id:
-            self.waiting[message.line] = message
+        line, rank = message.line, self._messages.priorities.rank(message.recipient)
+        if (
+            (known := self.waiting.get(line)) is None
+            or known.id != message.id
+            or rank < self._ranks.get(line, USUAL)
+        ):
+            # If its rank has risen, the message is sorted once more. Its earlier entry is outdated once it has a ticket.
+            self.waiting[line] = message
+            self._ranks.pop(line, None)
+            if rank != USUAL:
+                self._ranks[line] = rank
             self._unsorted.append(message)
             self._wake()
         return True
@@ -218,9 +244,11 @@ class Admission:
 
     def _offer(self, lane: _Lane, key: _Key) -> None:
         """Give a key its next turn, since it may have room again. Forget it if it has no messages."""
-        if key.first is not None:
-            lane.turns[key.name] = None
-        elif not key.running:
+        key.queues = tuple(queue for queue in key.queues if queue.first)
+        for queue in key.queues:
+            assert queue.first
+            lane.turns.add(queue, self._messages.priorities.rank(queue.first.recipient))
+        if not (key.queues or key.running):
             lane.keys.pop(key.name, None)
         if lane.waiting:
             self._wake()
@@ -252,15 +280,15 @@ class Admission:
                     timer.cancel()
         finally:
             # After an error, `Delivery.serve_all` queues the messages again.
-            self._has_news, self.waiting, self._unsorted = None, {}, []
+            self._has_news, self.waiting, self._unsorted, self._ranks = None, {}, [], {}
             self._empty_lanes()
 
     def _empty_lanes(self) -> None:
         for lane in list(self._lanes.values()):
-            lane.waiting, lane.turns, lane.due = 0, OrderedDict(), []
+            lane.waiting, lane.turns, lane.due = 0, Turns(), []
             lane.keys = {name: key for name, key in lane.keys.items() if key.running}
             for key in lane.keys.values():
-                key.first = key.rest = None
+                key.queues = ()
             if not lane.running:
                 del self._lanes[lane.name]
 
@@ -296,11 +324,10 @@ class Admission:
             self._give_ticket(message, lane, key)
             return
         is_urgent = self._is_urgent(message)
-        if key.first is None or is_urgent:
-            lane.turns[key_name] = None
-        if is_urgent:
-            lane.turns.move_to_end(key_name, last=False)
-        key.add(message, is_urgent)
+        rank = URGENT if is_urgent else self._messages.priorities.rank(message.recipient)
+        queue = key.queue(USUAL if lane.limits.key == BY_AGENT else rank)
+        queue.add(message, is_urgent)
+        lane.turns.add(queue, rank, is_first=is_urgent)
         lane.waiting += 1
 
     def _list_if_paused(self, message: Message, is_paused: bool) -> None:
@@ -322,32 +349,38 @@ class Admission:
             return False
         if (head := self._messages.head(message.line)) is not None and head[0].id == message.id:
             return True
-        del self.waiting[message.line]
+        self._stop_waiting(message)
         return False
+
+    def _stop_waiting(self, message: Message) -> None:
+        del self.waiting[message.line]
+        self._ranks.pop(message.line, None)
 
     def _admit(self, lane: _Lane, now: float) -> float:
         """Give tickets while the lane has room. Return the time at which it may have room again without any news."""
         while lane.due and lane.due[0][0] <= now:
-            lane.turns[heapq.heappop(lane.due)[1]] = None
+            if key := lane.keys.get(heapq.heappop(lane.due)[1]):
+                self._offer(lane, key)
         remote_max = STARTING_PER_CELL * min(self.remote_cells(lane.recipient), REMOTE_CELLS_MAX)
         if remote_max and lane.service and self.is_blocked(lane.service, lane.name):
             remote_max = 0
         while lane.turns:
             if (free_at := self._lane_free_at(lane, now, remote_max)) > now:
                 return free_at
-            if (key := lane.keys.get(lane.turns.popitem(last=False)[0])) is None or key.first is None:
+            queue, rank = lane.turns.pop()
+            if (key := lane.keys.get(queue.key)) is None or queue.first is None:
                 continue
-            if self._is_current(message := key.first):
+            if self._is_current(message := queue.first):
                 if (free_at := self._free_at(key, lane.limits.each)) > now:
                     if free_at < math.inf:
                         heapq.heappush(lane.due, (free_at, key.name))
                     continue
                 if self._way_at <= now < self._way_at + WAY_S and not self._is_urgent(message):
-                    lane.turns[key.name] = None
-                    lane.turns.move_to_end(key.name, last=False)
+                    lane.turns.add(queue, rank, is_first=True)
                     return self._way_at + WAY_S
                 self._give_ticket(message, lane, key)
-            key.drop_first()
+                lane.turns.served(rank)
+            queue.drop_first()
             lane.waiting -= 1
             self._offer(lane, key)
         return lane.due[0][0] if lane.due else math.inf
@@ -379,7 +412,7 @@ class Admission:
         return self._messages.starts.next_start(group.digest, limit, group.reserved) if limit.starts else 0.0
 
     def _give_ticket(self, message: Message, lane: _Lane, key: _Key) -> None:
-        del self.waiting[message.line]
+        self._stop_waiting(message)
         for group in lane, key:
             group.running += 1
             group.reserved += 1

@@ -52,6 +52,7 @@ from .failures import Groups, copy_for_retry, from_disk, group_of, key_on_disk, 
 from .local_keys import LocalKeys
 from .message_limits import ANSWERED_BYTES_MAX, KEPT_S, Ahead, QueueFull, Written, size_of
 from .message_waits import after_answers, decisions_between, is_timed
+from .priorities import Priorities
 from .retries import Stalls, after_failure, keeps_place
 from .states import (
     AGAIN,
@@ -128,6 +129,7 @@ class Messages:
         self._progress: dict[str, MessageProgress] = {}
         self._lines: dict[Line, dict[str, None]] = {}  # The ids of accepted and working messages, by queue.
         self._waiting: Counter[str] = Counter()  # The number of queued messages, by recipient.
+        self.priorities = Priorities(self._waiting)
         self._ended: dict[
             str, None
         ] = {}  # The ended messages that wait for no person, in the order of ending.
@@ -773,6 +775,7 @@ class Messages:
             if not self._lines[line]:
                 del self._lines[line]
             self._waiting[message.recipient] -= 1
+            self.priorities.count([message], -1)
             if not self._waiting[message.recipient]:
                 del self._waiting[message.recipient]
         if progress.state in ENDED:
@@ -838,6 +841,7 @@ class Messages:
         """Append a series of messages to their delivery queue."""
         self._lines.setdefault(alike[0].line, {}).update(dict.fromkeys(map(_id, alike)))
         self._waiting[alike[0].recipient] += len(alike)
+        self.priorities.count(alike, 1)
 
     def _forget(self, id: str) -> None:
         message, progress = self._messages.pop(id), self._progress.pop(id)

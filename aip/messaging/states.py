@@ -153,6 +153,7 @@ class Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
     began_in: str = (
         ""  # In a retry of cancelled work or of its clean-up, the service's run that has its records.
     )
+    priority: str = ""  # This is empty if nobody has chosen one (`admission.py`).
 
     @property
     def is_local(self) -> bool:

@@ -80,6 +80,8 @@ def whole(message: Message, progress: MessageProgress) -> MessageView:
     }
     if progress.left_out:
         view["left_out"] = list(progress.left_out)
+    if message.priority:
+        view["priority"] = message.priority
     return view
 
 

@@ -127,6 +127,7 @@ class AgentSpec:
     # These lists of a tool server are no part of `config`, which is hashed into its address.
     safe: tuple[str, ...] = ()
     may_repeat: tuple[str, ...] = ()
+    priority: str = ""  # The priority of the requests from outside that bring none.
 
 
 class Method(StrEnum):

@@ -37,6 +37,7 @@ class Trigger(msgspec.Struct, frozen=True):
     role: str = "operator"
     # If set, the trigger delivers an external event of this name, instead of sending a message to its agent.
     delivers: str = ""
+    priority: str = ""
 
     @classmethod
     def of(cls, stored: Mapping[str, Any]) -> Self:

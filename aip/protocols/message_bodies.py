@@ -20,6 +20,7 @@ class Draft(NamedTuple):
     capability: str = ""
     key: str = ""
     conversation: str = ""
+    priority: str = ""
 
 
 class RequestBody(BaseModel):

@@ -83,6 +83,7 @@ class MessageView(MessageRow):
     waits: list[WaitingMessage]
     clean_up: NotRequired[CleanUpView]
     retried_as: NotRequired[str]  # The id of the message that retries this one.
+    priority: NotRequired[str]  # This is absent if nobody has chosen one.
     # Sentences that describe the parts of the message's files that the model did not get.
     left_out: NotRequired[list[str]]
 

@@ -7,6 +7,7 @@ Public methods and routes take `target`, `message` and `idempotency_key`. They c
 from __future__ import annotations
 
 from datetime import timedelta, timezone
+from typing import Literal
 
 import msgspec
 
@@ -33,6 +34,10 @@ ALL_TASKS = "*"
 COMPENSATED = "aip:compensated"
 # The label of the work of a timer, a cron trigger or a schedule: its planned time, as RFC 3339.
 SCHEDULED_AT = "aip.scheduled_at"
+# The label of work whose priority was chosen. All work that it starts inherits the label (`guard/authority.py`).
+PRIORITY = "aip.priority"
+HIGH, NORMAL, LOW = PRIORITIES = "high", "normal", "low"
+Priority = Literal["", "low", "normal", "high"]  # Without one, work inherits its priority.
 # A message to these capabilities of a conversation's agent opens a turn.
 OPENING = ("ask", "ask_stream")
 # The beginning of the keys that a client makes up, only so that it can repeat its request.
@@ -107,6 +112,13 @@ class NewMessage(msgspec.Struct, frozen=True, gc=False, omit_defaults=True, rena
     data: str = ""  # The data labels that the sender's plan or task declares, separated by commas.
     # The labels by which its work notices a repeat (`turns/repeats.py`).
     repeats: tuple[tuple[str, str], ...] = ()
+    priority: str = ""
+
+
+def checked_priority(priority: str) -> str:
+    if priority != "" and priority not in PRIORITIES:
+        raise UsageError(f"not a priority: {priority!r:.80}", hint="write `low`, `normal` or `high`")
+    return priority
 
 
 def key_too_long(key: str) -> UsageError:

@@ -339,3 +339,76 @@ def test_a_timer_keeps_its_data_label_when_an_update_moves_its_recipient(office)
         assert "labels.external" in case.read("end")["refusal"]
     finally:
         case.end()
+
+
+def priority_seen(case, start):
+    for moment in "arrival", "start":
+        case.answer(moment, {})
+    try:
+        start(case)
+        assert case.read("end") == {"refusal": ""}
+        return case.read("priority")
+    finally:
+        case.end()
+
+
+def by_urgent_task(carrier, then=None):
+    def start(case):
+        first = {"agent": "starter", "capability": "start", "with": {"case": case.name, "carrier": carrier}}
+        tasks = {"start": (then(case) if then else first) | {"priority": "high"}}
+        tasks["stay"] = {"gate": {"question": "End?"}}
+        if carrier == "other service":
+            case.submit(case.write_plan(f"{case.name}-other"))
+        case.submit(case.write_plan(case.name, tasks=tasks))
+
+    return start
+
+
+def by_client(carrier="", priority="", of_agent=""):
+    def start(case):
+        case.serve(
+            agents={
+                name: agent | ({"priority": of_agent} if of_agent else {}) for name, agent in AGENTS.items()
+            }
+        )
+        arguments = {"case": case.name, "carrier": carrier}
+        id = case.platform.send(f"{case.name}.starter/a", arguments, "start", priority=priority)
+        assert case.platform.message(id).get("priority", "") == priority
+
+    return start
+
+
+def by_urgent_trigger(case):
+    case.serve(triggers={"tick": {"cron": NEVER, "priority": "high", **case.work}})
+    case.fire("tick")
+
+
+PRIORITIES = {
+    **{name: (by_urgent_task(name), "high") for name in ("call", "tell", "stream", "message", "timer")},
+    "other service": (by_urgent_task("other service"), "high"),
+    "task": (by_urgent_task("", lambda case: case.work), "high"),
+    "child plan": (by_urgent_task("", lambda case: {"plan": f"./{case.inner_plan()}"}), "high"),
+    "trigger": (by_urgent_trigger, "high"),
+    "nobody chooses": (by_client("message"), None),
+    "client": (by_client("message", "low"), "low"),
+    "agent's default": (by_client("message", of_agent="high"), "high"),
+    "client over the default": (by_client("message", "normal", of_agent="high"), "normal"),
+    "sender's choice": (by_client("patient message", "high"), "low"),
+}
+
+
+@pytest.mark.parametrize("office", [False], indirect=True)
+@pytest.mark.parametrize("way", PRIORITIES)
+def test_work_inherits_its_priority(office, way):
+    start, expected = PRIORITIES[way]
+    assert priority_seen(Case(*office, NONE), start) == expected
+
+
+@pytest.mark.parametrize("office", [False], indirect=True)
+def test_a_wrong_priority_is_refused(office):
+    case = Case(*office, NONE)
+    with pytest.raises(UsageError, match="not a priority: 'urgent'"):
+        case.platform.send("office.porter/a", {}, priority="urgent")
+    agents = {"worker": AGENTS["worker"] | {"priority": "high"}}
+    with pytest.raises(aip.errors.PlanInvalid, match="priority is only for a service's agent"):
+        case.submit(case.write_plan(case.name, agents=agents, tasks={"work": case.work}))

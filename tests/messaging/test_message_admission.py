@@ -21,13 +21,14 @@ from aip.messaging.admission import (
     key_of,
 )
 from aip.messaging.failures import STALLED_AFTER_S
+from aip.messaging.priorities import PASSED_MAX
 from aip.messaging.start_times import StartTimes, start_record
 from aip.messaging.states import ENDED
 from aip.runtime import codec
 from aip.runtime.addresses import AddressBook, Service
 from aip.runtime.delivery.placement import Membership
 from aip.runtime.failure_selection import Selection
-from aip.runtime.service_limits import Limit, MessageLimits
+from aip.runtime.service_limits import BY_AGENT, BY_SENDER, Limit, MessageLimits
 
 RUN, POOL, OWN = "r-" + "1" * 18, "5" * 12, "mailer@" + "a" * 12
 BY_CUSTOMER = "arguments.customer"
@@ -91,10 +92,12 @@ class Shop:
             raise AgentFailed("by chance")
         return b"\xc0"
 
-    def send(self, customer, count=1, to="shop.mailer@" + POOL + "/{}"):
+    def send(self, customer, count=1, to="shop.mailer@" + POOL + "/{}", priority="", by="client/a"):
         for number in itertools.islice(self.numbers, count):
             payload = codec.encode({"customer": customer})
-            message = Message(f"m-{number}", "client/a", to.format(number), "mail", payload, self.loop.time())
+            message = Message(
+                f"m-{number}", by, to.format(number), "mail", payload, self.loop.time(), priority=priority
+            )
             self.delivery.write(*self.messages.accept(message))
             self.delivery.serve(message.line)
         return message.id
@@ -451,5 +454,89 @@ def test_messages_that_wait_out_a_pause_without_attempts_are_listed_as_stalled(l
         await asyncio.sleep(5)
         assert listed() == []
         await shop.drained()
+
+    run(main())
+
+
+KEYS = pytest.mark.parametrize("key", [BY_AGENT, BY_SENDER, BY_CUSTOMER])
+ONE_AGENT = f"shop.mailer@{POOL}/one"
+
+
+def order_of(shop):
+    return [id for _, _, id in shop.starts]
+
+
+@KEYS
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize(("backlog", "urgent"), [("", "high"), ("low", "high"), ("low", "")])
+def test_an_urgent_message_passes_a_backlog(key, restarts, backlog, urgent):
+    """Q31."""
+
+    async def main():
+        shop = Shop(MessageLimits(Limit(concurrency=1), key=key))
+        shop.send("a", 50, priority=backlog)
+        await asyncio.sleep(2.5)
+        ids = [shop.send("a", priority=urgent) for _ in range(3)]
+        if restarts:
+            await shop.crash()
+        await shop.drained()
+        assert order_of(shop)[3 + restarts :][:3] == ids
+
+    run(main())
+
+
+@KEYS
+@pytest.mark.parametrize("each", [Limit(), Limit(concurrency=1)])
+def test_no_priority_starves(key, each):
+    """Q31."""
+
+    async def main():
+        shop, priorities = Shop(MessageLimits(Limit(concurrency=1), each, key)), {}
+        for priority in ("low", "", "high") * 100:
+            priorities[shop.send("a", priority=priority)] = priority
+        await shop.drained()
+        begun = [priorities[id] for id in order_of(shop)[:100]]
+        assert begun.count("high") >= 80
+        for at in range(len(begun) - PASSED_MAX - 2):
+            assert set(begun[at : at + PASSED_MAX + 2]) == {"low", "", "high"}
+
+    run(main())
+
+
+@pytest.mark.parametrize(
+    ("key", "senders"), [(BY_AGENT, "aaa"), (BY_AGENT, "abc"), (BY_SENDER, "aaa"), (BY_CUSTOMER, "aaa")]
+)
+def test_an_urgent_message_pulls_the_earlier_ones_of_its_agent_along(key, senders):
+    """Q31."""
+
+    async def main():
+        shop, ids = Shop(MessageLimits(Limit(concurrency=1), key=key)), []
+        shop.send("a", 50)
+        for sender, priority in zip(senders, ("low", "", "high"), strict=True):
+            await asyncio.sleep(0.1)
+            ids.append(shop.send("a", to=ONE_AGENT, priority=priority, by=f"client/{sender}"))
+        await shop.drained()
+        assert [id for id in order_of(shop)[:7] if id in ids] == ids
+
+    run(main())
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_whatever_their_priorities_the_messages_of_an_agent_start_once_and_in_order(seed):
+    """Q31."""
+
+    async def main():
+        rng, sent = random.Random(seed), {}
+        key = rng.choice((BY_AGENT, BY_SENDER, BY_CUSTOMER))
+        shop = Shop(MessageLimits(Limit(rng.randint(1, 4)), Limit(1, rng.choice((0, 3)), 5.0), key))
+        shop.work_s = lambda: rng.choice((0, 0.1, 3))
+        for _ in range(120):
+            to, priority = f"shop.mailer@{POOL}/{rng.randrange(12)}", rng.choice(("low", "", "high"))
+            sent.setdefault(to, []).append(shop.send(rng.choice("abc"), to=to, priority=priority))
+            await asyncio.sleep(rng.choice((0, 0, 0.3)))
+        await shop.drained()
+        for ids in sent.values():
+            assert [id for id in order_of(shop) if id in ids] == ids
+        assert not any(shop.messages.priorities._counts.values())
 
     run(main())

@@ -21,6 +21,7 @@ from ...errors import (
 )
 from ...runtime import codec
 from ...runtime.failure_selection import Selection
+from ...runtime.new_message import Priority
 from ...storage import stores
 from ..interface import Sent, warn
 from ..typed_results import check_sent, converter
@@ -63,6 +64,7 @@ class MessageOperations:
         capability: str = "",
         *,
         idempotency_key: str = "",
+        priority: Priority = "",
     ) -> str:
         """Send a durable message, and return its id once it is on disk (docs/guides/messages.md).
 
@@ -70,11 +72,12 @@ class MessageOperations:
             message: The arguments by name, or a text for the capability's one text parameter.
             capability: By default the agent's only capability, or else `ask`.
             idempotency_key: A repeated send with this key returns the first message's id.
+            priority: In a backlog, `high` starts before `normal`, and `low` after it. The work that it starts inherits it.
 
         Raises:
             QueueFull: Too many messages wait. Nothing was accepted.
         """
-        return await self.accept(Sent(target, message, capability, idempotency_key))
+        return await self.accept(Sent(target, message, capability, idempotency_key, priority))
 
     @operation("POST /events", OPERATE_AGENTS, problems=REFUSALS, **ACCEPTED)
     async def send_event(self: Session, name: str, data: Any = None, *, idempotency_key: str = "") -> str:

@@ -766,10 +766,14 @@ class GuestTurn:
         capability: str,
         timer: Mapping[str, Any] | None = None,
         given_key: str = "",
+        priority: str = "",
     ) -> str:
         content = message if isinstance(message, str) else dict(message)
         id: str = await self._guest.host_call(
-            self, "send", (target, content, capability, dict(timer or {}), given_key), request={"": content}
+            self,
+            "send",
+            (target, content, capability, dict(timer or {}), given_key, priority),
+            request={"": content},
         )
         return id
 

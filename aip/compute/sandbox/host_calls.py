@@ -48,7 +48,7 @@ import asyncio
 import contextvars
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from contextlib import aclosing, contextmanager
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any, Literal, TypeVar
 
 import msgspec
 from msgspec import Meta
@@ -77,6 +77,7 @@ from ...errors import (
 from ...runtime import codec
 from ...runtime.durable.turn_keys import Scope
 from ...runtime.guard.question import Question
+from ...runtime.new_message import Priority
 from ...runtime.terms import WAIT_S_MAX, Approval, Function
 from ...runtime.transcripts.transcript import StepsDiverged
 from ...runtime.turns.actions import URI_CHARS_MAX
@@ -221,6 +222,8 @@ class _Timer(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     cancels: bool = False
     cron: Text = ""
     timezone: Text = ""
+    overlap: Literal["", "skip", "queue", "allow"] = ""
+    catch_up: Literal["", "none", "one", "all"] = ""
 
 
 class _Send(_Arguments, frozen=True):
@@ -229,6 +232,7 @@ class _Send(_Arguments, frozen=True):
     capability: Text
     timer: _Timer = _Timer()
     given_key: Text = ""
+    priority: Priority = ""
 
 
 class _AddTasks(_Arguments, frozen=True):
@@ -577,7 +581,10 @@ class HostCalls:
             key=timer.key,
             cron=timer.cron,
             timezone=timer.timezone,
+            overlap=timer.overlap,
+            catch_up=timer.catch_up,
             idempotency_key=args.given_key,
+            priority=args.priority,
         )
 
     async def _add_tasks(self, ctx: Context, call: wire.HostCall) -> None:

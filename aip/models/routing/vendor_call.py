@@ -13,6 +13,7 @@ from contextlib import asynccontextmanager, closing, contextmanager
 from ...base.ids import name_in_plan, plain_type
 from ...runtime.guard.conversations import conversation_owner
 from ...runtime.hosting.own_call import HELD_LOOK_S
+from ...runtime.new_message import HIGH, PRIORITY
 from ...runtime.turns.turn import CellTurn, note_refusal
 from .model_calls import ModelCalls
 from .vendor_gate import Lane
@@ -71,7 +72,9 @@ class VendorCall:
         queue, turn = self.queue, self._turn
         has_waited = self._place is not None
         if self._place is None:
-            self._place = queue.place(self.rank, turn.run, self._work)
+            # Urgent work takes turns with the rest of its run. So it passes their backlog, but cannot starve it.
+            run = f"{turn.run} {HIGH}" if turn.labels.get(PRIORITY) == HIGH else turn.run
+            self._place = queue.place(self.rank, run, self._work)
         if has_waited or not queue.try_enter():
             fence, clock = turn.cell.guard.fence, turn.cell.clock
             with self.waiting():

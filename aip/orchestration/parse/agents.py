@@ -38,6 +38,7 @@ from ...base.formats.amounts import unit_of
 from ...base.formats.spelling import identity, normal_name
 from ...base.formats.text_file import nearest
 from ...base.ids import OWN_CODE, TOOLS_ONCE_PER
+from ...runtime.new_message import PRIORITIES
 from ..expressions.cel import ExpressionInvalid
 from ..expressions.expression import Expression
 from ..plan import AgentSpec, Isolation, Plan, Restart
@@ -144,6 +145,7 @@ def agent(reader: Reader, name: str, node: Node, place: tuple[int, int]) -> Agen
         node=section.read("node") or "",
         data=_data(section, isolation),
         message_limits=message_limits(section),
+        priority=section.read("priority") or "",
     )
 
 
@@ -666,6 +668,10 @@ AGENT = map_of(
             MESSAGE_LIMITS,
             "In a service, these limits decide when the messages for the agent start. They do not apply to "
             "direct calls, or to the turns of a chat.",
+        ),
+        "priority": Key(
+            choice(PRIORITIES[::-1]),
+            "In a service, chats and other requests for the agent have this priority, unless they bring one.",
         ),
         "isolation": Key(
             choice(Isolation),

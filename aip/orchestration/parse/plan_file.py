@@ -208,10 +208,11 @@ def _plan(reader: Reader, root: Node, digest: str) -> Plan:
     if "tasks" not in found and "agents" in found:
         _check_service(reader, found, plan)
     for spec in plan.agents.values():
-        if spec.message_limits and spec.name not in plan.serves:
-            message = f"agents.{spec.name}.message_limits is only for a service's agent without `key`"
+        if (spec.message_limits or spec.priority) and spec.name not in plan.serves:
+            key = "message_limits" if spec.message_limits else "priority"
+            message = f"agents.{spec.name}.{key} is only for a service's agent without `key`"
             hint = (
-                "remove it; limits.concurrency limits the tasks of a run"
+                "remove it; a run has `limits.concurrency`, and a `priority` for each task"
                 if tasks
                 else "remove one of the two"
             )

@@ -760,7 +760,8 @@ TASK = map_of(
         ),
         "priority": Key(
             choice(priority.name.lower() for priority in Priority),
-            "Of two tasks that are ready, the one with the higher priority starts first.",
+            "Of two tasks that are ready, the one with the higher priority starts first. The messages and "
+            "child runs that it starts inherit the priority.",
             Priority.NORMAL.name.lower(),
         ),
         "max_parallel": Key(

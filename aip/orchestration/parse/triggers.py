@@ -9,6 +9,7 @@ from typing import Any
 from ...base.formats.amounts import OF_TRIGGER
 from ...base.ids import ANY, ANY_RUN, event_queue, served_key, stored_key
 from ...errors import AIPError, UsageError
+from ...runtime.new_message import PRIORITIES
 from ..event_names import parts_of
 from ..plan import Plan, Retry
 from ..schedules import CatchUp, Overlap, checked
@@ -35,7 +36,7 @@ from .reader import (
 )
 from .signature_scheme import SCHEME
 
-_OF_WORK = ("agent", "capability", "prompt", "with", "key", "attempts", "deadline", "budget")
+_OF_WORK = ("agent", "capability", "prompt", "with", "key", "attempts", "deadline", "priority", "budget")
 # Maps each sender-specific key to the senders that support it.
 _SENDERS = {
     key: [name for name, sender in SENDERS.items() if sender.setting == key] for key in ("follow_ups", "mode")
@@ -322,6 +323,10 @@ TRIGGER = map_of(
         "deadline": Key(
             DURATION,
             "No further attempt begins once this much time has passed since the event arrived, such as `1h`.",
+        ),
+        "priority": Key(
+            choice(PRIORITIES[::-1]),
+            "In a backlog, the trigger's messages start by this priority, and the work that they start inherits it.",
         ),
         "role": Key(
             choice(("user", "viewer", "operator")),

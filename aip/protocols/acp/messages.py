@@ -25,6 +25,7 @@ from starlette.responses import Response
 from ...errors import AIPError, UsageError
 from ...runtime.batcher import REQUESTS_MAX
 from ...runtime.codec import as_json, decode_exact
+from ...runtime.new_message import Priority
 from ..bodies import ValueCount, body_of, json_of
 from ..message_bodies import Address, Draft, RequestBody, SettleBody, SubscribeBody, TakeBody
 
@@ -71,6 +72,7 @@ class Send(RequestBody):
     conversation: Annotated[str, Field(max_length=CONVERSATION_CHARS_MAX)] = ""
     # The idempotency key, as an alternative to sending it in a header.
     key: Annotated[str, Field(max_length=KEY_CHARS_MAX)] = ""
+    priority: Priority = ""
 
 
 class Packed(RequestBody):
@@ -133,7 +135,7 @@ def _read(given: Any, key: str, count: ValueCount) -> Draft | AIPError:
         sent = body_of(Send, given, HINT)
     except AIPError as error:
         return error
-    return Draft(sent.to, sent.message, sent.capability, sent.key or key, sent.conversation)
+    return Draft(sent.to, sent.message, sent.capability, sent.key or key, sent.conversation, sent.priority)
 
 
 def _accepted(id: str) -> Json:

@@ -15,6 +15,8 @@ it, and has that build its envelope or message. It copies no field itself, so it
     `untrusted`       the label `PLAN_SETTING`
     data labels       the label `DATA_LABEL` for those that a plan declares, and `session` for those of data that was read
 
+The label `PRIORITY` restricts nothing, but is passed on in the same way.
+
 An authority holds references, never snapshots: the amounts, orders, rights and rules behind it are looked up when the work
 acts. So a stored message gets a renewed credential and the current rules for each attempt.
 
@@ -30,7 +32,7 @@ import msgspec
 
 from ...base.ids import PLAN_RULES, PLAN_SETTING
 from ..envelope import Envelope
-from ..new_message import NewMessage
+from ..new_message import PRIORITY, NewMessage
 from .sessions import DATA_LABEL, is_served_apart
 
 Labels = tuple[tuple[str, str], ...]
@@ -49,6 +51,8 @@ class Sent(Protocol):
     def session(self) -> str: ...
     @property
     def untrusted(self) -> str: ...
+    @property
+    def priority(self) -> str: ...
 
 
 class Authority(msgspec.Struct, frozen=True, gc=False):
@@ -77,9 +81,9 @@ class Authority(msgspec.Struct, frozen=True, gc=False):
     def of_message(sent: Sent, credential: str, rules: str = "", data: str = "") -> Authority:
         """Return the authority of a durable message, with the present values of its credential, rules and declared labels."""
         labels: Labels = ()
-        if sent.untrusted or rules or data:
+        if sent.untrusted or rules or data or sent.priority:
             given = (PLAN_SETTING, sent.untrusted), (PLAN_RULES, rules), (DATA_LABEL, data)
-            labels = tuple(label for label in given if label[1])
+            labels = tuple(label for label in (*given, (PRIORITY, sent.priority)) if label[1])
         return Authority(sent.tenant, credential, sent.run, sent.budget, sent.session, labels)
 
     def for_start(self, agent: str, run: str, rules: str) -> Authority:
@@ -94,7 +98,14 @@ class Authority(msgspec.Struct, frozen=True, gc=False):
         return Authority(self.tenant, "", run, self.budget, session, tuple(labels))
 
     def message(
-        self, sender: str, recipient: str, payload: bytes, capability: str, key: str, **more: Any
+        self,
+        sender: str,
+        recipient: str,
+        payload: bytes,
+        capability: str,
+        key: str,
+        priority: str = "",
+        **more: Any,
     ) -> NewMessage:
         """Return a durable message with this authority. `more` has its other fields. The broker finds the rules by the run."""
         labels = dict(self.labels)
@@ -111,6 +122,7 @@ class Authority(msgspec.Struct, frozen=True, gc=False):
             session=self.session,
             untrusted=labels.get(PLAN_SETTING, ""),
             data=labels.get(DATA_LABEL, ""),
+            priority=priority or labels.get(PRIORITY, ""),
             **more,
         )
 

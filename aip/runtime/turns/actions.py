@@ -261,6 +261,7 @@ class Actions:
         capability: str,
         timer: Mapping[str, Any] | None = None,
         given_key: str = "",
+        priority: str = "",
         counted: tuple[str, int] | None = None,
     ) -> str:
         turn = self.turn
@@ -288,7 +289,9 @@ class Actions:
         async with acting(turn, id, what, data=data, is_logged=bool(id), has_failed=_is_final) as logged:
             if logged is not None:
                 return logged.decode()
-            sent = await self._send(target, payload, capability, timer, given_key, counted, given_key or id)
+            sent = await self._send(
+                target, payload, capability, timer, given_key, priority, counted, given_key or id
+            )
         if acts and id:
             await acts.keep(id, sent.encode())
         return sent
@@ -300,6 +303,7 @@ class Actions:
         capability: str,
         timer: Mapping[str, Any] | None,
         given_key: str,
+        priority: str,
         counted: tuple[str, int],
         replica_key: str,
     ) -> str:
@@ -344,6 +348,7 @@ class Actions:
             payload,
             sendable(capability),
             key,
+            priority,
             timer=None if timer is None else Timer(**timer),
             causes=work_ids(cause.labels, turn.run),
             given_key=sendable(given_key),

@@ -341,10 +341,11 @@ class DurableTurn:
         capability: str,
         timer: Mapping[str, Any] | None = None,
         given_key: str = "",
+        priority: str = "",
     ) -> str:
         turn = self.turn
         if not self._recorder.takes_messages:
-            return await self._actions.send(target, message, capability, timer, given_key)
+            return await self._actions.send(target, message, capability, timer, given_key, priority)
         payload, (name, number) = codec.encode_exact(message, turn.cell.limits), turn.keys.count(SENT)
         whom = self._party(target, capability) if "/" in target else target
         name, key = f"send {whom}.{capability}", f"{name}-{number}"
@@ -353,7 +354,9 @@ class DurableTurn:
         asked.origin = msgspec.structs.replace(asked.origin, is_numbered=True)
 
         def make(_: str, key: str, __: None) -> Awaitable[str]:
-            return self._actions.send(target, _raw(asked), capability, timer, given_key, _counted(key))
+            return self._actions.send(
+                target, _raw(asked), capability, timer, given_key, priority, _counted(key)
+            )
 
         return str(await self._step(asked, make))
 

@@ -33,6 +33,7 @@ def pay(case: str, person: str) -> None:
 
 async def try_to_pay(ctx: aip.Context, case: str) -> None:
     refusal = "stopped"
+    write(case, "priority", ctx.labels.get("aip.priority"))
     try:
         told = await pause(case, "arrival", ctx.agent)
         await ctx.data_labels(*told.get("reads", ()))
@@ -85,6 +86,8 @@ class Starter(aip.Agent):
                 assert [part async for part in ctx.stream(worker, "work_aloud", arguments)] == ["done"]
             case "message":
                 await ctx.send(worker, arguments, "work")
+            case "patient message":
+                await ctx.send(worker, arguments, "work", priority="low")
             case "topic":
                 await ctx.send(f"topic/{case}", arguments)
             case "timer":
