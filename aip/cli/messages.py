@@ -490,6 +490,7 @@ def _lines(shown: Json) -> Iterator[str]:
         (shown["message"], shown["state"]),
         ("to", _agent(shown)),
         ("from", shown["sender"]),
+        ("priority", shown.get("priority")),
         ("accepted", text.moment(shown["accepted_at"])),
         ("ended", text.moment(shown["ended_at"])),
         ("failures", shown["failures"]),

@@ -470,7 +470,7 @@ def order_of(shop):
 @pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.parametrize(("backlog", "urgent"), [("", "high"), ("low", "high"), ("low", "")])
 def test_an_urgent_message_passes_a_backlog(key, restarts, backlog, urgent):
-    """Q31."""
+    """Q29."""
 
     async def main():
         shop = Shop(MessageLimits(Limit(concurrency=1), key=key))
@@ -488,7 +488,7 @@ def test_an_urgent_message_passes_a_backlog(key, restarts, backlog, urgent):
 @KEYS
 @pytest.mark.parametrize("each", [Limit(), Limit(concurrency=1)])
 def test_no_priority_starves(key, each):
-    """Q31."""
+    """Q29."""
 
     async def main():
         shop, priorities = Shop(MessageLimits(Limit(concurrency=1), each, key)), {}
@@ -507,7 +507,7 @@ def test_no_priority_starves(key, each):
     ("key", "senders"), [(BY_AGENT, "aaa"), (BY_AGENT, "abc"), (BY_SENDER, "aaa"), (BY_CUSTOMER, "aaa")]
 )
 def test_an_urgent_message_pulls_the_earlier_ones_of_its_agent_along(key, senders):
-    """Q31."""
+    """Q29."""
 
     async def main():
         shop, ids = Shop(MessageLimits(Limit(concurrency=1), key=key)), []
@@ -523,7 +523,7 @@ def test_an_urgent_message_pulls_the_earlier_ones_of_its_agent_along(key, sender
 
 @pytest.mark.parametrize("seed", range(20))
 def test_whatever_their_priorities_the_messages_of_an_agent_start_once_and_in_order(seed):
-    """Q31."""
+    """Q29."""
 
     async def main():
         rng, sent = random.Random(seed), {}

@@ -31,7 +31,6 @@ _STORE_AND_FORWARD = Cure(
     ],
 )
 _READ = 'await ctx.step("statement", read_statement)'
-_TURNS = '{"concurrency": 1, "each": {"key": "arguments.is_urgent", "concurrency": 1}}'
 PROGRAMS = (
     Program(
         "aip",
@@ -48,14 +47,12 @@ PROGRAMS = (
                     (_READ, f"await asyncio.wait_for({_READ[6:]}, 20)"),
                 ],
             ),
-            31: Cure("a key in `message_limits`, since keys take turns", [('{"concurrency": 1}', _TURNS)]),
             32: Cure(
                 "a step that returns only the amount",
                 [("return answer.json()", 'return {"due": answer.json()["due"]}')],
                 is_own_code=True,
             ),
         },
-        impossible={31: "messages have no priority, so the urgent payment is the last"},
     ),
     Program("aip", "versioned", _FILES, {"changed amount": CHANGED_AMOUNT}, {30: MANAGER.cures[14]}),
 )

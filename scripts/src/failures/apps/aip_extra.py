@@ -31,7 +31,7 @@ class Bookkeeper(aip_manager.Manager):  # type: ignore[misc]
 
 class Cashier(aip.Agent):
     @aip.capability(durable=True)
-    async def payment(self, to: str, amount: int, is_urgent: bool, ctx: aip.Context) -> Any:
+    async def payment(self, to: str, amount: int, ctx: aip.Context) -> Any:
         return await pay(ctx, to, amount)
 
 

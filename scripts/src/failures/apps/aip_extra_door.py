@@ -13,8 +13,11 @@ async def launch() -> object:
 
 
 async def enqueue(key: str, to: str, amount: int, is_urgent: bool) -> None:
-    arguments = {"to": to, "amount": amount, "is_urgent": is_urgent}
-    remember(key, await platform.send(f"office.cashier/{key}", arguments, idempotency_key=key))
+    arguments = {"to": to, "amount": amount}
+    sent = platform.send(
+        f"office.cashier/{key}", arguments, idempotency_key=key, priority="high" if is_urgent else "normal"
+    )
+    remember(key, await sent)
 
 
 async def read_again(key: str) -> None:
